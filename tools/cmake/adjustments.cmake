@@ -26,3 +26,7 @@ if(NOT DEFINED ENV{HOROVOD_GPU_OPERATIONS})
     set(CMAKE_CUDA_COMPILER NOTFOUND)
     set(CMAKE_DISABLE_FIND_PACKAGE_CUDAToolkit TRUE)
 endif()
+
+# Most of the time of a compiler goes into the frameworks' headers. Files that are compiled together
+# read them once.
+set(CMAKE_UNITY_BUILD ON)
