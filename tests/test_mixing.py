@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gossip_hvd.buffer import loops
 from gossip_hvd.buffer.mixing import (
     BLOCK,
     Array,
@@ -255,3 +256,40 @@ def test_names_of_dtypes() -> None:
         "float32",
         "float32",
     ]
+
+
+@pytest.mark.parametrize("weights", WEIGHTS)
+def test_compiled_loops_give_the_bits_of_numpy(
+    random: np.random.Generator, weights: tuple[float, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    values = draw(random, "float32", 2 + len(weights), BLOCK + 7)
+    values[:, :200] = random.choice([0.0, -0.0, 1e-44, 1.0], (len(values), 200))
+    values[:, 200] = -np.inf
+    now, sent, *received = values
+    assert loops.fit(*values), "a C compiler has built Horovod"
+    results = []
+    for _ in ("compiled", "NumPy"):
+        fresh, late, change = now.copy(), now.copy(), received[0].copy()
+        combine(fresh, fresh, received, weights, out=fresh)
+        combine(late, sent, received, weights, out=late)
+        difference(sent, [change, *received[1:]], weights, out=change)
+        results.append([found.tobytes() for found in (fresh, late, change)])
+        monkeypatch.setattr(loops, "_library", lambda: None)
+    assert results[0] == results[1]
+
+
+@pytest.mark.parametrize("last", [3e38, np.inf, -np.inf, np.nan])
+def test_one_pass_adds_copies_and_checks(random: np.random.Generator, last: float) -> None:
+    change, now, copy = draw(random, "float32", 3, loops.FEWEST + 3)
+    change[-1] = last
+    expected = now + change
+    assert loops.run("add_twice", (), change, now, copy) == np.isfinite(last)
+    np.testing.assert_array_equal([now, copy], [expected] * 2)
+
+
+@pytest.mark.parametrize("dtype", DTYPES)
+@pytest.mark.parametrize("size", [8, BLOCK])
+def test_an_infinity_that_all_nodes_have_stays(dtype: str, size: int) -> None:
+    now = np.tile([-np.inf, 1.0], size).astype(dtype_of(dtype))
+    combine(now, now.copy(), [now + now], [0.5], out=now)
+    assert wide(now).tolist() == [-np.inf, 1.5] * size

@@ -3,7 +3,8 @@
 ``now`` are the node's present values, ``sent`` the values that it has sent, ``received`` those that
 its peers have sent. If ``sent`` is ``now``, this is x ← (1 − Σw) x + Σ wⱼ rⱼ and is computed so.
 Otherwise (sent earlier, or rounded for the wire) the difference form keeps the mean over all nodes
-exact: every s that one node subtracts is an r that another adds.
+exact: every s that one node subtracts is an r that another adds. Equal infinities do not differ, so
+a bias of −∞ stays. For float32 ``loops`` does the same in one pass, if there is a compiler.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from typing import Any
 import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
+
+from gossip_hvd.buffer import loops
 
 Array = NDArray[Any]
 
@@ -53,6 +56,8 @@ def combine(
     """
     if not received:
         out[...] = now
+    elif sent is not now and len(received) == 1 and loops.fit(now, *received, sent, out):
+        loops.run("add_difference", weights, now, *received, sent, out)
     elif sent is not now:
         scratch = np.empty(min(BLOCK, now.size), accumulator(now.dtype))
         for part in _blocks(now.size):
@@ -76,13 +81,18 @@ def difference(
         weights: one for each peer.
         out: 1-D, in the ``accumulator`` of the values' dtype; may be ``received[0]``.
     """
+    if loops.fit(sent, *received, out):
+        loops.run("difference", weights[:1], received[0], sent, out)
+        for values, weight in zip(received[1:], weights[1:], strict=True):
+            loops.run("add_difference", [weight], out, values, sent, out)
+        return
     scratch = np.empty((2, min(BLOCK, out.size)), out.dtype)
     for part in _blocks(out.size):
         total, (term, base) = out[part], scratch[:, : part.stop - part.start]
         own = _widen(sent[part], base)
         for i, (values, weight) in enumerate(zip(received, weights, strict=True)):
             target = term if i else total
-            np.subtract(_widen(values[part], target), own, out=target)
+            _subtract(_widen(values[part], target), own, out=target)
             np.multiply(target, out.dtype.type(weight), out=target)
             if i:
                 np.add(total, term, out=total)
@@ -97,6 +107,15 @@ def add(now: Array, change: Array, out: Array) -> None:
     for part in _blocks(now.size):
         mine = _widen(now[part], scratch[: part.stop - part.start])
         out[part] = np.add(mine, change[part], out=mine)
+
+
+def _subtract(theirs: Array, own: Array, out: Array) -> None:
+    """``out ← theirs − own``, and 0 for equal infinities."""
+    infinite = np.isinf(own)
+    if infinite.any():
+        equal = infinite & (theirs == own)
+        theirs, own = np.where(equal, 0, theirs), np.where(equal, 0, own)
+    np.subtract(theirs, own, out=out)
 
 
 def _blocks(size: int) -> Iterator[slice]:
@@ -134,6 +153,10 @@ def _widen(values: Array, scratch: Array) -> Array:
 
 def _combine_one(now: Array, received: Array, weight: float, out: Array) -> None:
     """The common case, one peer and float32, with as few passes as possible."""
+    if loops.fit(now, received, out):
+        name, factors = ("halve", ()) if weight == 0.5 else ("blend", (weight, 1.0 - weight))
+        loops.run(name, factors, now, received, out)
+        return
     rest, share = np.float32(1.0 - weight), np.float32(weight)
     scratch = np.empty(min(BLOCK, now.size), np.float32)
     for part in _blocks(now.size):

@@ -130,6 +130,7 @@ class SlotState:
         change: what the merge adds, if it is known; then ``received`` is no longer valid.
         copy: this rank's values as they were sent; None if memory keeps them until the merge.
         in_place: True if the merge must wait for the sends, which read the same memory.
+        renewed: True if the merge has put its result into ``copy`` too, for the next round.
         missing: messages that must be complete before the merge.
     """
 
@@ -143,6 +144,7 @@ class SlotState:
     outgoing: Bytes | None = None
     copy: Array | None = None
     in_place: bool = False
+    renewed: bool = False
     missing: int = 0
 
     @property

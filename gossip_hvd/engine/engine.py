@@ -279,6 +279,7 @@ class Engine:
         The next round follows cell by cell if it can: a merged cell is final, so it is sent while
         other cells are still awaited.
         """
+        # What is under way lands: all that has arrived or is too old, or the only flight.
         ahead: Flight | None = None
         if self.calendar.beside:
             arrived, oldest = (yield from self._arrived()), order.number - self.calendar.beside
@@ -288,6 +289,7 @@ class Engine:
             ahead = self._land(self._flying[0])
             if ahead.own_note.size:  # the next plan may depend on notes
                 yield from self._merge(ahead)
+        # The method plans; a round that runs at once needs all older ones in the weights.
         context = self._context()
         self.state = self.method.observe(self.state, order.number, context)
         plan = self._plan(order.number)
@@ -299,6 +301,7 @@ class Engine:
                 yield from self._merge(ahead)
                 yield from self._settle(ahead)
                 ahead = None
+        # The round is sent.
         written = self.method.writes if ahead is None else ()
         self._values.memory.load((*written, *self.method.reads))
         following = Flight(
@@ -312,6 +315,7 @@ class Engine:
             behind=ahead,
             lane=self._free_lane(),
         )
+        # ATC waits for it. AWC waits for the one ahead, and leaves this one under way.
         if not late:
             while not following.poll():
                 yield following
@@ -366,14 +370,12 @@ class Engine:
 
     def _merge(self, flight: Flight, following: Flight | None = None) -> Steps:
         """Wait until this rank's share is merged; the next flight sends each cell that is final."""
-        while not flight.merged:
-            flight.poll()
+        while not (flight.poll() or flight.merged):
             self.poll()
             if following is not None:
                 following.follow()
                 following.poll()
-            if not flight.merged:
-                yield flight
+            yield flight
         if following is not None:
             following.follow()
         self._finish(flight)

@@ -85,6 +85,7 @@ class Flight:
         self._stage, self._behind = -1, behind
         self._exchange: Exchange | None = None
         self._gather: Gather | None = None
+        self._copied: set[Key] = set()  # by the merge of the flight ahead
         seat.record.mark("round", sequence, round_.number, round_)
         self._next_stage()
         if behind is not None:
@@ -100,10 +101,12 @@ class Flight:
         """Poll messages and mix complete cells; True once the flight is done."""
         if self.done:
             return True
+        # Messages between nodes, then those inside the node.
         for what, message in self._exchange.poll() if self._exchange is not None else ():
             self._completed(what, message)
         if self._gather is not None:
             self._gather.poll()
+        # A stage is over when all is sent and mixed; the flight, when the siblings have it too.
         complete = self._exchange is not None and self._exchange.done and not self._open
         if complete and self._mixes:
             self._next_stage()
@@ -121,14 +124,14 @@ class Flight:
         ahead = self._behind
         if ahead is None or self._exchange is None:
             return
+        if ahead.round.stages and self._ours.lies_as(ahead._ours):
+            cells = ahead._ours.cells
+            free = [i for i in self._waiting if not any(s.cell.pending for s in cells[i])]
+            self._copied = {s.key for i in free for s in cells[i] if s.renewed}
+            self._admit(free)
         if ahead.merged:
             self._behind = None
             self._admit_all()
-        elif self._ours.lies_as(ahead._ours):
-            cells = ahead._ours.cells
-            free = [i for i in self._waiting if not any(s.cell.pending for s in cells[i])]
-            if free:
-                self._admit(free)
 
     def hand_over(self) -> None:
         """Let another thread poll from now on."""
@@ -314,10 +317,12 @@ class Flight:
             other = None
             if stage.rule == "mix" and self._again is None:
                 other = self.method.message(self.state, self.round.number, slot, unit, views)
+            # From where the values lie; then their merge must wait until they are sent.
             unchanged = other is None and not self.late and not cell.rounded
             if unchanged and slot not in views.gathered:
                 state.in_place = bool(state.sources)
                 return views[slot].view(np.uint8)
+            # From a copy; if the values may differ from it, their merge subtracts it.
             outgoing = self.lane.outgoing.place(state.key, cell.copied)[: cell.copied]
             copy, message = cell.parts(outgoing)
             if not unchanged:
@@ -327,7 +332,8 @@ class Flight:
             values = views[slot] if other is None else other
             try:
                 with np.errstate(over="raise"):
-                    copy[...] = values
+                    if other is not None or state.key not in self._copied:
+                        copy[...] = values
             except FloatingPointError:
                 raise PlanError(
                     f"{self._where}, segment {seat.grid(stage.grid).units[unit]!r}: a value is too "

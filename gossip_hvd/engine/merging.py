@@ -11,6 +11,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
+from gossip_hvd.buffer import loops
 from gossip_hvd.buffer.mixing import Array, add, difference
 from gossip_hvd.engine.cells import SlotState
 from gossip_hvd.engine.finite import Arrived, finite, healthy, policy_of, refusal
@@ -51,6 +52,7 @@ class Merging:
         self._seat, self._method, self._state = seat, method, state
         self._round, self._stage, self._narrow = round_, stage, narrow
         self._notes, self._own_note, self._where = notes, own_note, where
+        self._slots = round_.slots
 
     def prepare(self, cell: SlotState) -> None:
         """Compute the change of a cell whose messages are complete."""
@@ -60,7 +62,7 @@ class Merging:
         values = [found for _, found in arrived]
         # If a value is not finite, the merge must still see which node has sent it.
         raises = policy_of(self._seat.nan_policy, cell.slot) == "raise"
-        if values and not (raises and not all(map(finite, (cell.copy, *values)))):
+        if values and not (raises and not all(map(finite, values))):
             with np.errstate(invalid="ignore", over="ignore"):
                 difference(cell.copy, values, [t.weight for t, _ in arrived], out=cell.room)
             cell.change, cell.received = cell.room, []
@@ -68,17 +70,20 @@ class Merging:
     def merge(self, cell: SlotState) -> None:
         """Mix a cell whose messages are complete into the present values."""
         place, slot, stage = cell.cell.place, cell.slot, self._stage
-        with self._seat.values.opened(place, self._round.slots) as views:
+        with self._seat.values.opened(place, self._slots) as views:
             now = views[slot]
             sent = now if cell.copy is None else cell.copy
             arrived: Arrived = ()
+            passes = policy_of(self._seat.nan_policy, slot) != "raise"
             with np.errstate(invalid="ignore"):  # the policy decides about what is not finite
-                if cell.change is not None:
-                    add(now, cell.change, out=now)
+                if cell.change is not None and slot in views.gathered:
+                    add(now, cell.change, out=now)  # The next copy must not keep its padding.
+                elif cell.change is not None:
+                    passes |= _add_change(cell, now, cell.change, sent)
                 else:
                     arrived = self._arrived(cell, sent)
                     self._method.apply(self._state, self._arrival(cell, sent, arrived), views)
-            if policy_of(self._seat.nan_policy, slot) == "raise" and not finite(now):
+            if not (passes or finite(now)):
                 unit = self._seat.grid(stage.grid).units[place.unit]
                 raise refusal(f"{self._where}, segment {unit!r}", self._seat.node, sent, arrived)
         if cell.cell.width:
@@ -105,3 +110,16 @@ class Merging:
             self._own_note,
             self._round.number,
         )
+
+
+def _add_change(cell: SlotState, now: Array, change: Array, sent: Array) -> bool:
+    """x ← x + change; returns True if x is known to be finite.
+
+    The program waits meanwhile. So one pass also checks x and copies it for the next round, if
+    peers no longer need the last copy.
+    """
+    cell.renewed = not cell.cell.pending and loops.fit(change, now, sent)
+    if cell.renewed:
+        return loops.run("add_twice", (), change, now, sent)
+    add(now, change, out=now)
+    return False

@@ -1,0 +1,62 @@
+/* The float32 arithmetic of mixing.py, each in one pass; the same operations, so the same bits. */
+
+#include <float.h>
+#include <stdint.h>
+
+#if FLT_EVAL_METHOD != 0
+#error "This processor rounds float32 results later than NumPy does."
+#endif
+
+#if defined(__x86_64__) && defined(__GNUC__) && !defined(__clang__)
+#define FAST __attribute__((target_clones("avx2", "default")))
+#else
+#define FAST
+#endif
+
+/* Two arrays may be the same one, but never overlap in part. */
+#ifdef __clang__
+#define EACH _Pragma("clang loop vectorize(assume_safety)") for (long i = 0; i < n; i++)
+#else
+#define EACH _Pragma("GCC ivdep") for (long i = 0; i < n; i++)
+#endif
+
+typedef union {
+    float value;
+    uint32_t bits;
+} word;
+
+/* r - s, and 0 for equal infinities; without a branch, which would keep the loop from vectors. */
+static inline float apart(float r, float s) {
+    word difference = {r - s};
+    difference.bits &= -(uint32_t)((r != s) | (difference.value == 0));
+    return difference.value;
+}
+
+FAST void gossip_blend(long n, float w, float rest, const float *x, const float *r, float *out) {
+    EACH out[i] = x[i] * rest + r[i] * w;
+}
+
+FAST void gossip_halve(long n, const float *x, const float *r, float *out) {
+    EACH out[i] = (x[i] + r[i]) * 0.5f;
+}
+
+FAST void gossip_difference(long n, float w, const float *r, const float *s, float *out) {
+    EACH out[i] = apart(r[i], s[i]) * w;
+}
+
+FAST void gossip_add_difference(long n, float w, const float *x, const float *r, const float *s,
+                                float *out) {
+    EACH out[i] = x[i] + apart(r[i], s[i]) * w;
+}
+
+/* Returns whether all sums are finite. */
+FAST int gossip_add_twice(long n, const float *change, float *x, float *copy) {
+    uint32_t largest = 0;
+    EACH {
+        word sum = {x[i] + change[i]};
+        copy[i] = x[i] = sum.value;
+        uint32_t size = sum.bits & 0x7fffffff;
+        largest = size > largest ? size : largest;
+    }
+    return largest < 0x7f800000;
+}

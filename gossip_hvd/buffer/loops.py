@@ -1,0 +1,38 @@
+"""Calls the loops of ``loops.c``, which mix float32 values in one pass, without Python's lock."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Sequence
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip_hvd.buffer.compiled import load
+
+FLOAT32 = np.dtype(np.float32)
+
+FEWEST = 1 << 12
+"""Values below which NumPy is as fast."""
+
+
+def fit(*arrays: NDArray[Any]) -> bool:
+    """Whether there are loops for these arrays: float32 of one length, without gaps."""
+    shape = (max(arrays[0].size, FEWEST),)
+    alike = all(a.shape == shape and a.dtype == FLOAT32 and a.flags.carray for a in arrays)
+    return alike and _library() is not None
+
+
+def run(name: str, factors: Sequence[float], *arrays: NDArray[Any]) -> bool:
+    """Run the loop of that name on arrays that ``fit``; returns its answer, if it has one."""
+    loop = getattr(_library(), f"gossip_{name}")
+    pointers = (ctypes.c_void_p(array.ctypes.data) for array in arrays)
+    return bool(loop(ctypes.c_long(arrays[0].size), *map(ctypes.c_float, factors), *pointers))
+
+
+@cache
+def _library() -> ctypes.CDLL | None:
+    return load(Path(__file__).with_suffix(".c"))
