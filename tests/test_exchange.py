@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random as stdlib_random
 import threading
+from collections import deque
 from dataclasses import dataclass, field
 from itertools import combinations, product
 from typing import Any
@@ -11,6 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import PeerLostError, PlanError
 from gossip_hvd.failures.events import Recorder
@@ -23,8 +25,10 @@ from gossip_hvd.transport.exchange import (
     cell_of,
     tag_of,
 )
+from gossip_hvd.transport.flows import REST
+from gossip_hvd.transport.link import QUEUE
 from gossip_hvd.transport.simulated import MemoryWire, Switchboard
-from gossip_hvd.transport.traffic import DELAY, Traffic
+from gossip_hvd.transport.traffic import LATE, Traffic
 
 
 def exchange_of(
@@ -78,7 +82,7 @@ class ScriptedWire:
         request = tag_of("request", flight, 0)
         requests = [i for i, asked in enumerate(self.asked) if asked == ("receive", peer, request)]
         at = next(i for i in requests if i not in self.completed)
-        self.buffers[at].view(np.int64)[:] = (tag, 0, 0)
+        self.buffers[at].view(np.int64)[:] = (tag, 0, 0, REST)
         self.completed.add(at)
 
     def data_sent(self) -> list[tuple[int, int]]:
@@ -120,7 +124,7 @@ def test_a_receive_is_posted_before_its_request_is_sent() -> None:
     assert wire.asked == [
         step for peer, tag in asked for step in (("receive", peer, tag), ("send", peer, REQUEST))
     ]
-    said = [int(b.view(np.int64)[0]) for b in wire.buffers if b.size == 24]
+    said = [int(b.view(np.int64)[0]) for b in wire.buffers if b.size == 32]
     assert said == [8, 7, 9]
 
 
@@ -211,15 +215,15 @@ def test_a_newer_flight_uses_the_link_while_peers_of_the_older_one_are_late() ->
         traffic.begin((flight, 0))
     assert traffic.take((0, 0), 1, 1.0, 1)
     assert not traffic.take((1, 0), 2, 1.0, 1)
-    now[0] += DELAY / 2
+    now[0] += LATE / 2
     assert traffic.take((0, 0), 1, 1.0, 1), "this request must be allowed; it restarts the time"
-    now[0] += 0.9 * DELAY
+    now[0] += 0.9 * LATE
     assert not traffic.take((1, 0), 2, 1.0, 1)
-    now[0] += 0.2 * DELAY
+    now[0] += 0.2 * LATE
     assert traffic.take((1, 0), 2, 1.0, 1)
     assert not traffic.take((1, 0), 2, 1.0, 1), "only one message from each peer is allowed"
-    traffic.give_back((1, 0), 2, 1)
-    traffic.give_back((0, 0), 1, 1)
+    traffic.give_back((1, 0), 2, 1, 0.0)
+    traffic.give_back((0, 0), 1, 1, 0.0)
     assert not traffic.take((1, 0), 2, 1.0, 1), (
         "the older flight receives again, so the newer one must wait"
     )
@@ -231,7 +235,7 @@ def test_every_peer_has_a_part_of_the_link_and_a_silent_peer_delays_no_other() -
     many = [Message(1, tag, data(5)) for tag in range(10, 22)]
     exchange = exchange_of(wire, 0, 0, [*few, *many], asking=traffic)
     assert sorted(asked(wire)) == [0, 1, *range(10, 16)], (
-        "peers must share the limit by their number of messages"
+        "peers must share the limit by their bytes"
     )
     for tag in range(10, 16):
         wire.complete("receive", 1, tag)
@@ -275,22 +279,60 @@ def test_sends_follow_the_same_rule_as_receives() -> None:
     assert wire.data_sent()[8:] == [(2, 0), (2, 1), (2, 2)]
 
 
-@pytest.mark.parametrize(("rate", "limit"), [(1e3, 100), (4e4, 2_000), (1e6, 50_000)])
-def test_the_limit_of_traffic_follows_the_rate_of_the_link(rate: float, limit: int) -> None:
-    now = [0.0]
-    traffic = Traffic(100, adapts=True, clock=lambda: now[0])
-    fixed = Traffic(100, clock=lambda: now[0])
-    chunk = round(rate * DELAY / 10)
-    for each in (traffic, fixed):
-        each.begin((0, 0))
-        each.take((0, 0), 1, 1.0, 1)  # this message stays in flight
-    for _ in range(25):
-        now[0] += DELAY / 10
-        for each in (traffic, fixed):
-            each.take((0, 0), 2, 1.0, chunk)
-            each.give_back((0, 0), 2, chunk)
-    assert traffic.limit == pytest.approx(limit, rel=0.02)
-    assert fixed.limit == 100
+def test_a_newer_exchange_fills_the_link_behind_the_last_messages_of_the_older_one() -> None:
+    wire, traffic = ScriptedWire(), Traffic(18)
+    exchange_of(wire, 3, 0, [Message(1, 10, data(6))], asking=traffic)
+    exchange_of(wire, 4, 0, [Message(2, tag, data(6)) for tag in range(20, 30)], asking=traffic)
+    assert asked(wire) == [10, 20, 21]
+
+
+class ModelledLink:
+    """A queue of some rate, over which one peer's cells of 4 MiB are requested without end."""
+
+    def __init__(self, latency: float) -> None:
+        self.now, self.free, self.latency = 0.0, 0.0, latency
+        self.traffic = Traffic(1 << 20, 1 << 18, adapts=True, clock=lambda: self.now)
+        self.traffic.begin((0, 0))
+        self.coming: deque[tuple[float, int, float]] = deque()
+
+    def run(self, rate: float, seconds: float) -> tuple[float, float, int]:
+        """The part of the rate that was used, and the last piece's time in the queue and size."""
+        begin, moved = self.now, 0
+        while self.now < begin + seconds:
+            while self.traffic.take((0, 0), 1, 1.0, size := self.traffic.piece(1 << 22, 1.0)):
+                self.free = max(self.free, self.now + self.latency) + size / rate
+                self.coming.append((self.free, size, self.now))
+            self.now, size, since = self.coming.popleft()
+            self.traffic.give_back((0, 0), 1, size, since)
+            moved += size
+        return moved / rate / (self.now - begin), self.now - since - self.latency, size
+
+
+@pytest.mark.parametrize("latency", [1e-4, 0.1])
+def test_a_link_is_kept_busy_with_a_short_queue_also_when_its_rate_changes(latency: float) -> None:
+    link, sizes = ModelledLink(latency), []
+    for rate in (25e6, 1.25e9, 25e6):
+        link.run(rate, 30.0)
+        used, queued, size = link.run(rate, 2.0)
+        assert used > 0.98
+        assert queued < 2 * QUEUE + 1.2 * latency
+        sizes.append(size)
+    assert max(sizes[0], sizes[2]) < 25e6 * (latency + QUEUE) / 2
+    assert sizes[1] == 1 << 22
+
+
+def test_a_message_travels_in_the_pieces_that_its_receiver_chooses() -> None:
+    board, record, values = Switchboard(2, slowest=3), Recorder(), np.arange(100, dtype=np.uint8)
+    comes = Message(0, 8, data(100))
+    receiving = exchange_of(board.wire(1), 0, 0, [comes], asking=Traffic(60, 30))
+    sending = exchange_of(board.wire(0), 0, 0, [], [Message(1, 8, values)], record=record)
+    reported = []
+    for _ in range(100):
+        reported += [what for exchange in (receiving, sending) for what, _ in exchange.poll()]
+        assert ("receive" in reported) == np.array_equal(comes.data, values)
+    assert sorted(reported) == ["receive", "send"]
+    assert [e.nbytes for e in record.events if e.what == "sent"] == [25] * 4
+    assert board.idle()
 
 
 def test_poll_reports_each_message_once_and_done_comes_last() -> None:
@@ -373,6 +415,11 @@ def test_messages_in_flight_at_the_same_time_have_different_tags() -> None:
     assert tag_of("gather", SEQUENCES, 1, 2**22, SLOTS - 1) < 2**31
 
 
+def test_the_tags_of_ucx_are_enough_for_a_model_of_64_gib() -> None:
+    cells = 2**36 // EngineOptions().largest
+    assert max(tag_of(kind, 7, 1, cells, SLOTS - 1) for kind in KINDS) < 2**23
+
+
 # Delivery --------------------------------------------------------------------------------------
 
 
@@ -403,7 +450,8 @@ class TwoStages:
                 sends.append(Message(b, tag, data(size, self.value(a, b, cell, at))))
         self.draw.shuffle(sends)
         wire = StrictWire(me, self.board)
-        limits = {"asking": Traffic(self.limit), "sending": Traffic(self.limit)}
+        piece = self.draw.choice([None, 2, 5])
+        limits = {"asking": Traffic(self.limit, piece), "sending": Traffic(self.limit)}
         return exchange_of(wire, 0, at, receives, sends, **limits)
 
     def run(self) -> None:

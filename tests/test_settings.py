@@ -209,11 +209,20 @@ def test_invalid_options_are_refused(options: dict[str, object], message: str) -
         EngineOptions.take(options)
 
 
-def test_messages_are_larger_if_all_nodes_are_on_one_host() -> None:
-    default, given = EngineOptions.take({}), EngineOptions.take({"chunk_bytes": 1 << 12})
-    assert [default.over(hosts).largest for hosts in (1, 2, 8)] == [1 << 22, 1 << 18, 1 << 18]
-    assert [given.over(hosts).largest for hosts in (1, 2)] == [1 << 12] * 2
-    assert default.over(1).over(2) == default.over(1), "the size of messages must be decided once"
+@pytest.mark.parametrize(
+    ("options", "largest", "first"),
+    [
+        ({}, 1 << 22, 1 << 18),
+        ({"asks": 2}, 1 << 22, 1 << 18),
+        ({"chunk_bytes": 1 << 12}, 1 << 12, 1 << 12),
+        ({"chunk_bytes": 1 << 20, "asks": 2}, 1 << 20, 1 << 20),
+    ],
+)
+def test_messages_are_small_until_the_link_is_known(
+    options: dict[str, int], largest: int, first: int
+) -> None:
+    made = EngineOptions.take(dict(options))
+    assert (made.largest, made.traffic().piece(largest, 1.0)) == (largest, first)
 
 
 @pytest.mark.parametrize("chunk_bytes", [65, 100, 1_000_001])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, fields
 from typing import Any
 
 from gossip_hvd.buffer.layout import require_aligned
@@ -34,12 +34,10 @@ class EngineOptions:
             to those of the peer, and an optimizer's history in 16 bits; ``"bfloat16"`` or
             ``"float16"`` sends float32 and float64 values in 16 bits. The mean over nodes stays
             exact.
-        chunk_bytes: bytes of the largest message with weights; None for 256 KiB between hosts, and
-            4 MiB if all nodes are on one host. Small messages are better for slow links, large ones
-            for fast.
-        asks: how many messages of that size a rank sends, and how many it receives, at the same
-            time; None for four, or more if the link transfers more in 50 ms, or if a round has
-            several peers.
+        chunk_bytes: bytes of the largest message with weights; None for 256 KiB to 4 MiB, as
+            the link's measured rate allows.
+        asks: how many messages of ``chunk_bytes``, or 256 KiB, a rank sends, and how many it
+            receives, at the same time; None for as many as keep the link busy, at least four.
         nan_policy: for a NaN or an infinity in one node's values: ``"raise"`` ends the job,
             ``"skip"`` leaves this part of the model out of the exchange, ``"ignore"`` sends it.
         progress: what continues an exchange while the model computes: ``"thread"``, or ``"hooks"``
@@ -92,17 +90,18 @@ class EngineOptions:
         return made
 
     def over(self, hosts: int) -> EngineOptions:
-        """The same options with the default of ``chunk_bytes`` for this number of hosts."""
-        if self.chunk_bytes is not None:
-            return self
-        return replace(self, chunk_bytes=CHUNK if hosts > 1 else CHUNK_ON_HOST)
+        """The same options: they no longer depend on the number of hosts."""
+        return self
 
     @property
     def largest(self) -> int:
         """Bytes of the largest message."""
-        return CHUNK if self.chunk_bytes is None else self.chunk_bytes
+        return CHUNK_ON_HOST if self.chunk_bytes is None else self.chunk_bytes
 
     def traffic(self) -> Traffic:
         """The limit of what one rank sends, or receives, at the same time."""
-        messages = FEWEST_ASKS if self.asks is None else self.asks
-        return Traffic(messages * self.largest, adapts=self.asks is None)
+        if self.asks is None:
+            piece = min(CHUNK, self.largest)
+            return Traffic(FEWEST_ASKS * piece, piece, adapts=True)
+        piece = self.chunk_bytes or CHUNK
+        return Traffic(self.asks * piece, piece)

@@ -6,6 +6,7 @@ passes to another thread only between two polls.
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 import weakref
@@ -20,8 +21,11 @@ from gossip_hvd.failures.waits import Facts, Subject, waiting
 Steps = Iterator[Subject]
 """An operation under way: each item is what it waits for, and ``next`` polls it."""
 
-SHORTEST_PAUSE, LONGEST_PAUSE = 2e-4, 2e-3
-"""Seconds between two polls: while messages complete, and after none has for a while."""
+PRECISION = 1 / 64
+"""The part of a wait that may pass between two polls: a short wait must not be overslept."""
+
+SHORTEST_PAUSE, LONGEST_PAUSE = 5e-5, 1e-3
+"""Seconds between two polls: no sleep is shorter, and sockets hold what travels meanwhile."""
 
 NOTHING = Facts("an exchange is being prepared")
 
@@ -80,6 +84,7 @@ class ThreadProgress:
         self._polling = threading.Lock()
         self._error: BaseException | None = None
         self._closed = self._retired = False
+        self._since = 0.0
         self._thread = threading.Thread(target=self._run, name="gossip-progress", daemon=True)
         self._thread.start()
         _living.add(self)
@@ -89,6 +94,7 @@ class ThreadProgress:
         flight.hand_over()
         with self._polling:
             self._flights.append(flight)
+            self._since = time.monotonic()
             self._work.set()
 
     def arrived(self, flight: Flight) -> bool:
@@ -120,26 +126,23 @@ class ThreadProgress:
         self._work.set()
 
     def _run(self) -> None:
-        pause = SHORTEST_PAUSE
         while not self._closed:
             self._work.wait()
+            polled = time.monotonic()
             with self._polling:
-                moved = self._poll()
+                self._poll()
                 if self._retired:
                     for flight in self._flights:  # they send copies, so tensors may be freed
                         flight.seat.values.memory = PlainMemory()
                     if not self._flights:
                         return
-            # On fast links nearly every poll finds something; slow links need few polls.
-            pause = SHORTEST_PAUSE if moved else min(1.5 * pause, LONGEST_PAUSE)
-            time.sleep(pause)
+            # It always sleeps, so that the program gets the lock.
+            time.sleep(max(pause(self._since, polled, time.monotonic()), SHORTEST_PAUSE))
 
-    def _poll(self) -> bool:
-        """Poll every flight once; whether anything has moved."""
-        flights = tuple(self._flights)
-        before = [flight.moved() for flight in flights]
+    def _poll(self) -> None:
+        """Poll every flight once."""
         try:
-            for flight in flights:
+            for flight in tuple(self._flights):
                 flight.poll()
                 if flight.arrived:
                     self._let_go(flight)
@@ -148,7 +151,6 @@ class ThreadProgress:
             self._flights.clear()
         if not (self._flights or self._retired):
             self._work.clear()
-        return before != [flight.moved() for flight in flights]
 
     def _let_go(self, flight: Flight) -> None:
         if flight in self._flights:
@@ -192,14 +194,27 @@ def drive(steps: Steps) -> None:
     Raises:
         StallError: names rank, round, segment and peer of the first message that is missing.
     """
-    last, pause = -1, 0.0
+    last = -1
+    since = polled = time.monotonic()
     with waiting(NOTHING) as wait:
         for subject in steps:
             wait.subject = subject
-            count = subject.moved()
-            if count != last:
-                last, pause = count, 0.0
-                continue
-            wait.check()
-            time.sleep(pause)
-            pause = min(1.5 * pause + 1e-5, LONGEST_PAUSE / 4)
+            before, last = last, subject.moved()
+            if last == before:
+                wait.check()
+                if (seconds := pause(since, polled, time.monotonic())) >= SHORTEST_PAUSE:
+                    time.sleep(seconds)
+                else:
+                    os.sched_yield()
+            polled = time.monotonic()
+
+
+def pause(since: float, polled: float, now: float) -> float:
+    """Seconds until the next poll of a wait; none after a long poll, which has moved many bytes.
+
+    Args:
+        since: when the wait began.
+        polled: when its last poll began.
+        now: when this poll ended.
+    """
+    return min(PRECISION * (now - since), LONGEST_PAUSE) - (now - polled)

@@ -31,7 +31,7 @@ class Seat:
         layout: of the address space.
         wire: to the other ranks.
         wire_dtype: how values are rounded on the wire, or None.
-        largest: bytes of the largest message with weights, as they travel.
+        largest: bytes of the largest cell, as its weights travel.
         asking: limits what this rank requests at once.
         sending: limits what it sends at once of what others have requested.
         nan_policy: one of ``finite.NAN_POLICIES``.
@@ -67,6 +67,7 @@ class Seat:
         self.share = self.layout.share(self.ranks, self.index)
         self.values = Values(memory, self.layout, self.share)
         self.lanes = [Lane()]
+        self.sending.follow(self.asking)
         dtypes = {field.dtype for field in self.layout.fields}
         cell = min(
             (largest_cell(self.largest, dtype, self.wire_dtype) for dtype in dtypes),

@@ -3,7 +3,7 @@
 A receiver posts a receive and then sends its peer a *request* that names the message's tag; the
 sender waits for the request. So data never arrives before its buffer is posted, the next round of a
 fast node cannot delay the current round of a slow one, and the receiver decides in which order its
-link is used.
+link is used, and in pieces of which size (see ``flows``).
 
 Each peer has its own part of the bytes that may be in flight (see ``traffic``), so that the
 transfers with all peers end together. Messages may be added cell by cell, as their memory becomes
@@ -13,46 +13,28 @@ free; their number is known from the beginning.
 from __future__ import annotations
 
 import threading
-from collections import Counter, deque
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Iterable
 from typing import Any
 from zlib import crc32
 
 import numpy as np
 
-from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import PlanError
 from gossip_hvd.failures.events import Recorder
 from gossip_hvd.transport import Wire
-from gossip_hvd.transport.traffic import Traffic, Turn
+from gossip_hvd.transport.flows import REST, Flows, Piece
+from gossip_hvd.transport.flows import Message as Message
+from gossip_hvd.transport.traffic import Traffic
 
 KINDS = {"data": 0, "request": 1, "note": 2, "gather": 3, "vote": 4, "answer": 5, "again": 6}
 SLOTS = 4
 SEQUENCES = 16
-PAST = {"send": "sent", "tell": "sent", "receive": "received", "hear": "received"}
-REQUEST = 24
-"""Bytes of a request: a tag, the number of the round, its kind."""
+REQUEST = 32
+"""Bytes of a request: a tag, the number of the round, its kind, the size of the piece."""
 
-
-@dataclass(slots=True, eq=False)
-class Message:
-    """One message of one exchange.
-
-    Attributes:
-        peer: world rank at the other end.
-        tag: the same at both ends, unique in the exchange for this pair of ranks.
-        data: what is sent, or where it is received; 1-D bytes.
-        cell: index of its cell, or -1.
-    """
-
-    peer: int
-    tag: int
-    data: Bytes
-    cell: int = -1
-
-    def complete(self) -> None:
-        """Called directly before it is sent, for data that are written as late as possible."""
+OUTGOING, INCOMING = ("send", "tell"), ("receive", "hear")
+"""How data travel: on request, or without one."""
 
 
 def tag_of(kind: str, flight: int, stage: int, cell: int = 0, slot: int = 0) -> int:
@@ -103,13 +85,13 @@ class Exchange:
         self._record = record or Recorder(1)
         self._owner: int | None = None
         self._handles: list[Any] = []
-        self._pending: list[tuple[str, Message]] = []
-        coming, going = list(sources), list(destinations)
+        self._pending: list[tuple[str, Piece]] = []
+        coming, going = list(sources), list(destinations if gated else ())
         turn = flight, stage
-        self._unrequested = _Flows(turn, coming, asking if gated else None)
-        self._unsent = _Flows(turn, going, sending if gated else None)
-        self._expected = Counter(going if gated else ())
-        self._requested: set[tuple[int, int]] = set()
+        self._unrequested = Flows(turn, len(coming), asking or Traffic())
+        self._unsent = Flows(turn, len(going), sending or Traffic())
+        self._expected = Counter(going)
+        self._requested: dict[tuple[int, int], list[int]] = {}
         self._held: dict[tuple[int, int], Message] = {}
         for peer in list(self._expected):
             self._await_request(peer)
@@ -118,30 +100,28 @@ class Exchange:
     def receive(self, messages: Iterable[Message]) -> None:
         """Request these messages, as traffic allows."""
         for message in messages:
+            self._unrequested.weigh(message)
             self._unrequested.add(message)
         self._unrequested.release(self._ask)
 
     def send(self, messages: Iterable[Message]) -> None:
         """Send these messages, each once its receiver has requested it."""
         for message in messages:
-            if not self._gated:
-                self._unsent.left += 1
-                self._send(message)
-            elif (at := (message.peer, message.tag)) in self._requested:
-                self._requested.remove(at)
-                self._unsent.add(message)
+            if self._gated:
+                self._unsent.weigh(message)
+                self._held[message.peer, message.tag] = message
+                self._grant((message.peer, message.tag))
             else:
-                self._held[at] = message
+                self.tell(message)
         self._unsent.release(self._send)
 
     def tell(self, message: Message) -> None:
         """Send a message that its receiver awaits already."""
-        self._post("tell", message)
-        self._note("send", message)
+        self._note("send", self._post_whole("tell", message))
 
     def hear(self, message: Message) -> None:
         """Await a message that its sender will ``tell``."""
-        self._post("hear", message)
+        self._post_whole("hear", message)
 
     @property
     def done(self) -> bool:
@@ -156,41 +136,54 @@ class Exchange:
             PlanError: where a peer is in another exchange.
         """
         self._assert_owner()
-        ready = sorted(self._wire.test(self._handles))
-        completed = [self._pending[i] for i in ready]
-        for i in reversed(ready):
-            del self._handles[i], self._pending[i]
-        for what, message in completed:
-            if what == "request":
-                self._request_came(message)
-            elif what != "ask":
-                self._completed(what, message)
-        self._unrequested.release(self._ask)
-        self._unsent.release(self._send)
-        return [entry for entry in completed if entry[0] in ("send", "receive", "hear")]
+        whole: list[tuple[str, Message]] = []
+        requested = True
+        while requested:  # Only one request of a peer is awaited; the next may have come too.
+            requested = False
+            for what, piece in self._take_complete():
+                if what == "request":
+                    self._request_came(piece.message)
+                    requested = True
+                elif what != "ask" and self._completed(what, piece):
+                    whole.append((what, piece.message))
+            self._unrequested.release(self._ask)
+            self._unsent.release(self._send)
+        return whole
 
     def outstanding(self) -> list[tuple[str, Message]]:
         """What is outstanding, for an error: what is waited for, and which message."""
-        posted = [entry for entry in self._pending if entry[0] in PAST]
-        unrequested = [("receive", message) for message in self._unrequested.waiting()]
-        unsent = [("send", message) for message in self._unsent.waiting()]
-        held = [("request", message) for message in self._held.values()]
-        return posted + unrequested + unsent + held
+        found = {p.message: what for what, p in self._pending if what in OUTGOING + INCOMING}
+        for what, messages in (
+            ("receive", self._unrequested.waiting()),
+            ("send", self._unsent.waiting()),
+            ("request", self._held.values()),
+        ):
+            found |= {message: what for message in messages if message not in found}
+        return [(what, message) for message, what in found.items()]
 
     def hand_over(self) -> None:
         """Let another thread poll from now on; call it when no poll is running."""
         self._owner = None
 
-    def _ask(self, message: Message) -> None:
-        self._post("receive", message)
-        if self._gated:
-            request = np.array([message.tag, self._purpose[0], self._kind], np.int64)
-            self._post("ask", Message(message.peer, self._request_tag, request.view(np.uint8)))
+    def _take_complete(self) -> list[tuple[str, Piece]]:
+        ready = sorted(self._wire.test(self._handles))
+        complete = [self._pending[i] for i in ready]
+        for i in reversed(ready):
+            del self._handles[i], self._pending[i]
+        return complete
 
-    def _send(self, message: Message) -> None:
-        message.complete()
-        self._post("send", message)
-        self._note("send", message)
+    def _ask(self, piece: Piece) -> None:
+        self._post("receive", piece)
+        if self._gated:
+            message = piece.message
+            size = REST if message.begun == message.data.nbytes else piece.data.nbytes
+            words = np.array([message.tag, self._purpose[0], self._kind, size], np.int64)
+            self._post_whole("ask", Message(message.peer, self._request_tag, words.view(np.uint8)))
+
+    def _send(self, piece: Piece) -> None:
+        piece.message.complete()
+        self._post("send", piece)
+        self._note("send", piece)
 
     @property
     def _request_tag(self) -> int:
@@ -198,11 +191,11 @@ class Exchange:
 
     def _await_request(self, peer: int) -> None:
         if self._expected[peer]:
-            self._expected[peer] -= 1
-            self._post("request", Message(peer, self._request_tag, np.empty(REQUEST, np.uint8)))
+            room = np.empty(REQUEST, np.uint8)
+            self._post_whole("request", Message(peer, self._request_tag, room))
 
     def _request_came(self, request: Message) -> None:
-        tag, number, kind = request.data.view(np.int64).tolist()
+        tag, number, kind, size = request.data.view(np.int64).tolist()
         if (number, kind) != (self._purpose[0], self._kind):
             raise PlanError(
                 f"rank {self._wire.rank} is in round {self._purpose[0]} ({self._purpose[1]}), and "
@@ -212,35 +205,44 @@ class Exchange:
             )
         at = request.peer, tag
         self._record("request", self.flight, self.stage, cell_of(tag), request.peer)
+        if size == REST:
+            self._expected[request.peer] -= 1
         self._await_request(request.peer)
+        self._requested.setdefault(at, []).append(size)
         if at in self._held:
-            self._unsent.add(self._held.pop(at))
-        else:
-            self._requested.add(at)
+            self._grant(at)
 
-    def _completed(self, what: str, message: Message) -> None:
-        if what in ("send", "receive"):
-            (self._unrequested if what == "receive" else self._unsent).over(message)
-        past = PAST[what]
-        self._note(past, message)
-        self._count(past, message.data.nbytes)
+    def _grant(self, at: tuple[int, int]) -> None:
+        """Let the pieces of a message go that have been requested."""
+        for size in self._requested.pop(at, ()):
+            self._unsent.add(self._held.pop(at) if size == REST else self._held[at], size)
 
-    def _post(self, what: str, message: Message) -> None:
-        verb = self._wire.send if what in ("send", "ask", "tell") else self._wire.receive
-        self._handles.append(verb(message.peer, message.tag, message.data))
-        self._pending.append((what, message))
+    def _completed(self, what: str, piece: Piece) -> bool:
+        """Count a complete piece; returns whether ``poll`` reports its message."""
+        record, nbytes = self._record, piece.data.nbytes
+        if what in INCOMING:
+            self._note("received", piece)
+            record.bytes_received += nbytes if self._gated else 0
+            return what == "hear" or self._unrequested.over(piece)
+        self._note("sent", piece)
+        if self._gated:
+            record.bytes_sent += nbytes
+        else:  # Messages that need no request stay inside the node.
+            record.bytes_shared += nbytes
+        return what == "send" and self._unsent.over(piece)
 
-    def _count(self, past: str, nbytes: int) -> None:
-        # Messages that need no request stay inside the node.
-        if not self._gated:
-            self._record.bytes_shared += nbytes if past == "sent" else 0
-        elif past == "sent":
-            self._record.bytes_sent += nbytes
-        else:
-            self._record.bytes_received += nbytes
+    def _post_whole(self, what: str, message: Message) -> Piece:
+        self._post(what, piece := Piece(message, message.data))
+        return piece
 
-    def _note(self, what: str, message: Message) -> None:
-        self._record(what, self.flight, self.stage, message.cell, message.peer, message.data.nbytes)
+    def _post(self, what: str, piece: Piece) -> None:
+        verb = self._wire.send if what == "ask" or what in OUTGOING else self._wire.receive
+        self._handles.append(verb(piece.message.peer, piece.message.tag, piece.data))
+        self._pending.append((what, piece))
+
+    def _note(self, what: str, piece: Piece) -> None:
+        message = piece.message
+        self._record(what, self.flight, self.stage, message.cell, message.peer, piece.data.nbytes)
 
     def _assert_owner(self) -> None:
         # Two threads that test one MPI request corrupt the heap: a request has one owner.
@@ -249,53 +251,3 @@ class Exchange:
             self._owner = me
         if self._owner != me:
             raise AssertionError(f"thread {me} polls an exchange that thread {self._owner} owns")
-
-
-class _Flows:
-    """Messages that wait until traffic allows them, peer by peer.
-
-    Args:
-        turn: flight and stage to which they belong.
-        peers: one entry a message that will be added.
-        traffic: of their direction; None for no limit.
-
-    Attributes:
-        left: messages that are not complete.
-    """
-
-    def __init__(self, turn: Turn, peers: Iterable[int], traffic: Traffic | None) -> None:
-        self._turn, self._traffic = turn, traffic
-        counts = Counter(peers)
-        self.left = counts.total()
-        self._parts = {peer: count / self.left for peer, count in counts.items()}
-        self._queues: dict[int, deque[Message]] = {}
-        if traffic is not None and self.left:
-            traffic.begin(turn, min(self._parts.values()))
-
-    def add(self, message: Message) -> None:
-        """Add a message."""
-        self._queues.setdefault(message.peer, deque()).append(message)
-
-    def release(self, go: Callable[[Message], None]) -> None:
-        """Start the messages that traffic allows now."""
-        for peer, queue in self._queues.items():
-            while queue and self._allows(peer, queue[0]):
-                go(queue.popleft())
-
-    def over(self, message: Message) -> None:
-        """Note that a message that was started is complete."""
-        self.left -= 1
-        if self._traffic is None:
-            return
-        self._traffic.give_back(self._turn, message.peer, message.data.nbytes)
-        if not self.left:
-            self._traffic.end(self._turn)
-
-    def waiting(self) -> list[Message]:
-        """The messages that have not been started."""
-        return [message for queue in self._queues.values() for message in queue]
-
-    def _allows(self, peer: int, message: Message) -> bool:
-        return self._traffic is None or self._traffic.take(
-            self._turn, peer, self._parts[peer], message.data.nbytes
-        )

@@ -1,6 +1,6 @@
 """MPI: how it is started and ended, a wire over its point-to-point, and messages of any length.
 
-No other module imports mpi4py. Three settings of Open MPI are changed, unless the user has set them
+No other module imports mpi4py. Two settings of Open MPI are changed, unless the user has set them
 (see ``TUNING``).
 """
 
@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import ConfigError, PeerLostError
 from gossip_hvd.failures.children import in_child, refuse_in_child
+from gossip_hvd.transport.pump import Pump
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -27,8 +28,6 @@ log = logging.getLogger("gossip_hvd")
 TUNING = {
     # No PUT: its control messages queue behind bulk data of the other direction.
     "OMPI_MCA_btl_tcp_flags": "9",
-    # Small socket buffers: urgent messages cannot overtake data that is already in them.
-    "OMPI_MCA_btl_tcp_sndbuf": "65536",
     # Waiting ranks yield their core, since several ranks often share one.
     "OMPI_MCA_mpi_yield_when_idle": "1",
 }
@@ -117,6 +116,7 @@ class MpiWire:
         largest: Any = MPI.COMM_WORLD.Get_attr(MPI.TAG_UB)
         self._largest_tag = int(largest)
         self._due: dict[int, _Due] = {}
+        self._pump = Pump(MPI)
 
     def send(self, peer: int, tag: int, data: Bytes) -> MPI.Request:
         """Start to send."""
@@ -143,6 +143,9 @@ class MpiWire:
         statuses: list[MPI.Status] = []
         try:
             done = self._mpi.Request.Testsome(handles, statuses) or []
+            if handles and not done:
+                self._pump()
+                done = self._mpi.Request.Testsome(handles, statuses) or []
             for position, status in zip(done, statuses, strict=False):
                 due = self._due.pop(id(handles[position]), None)
                 if due is not None and status.Get_count(self._mpi.BYTE) != due.nbytes:

@@ -31,8 +31,8 @@ from gossip_hvd.failures.children import off_in_children
 HEADER = struct.Struct("<qqq")
 """Channel, tag, and size of the data."""
 
-SEND_BUFFER = 1 << 16
-"""Bytes in the send buffer of a socket; few, since an urgent message must wait for all of them."""
+UNSENT = 1 << 19
+"""Bytes that may wait unsent in a socket; few, since an urgent message waits for all of them."""
 
 PROCESS_ENDED = (errno.ECONNRESET, errno.EPIPE)
 """Errors after which the other process has certainly ended; others may come from the network."""
@@ -142,7 +142,7 @@ class Links:
         """Add a connection to one more rank."""
         connection.setblocking(False)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT)
         with self._lock:
             self._connections[peer] = _Connection(connection)
             self._selector.register(connection, selectors.EVENT_READ, peer)

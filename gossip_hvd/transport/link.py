@@ -1,0 +1,55 @@
+"""What one rank's link carries, measured from the messages that arrive; no clock of its own.
+
+A link is busy if ``window`` bytes are in flight,
+
+    window = rate · (2 trip + QUEUE) ,
+
+where ``trip`` is the shortest time from a request to its message. The second trip lets the rate
+double from sample to sample; more would only wait in queues, in front of urgent messages. A late
+peer makes a link seem slower than it is, so a higher rate is believed at once, and a lower one
+little by little.
+"""
+
+from __future__ import annotations
+
+QUEUE = 0.025
+"""Seconds for which bytes may wait in queues; much longer than the time between two polls."""
+
+LONGEST_TRIP = 0.5
+"""Seconds; a message that takes longer has waited for its sender, not for the link."""
+
+KEPT = 0.75
+"""The part of the rate that is left after a sample in which the link was much slower."""
+
+
+class Link:
+    """The rate of a link, in samples of the time in which messages are awaited.
+
+    Attributes:
+        rate: bytes per second; 0 until something has arrived.
+    """
+
+    def __init__(self) -> None:
+        self.rate, self._trip = 0.0, LONGEST_TRIP
+        self._since, self._moved = 0.0, 0
+
+    @property
+    def window(self) -> int:
+        """Bytes in flight that keep it busy."""
+        return round(self.rate * (2 * self._trip + QUEUE))
+
+    def begin(self, now: float) -> None:
+        """Begin a sample."""
+        self._since, self._moved = now, 0
+
+    def arrived(self, nbytes: int, asked: float, now: float, *, last: bool) -> None:
+        """Count a message that was ``asked`` for at that time; ``last`` if no other is awaited."""
+        self._moved += nbytes
+        self._trip = min(self._trip, now - asked)
+        passed = now - self._since
+        # A whole window may arrive at once, so a sample lasts for several.
+        if passed >= 4 * (self._trip + QUEUE):
+            self.rate = max(self._moved / passed, KEPT * self.rate)
+            self.begin(now)
+        elif last:  # Slow links, too, let a short burst pass.
+            self.rate = max(self._moved / max(passed, QUEUE / 4), self.rate)
