@@ -79,6 +79,7 @@ def init(
     node_size: int | None = None,
     on_node_loss: str | None = None,
     packages: Sequence[str] = (),
+    facts: Mapping[str, object] | None = None,
 ) -> None:
     """Start MPI, find the nodes, and start a framework's Horovod; each adapter's ``init`` calls it.
 
@@ -94,6 +95,7 @@ def init(
         on_node_loss: ``"abort"`` or ``"continue"``; by default ``GOSSIP_HVD_ON_NODE_LOSS``, else
             ``"abort"``.
         packages: further packages that must have the same version on all ranks.
+        facts: settings of these packages that must be equal too, by their names in errors.
 
     Raises:
         ConfigError: if a setting cannot work, or differs between ranks.
@@ -125,7 +127,7 @@ def init(
         )
     new = [n for n in ("horovod", framework, *packages) if n not in _session.compared]
     if new:
-        _require_equal(_session.world, _session.lasting, versions(new))
+        _require_equal(_session.world, _session.lasting, {**(facts or {}), **versions(new)})
         _session.compared.update(new)
     if framework not in _session.frameworks:
         start_horovod(_session, framework, hvd, process_sets)
