@@ -137,8 +137,7 @@ def _record_down(value: Any) -> list[Any]:
 
 def _record(address: Any, values: Any) -> Any:
     kind = class_of(address)
-    known = _is_record(kind) and {f.name for f in dataclasses.fields(kind)}
-    if not known or not set(values) <= known:
+    if not _is_record(kind) or not set(values) <= {f.name for f in dataclasses.fields(kind)}:
         raise ValueError(f"{kind.__name__} is no dataclass of {sorted(values)}")
     made: Any = object.__new__(kind)
     for name, value in values.items():

@@ -21,8 +21,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from gossip_hvd.checkpoint import folder, job, manifest, tensors
+from gossip_hvd.checkpoint.content import Content, Tensor
 from gossip_hvd.checkpoint.folder import name_of
-from gossip_hvd.checkpoint.job import Content, Party, Tensor, newest, save, state_of
+from gossip_hvd.checkpoint.job import Party, newest, save, state_of
 from gossip_hvd.checkpoint.manifest import Manifest
 from gossip_hvd.checkpoint.tensors import Kind
 from gossip_hvd.errors import CheckpointError
@@ -126,7 +127,7 @@ class Member:
 
 def test_a_checkpoint_that_only_some_nodes_have_does_not_count_as_kept(tmp_path: Path) -> None:
     """Each node has its own disk. One node lost checkpoint 2, the other checkpoint 3."""
-    ranks, disks = Ranks(2), [tmp_path / "a", tmp_path / "b"]
+    ranks, disks = Ranks(2), [tmp_path / "disk0", tmp_path / "disk1"]
 
     def store(number: int, keep: int) -> None:
         ranks.each(lambda party, rank: save(party, disks[rank], content(number), keep))
@@ -152,7 +153,7 @@ def test_a_checkpoint_that_only_some_nodes_have_does_not_count_as_kept(tmp_path:
 def test_a_node_with_an_empty_disk_deletes_no_checkpoint_of_other_nodes(
     tmp_path: Path,
 ) -> None:
-    ranks, disks = Ranks(2), [tmp_path / "a", tmp_path / "b"]
+    ranks, disks = Ranks(2), [tmp_path / "disk0", tmp_path / "disk1"]
     for number in range(4):
         if number == 3:
             disks[1].rename(tmp_path / "unmounted")

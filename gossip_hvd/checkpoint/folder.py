@@ -94,7 +94,9 @@ class Draft:
         """Write the manifest, which makes the checkpoint a finished one."""
         # If nodes share a disk, each writes the same manifest, and the last one stays.
         draft = f"{MANIFEST}.node{self._node:04d}{DRAFT}"
-        data = np.frombuffer(whole.text(), np.uint8)
+        text = whole.text()
+        manifest.parse(text, whole.number)  # What cannot be read is not written.
+        data = np.frombuffer(text, np.uint8)
         with _opened(self._folder) as folder:
             with _created(folder, draft) as file:
                 _write(file, data, 0)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from gossip_hvd.checkpoint.job import Content, Tensor
+from gossip_hvd.checkpoint.content import Content, Tensor
 from gossip_hvd.kinds import COMMON, Kinds
 from gossip_hvd.trees import flatten
 
@@ -39,4 +39,4 @@ class Format:
         """
         tree, named = flatten(state, self.tensors, where, self.kinds)
         tensors = [self.to_saved(one.tensor, one.name) for one in named]
-        return Content(tree, [one.name for one in named], tensors)
+        return Content(tree, [one.name for one in named], tensors, self.from_saved, self.kinds)

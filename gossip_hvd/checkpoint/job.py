@@ -4,7 +4,8 @@ Each rank gives a tree and its tensors. The ranks of a node have mostly equal va
 generators, batch norm's statistics and the shares of a method's arrays differ. So a tensor that
 several ranks of a node have is written once. All ranks of a node write into one file; its first
 rank creates the file, reads it back and renames it. After each stage all ranks compare results: a
-full disk on one node is an error on every rank, and the unfinished checkpoint is deleted.
+full disk on one node is an error on every rank, and the unfinished checkpoint is deleted. Older
+checkpoints are deleted only when every rank has read its state from the new one.
 """
 
 from __future__ import annotations
@@ -12,23 +13,24 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from gossip_hvd import plain
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.checkpoint import folder, tensors
+from gossip_hvd.checkpoint import folder
+from gossip_hvd.checkpoint.content import Content, Tensor, lay_out, parts, read
+from gossip_hvd.checkpoint.directories import Directory, compare
 from gossip_hvd.checkpoint.folder import Draft, Reader
 from gossip_hvd.checkpoint.manifest import File, Manifest
-from gossip_hvd.checkpoint.tensors import Header, Kind
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.job.agreement import Gatherer, require_success
 from gossip_hvd.kinds import COMMON, Kinds
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.trees import tensors_in, unflatten
+from gossip_hvd.trees import unflatten
 
 log = logging.getLogger("gossip_hvd")
 
@@ -90,34 +92,6 @@ class Party:
         return self.together(what, action if self.leads else lambda: None)
 
 
-@dataclass(frozen=True)
-class Tensor:
-    """A tensor of any framework.
-
-    Attributes:
-        kind: its dtype and shape.
-        data: the bytes of its values.
-    """
-
-    kind: Kind
-    data: Bytes
-
-
-@dataclass(frozen=True)
-class Content:
-    """What one rank saves.
-
-    Attributes:
-        tree: the first result of ``trees.flatten``.
-        names: the names of the tree's tensors, by their number.
-        tensors: the tensors, by their number.
-    """
-
-    tree: Any
-    names: Sequence[str]
-    tensors: Sequence[Tensor]
-
-
 # Saving ----------------------------------------------------------------------------------------
 
 
@@ -134,12 +108,12 @@ def save(party: Party, directory: Path, content: Callable[[], Content], keep: in
         The folder of the new checkpoint.
 
     Raises:
-        CheckpointError: on every rank, if one of them cannot write; older checkpoints stay.
+        CheckpointError: on every rank, if one of them cannot write, could not restore what it has
+            written, or names another directory; older checkpoints stay.
     """
-    mine, seen = party.together(SAVE, lambda: (content(), folder.numbers(directory)))
-    last = str(max(seen, default=-1)).encode()
-    number = 1 + max(int(one) for one in party.world.allgather(last, SAVE))
-    header, places = _lay_out(_gathered(party, mine))
+    mine, seen = party.together(SAVE, lambda: (content().for_header(), Directory.of(directory)))
+    number, ranks = _next_number(party, seen), _gathered(party, mine)
+    header, places = party.together(SAVE, lambda: lay_out(ranks))
     draft = Draft(directory, number, party.node)
     pieces = (
         (header.places[name], mine.tensors[i].data) for i, name in places[party.place].items()
@@ -148,6 +122,7 @@ def save(party: Party, directory: Path, content: Callable[[], Content], keep: in
         party.leaders(SAVE, lambda: draft.create(header))
         party.together(SAVE, lambda: draft.write(pieces))
         found = party.leaders(SAVE, lambda: (draft.finish(), folder.finished(directory)))
+        party.together(SAVE, lambda: _read_back(party, directory, number, mine))
         files, everywhere = _files(party, found)
         whole = Manifest(number, party.cluster.nodes, files)
         party.leaders(SAVE, lambda: draft.commit(whole))
@@ -177,27 +152,22 @@ def _digest(data: Bytes) -> str:
     return hashlib.blake2b(data.data, digest_size=16).hexdigest()
 
 
-def _lay_out(ranks: Sequence[tuple[str, list[Any]]]) -> tuple[Header, list[dict[int, str]]]:
-    """The header of a node's file, and the name of every tensor that each rank writes into it."""
-    kinds: dict[str, Kind] = {}
-    known: dict[tuple[str, Kind], str] = {}
-    places: list[dict[int, str]] = []
-    texts = {}
-    for place, (tree, listed) in enumerate(ranks):
-        used, own = [], {}
-        for i, (name, dtype, shape, digest) in enumerate(listed):
-            kind = Kind(dtype, tuple(shape))
-            file_name = known.get((digest, kind)) if digest else None
-            if file_name is None:
-                file_name = name if place == 0 else f"rank{place}/{name}"
-                while file_name in kinds:  # The keys 1 and "1" give equal names.
-                    file_name += "'"
-                kinds[file_name], own[i] = kind, file_name
-                known[digest, kind] = file_name
-            used.append(file_name)
-        places.append(own)
-        texts[f"rank{place}"] = f'{{"tree": {tree}, "tensors": {json.dumps(used)}}}'
-    return tensors.lay_out(kinds.items(), texts), places
+def _next_number(party: Party, mine: Directory) -> int:
+    """The number of the new checkpoint, after a check that the ranks' directories fit together."""
+    texts = party.world.allgather(json.dumps(mine).encode(), SAVE)
+    every = [Directory(*json.loads(text)) for text in texts]
+    if (warning := compare(every, party.cluster)) and party.world.rank == 0:
+        log.warning("gossip_hvd: %s", warning)
+    return 1 + max(one.last for one in every)
+
+
+def _read_back(party: Party, directory: Path, number: int, mine: Content) -> None:
+    """Check that this rank could restore what it has written."""
+    try:
+        with closing(Reader(directory, number, party.node)) as reader:
+            mine.require_in(reader, party.place)
+    except CheckpointError as error:
+        raise CheckpointError(f"this state could not be restored: {error}") from None
 
 
 def _files(party: Party, found: tuple[File, list[int]] | None) -> tuple[tuple[File, ...], set[int]]:
@@ -320,34 +290,8 @@ def state_of(
     """
     reader = Reader(found.directory, found.whole.number, node)
     try:
-        tree, names = parts(reader.header, place)
+        tree, names = parts(reader, place)
         # Equal tensors were written once; each is read into memory of its own.
         return unflatten(tree, len(names), lambda i: make(read(reader, names[i])), kinds)
     finally:
         reader.close()
-
-
-def read(reader: Reader, name: str) -> Tensor:
-    """Read a tensor of a file."""
-    return Tensor(reader.header.places[name].kind, reader.read(name))
-
-
-def parts(header: Header, place: int) -> tuple[Any, list[str]]:
-    """A rank's tree, and the names of its tensors in the file.
-
-    Raises:
-        CheckpointError: if the file is damaged.
-    """
-    try:
-        entry = plain.entries(plain.parsed(header.texts.get(f"rank{place}", "")))
-        tree, listed = entry["tree"], plain.items(entry["tensors"])
-    except (KeyError, ValueError):
-        raise CheckpointError(f"the file has no valid state of rank {place} of its node.") from None
-    try:
-        names = [plain.text(name) for name in listed]
-    except ValueError:
-        names = [""]
-    if not set(names) <= set(header.places):
-        raise CheckpointError(f"the file lacks tensors of rank {place} of its node.")
-    tensors_in(tree, len(names))
-    return tree, names

@@ -11,7 +11,9 @@ from gossip_hvd import __version__, plain
 from gossip_hvd.errors import CheckpointError
 
 FORMAT = "gossip_hvd checkpoint"
-VERSION = 1
+VERSION = 2
+"""In version 1 every tree was in a header, and complex128 had a dtype that safetensors lacks."""
+
 LARGEST = 64_000_000
 """The most bytes of a manifest; real ones have some hundred for each node."""
 
@@ -81,10 +83,10 @@ def parse(data: bytes, number: int) -> Manifest:
         raise CheckpointError(f"its manifest is {error}.") from None
     if not isinstance(content, dict) or content.get("format") != FORMAT:
         raise CheckpointError("its manifest is not that of a gossip_hvd checkpoint.")
-    if content.get("version") != VERSION:
+    if content.get("version") not in range(1, VERSION + 1):
         raise CheckpointError(
             f"it is of format version {content.get('version')!r:.40}, written by "
-            f"{content.get('written_by')!r:.80}; this gossip_hvd reads version {VERSION}."
+            f"{content.get('written_by')!r:.80}; this gossip_hvd reads versions 1 to {VERSION}."
         )
     if content.get("number") != number:
         raise CheckpointError(f"its manifest is that of checkpoint {content.get('number')!r:.40}.")

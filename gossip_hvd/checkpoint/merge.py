@@ -5,33 +5,33 @@
 Every rank reads all files and adds in the same order in double precision, so all ranks get the same
 bits. Numbers and integer tensors are those of the first rank. In a node of L ranks, each rank has
 weight 1/L.
+
+Some values have no valid mean (``means``), and others mean something only together with them, as a
+scale with its codes. So such a layer, or such an optimizer, is the first rank's as a whole.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any
 
-import numpy as np
-
-from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.buffer.mixing import dtype_of
+from gossip_hvd.checkpoint.content import Tensor, parts, read
 from gossip_hvd.checkpoint.folder import Reader
-from gossip_hvd.checkpoint.job import Found, Tensor, parts, read
+from gossip_hvd.checkpoint.job import Found
+from gossip_hvd.checkpoint.means import Mean, mean_of
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.kinds import COMMON, Kinds
-from gossip_hvd.trees import tensors_in, unflatten
+from gossip_hvd.trees import unflatten
 
-FLOATING = {
-    "F16": "float16",
-    "BF16": "bfloat16",
-    "F32": "float32",
-    "F64": "float64",
-    "C64": "complex64",
-    "C128": "complex128",
-}
-"""The dtypes that are averaged, by safetensors' names."""
+log = logging.getLogger("gossip_hvd")
+
+Keys = tuple[str, ...]
+"""The way from the root of a branch to one of its values."""
+
+NAMED = 3
+"""The most layers and optimizers that a warning names."""
 
 
 class Merge:
@@ -48,6 +48,7 @@ class Merge:
     def __init__(self, found: Found, kinds: Kinds = COMMON) -> None:
         nodes = found.whole.nodes
         self._kinds = kinds
+        self._unmerged: list[str] = []
         self._sizes = [len(ranks) for ranks in nodes]
         with ExitStack() as opened:
             self._readers = []
@@ -56,7 +57,7 @@ class Merge:
                 opened.callback(reader.close)
                 self._readers.append(reader)
             self._ranks = [
-                (node, *parts(reader.header, place))
+                (node, *parts(reader, place))
                 for node, reader in enumerate(self._readers)
                 for place in range(self._sizes[node])
             ]
@@ -77,69 +78,168 @@ class Merge:
             where: keys from the root of the state.
             make: converts a tensor to the framework's type.
         """
-        node, tree, names = self._ranks[0]
-        reader = self._readers[node]
-        part = _part(tree, where)
-        return unflatten(part, len(names), lambda i: make(read(reader, names[i])), self._kinds)
+        return self._state(where, {}, make)
 
-    def mean(
-        self, where: Sequence[str], masses: Sequence[float], make: Callable[[Tensor], Any]
+    def model(
+        self,
+        where: Sequence[str],
+        masses: Sequence[float],
+        make: Callable[[Tensor], Any],
+        layer_of: Callable[[str], str],
     ) -> Any:
-        """A part of the state, with its tensors averaged over the nodes.
+        """A model's state, averaged over the nodes layer by layer.
 
         Args:
             where: keys from the root of the state.
             masses: the mass of each rank's node; over the nodes, their sum is the number of nodes.
             make: converts a tensor to the framework's type.
+            layer_of: the name of the layer to which a key of the model's state belongs.
 
         Raises:
             CheckpointError: if the nodes have different tensors there.
         """
-        every = [_tensors(_part(tree, where), names) for _, tree, names in self._ranks]
-        if len({len(names) for names in every}) > 1:
-            raise CheckpointError(f"the nodes' {'/'.join(where)} cannot be merged: they differ.")
-        counts = [
-            mass / (self._sizes[node] * len(self._sizes))
-            for mass, (node, _, _) in zip(masses, self._ranks, strict=True)
-        ]
-        _, tree, names = self._ranks[0]
-        rows = iter(zip(*every, strict=True))
-        return unflatten(
-            _part(tree, where),
-            len(names),
-            lambda _: make(self._mean(next(rows), counts)),
-            self._kinds,
-        )
+        means = self._means(where, masses)
+        layers: dict[str, dict[Keys, Mean]] = {}
+        for keys, mean in means.items():
+            layers.setdefault(layer_of(keys[0]), {})[keys] = mean
+        for name, its in layers.items():
+            if (why := _invalid(its)) and any(mean.averaged for mean in its.values()):
+                self._unmerged.append(f"{name or 'the model itself'} ({why})")
+                for keys in its:
+                    del means[keys]
+        return self._state(where, means, make)
+
+    def optimizer(self, where: Sequence[str], make: Callable[[Tensor], Any]) -> Any:
+        """An optimizer's state: the mean if it is kept element by element, else the first rank's.
+
+        Args:
+            where: keys from the root of the state.
+            make: converts a tensor to the framework's type.
+        """
+        means: dict[Keys, Mean] = {}
+        why = self._mismatch(where) or self._other_numbers(where)
+        if not why:
+            means = self._means(where, [1.0] * len(self._ranks))
+            why = _invalid(means) or _factored(means)
+        if why:
+            self._unmerged.append(f"{' '.join(where).strip()} ({why})")
+        return self._state(where, {} if why else means, make)
+
+    def warn(self) -> None:
+        """Say what was not averaged, and why."""
+        if self._unmerged:
+            more = len(self._unmerged) - NAMED
+            log.warning(
+                "gossip_hvd: the mean over the nodes would not be valid for %s%s. There every node "
+                "starts from the values of rank 0.",
+                ", ".join(self._unmerged[:NAMED]),
+                f" and {more} more" if more > 0 else "",
+            )
 
     def close(self) -> None:
         """Close all files."""
         self._opened.close()
 
-    def _mean(self, names: Sequence[str], counts: Sequence[float]) -> Tensor:
-        """The mean of one tensor; ranks that share a tensor in their node's file read it once."""
-        total: dict[tuple[int, str], float] = {}
-        for (node, _, _), name, count in zip(self._ranks, names, counts, strict=True):
-            total[node, name] = total.get((node, name), 0.0) + count
-        kinds = {self._readers[node].header.places[name].kind for node, name in total}
-        if len(kinds) > 1:
-            raise CheckpointError(f"{names[0]} cannot be merged: it is {kinds} on the nodes.")
-        (node, name), *_ = total
-        first = read(self._readers[node], name)
-        if first.kind.dtype not in FLOATING:
-            return first
-        dtype = dtype_of(FLOATING[first.kind.dtype])
-        mean = np.zeros(first.data.nbytes // dtype.itemsize, np.result_type(dtype, np.float64))
-        for (node, name), count in total.items():
-            mean += count * self._values(node, name, dtype)
-        return Tensor(first.kind, mean.astype(dtype).view(np.uint8))
+    def _tensors(self, where: Sequence[str]) -> Iterator[tuple[int, dict[Keys, str]]]:
+        """For each rank its node, and the names that the tensors of a branch have in its file."""
+        for node, tree, names in self._ranks:
+            yield node, {keys: names[i] for i, keys in _numbered(_part(tree, where)).items()}
 
-    def _values(self, node: int, name: str, dtype: np.dtype[Any]) -> Bytes:
-        return self._readers[node].read(name).view(dtype).astype(np.result_type(dtype, np.float64))
+    def _mismatch(self, where: Sequence[str]) -> str:
+        """Which tensor the ranks do not all have with one dtype and shape; empty if none."""
+        first, *others = (
+            {(keys, self._readers[node].header.places[name].kind) for keys, name in names.items()}
+            for node, names in self._tensors(where)
+        )
+        odd = [keys for theirs in others for keys, _ in first ^ theirs]
+        return f"{'/'.join(min(odd))} is not of one dtype and shape on all nodes" if odd else ""
+
+    def _other_numbers(self, where: Sequence[str]) -> str:
+        """Which plain number of a parameter's state differs, such as a scale; empty if none."""
+        first, *others = (
+            {
+                (keys, repr(value))
+                for keys, value in _leaves(_part(tree, where))
+                if isinstance(value, float) and "state" in keys and keys[-1] != "step"
+            }
+            for _, tree, _ in self._ranks
+        )
+        odd = [keys for theirs in others for keys, _ in first ^ theirs]
+        return f"the number {'/'.join(min(odd))} differs" if odd else ""
+
+    def _means(self, where: Sequence[str], masses: Sequence[float]) -> dict[Keys, Mean]:
+        """The means of a branch's tensors; those that the ranks of a node share are read once."""
+        if why := self._mismatch(where):
+            raise CheckpointError(f"the nodes' {' '.join(where).strip()} cannot be merged: {why}.")
+        weights: dict[Keys, dict[tuple[int, str], float]] = {}
+        for (node, names), mass in zip(self._tensors(where), masses, strict=True):
+            weight = mass / (self._sizes[node] * len(self._sizes))
+            for keys, name in names.items():
+                its = weights.setdefault(keys, {})
+                its[node, name] = its.get((node, name), 0.0) + weight
+        return {
+            keys: mean_of(self._read(*next(iter(its))), ((its[t], self._read(*t)) for t in its))
+            for keys, its in weights.items()
+        }
+
+    def _state(
+        self, where: Sequence[str], means: Mapping[Keys, Mean], make: Callable[[Tensor], Any]
+    ) -> Any:
+        """A part of the first rank's state, with these means in place of its tensors."""
+        node, tree, names = self._ranks[0]
+        part = _part(tree, where)
+        known = {i: means[keys].tensor for i, keys in _numbered(part).items() if keys in means}
+        return unflatten(
+            part,
+            len(names),
+            lambda i: make(known.get(i) or self._read(node, names[i])),
+            self._kinds,
+        )
+
+    def _read(self, node: int, name: str) -> Tensor:
+        return read(self._readers[node], name)
 
 
-def _tensors(tree: Any, names: Sequence[str]) -> list[str]:
-    """The names of a branch's tensors, in order."""
-    return [names[i] for i in tensors_in(tree, len(names))]
+def _invalid(means: Mapping[Keys, Mean]) -> str:
+    """Why one of these means is not valid; empty if all are."""
+    found = (f"{'/'.join(keys)} holds {m.invalid}" for keys, m in means.items() if m.invalid)
+    return next(found, "")
+
+
+def _factored(means: Mapping[Keys, Mean]) -> str:
+    """Which parameter's state has scales, factors or bases; empty if none has.
+
+    The mean of their product is not the product of their means. They are told by their shapes: what
+    is kept element by element has one shape, and lies directly in the parameter's state.
+    """
+    forms: dict[Keys, tuple[int, tuple[int, ...]]] = {}
+    for keys, mean in means.items():
+        if mean.averaged and "state" in keys and keys[-1] != "step":
+            parameter = keys[: keys.index("state") + 2]
+            form = len(keys), mean.tensor.kind.shape
+            if forms.setdefault(parameter, form) != form:
+                return f"{'/'.join(parameter)} is not kept element by element"
+    return ""
+
+
+def _leaves(tree: Any, keys: Keys = ()) -> Iterator[tuple[Keys, Any]]:
+    """The plain values of a checked tree, and ``{"tensor": number}`` for each tensor."""
+    if not isinstance(tree, dict) or "tensor" in tree:
+        yield keys, tree
+        return
+    ((kind, inner),) = tree.items()
+    if kind not in ("dict", "list", "tuple"):
+        yield from _leaves(inner, keys)
+        return
+    for key, value in inner if kind == "dict" else enumerate(inner):
+        # The keys 1 and "1" must differ.
+        name = repr(key) if isinstance(key, str) and key.isdecimal() else str(key)
+        yield from _leaves(value, (*keys, name))
+
+
+def _numbered(tree: Any) -> dict[int, Keys]:
+    """Where each tensor of a tree is. Nodes may have the same keys in different orders."""
+    return {value["tensor"]: keys for keys, value in _leaves(tree) if isinstance(value, dict)}
 
 
 def _part(tree: Any, where: Sequence[str]) -> Any:

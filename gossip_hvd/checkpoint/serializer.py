@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
+from gossip_hvd.checkpoint.content import Tensor
 from gossip_hvd.checkpoint.format import Format
-from gossip_hvd.checkpoint.job import Tensor
 from gossip_hvd.checkpoint.tensors import Kind
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.trees import unflatten

@@ -4,7 +4,8 @@
     N bytes      JSON: {"__metadata__": {name: text}, name: {"dtype", "shape", "data_offsets"}}
     the rest     the tensors' bytes, without gaps, little endian
 
-Every number in a header is checked before it is used.
+Every number in a header is checked before it is used. The format's own library writes a file from
+one process that holds all tensors; here the ranks of a node write their parts at the same time.
 Format: https://github.com/huggingface/safetensors#format.
 """
 
@@ -23,13 +24,16 @@ ITEMSIZE = {
     **dict.fromkeys(("I16", "U16", "F16", "BF16"), 2),
     **dict.fromkeys(("I32", "U32", "F32"), 4),
     **dict.fromkeys(("I64", "U64", "F64", "C64"), 8),
-    "C128": 16,  # an extension of ours
+    "C128": 16,  # not of the format: see PAIRS
 }
 """Bytes of an element, by safetensors' name of the dtype."""
 
 LARGEST_HEADER = 100_000_000
 MOST_DIMENSIONS = 64
 METADATA = "__metadata__"
+
+PAIRS = "complex128:"
+"""A text with this before a tensor's name says that its pairs of F64 are complex numbers."""
 
 
 @dataclass(frozen=True)
@@ -81,7 +85,11 @@ class Header:
 
 
 def lay_out(kinds: Iterable[tuple[str, Kind]], texts: Mapping[str, str]) -> Header:
-    """Make the header of a file that has these tensors one after the other, without gaps."""
+    """Make the header of a file that has these tensors one after the other, without gaps.
+
+    Raises:
+        CheckpointError: if the format allows no header that is so long.
+    """
     entries: dict[str, Any] = {METADATA: dict(texts)}
     starts, end = {}, 0
     for name, kind in kinds:
@@ -91,10 +99,18 @@ def lay_out(kinds: Iterable[tuple[str, Kind]], texts: Mapping[str, str]) -> Head
             "shape": list(kind.shape),
             "data_offsets": [end, stop],
         }
+        if kind.dtype == "C128":
+            entries[name] |= {"dtype": "F64", "shape": [*kind.shape, 2]}
+            entries[METADATA][PAIRS + name] = "real, imaginary"
         starts[name] = Place(kind, end)
         end = stop
     text = json.dumps(entries).encode()
     text += b" " * (-len(text) % 8)
+    if len(text) > LARGEST_HEADER:
+        raise CheckpointError(
+            f"the {len(starts)} tensors of this node need a header of {len(text)} bytes, and "
+            f"safetensors allows {LARGEST_HEADER}: stack small tensors into larger ones."
+        )
     data = len(text).to_bytes(8, "little") + text
     places = {name: Place(p.kind, p.start + len(data)) for name, p in starts.items()}
     return Header(dict(texts), places, data, len(data) + end)
@@ -111,7 +127,8 @@ def header_length(first: bytes, nbytes: int) -> int:
         CheckpointError: if the file is smaller than its header.
     """
     length = int.from_bytes(first, "little")
-    if len(first) != 8 or length > min(LARGEST_HEADER, nbytes - 8):
+    # Version 1 wrote headers above LARGEST_HEADER too.
+    if len(first) != 8 or length > nbytes - 8:
         raise CheckpointError(f"a file of {nbytes} bytes cannot have a header of {length}.")
     return 8 + length
 
@@ -138,6 +155,8 @@ def parse(data: bytes, nbytes: int) -> Header:
     places, end = {}, len(data)
     for name, entry in entries.items():
         kind = _kind(entry)
+        if PAIRS + name in texts:
+            kind = Kind("C128", kind.shape[:-1])
         offsets = [end - len(data), end - len(data) + kind.nbytes]
         if entry["data_offsets"] != offsets:
             raise CheckpointError(f"the header's tensors leave gaps or overlap, at {name[:80]!r}.")

@@ -21,7 +21,8 @@ import numpy as np
 import torch
 
 from gossip_hvd.checkpoint import job
-from gossip_hvd.checkpoint.job import RESTORE, Content, Found, Party
+from gossip_hvd.checkpoint.content import Content
+from gossip_hvd.checkpoint.job import RESTORE, Found, Party
 from gossip_hvd.checkpoint.merge import Merge
 from gossip_hvd.checkpoint.together import with_all_ranks
 from gossip_hvd.errors import CheckpointError, ConfigError
@@ -91,8 +92,8 @@ def save_checkpoint(
         The folder of this checkpoint.
 
     Raises:
-        CheckpointError: on every rank, if one cannot write, or has a value whose type could not be
-            restored; the message names its place. Older checkpoints stay unchanged.
+        CheckpointError: on every rank, if one cannot write, names another directory, or has a value
+            that could not be restored. Older checkpoints stay unchanged.
         ConfigError: for ``keep`` below 1.
 
     Example:
@@ -219,16 +220,22 @@ def _mean(found: Found, models: Mapping[str, Any], optimizers: Mapping[str, Any]
     try:
         gossip = files.plain(["gossip"])
         masses = _masses(gossip)
-        return {
-            "model": {n: files.mean(["model", n], masses, from_saved) for n in models},
-            "optimizer": {
-                n: files.mean(["optimizer", n], [1.0] * len(masses), from_saved) for n in optimizers
-            },
+        state = {
+            "model": {n: files.model(["model", n], masses, from_saved, _layer_of) for n in models},
+            "optimizer": {n: files.optimizer(["optimizer", n], from_saved) for n in optimizers},
             "gossip": {n: s.get("round") for n, s in gossip[0].items() if isinstance(s, dict)},
             "extra": files.first(["extra"], from_saved),
         }
     finally:
         files.close()
+    if session.current().world.rank == 0:
+        files.warn()
+    return state
+
+
+def _layer_of(key: str) -> str:
+    """The module to which an entry of a ``state_dict`` belongs, with its parametrizations."""
+    return key.rpartition(".")[0].partition("parametrizations.")[0].removesuffix(".")
 
 
 def _masses(gossip: list[Any]) -> list[float]:

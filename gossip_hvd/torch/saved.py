@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import torch
 
+from gossip_hvd.checkpoint.content import Tensor
 from gossip_hvd.checkpoint.format import Format
-from gossip_hvd.checkpoint.job import Tensor
 from gossip_hvd.checkpoint.tensors import Kind
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.torch.operations.values import KINDS, TENSORS, on_the_host

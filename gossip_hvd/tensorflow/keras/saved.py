@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 
 from gossip_hvd.buffer.mixing import Array, dtype_of
+from gossip_hvd.checkpoint.content import Tensor
 from gossip_hvd.checkpoint.format import Format
-from gossip_hvd.checkpoint.job import Tensor
 from gossip_hvd.checkpoint.tensors import Kind
 from gossip_hvd.errors import CheckpointError
 

@@ -8,7 +8,7 @@ numbers. ``gossip_hvd.checkpoint`` writes the files.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +16,8 @@ import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.checkpoint import job
-from gossip_hvd.checkpoint.job import RESTORE, Content, Found, Party
+from gossip_hvd.checkpoint.content import Content
+from gossip_hvd.checkpoint.job import RESTORE, Found, Party
 from gossip_hvd.checkpoint.merge import Merge
 from gossip_hvd.checkpoint.together import with_all_ranks
 from gossip_hvd.errors import CheckpointError, ConfigError
@@ -194,7 +195,9 @@ class GossipCheckpoint(Callback):
                 return None
             # If nodes may be lost, no one of them can rely on an exchange that was in flight.
             same = session.current().lasting is None and found.fits(party.cluster)
-            state = party.together(RESTORE, lambda: _state(party, found) if same else _mean(found))
+            state = party.together(
+                RESTORE, lambda: _state(party, found) if same else _mean(found, self._layers())
+            )
             party.together(RESTORE, lambda: self._load(state["variables"], found))
             return found, state, same
 
@@ -241,6 +244,11 @@ class GossipCheckpoint(Callback):
         every = [*self.model.variables, *self.model.optimizer.variables]
         return list({id(v): v for v in every}.values())
 
+    def _layers(self) -> dict[str, str]:
+        """By the number of each variable, its layer's name. The optimizer counts as one layer."""
+        paths = {id(v): v.path.rpartition("/")[0] or v.path for v in self.model.variables}
+        return {str(i): paths.get(id(v), "optimizer") for i, v in enumerate(self._variables())}
+
 
 def _has_trained(gossip: Any) -> bool:
     """Whether ``fit`` begins again in a running job, because a node has joined."""
@@ -260,7 +268,7 @@ def _foreign(found: Found) -> CheckpointError:
     return CheckpointError(f"{found.path} was not written by GossipCheckpoint.")
 
 
-def _mean(found: Found) -> dict[str, Any]:
+def _mean(found: Found, layers: Mapping[str, str]) -> dict[str, Any]:
     """The mean of all saved states, for nodes other than those that saved."""
     files = Merge(found)
     try:
@@ -268,10 +276,13 @@ def _mean(found: Found) -> dict[str, Any]:
         if not all(one is None or (isinstance(one, dict) and "mass" in one) for one in gossip):
             raise _foreign(found)
         masses = [1.0 if one is None else float(one["mass"]) for one in gossip]
-        return {
+        state = {
             "epoch": files.first(["epoch"], from_saved),
             "gossip": gossip[0],
-            "variables": files.mean(["variables"], masses, from_saved),
+            "variables": files.model(["variables"], masses, from_saved, lambda i: layers.get(i, i)),
         }
     finally:
         files.close()
+    if session.current().world.rank == 0:
+        files.warn()
+    return state
