@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from rows import ROWS, simulation
 
-from gossip_hvd.adapter.rounds import Rounds
+from gossip_hvd.adapter.model import Model
 from gossip_hvd.engine.calendar import Calendar, Event
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.flight import Flight
@@ -74,12 +74,12 @@ def told(method: Method, log: list[str]) -> Method:
     return made
 
 
-class Program(Rounds):
-    """An adapter whose engine takes turns with those of the other node."""
+class Program(Model):
+    """A model whose engine takes turns with those of the other node."""
 
     def __init__(self, engine: Engine, others: list[Steps], log: list[str]) -> None:
         self.engine, self.method, self._others, self._log = engine, engine.method, others, log
-        self._record = engine.seat.record
+        self._record, self.skipped = engine.seat.record, 0
         terminator = SimpleNamespace(stepped=lambda: log.append("completed"))
         self.session = SimpleNamespace(scope="node", terminator=terminator)  # type: ignore[assignment]
 
@@ -87,7 +87,7 @@ class Program(Rounds):
         self._log.append("aside")
         self.engine.defer()
 
-    def _run(self, steps: Steps) -> None:
+    def run(self, steps: Steps) -> None:
         for turn, _ in enumerate(steps):
             for other in self._others:
                 next(other, None)
@@ -124,13 +124,13 @@ def orders(case: str) -> list[str]:
         if event in ("step", "skip"):
             program.reduced()
         if event == "step":
-            program.stepping()
-            program.stepped()
-            program.completed()
+            program.before_step()
+            program.after_step()
+            program.count_step()
         elif event == "replace":
-            program.replaced()
+            first.restart()
         elif event != "skip":
-            program._run(getattr(first, event)())
+            program.run(getattr(first, event)())
         lines.append(f"{event}: {', '.join(log)}")
         log.clear()
     return lines

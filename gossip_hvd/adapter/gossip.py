@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from operator import attrgetter
 from typing import Any
 
-from gossip_hvd.adapter.rounds import Rounds
+from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.engine.consensus import copy_of_weights, mean_over_nodes, squared_distance
 from gossip_hvd.engine.progress import Steps
@@ -13,35 +15,78 @@ from gossip_hvd.engine.state import begin_at, checked, plain_state, set_state
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job.agreement import require_agreement, require_success
 from gossip_hvd.membership.engine import LastingEngine
+from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import WEIGHTS
 
 
-class Gossip(Rounds):
+class _OldName(property):
+    """A member that has moved: it still works, and ``dir(optimizer.gossip)`` does not show it."""
+
+
+def forward(front: type, path: str, *same: str, **renamed: str) -> None:
+    """Let names that a front had in earlier versions lead to the members at this path of it."""
+    for old, new in (*zip(same, same, strict=True), *renamed.items()):
+        setattr(front, old, _OldName(attrgetter(path + new)))
+
+
+class Gossip:
     """The gossip of one model on this rank: ``optimizer.gossip``.
 
     Its methods are for the time between two training steps. All ranks must call them together,
-    except ``state_dict``. For its arguments and attributes see ``Rounds``.
+    except ``state_dict``.
     """
+
+    _model: Model
+
+    def __dir__(self) -> list[str]:
+        kind = type(self)
+        return [n for n in super().__dir__() if not isinstance(getattr(kind, n, None), _OldName)]
+
+    @property
+    def method(self) -> Method:
+        """How the nodes train together."""
+        return self._model.method
+
+    @property
+    def options(self) -> EngineOptions:
+        """The options that all methods have, such as ``timing``."""
+        return self._model.options
 
     @property
     def round(self) -> int:
         """Number of rounds of gossip so far; the next round has this number."""
-        return self.engine.number
+        return self._model.engine.number
 
     @property
     def bytes_sent(self) -> int:
         """Bytes that this rank has sent to other nodes."""
-        return self.engine.seat.record.bytes_sent
+        return self._model.engine.seat.record.bytes_sent
 
     @property
     def bytes_shared(self) -> int:
         """Bytes that this rank has sent to other ranks of its node, not counting gradients."""
-        return self.engine.seat.record.bytes_shared
+        return self._model.engine.seat.record.bytes_shared
 
     @property
     def layout(self) -> Layout:
         """The model's tensors in the order in which they are sent, and its segments."""
-        return self.engine.seat.layout
+        return self._model.engine.seat.layout
+
+    def drain(self) -> None:
+        """Run all rounds that are due, and merge the exchange in flight; all ranks must call.
+
+        Afterwards the weights do not change until the next step.
+
+        Example:
+            >>> def finish_exchange(optimizer):  # on all ranks
+            ...     optimizer.gossip.drain()
+        """
+        self._model.drain()
+
+    def close(self) -> None:
+        """Finish all rounds and stop, as ``hvd.shutdown`` does for every model; on all ranks."""
+        self.drain()
+        self._model.engine.close()
 
     def state_dict(self, *, drain: bool = False) -> dict[str, Any]:
         """The state of this rank's gossip, for a checkpoint.
@@ -61,12 +106,12 @@ class Gossip(Rounds):
             >>> def state_of(optimizer):  # each rank saves its own
             ...     return {"gossip": optimizer.gossip.state_dict()}
         """
-        self.session.notices.knows()
-        if drain or self.options.staleness or self.session.lasting is not None:
+        self._model.session.notices.knows()
+        if drain or self.options.staleness or self._model.session.lasting is not None:
             self.drain()
         else:
-            self.pay()
-        return plain_state(self.engine)
+            self._model.run_overdue()
+        return plain_state(self._model.engine)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a state of ``state_dict``; all ranks must call, each with its own.
@@ -84,11 +129,11 @@ class Gossip(Rounds):
             >>> def resume(optimizer, saved):  # on all ranks, after model and optimizer
             ...     optimizer.gossip.load_state_dict(saved["gossip"])
         """
-        what, world = "load_state_dict", self.session.world
-        self.session.require_abort("gossip.load_state_dict")
+        what, world = "load_state_dict", self._model.session.world
+        self._model.session.require_abort("gossip.load_state_dict")
         saved, failure = None, ""
         try:
-            saved = checked(state, self.engine)
+            saved = checked(state, self._model.engine)
         except CheckpointError as error:
             failure = str(error)
         require_success(world, what, failure)
@@ -99,8 +144,8 @@ class Gossip(Rounds):
         except ConfigError as error:
             raise CheckpointError(str(error)) from None
         # The exchange in flight belongs to the old weights, not to those that were loaded.
-        self._run(self.engine.discard())
-        set_state(self.engine, saved)
+        self._model.run(self._model.engine.discard())
+        set_state(self._model.engine, saved)
 
     def begin_at(self, number: int) -> None:
         """Continue the method's schedule at a round, after a resume without ``load_state_dict``.
@@ -118,11 +163,11 @@ class Gossip(Rounds):
             >>> def resume(optimizer, saved_round):  # on all ranks
             ...     optimizer.gossip.begin_at(saved_round)
         """
-        if isinstance(self.engine, LastingEngine):
-            self.engine.require_later(number)
-        self._run(self.engine.discard())
-        begin_at(self.engine, number)
-        self.session.notices.levels()
+        if isinstance(self._model.engine, LastingEngine):
+            self._model.engine.require_later(number)
+        self._model.run(self._model.engine.discard())
+        begin_at(self._model.engine, number)
+        self._model.session.notices.levels()
 
     def average_parameters(self) -> None:
         """Replace the weights on all nodes by their mean, with equal bits; all ranks must call.
@@ -133,9 +178,9 @@ class Gossip(Rounds):
             >>> def merge(optimizer):  # on all ranks, before an evaluation
             ...     optimizer.gossip.average_parameters()
         """
-        self._run(self.engine.average(WEIGHTS))
-        self.session.notices.knows()
-        self.session.notices.levels()
+        self._model.run(self._model.engine.average(WEIGHTS))
+        self._model.session.notices.knows()
+        self._model.session.notices.levels()
 
     def consensus_distance(self) -> float:
         """How much the nodes' weights differ; all ranks must call.
@@ -149,14 +194,21 @@ class Gossip(Rounds):
             ...     if hvd.rank() == 0:
             ...         print(f"consensus distance {distance:.3g}")
         """
-        mean = {}
+        model, mean = self._model, {}
 
         def measure() -> Steps:
-            memory = copy_of_weights(self.engine)
-            yield from mean_over_nodes(self.engine, memory)
+            memory = copy_of_weights(model.engine)
+            yield from mean_over_nodes(model.engine, memory)
             mean[WEIGHTS] = memory[WEIGHTS]
 
-        self._run(self.engine.together(measure))
-        square = squared_distance(self.engine, mean[WEIGHTS])
-        total = self.session.world.sum([square], "consensus_distance")[0]
-        return float((total / len(self.session.cluster.nodes)) ** 0.5)
+        model.run(model.engine.together(measure))
+        square = squared_distance(model.engine, mean[WEIGHTS])
+        total = model.session.world.sum([square], "consensus_distance")[0]
+        return float((total / len(model.session.cluster.nodes)) ** 0.5)
+
+
+forward(Gossip, "_model.", "session", "engine", "key", "merging", "broken", "delegated", "slots")
+forward(Gossip, "_model.", "build", "reduced", "run_owed", "break_off", meet="meet_new_nodes")
+forward(Gossip, "_model.", stepping="before_step", stepped="after_step", completed="count_step")
+forward(Gossip, "_model.", pay="run_overdue", payments="skipped")
+forward(Gossip, "_model.engine.", "learn", "poll", replaced="restart", stop="close")

@@ -15,7 +15,6 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from gossip_hvd.adapter.registry import running
-from gossip_hvd.adapter.rounds import Rounds
 from gossip_hvd.engine.progress import Steps, drive
 from gossip_hvd.engine.state import fingerprint
 from gossip_hvd.errors import ConfigError, NoJobError
@@ -100,7 +99,7 @@ class Joining:
         self._view = view
         self._lasting.operations.show(view)
         for model in _models():
-            model.meet()
+            model.meet_new_nodes()
         joined = view.joined != previous.joined
         if joined:
             self._session.observe_new_nodes()
@@ -215,9 +214,9 @@ def _poll_models() -> None:
     See ``progress="hooks"``.
     """
     for model in _models():
-        model.poll()
+        model.engine.poll()
 
 
 def _models() -> list[Any]:
     """The models that exchange weights."""
-    return [model for model in running() if isinstance(model, Rounds)]
+    return [adapter.model for adapter in running()]

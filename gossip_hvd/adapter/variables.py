@@ -16,9 +16,10 @@ from typing import Any
 
 from gossip_hvd.adapter.framework import ABSENT, Framework, NodeAverage
 from gossip_hvd.adapter.gossip import Gossip
+from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.names import comparable
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.adapter.registry import everywhere
+from gossip_hvd.adapter.registry import everywhere, register, run_all_owed
 from gossip_hvd.adapter.same_variables import require_same_variables, unique_names
 from gossip_hvd.buffer.blocks import BlockFinder, Segments, layout_of
 from gossip_hvd.buffer.memory import Memory
@@ -41,6 +42,7 @@ class VariablesGossip(Gossip):
         owner: what reports gradients: ``"optimizer"`` or ``"tape"``.
 
     Attributes:
+        model: runs the rounds.
         framework: the framework of the variables.
         how: how gradients are averaged over the node.
         seconds: time that training steps have spent in rounds, including waits.
@@ -64,8 +66,9 @@ class VariablesGossip(Gossip):
             "segments": segments if not callable(segments) else "a function",
             "framework": framework.name,
         }
-        super().__init__(current, method, options, facts)
-        self.merging = (
+        run_all_owed()
+        self.model = self._model = Model(current, method, options, facts)
+        self.model.merging = (
             "callbacks=[hvd.callbacks.GossipCallback()] in fit, or "
             "hvd.average_variables(model.weights)"
             if owner == "optimizer"
@@ -76,14 +79,14 @@ class VariablesGossip(Gossip):
         self.optimizer: Callable[[], Any] = lambda: None
         process_set = current.process_sets[framework.name]
         factor = current.cluster.gradient_scale(current.node)
-        if self.delegated:
+        if self.model.delegated:
             all_ranks = framework.hvd.global_process_set
             process_set, factor = all_ranks if current.world.size > 1 else None, 1.0
         self.how = replace(
             how,
             factor=how.factor * factor,
             process_set=process_set,
-            prefix=self.key.replace(".", "_"),
+            prefix=self.model.key.replace(".", "_"),
         )
         self._places: dict[object, int] = {}
         self._variables: list[Any] = []
@@ -104,18 +107,18 @@ class VariablesGossip(Gossip):
     def active(self) -> bool:
         """Whether there are rounds to run, beside the average over the node."""
         # A graph that is traced while this node is alone must also run when others have joined.
-        alone = self.session.lasting is None and self.begun and self.engine.alone
-        return self.begun and not self.delegated and not alone
+        alone = self.model.session.lasting is None and self.begun and self.model.engine.alone
+        return self.begun and not self.model.delegated and not alone
 
     @property
     def merged(self) -> bool:
         """Whether all nodes have equal weights: no round has run since they were made equal."""
         exact = not self.active or self.method.name == "allreduce"
-        return exact or self.engine.number == self._merged_at
+        return exact or self.model.engine.number == self._merged_at
 
     @merged.setter
     def merged(self, value: bool) -> None:
-        self._merged_at = self.engine.number if value else -1
+        self._merged_at = self.model.engine.number if value else -1
 
     def average_parameters(self) -> None:
         """Replace the weights on all nodes by their mean, with equal bits; all ranks must call.
@@ -195,7 +198,7 @@ class VariablesGossip(Gossip):
         """
         if not named:
             raise ConfigError("this optimizer has no variables to train.")
-        for other in everywhere(self.session.world, "the optimizer's variables"):
+        for other in everywhere(self.model.session.world, "the optimizer's variables"):
             if isinstance(other, VariablesGossip) and any(other.trains(v) for _, v in named):
                 if other._owner != self._owner:
                     raise ConfigError(
@@ -213,7 +216,7 @@ class VariablesGossip(Gossip):
         kinds = [(tuple(v.shape), f.dtype) for f, (_, v) in zip(fields, named, strict=True)]
         segments = [(span.start, span.stop) for span in layout.segments]
         what, names = f"the {self._owner}'s variables", [name for name, _ in named]
-        require_same_variables(self.session.world, what, names, kinds, segments=segments)
+        require_same_variables(self.model.session.world, what, names, kinds, segments=segments)
         by_name = dict(zip(unique, (v for _, v in named), strict=True))
         ordered = self._variables = [by_name[each.name] for each in layout.fields]
         words = dict(zip(unique, comparable(unique), strict=True))
@@ -223,11 +226,12 @@ class VariablesGossip(Gossip):
         ]
         self._places = {self.framework.key(v): i for i, v in enumerate(ordered)}
         tensors: dict[str, Sequence[Any]] = {WEIGHTS: ordered}
-        for slot in self.slots:
+        for slot in self.model.slots:
             found = (history or {}).get(slot, {})
             tensors.setdefault(slot, [found.get(self.framework.key(v)) for v in ordered])
         self._memory = self.framework.memory(layout, tensors)
-        self.build(layout, self._memory)
+        self.model.build(layout, self._memory)
+        register(self)
 
     # Parts of a training step; each may be traced into a graph ------------------------------------
 
@@ -275,7 +279,7 @@ class VariablesGossip(Gossip):
             The gradients and their variables, with those that were added.
         """
         alone = self.how.process_set is None and not self._averages_everywhere
-        if alone or self.session.world.size == 1:
+        if alone or self.model.session.world.size == 1:
             return list(gradients), list(variables)
         places = [self._places[self.framework.key(v)] for v in variables]
         given = dict(zip(places, gradients, strict=True))
@@ -309,7 +313,8 @@ class VariablesGossip(Gossip):
     def _highest(self, mine: list[int]) -> list[int]:
         """The highest kind of each gradient over the ranks that average it, without Horovod."""
         # Nodes of one rank do not call this, unless gradients are averaged over all nodes.
-        ranks = self.session.world if self._averages_everywhere else self.session.siblings
+        current = self.model.session
+        ranks = current.world if self._averages_everywhere else current.siblings
         every = ranks.allgather(bytes(mine), "which gradients there are")
         self._in_order = self._in_order or len(set(every)) > 1
         columns = list(zip(*every, strict=True))
@@ -341,13 +346,13 @@ class VariablesGossip(Gossip):
         started = time.monotonic()
         self._finish_others()
         self._learn(*rate)
-        self.reduced()
-        self.stepping()
+        self.model.reduced()
+        self.model.before_step()
         self.seconds += time.monotonic() - started
 
     def _finish_others(self) -> None:
         """Merge what others exchange of the same variables, or it would be merged twice."""
-        busy = [other for other in self._others if other.active and other.engine.in_flight]
+        busy = [other for other in self._others if other.active and other.model.engine.in_flight]
         for other in busy:
             other.drain()
         if busy:
@@ -359,15 +364,15 @@ class VariablesGossip(Gossip):
         self._finish_others()
         self._learn(*numbers)
         if not self._acts_before:
-            self.reduced()
-        self.stepped()
+            self.model.reduced()
+        self.model.after_step()
         self.seconds += time.monotonic() - started
 
     def _learn(self, rate: float | None = None, loss: float | None = None) -> None:
         if rate is not None:
-            self.engine.learn(float(rate))
+            self.model.engine.learn(float(rate))
         if loss is not None:
-            self.engine.loss = float(loss)
+            self.model.engine.loss = float(loss)
 
     @property
     def _acts_before(self) -> bool:

@@ -134,7 +134,7 @@ def gossip_of(variables: Sequence[Any]) -> VariablesGossip:
         >>> hvd.gossip_of([weight]) is optimizer.gossip
         True
     """
-    for gossip in reversed(list(running())):
+    for gossip in reversed(running()):
         if isinstance(gossip, VariablesGossip) and any(gossip.trains(v) for v in variables):
             return gossip
     raise ConfigError(
@@ -195,7 +195,7 @@ def finish_exchanges(variables: Sequence[Any] = ()) -> None:
     for gossip in everywhere(session.current().world, "finish exchanges"):
         if isinstance(gossip, VariablesGossip) and gossip.begun:
             if gossip.trains_only(variables):
-                gossip.replaced()
+                gossip.model.engine.restart()
             gossip.drain()
 
 

@@ -7,7 +7,7 @@ import torch
 from gossip_hvd.adapter.registry import everywhere
 from gossip_hvd.job import session
 from gossip_hvd.torch.operations.tensors import array_of
-from gossip_hvd.torch.training.gossip import TorchGossip
+from gossip_hvd.torch.training.events import trainings
 
 
 def average_parameters(model: torch.nn.Module, *, buffers: bool = False) -> None:
@@ -27,14 +27,12 @@ def average_parameters(model: torch.nn.Module, *, buffers: bool = False) -> None
     """
     current = session.current()
     parameters = list(model.parameters())
-    trainers = [
-        gossip
-        for gossip in everywhere(current.world, "average_parameters")
-        if isinstance(gossip, TorchGossip) and any(gossip.trains(p) for p in parameters)
-    ]
-    rest: list[torch.Tensor] = [p for p in parameters if not any(g.trains(p) for g in trainers)]
-    for gossip in trainers:
-        gossip.average_parameters()
+    every = trainings(everywhere(current.world, "average_parameters"))
+    trainers = [one for one in every if not one.parameters.exchanged.isdisjoint(parameters)]
+    exchanged = {p for one in trainers for p in one.parameters.exchanged}
+    rest: list[torch.Tensor] = [p for p in parameters if p not in exchanged]
+    for training in trainers:
+        training.model.run(training.model.engine.average())
     rest += list(model.buffers()) if buffers else []
     current.notices.knows()
     current.notices.levels()

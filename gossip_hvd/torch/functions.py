@@ -15,7 +15,7 @@ from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.torch.operations.handles import begin, synchronize
 from gossip_hvd.torch.operations.process_sets import ProcessSet, global_process_set
 from gossip_hvd.torch.operations.state import broadcast_bytes, broadcast_state, broadcast_tensors
-from gossip_hvd.torch.training.gossip import TorchGossip
+from gossip_hvd.torch.training.events import Training
 
 T = TypeVar("T")
 Tensors = Mapping[str, Any] | Iterable[Any]
@@ -93,10 +93,10 @@ def broadcast_parameters(params: Tensors, root_rank: int) -> None:
     facts = {f"tensor {n!r}": f"{tuple(t.shape)} {t.dtype}" for n, t in tensors}
     facts["the number of tensors"] = str(len(tensors))
     places = {tensor.data_ptr() for _, tensor in tensors}
-    for gossip in everywhere(_Gatherer(), "broadcast_parameters.models"):
-        if isinstance(gossip, TorchGossip) and gossip.lies_in(places):
-            gossip.replaced()
-        gossip.drain()
+    for adapter in everywhere(_Gatherer(), "broadcast_parameters.models"):
+        if isinstance(adapter, Training) and adapter.parameters.lie_in(places):
+            adapter.model.engine.restart()
+        adapter.model.drain()
     require_agreement(_Gatherer(), "broadcast_parameters", facts)
     values = [tensor for _, tensor in tensors]
     broadcast_tensors(values, root_rank, "broadcast_parameters", global_process_set)

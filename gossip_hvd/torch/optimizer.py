@@ -20,13 +20,12 @@ from gossip_hvd.torch.training.arguments import (
     ReductionOptions,
     groups_of,
     named_of,
+    refuse_ascent,
     refuse_searches,
     require_sense,
 )
 from gossip_hvd.torch.training.bundles import Named
 from gossip_hvd.torch.training.gossip import TorchGossip
-from gossip_hvd.torch.training.late_changes import refuse_ascent
-from gossip_hvd.torch.training.resumed import watch_for_resume
 
 
 def DistributedOptimizer(  # noqa: N802 - Horovod's name
@@ -113,10 +112,9 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     refuse_ascent(optimizer, chosen)
     if type(optimizer).__name__ != "SGD":
         current.notices.uneven(current.cluster, chosen.name)
+    offered = given_names or []
     with _collector_paused():
-        gossip = TorchGossip(current, optimizer, named, reduction, engine_options, chosen, segments)
-    gossip.offered = given_names or []
-    watch_for_resume(optimizer, gossip)
+        TorchGossip(current, optimizer, named, reduction, engine_options, chosen, segments, offered)
     current.notices.begins(chosen.name, engine_options.timing, given("METHOD", method))
     return optimizer
 

@@ -54,7 +54,7 @@ def job(steps, timing, check=None):
         model(torch.ones(4, 20)).square().mean().backward()
         optimizer.step()
     optimizer.gossip.drain()
-    wire = optimizer.gossip._wire
+    wire = optimizer.gossip.engine.seat.wire
     assert not wire._due, "unfinished receives"
     late = resources()
     hvd.shutdown()

@@ -44,7 +44,7 @@ def check_succession(me: Rank, old: str, options: dict[str, Any]) -> None:
     optimizer = wrapped(model, torch.optim.Adam(model.parameters(), lr=0.01), **options)
     fresh.load_state_dict(copy.deepcopy(model.state_dict()))
     alone = wrapped(fresh, torch.optim.Adam(fresh.parameters(), lr=0.01), **options)
-    assert {gossip.key for gossip in running()} == {optimizer.gossip.key, alone.gossip.key}
+    assert {one.model.key for one in running()} == {optimizer.gossip.key, alone.gossip.key}
     steps(me, model, optimizer, 3)
     steps(me, fresh, alone, 3)
     for one in (optimizer, alone):
@@ -133,7 +133,7 @@ def test_parameters_that_are_added_leave_their_optimizer(me: Rank) -> None:
         for step in range(5):
             if step == 2:
                 one.add_param_group({"params": list(head.parameters())})
-                assert list(running()) == [one.gossip]
+                assert [each.model.key for each in running()] == [one.gossip.key]
                 assert not hasattr(two, "gossip")
             plain(whole, one, *batch(me.rank, step, torch.float64, 5, 3))
             assert_nodes_equal(me, whole)

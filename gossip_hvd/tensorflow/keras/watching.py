@@ -113,14 +113,14 @@ def _notice(what: str, model: Any, *args: Any, **kwargs: Any) -> None:
         return
     gossip = _gossip_of(model)
     if gossip is not None and not gossip.merged:
-        gossip.session.notices.uses(what, MERGE)
+        gossip.model.session.notices.uses(what, MERGE)
 
 
 def _replaced(model: Any, *args: Any, **kwargs: Any) -> None:
     """The program has set other weights: what is in flight belongs to the old ones."""
     gossip = _gossip_of(model)
     if gossip is not None:
-        gossip.replaced()
+        gossip.model.engine.restart()
 
 
 ADJUSTING = 100
@@ -136,7 +136,7 @@ def _set(model: Any, *args: Any, **kwargs: Any) -> None:
         return
     before, _set_at[gossip] = _set_at.get(gossip), gossip.round
     if before is None or gossip.round - before > ADJUSTING:
-        gossip.replaced()
+        gossip.model.engine.restart()
 
 
 _traced: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()

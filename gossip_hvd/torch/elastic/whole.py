@@ -9,7 +9,7 @@ import torch
 
 from gossip_hvd.adapter.registry import running
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.torch.training.gossip import TorchGossip
+from gossip_hvd.torch.training.events import trainings
 
 MARKS = ("_wrapped_by_lr_sched", "_with_counter")
 """How PyTorch's schedules mark the method whose calls they count; the second up to 2.4."""
@@ -26,11 +26,11 @@ def require_whole(values: Sequence[Any]) -> None:
     """
     modules = [value for value in values if isinstance(value, torch.nn.Module)]
     held = {id(parameter) for module in modules for parameter in module.parameters()}
-    for gossip in running():
-        if not isinstance(gossip, TorchGossip) or (optimizer := gossip._optimizer()) is None:
+    for training in trainings(running()):
+        if (optimizer := training.found()) is None:
             continue
         missing = []
-        if not held.issuperset(map(id, gossip.names)):
+        if not held.issuperset(map(id, training.parameters.names)):
             missing.append("the model")
         if not any(value is optimizer for value in values):
             missing.append("the optimizer")

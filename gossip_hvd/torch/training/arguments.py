@@ -1,4 +1,4 @@
-"""Horovod's arguments of ``DistributedOptimizer``, checked with Horovod's own sentences."""
+"""The arguments of ``DistributedOptimizer``: checked, in Horovod's own words, and compared."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Any
 import horovod.torch as horovod
 import torch
 
+from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.collectives.reductions import OF_A_NODE, reduction
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import Method
@@ -108,28 +109,6 @@ def named_of(
     return _once((name, p) for name, p in named if id(p) in mine)
 
 
-def refuse_unknown(optimizer: torch.optim.Optimizer, known: set[int]) -> None:
-    """Refuse a step that would train parameters which neither averaging nor gossip knows.
-
-    Args:
-        optimizer: about to step.
-        known: ids of the parameters that are averaged and gossiped, by whatever optimizer.
-
-    Raises:
-        ConfigError: names the place of the first such parameter.
-    """
-    for g, group in enumerate(optimizer.param_groups):
-        if known.issuperset(map(id, group["params"])):
-            continue
-        for i, p in enumerate(group["params"]):
-            if id(p) not in known:
-                raise ConfigError(
-                    f"parameter {i} of group {g}, {tuple(p.shape)}, came into param_groups after "
-                    "DistributedOptimizer: its gradient is not averaged, its weights are not "
-                    "gossiped. Use optimizer.add_param_group, or wrap a new optimizer."
-                )
-
-
 def refuse_searches(
     optimizer: torch.optim.Optimizer, method: Method, scope: str, nodes: int
 ) -> None:
@@ -146,6 +125,15 @@ def refuse_searches(
             "step: nodes would not make equally many evaluations, and their rounds would not "
             "meet. It works with one node, with method='none', and with method='allreduce' in "
             "init(horovod_scope='world'), which is Horovod's own."
+        )
+
+
+def refuse_ascent(optimizer: torch.optim.Optimizer, method: Method) -> None:
+    """Raise ConfigError if the optimizer maximizes and the method expects that it minimizes."""
+    if method.early_rate and any(group.get("maximize") for group in optimizer.param_groups):
+        raise ConfigError(
+            f"method {method.name!r} computes with the step x − γ g, and an optimizer with "
+            "maximize=True takes x + γ g: minimize the negative loss, or use another method."
         )
 
 
@@ -177,3 +165,26 @@ def groups_of(named: Sequence[Named], num_groups: int, groups: Any) -> tuple[tup
     if len(flat) != len(set(flat)):
         raise ValueError("A parameter can only appear once in groups.")
     return named_groups
+
+
+def compared(
+    named: Sequence[Named], reduction: ReductionOptions, segments: Segments
+) -> dict[str, object]:
+    """Settings by name, each of which must have the same text on every rank."""
+    facts: dict[str, object] = {
+        "reduction": reduction,
+        "segments": segments if not callable(segments) else "a function",
+        "the number of parameters": len(named),
+        "the devices of parameters": _devices(p for _, p in named),
+    }
+    for name, p in named:
+        facts[f"parameter {name!r}"] = f"{tuple(p.shape)} {p.dtype} grad={p.requires_grad}"
+    # What is matched by place (an optimizer's state, bundles, the address space) needs it.
+    return facts | {f"the name of parameter {i}": name for i, (name, _) in enumerate(named)}
+
+
+def _devices(parameters: Iterable[torch.Tensor]) -> str:
+    """How parameters are spread, whatever a rank's devices are called: ``"0 0 1"`` over two."""
+    seen: dict[torch.device, int] = {}
+    places = [seen.setdefault(p.device, len(seen)) for p in parameters]
+    return " ".join(map(str, places)) if len(seen) > 1 else "one"

@@ -15,7 +15,11 @@ from typing import Any
 import torch
 
 from gossip_hvd.adapter.registry import forget
-from gossip_hvd.torch.training.retired import restore, retire
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.job import session
+
+_retired: weakref.WeakKeyDictionary[torch.optim.Optimizer, Any] = weakref.WeakKeyDictionary()
+"""Optimizers that have lost all parameters to another, with the hook that refuses their steps."""
 
 
 class Attachment:
@@ -37,7 +41,8 @@ class Attachment:
         number: int,
         on_parameters: Sequence[dict[int, Any]],
     ) -> None:
-        restore(optimizer)
+        if (refusal := _retired.pop(optimizer, None)) is not None:
+            refusal.remove()
         self._optimizer, self._hooks = weakref.ref(optimizer), hooks
         # Not the values: they hold what holds this.
         self._ours = {name: id(value) for name, value in attributes.items()}
@@ -58,7 +63,8 @@ class Attachment:
         optimizer = self._optimizer()
         if optimizer is None:
             return
-        retire(optimizer)
+        if optimizer not in _retired:
+            _retired[optimizer] = optimizer.register_step_pre_hook(_refuse)
         for name, ours in self._ours.items():
             if id(vars(optimizer).get(name)) == ours:  # else somebody has replaced it since
                 delattr(optimizer, name)
@@ -94,3 +100,12 @@ def _off(number: int, on_parameters: Iterable[dict[int, Any]]) -> None:
     for hooks in on_parameters:
         while hooks:
             hooks.popitem()[1].remove()
+
+
+def _refuse(*_: Any) -> None:
+    if session.is_initialized():
+        raise ConfigError(
+            "a later DistributedOptimizer has taken over all parameters of this optimizer, so its "
+            "steps would neither average gradients nor gossip. Call DistributedOptimizer with it "
+            "again before it steps, or step the later one."
+        )

@@ -6,190 +6,142 @@ import contextlib
 import functools
 import math
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import horovod.torch as horovod
 import torch
 
-from gossip_hvd.adapter.gossip import Gossip
+from gossip_hvd.adapter.model import Callbacks, Model
+from gossip_hvd.adapter.registry import Adapter, everywhere, register, running
+from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Calls
-from gossip_hvd.torch.training.arguments import ReductionOptions, refuse_unknown
+from gossip_hvd.job.session import current
+from gossip_hvd.torch.training.arguments import ReductionOptions
+from gossip_hvd.torch.training.attachment import Attachment, with_it
 from gossip_hvd.torch.training.bundles import Named
+from gossip_hvd.torch.training.history import steps_of
 from gossip_hvd.torch.training.late_changes import refuse_late_changes
 from gossip_hvd.torch.training.loss import NodeLoss
+from gossip_hvd.torch.training.parameters import TrainedParameters, refuse_abandoned, refuse_unknown
 from gossip_hvd.torch.training.reduction import NodeReduction
-from gossip_hvd.torch.training.retired import refuse_abandoned
-from gossip_hvd.torch.training.shadows import NEXT, STEPPED, Shadows
+from gossip_hvd.torch.training.shadows import SKIPPED, STEPPED, UNUSED, Shadows
 from gossip_hvd.torch.training.steps import Closure, StepHooks
+from gossip_hvd.torch.training.weak import weakly
 
 
-class Trained(Gossip):
-    """What reductions and steps need to know of an optimizer's gossip; see ``TorchGossip``."""
-
-    names: dict[torch.Tensor, str]
-    known: set[int]
-    payments: int
-    shadows: Shadows
-
-    def rebuild(self) -> None:
-        """Make the engine anew if parameters were frozen or unfrozen."""
-        raise NotImplementedError
-
-
-class TrainingEvents:
-    """Listens to an optimizer's reductions and steps, and tells its gossip what to do.
-
-    Args:
-        gossip: the optimizer's; it keeps this.
-        optimizer: whose steps these are.
-        named: every parameter with its name.
-        options: of the reduction.
+class Training:
+    """The adapter of PyTorch: tells a model about the reductions and steps of its optimizer.
 
     Attributes:
+        model: runs the rounds.
+        found: gives the optimizer; weak, so that a dropped one is gone at once on every rank.
+        parameters: those that the optimizer trains.
+        shadows: the ranks of this node that are out of data.
         reduction: averages gradients over the node.
         loss: the mean of what the ranks of the node report.
     """
 
     def __init__(
         self,
-        gossip: Trained,
+        model: Model,
         optimizer: torch.optim.Optimizer,
         named: Sequence[Named],
         options: ReductionOptions,
+        segments: Segments,
     ) -> None:
-        # Weak, so that a dropped optimizer is gone at once on every rank.
-        self._owner, self._found = weakref.ref(gossip), weakref.ref(optimizer)
+        self.model, self.found = model, weakref.ref(optimizer)
+        self.parameters = TrainedParameters(model, optimizer, named, segments)
+        layout = self.parameters.layout()  # It may be refused: then older optimizers lose nothing.
+        _take_over(self.parameters.names)
+        self.parameters.build(layout)
+        self.shadows = Shadows(model, self.parameters.names, self.found)
+        session, key = model.session, model.key
+        self._may_resume = model.method.phased and not (session.world.rank or model.engine.alone)
         self._skipping = False
         self._rates_before: list[float] = []  # learning rates when backward ended
         self._number = 0  # of the latest reduction, counted over all models
-        session, key = gossip.session, gossip.key
-        process_set, ranks, scale = _reducers(gossip, options.op)
+        process_set, ranks, scale = _reducers(model, options.op)
         self._reductions = Calls(f"{key} gradients")
         session.watch.activity.calls.add(self._reductions)
         siblings = functools.partial(session.waits_for, ranks, calls=self._reductions)
         self.loss = NodeLoss(f"{key}.loss", process_set, siblings)
         self.reduction = NodeReduction(named, options, process_set, scale, key, siblings, self)
         self._steps = StepHooks(optimizer, self)
+        model.adapter = Callbacks(
+            step_is_over=weakly(self._step_is_over),
+            keeps_weights=weakly(self._keeps_weights),
+            before_rounds=weakly(self._before_rounds),
+            after_rounds=weakly(self.parameters.remember),
+        )
+        register(self)
 
-    @property
-    def depth(self) -> int:
-        """How many steps of the optimizer are under way: 1 inside of one, 0 outside."""
-        return self._steps.depth
+    # The events of a step, in their order ------------------------------------------------------
 
-    @property
-    def hooks(self) -> Sequence[Any]:
-        """Handles of the hooks on the optimizer."""
-        return self._steps.handles
-
-    @contextlib.contextmanager
-    def skip_synchronize(self) -> Iterator[None]:
-        """Within it, a step reduces no gradients: ``synchronize`` has been called before."""
-        before, self._skipping = self._skipping, True
-        try:
-            yield
-        finally:
-            self._skipping = before
-
-    # Reductions ------------------------------------------------------------------------------
-
-    def reduction_begins(self) -> None:
-        """See ``reduction.Listener``."""
-        gossip = self._gossip
-        gossip.engine.seat.record.mark("reduce")
+    def reducing(self) -> None:
+        """This rank's gradients are on their way to the node; before any wait."""
+        model = self.model
+        model.engine.seat.record.mark("reduce")
         self._reductions.begun += 1
-        gossip.shadows.skip(NEXT)
-        if gossip.method.needs_loss:
+        self.shadows.skip(UNUSED)
+        if model.method.needs_loss:
             self.loss.begin()
-        if not gossip.delegated:  # Those steps are Horovod's to follow; not all ranks make them.
-            self._number = gossip.session.operations.step(gossip.key)
+        if not model.delegated:  # Those steps are Horovod's to follow; not all ranks make them.
+            self._number = model.session.operations.step(model.key)
 
-    def reduction_ends(self) -> None:
-        """See ``reduction.Listener``."""
-        gossip = self._gossip
-        gossip.rebuild()
-        if not gossip.delegated:
-            paying = self.depth == 0 and gossip.engine.calendar.overdue
-            gossip.shadows.meet(self._number, paying)
-        if gossip.method.needs_rate:
+    def reduced(self) -> None:
+        """The node has averaged its gradients."""
+        model = self.model
+        self.parameters.rebuild()
+        if not model.delegated:
+            overdue = not self._steps.in_step() and model.engine.calendar.overdue
+            self.shadows.find_leader(self._number, overdue)
+        if model.method.needs_rate:
             self._rates_before = self._rates()
-            gossip.learn(self._rates_before)
-        if gossip.method.needs_loss:
+            model.engine.learn(self._rates_before)
+        if model.method.needs_loss:
             self._hear_loss()
-        gossip.reduced()
-        gossip.shadows.pending = gossip.shadows.leader is not None
+        self.parameters.notice_load()
+        model.reduced()
+        self.shadows.pending = self.shadows.leader is not None
 
-    def _rates(self) -> list[float]:
-        """The learning rate of every field."""
-        groups = self._optimizer.param_groups
-        by_id = {id(p): float(group["lr"]) for group in groups for p in group["params"]}
-        # Zero for one that the program has taken out of the groups: it is not trained.
-        by_name = {name: by_id.get(id(p), 0.0) for p, name in self._gossip.names.items()}
-        return [by_name[field.name] for field in self._gossip.layout.fields]
-
-    def _hear_loss(self) -> None:
-        engine, loss = self._gossip.engine, self.loss.mean()
-        if loss is None and engine.loss is None and self._gossip.shadows.following:
-            loss = math.nan  # A node that has never had data has no loss.
-        if loss is not None:
-            engine.loss = loss
-
-    def _check_step(self) -> None:
-        """Tell the method the rates of this step, which may have changed since backward."""
-        gossip = self._gossip
-        rates = self._rates() if gossip.method.needs_rate else []
-        if not (gossip.engine.alone or gossip.shadows.following):
-            refuse_late_changes(gossip.method, self._rates_before, rates)
-        if rates:
-            gossip.learn(rates)
-        self._rates_before = []
-
-    # Steps -----------------------------------------------------------------------------------
-
-    def step_begins(self, closure: Closure | None) -> Closure | None:
-        """See ``steps.Listener``."""
-        gossip = self._gossip
-        if closure is not None and "before_step" in gossip.method.hooks:
-            raise ConfigError(
-                f"method {gossip.method.name!r} prepares weights and gradients before the step, so "
-                "step(closure) cannot compute gradients inside it: call backward() before step()."
-            )
-        if torch._C._current_graph_task_id() != -1:
-            raise ConfigError(
-                "optimizer.step() inside backward, from a hook say: gradients are averaged when "
-                "backward is over. Call step() after backward()."
-            )
-        refuse_unknown(self._optimizer, gossip.known)
-        if len(gossip.known) > len(gossip.names):
-            refuse_abandoned(self._optimizer)
+    def before_step(self, closure: Closure | None) -> Closure | None:
+        """The optimizer is about to step; returns the closure that it is to call."""
+        model = self.model
+        self._refuse_wrong_step(closure)
         if closure is None and not self._skipping:
             self._synchronize()
-        gossip.payments = 0
-        self._check_step()
-        gossip.stepping()
-        return None if closure is None else self._settled(closure)
+        # The learning rates may have changed since backward.
+        rates = self._rates() if model.method.needs_rate else []
+        if not (model.engine.alone or self.shadows.following):
+            refuse_late_changes(model.method, self._rates_before, rates)
+        if rates:
+            model.engine.learn(rates)
+        self._rates_before = []
+        model.before_step()
+        if self._may_resume:
+            self._notice_resume()
+        return None if closure is None else self._synchronizing(closure)
 
-    def step_ends(self) -> None:
-        """See ``steps.Listener``."""
-        gossip = self._gossip
+    def after_step(self) -> None:
+        """The optimizer has stepped."""
         self.reduction.used()
-        gossip.shadows.settle(STEPPED)
-        gossip.stepped()
-        gossip.completed()
+        self.shadows.agree_on(STEPPED)
+        self.model.after_step()
+        self.model.count_step()
 
     def step_failed(self) -> None:
-        """See ``steps.Listener``; its round is run as that of a step that was skipped."""
-        gossip = self._gossip
-        if gossip.engine.step_failed():
-            gossip.break_off(
-                f"optimizer.step() raised after method {gossip.method.name!r} had prepared the "
+        """The step has raised; its round is run as that of a step that was skipped."""
+        if self.model.engine.step_failed():
+            self.model.break_off(
+                f"optimizer.step() raised after method {self.model.method.name!r} had prepared the "
                 "weights for it"
             )
 
     def follow(self) -> None:
         """Repeat a step of ranks that still have data, with gradients of zero; see ``join``."""
-        optimizer, shadows = self._found(), self._gossip.shadows
+        optimizer, shadows = self.found(), self.shadows
         if optimizer is None:
             return
         shadows.following = True
@@ -203,7 +155,7 @@ class TrainingEvents:
         finally:
             shadows.following = False
 
-    def _settled(self, closure: Closure) -> Closure:
+    def _synchronizing(self, closure: Closure) -> Closure:
         """The closure of a step; it may compute the rest of a window of passes, or a short one."""
         skipping = self._skipping
 
@@ -217,32 +169,157 @@ class TrainingEvents:
 
     def _synchronize(self) -> None:
         # If a rank of the node has joined, the node takes the leader's step.
-        self.reduction.synchronize(again=self._gossip.shadows.leader is None)
+        self.reduction.synchronize(again=self.shadows.leader is None)
 
-    @property
-    def _gossip(self) -> Trained:
-        gossip = self._owner()
-        assert gossip is not None, "it keeps this"
-        return gossip
+    def _rates(self) -> list[float]:
+        """The learning rate of every field."""
+        groups = self._optimizer.param_groups
+        by_id = {id(p): float(group["lr"]) for group in groups for p in group["params"]}
+        # Zero for one that the program has taken out of the groups: it is not trained.
+        by_name = {name: by_id.get(id(p), 0.0) for p, name in self.parameters.names.items()}
+        return [by_name[field.name] for field in self.model.engine.seat.layout.fields]
+
+    def _hear_loss(self) -> None:
+        engine, loss = self.model.engine, self.loss.mean()
+        if loss is None and engine.loss is None and self.shadows.following:
+            loss = math.nan  # A node that has never had data has no loss.
+        if loss is not None:
+            engine.loss = loss
+
+    def _refuse_wrong_step(self, closure: Closure | None) -> None:
+        model = self.model
+        if closure is not None and "before_step" in model.method.hooks:
+            raise ConfigError(
+                f"method {model.method.name!r} prepares weights and gradients before the step, so "
+                "step(closure) cannot compute gradients inside it: call backward() before step()."
+            )
+        if torch._C._current_graph_task_id() != -1:
+            raise ConfigError(
+                "optimizer.step() inside backward, from a hook say: gradients are averaged when "
+                "backward is over. Call step() after backward()."
+            )
+        refuse_unknown(self._optimizer, self.parameters.known)
+        if len(self.parameters.known) > len(self.parameters.names):
+            trained = {id(p) for one in trainings(running()) for p in one.parameters.names}
+            refuse_abandoned(self._optimizer, trained)
+
+    def _notice_resume(self) -> None:
+        """Warn if the optimizer has a history at its first step, and the method begins again."""
+        model, self._may_resume = self.model, False
+        if model.engine.number == 0 and (steps := steps_of(self._optimizer)) is not None:
+            model.session.notices.resumes(model.method.name, steps)
+
+    # What the model asks -----------------------------------------------------------------------
+
+    def _step_is_over(self) -> bool:
+        """A step that is under way may compute gradients itself; a led rank asks its leader."""
+        return self.shadows.overdue if self.shadows.led else not self._steps.in_step()
+
+    def _keeps_weights(self) -> bool:
+        """Outside of a step, a forward may have used them already."""
+        return not self._steps.in_step()
+
+    def _before_rounds(self) -> None:
+        self.shadows.agree_on(SKIPPED)
+        self.parameters.notice_load()
+
+    # What the optimizer is given ---------------------------------------------------------------
+
+    def attach(self, front: object) -> None:
+        """Give the optimizer Horovod's methods, and this front as ``optimizer.gossip``."""
+        optimizer, reduction = self._optimizer, self.reduction
+        loading = optimizer.register_load_state_dict_post_hook(weakly(self._after_load))
+        attributes = {
+            "gossip": front,
+            "zero_grad": with_it(optimizer, "zero_grad", before=self._before_zero_grad),
+            "add_param_group": with_it(optimizer, "add_param_group", after=self._adopt_last_group),
+            # Horovod's names; after all its passes a gradient is complete when backward returns.
+            "synchronize": reduction.synchronize,
+            "skip_synchronize": self._skip_synchronize,
+            "set_backward_passes_per_step": reduction.await_passes,
+            # Private there, yet Horovod's own tests read it.
+            "_parameter_names": self.parameters.names,
+        }
+        hooks, number = (*self._steps.handles, loading), self.model.number
+        on_parameters = (self.parameters.polling, reduction.hooked, reduction.weighing)
+        self._attachment = Attachment(optimizer, hooks, attributes, number, on_parameters)
+
+    @contextlib.contextmanager
+    def _skip_synchronize(self) -> Iterator[None]:
+        """Within it, a step reduces no gradients: ``synchronize`` has been called before."""
+        before, self._skipping = self._skipping, True
+        try:
+            yield
+        finally:
+            self._skipping = before
+
+    def _after_load(self, _: torch.optim.Optimizer) -> None:
+        """The program has loaded an older state of the optimizer, and perhaps older weights."""
+        self.reduction.await_passes()
+        if not self.shadows.copying:
+            self.parameters.state_loaded = True
+
+    def _before_zero_grad(self) -> None:
+        if self.model.run_overdue():
+            self.model.count_step()
+        self.reduction.used(cleared=True)
+
+    def _adopt_last_group(self) -> None:
+        given = self._optimizer.param_groups[-1]["params"]
+        new = [p for p in given if p not in self.parameters.names]
+        _take_over(new)
+        self.reduction.add(self.parameters.add(new))
+
+    def hand_over(self, ids: set[int], *, together: bool) -> None:
+        """Train these parameters no more, since another optimizer does.
+
+        Args:
+            ids: of the parameters.
+            together: whether all ranks call; else this rank alone still has this optimizer.
+        """
+        if together:
+            self.model.drain()
+        self.reduction.drop(ids)
+        self.parameters.drop(ids)
+        ended = self.model.session is not current()
+        if together and not ended and any(p.requires_grad for p in self.parameters.names):
+            self.parameters.build(self.parameters.layout())
+            return
+        self._attachment.remove()
+        self.model.engine.close()
 
     @property
     def _optimizer(self) -> torch.optim.Optimizer:
-        optimizer = self._found()
+        optimizer = self.found()
         assert optimizer is not None, "its hooks cannot outlive an optimizer"
         return optimizer
 
 
-def _reducers(gossip: Trained, op: Any) -> tuple[Any, Sequence[int], float]:
+def trainings(adapters: Iterable[Adapter]) -> list[Training]:
+    """Those of PyTorch's optimizers."""
+    return [adapter for adapter in adapters if isinstance(adapter, Training)]
+
+
+def _take_over(parameters: Iterable[torch.Tensor]) -> None:
+    """Take parameters over from optimizers that were wrapped before; on all ranks at once."""
+    together = everywhere(current().world, "DistributedOptimizer")
+    mine = set(map(id, parameters))
+    for older in trainings(running()):
+        if ids := mine.intersection(map(id, older.parameters.names)):
+            older.hand_over(ids, together=older in together)
+
+
+def _reducers(model: Model, op: Any) -> tuple[Any, Sequence[int], float]:
     """Who reduces gradients together.
 
     Returns:
         Horovod's process set, its world ranks, and the factor of every gradient.
     """
-    session = gossip.session
-    if gossip.delegated:
+    session = model.session
+    if model.delegated:
         return horovod.global_process_set, range(session.world.size), 1.0
     scale = session.cluster.gradient_scale(session.node)
     if op == horovod.Sum:
         # A sum counts ranks by itself; all-reduce then takes the mean of the nodes' sums.
-        scale = float(len(session.cluster.nodes)) if gossip.method.name == "allreduce" else 1.0
+        scale = float(len(session.cluster.nodes)) if model.method.name == "allreduce" else 1.0
     return session.process_sets["torch"], session.node_ranks, scale

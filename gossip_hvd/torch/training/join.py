@@ -18,8 +18,8 @@ from gossip_hvd.adapter.registry import running
 from gossip_hvd.errors import ConfigError, failing_as
 from gossip_hvd.job import session
 from gossip_hvd.torch.operations.process_sets import global_process_set
-from gossip_hvd.torch.training.gossip import TorchGossip
-from gossip_hvd.torch.training.shadows import PAID
+from gossip_hvd.torch.training.events import Training, trainings
+from gossip_hvd.torch.training.shadows import SKIPPED
 
 
 def join(device: int = -1) -> int:
@@ -49,34 +49,33 @@ def join(device: int = -1) -> int:
         last = int(horovod.join(device))
         current.operations.renumber()
         # Horovod leaves every rank with the weights of its own last step.
-        for gossip in running():
-            if isinstance(gossip, TorchGossip):
-                gossip.shadows.equalize(last, global_process_set)
+        for training in trainings(running()):
+            training.shadows.equalize(last, global_process_set)
         return last
     horovods = _join_horovod(device) if current.scope == "world" else None
-    gossips = {gossip.key: gossip for gossip in running() if isinstance(gossip, TorchGossip)}
-    for gossip in gossips.values():
-        gossip.shadows.skip(PAID)
+    by_key = {training.model.key: training for training in trainings(running())}
+    for training in by_key.values():
+        training.shadows.skip(SKIPPED)
     with failing_as(HorovodInternalError):
-        order = current.operations.join(lambda key: _follow(gossips, key))
+        order = current.operations.join(lambda key: _follow(by_key, key))
     last = order[-1]
     if horovods is not None:
         # Horovod's answer counts: it orders joins among its own operations.
         last = int(horovod.synchronize(horovods))
-    for gossip in gossips.values():
-        gossip.drain()
-        gossip.shadows.part([rank for rank in order if rank in current.node_ranks][-1])
+    for training in by_key.values():
+        training.model.drain()
+        training.shadows.part([rank for rank in order if rank in current.node_ranks][-1])
     return last
 
 
-def _follow(gossips: dict[str, TorchGossip], key: str) -> None:
+def _follow(by_key: dict[str, Training], key: str) -> None:
     """One step of an optimizer that some other rank still steps."""
-    if key not in gossips:
+    if key not in by_key:
         raise ConfigError(
             f"join: another rank still trains {key!r}, whose optimizer is gone on this rank. Keep "
             "optimizers until join() has returned, and call it before going on to another model."
         )
-    gossips[key].events.follow()
+    by_key[key].follow()
 
 
 def _is_horovods() -> bool:
@@ -86,7 +85,7 @@ def _is_horovods() -> bool:
         return False
     if len(current.cluster.nodes) == 1:
         return True
-    delegated = {gossip.delegated for gossip in running()}
+    delegated = {training.model.delegated for training in running()}
     if len(delegated) > 1:
         raise ConfigError(
             "join: some optimizers gossip and others reduce over the world, in scope 'world': a "

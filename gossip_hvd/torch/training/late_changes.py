@@ -18,15 +18,6 @@ from gossip_hvd.methods import Method
 SCALED_STEP = torch.amp.GradScaler.step.__code__
 
 
-def refuse_ascent(optimizer: torch.optim.Optimizer, method: Method) -> None:
-    """Raise ConfigError if the optimizer maximizes and the method expects that it minimizes."""
-    if method.early_rate and any(group.get("maximize") for group in optimizer.param_groups):
-        raise ConfigError(
-            f"method {method.name!r} computes with the step x − γ g, and an optimizer with "
-            "maximize=True takes x + γ g: minimize the negative loss, or use another method."
-        )
-
-
 def refuse_late_changes(method: Method, before: Sequence[float], now: Sequence[float]) -> None:
     """Refuse a step that a loss scaler takes, or with another learning rate than in backward.
 

@@ -30,10 +30,10 @@ PAUSED = sys.maxsize
 class Listener(Protocol):
     """Is told when a reduction begins and ends."""
 
-    def reduction_begins(self) -> None:
+    def reducing(self) -> None:
         """This rank's part of a reduction is under way; before any wait."""
 
-    def reduction_ends(self) -> None:
+    def reduced(self) -> None:
         """All gradients have been averaged over the node."""
 
 
@@ -214,7 +214,7 @@ class NodeReduction:
         asked = self._ask_kinds()
         self._launch_rest(but=self._unknown)
         if (listener := self._listener()) is not None:
-            listener.reduction_begins()
+            listener.reducing()
         if asked is not None:
             self._learn_kinds(*asked)
             self._launch_rest(but=set())
@@ -222,7 +222,7 @@ class NodeReduction:
             self._finish(launched)
         self._complete = True
         if (listener := self._listener()) is not None:
-            listener.reduction_ends()
+            listener.reduced()
 
     def _average_replaced(self) -> None:
         """Average again, if averaged gradients have grown, or the program has replaced them.

@@ -12,19 +12,18 @@ reduction before the others have confirmed that they know (see ``joining``).
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
 
-from gossip_hvd.adapter.gossip import Gossip
+from gossip_hvd.adapter.model import Model
 from gossip_hvd.methods.plan import MOMENTUM, VARIANCE
 from gossip_hvd.torch.operations.handles import begin
 from gossip_hvd.torch.operations.process_sets import node_process_set
 from gossip_hvd.torch.operations.state import broadcast_state
 
-STEPPED, PAID, NEXT = range(3)
+STEPPED, SKIPPED, UNUSED = range(3)
 """What became of a gradient: a step; a skipped step, whose round is run; nothing so far."""
 
 
@@ -32,34 +31,27 @@ class Shadows:
     """Which ranks of a node have data for one model, and which copy their steps.
 
     Args:
-        gossip: the model's.
+        model: runs the rounds.
         names: of the parameters that are trained now.
         optimizer: gives its optimizer.
 
     Attributes:
         following: whether this rank has joined.
         leader: world rank whose steps are copied; None where no rank has joined, or all have.
-        paying: whether the leader runs the round of a step that it has skipped.
+        overdue: whether the leader runs the round of a step that it has skipped.
         pending: whether the leader has yet to say what became of the last gradient.
         copying: whether the leader's state is being loaded, and not one of the program.
     """
 
     def __init__(
         self,
-        gossip: Gossip,
+        model: Model,
         names: Mapping[torch.Tensor, str],
         optimizer: Callable[[], torch.optim.Optimizer | None],
     ) -> None:
-        # Weak, as all that the gossip holds: a dropped one is gone at once on every rank.
-        self._owner, self._found, self._names = weakref.ref(gossip), optimizer, names
-        self.following = self.paying = self.pending = self.copying = False
+        self._model, self._found, self._names = model, optimizer, names
+        self.following = self.overdue = self.pending = self.copying = False
         self.leader: int | None = None
-
-    @property
-    def _gossip(self) -> Gossip:
-        gossip = self._owner()
-        assert gossip is not None, "it holds this"
-        return gossip
 
     def _optimizer(self) -> torch.optim.Optimizer:
         optimizer = self._found()
@@ -71,14 +63,14 @@ class Shadows:
         """Whether this rank copies the steps of another one."""
         return self.following and self.leader is not None
 
-    def meet(self, step: int, paying: bool) -> None:
+    def find_leader(self, step: int, overdue: bool) -> None:
         """At the end of each reduction: find out who leads, and with which learning rates.
 
         Args:
             step: the number of the reduction, counted over all models.
-            paying: whether this rank is about to run the round of a step that it has skipped.
+            overdue: whether this rank is about to run the round of a step that it has skipped.
         """
-        current = self._gossip.session
+        current = self._model.session
         ranks = current.node_ranks
         if not self.following and not current.operations.shadowed(step, ranks):
             return
@@ -95,13 +87,13 @@ class Shadows:
         before, self.leader = self.leader, busy[0] if busy else None
         if self.leader is not None:
             rates = [float(group.get("lr", 0.0)) for group in self._optimizer().param_groups]
-            first, *rates = self._told([float(paying), *rates])
-            self.paying = bool(first)
+            first, *rates = self._told([float(overdue), *rates])
+            self.overdue = bool(first)
             self._set_rates(rates)
         elif before is not None:
             self._renew(before)
 
-    def settle(self, what: int) -> int | None:
+    def agree_on(self, what: int) -> int | None:
         """Share what became of the last gradient: the leader's word holds.
 
         Args:
@@ -114,37 +106,36 @@ class Shadows:
             return None
         self.pending = False
         what = int(self._told([float(what)])[0])
-        if what == STEPPED and not self._gossip.engine.alone:
+        if what == STEPPED and not self._model.engine.alone:
             assert self.leader is not None
             if self.following:
-                self._gossip.stepping()
+                self._model.before_step()
             self.equalize(self.leader, node_process_set())
-            if {MOMENTUM, VARIANCE} & {*self._gossip.slots}:
+            if {MOMENTUM, VARIANCE} & {*self._model.slots}:
                 self._take_state(self.leader)
         return what
 
     def skip(self, what: int) -> int | None:
-        """As ``settle``, where this rank has not stepped; runs the round where that was said.
+        """As ``agree_on``, where this rank has not stepped; runs the round where that was said.
 
         The leader may be about to join while others go on: then too its word holds.
         """
-        heard = self.settle(what)
-        # Not ``TorchGossip.pay``, which first asks whether it may: the leader has said so.
-        if heard == PAID and Gossip.pay(self._gossip):
-            self._gossip.completed()
+        heard = self.agree_on(what)
+        if heard == SKIPPED and self._model.run_overdue(surely_skipped=True):
+            self._model.count_step()
         return heard
 
     def follow(self) -> None:
         """Do what the leader does after a reduction."""
-        if self.skip(NEXT) == STEPPED:
-            self._gossip.stepped()
-            self._gossip.completed()
+        if self.skip(UNUSED) == STEPPED:
+            self._model.after_step()
+            self._model.count_step()
 
     def part(self, last: int) -> None:
         """All ranks have joined: take the state of the last one of this node, and copy no more."""
         if self.leader is not None:
             self._renew(last)
-        elif len(self._gossip.session.node_ranks) > 1:
+        elif len(self._model.session.node_ranks) > 1:
             self.equalize(last, node_process_set())
         self.leader = None
 
@@ -155,7 +146,7 @@ class Shadows:
             root: its world rank.
             members: the process set.
         """
-        key = self._gossip.key
+        key = self._model.key
         begun = [
             begin("broadcast", [p], f"{key}.{name}", members, inplace=True, root=root)
             for p, name in self._names.items()
@@ -165,7 +156,7 @@ class Shadows:
 
     @property
     def _name(self) -> str:
-        return f"{self._gossip.key}.shadows"
+        return f"{self._model.key}.shadows"
 
     def _renew(self, root: int) -> None:
         self.equalize(root, node_process_set())

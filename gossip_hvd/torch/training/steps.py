@@ -21,10 +21,10 @@ Closure = Callable[[], Any]
 class Listener(Protocol):
     """Whom a step is told to."""
 
-    def step_begins(self, closure: Closure | None) -> Closure | None:
+    def before_step(self, closure: Closure | None) -> Closure | None:
         """Directly before the outermost step; returns the closure to call in its place."""
 
-    def step_ends(self) -> None:
+    def after_step(self) -> None:
         """Directly after it."""
 
     def step_failed(self) -> None:
@@ -50,11 +50,10 @@ class StepHooks:
             self.handles.append(each.register_step_pre_hook(self._before))
             self.handles.append(each.register_step_post_hook(self._after))
 
-    @property
-    def depth(self) -> int:
-        """How many steps are being taken, one within the other."""
-        self._look(sys._getframe(1))
-        return len(self._steps)
+    def in_step(self) -> bool:
+        """Whether a step is being taken; if one has failed, the listener is told first."""
+        self._notice_failure(sys._getframe(1))
+        return bool(self._steps)
 
     @property
     def _listener(self) -> Listener:
@@ -66,13 +65,13 @@ class StepHooks:
         self, _: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
         frame = sys._getframe(1)
-        self._look(frame.f_back)
+        self._notice_failure(frame.f_back)
         outermost = not self._steps
         self._steps.append((threading.get_ident(), id(frame)))
         if not outermost:
             return None
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
-        other = self._listener.step_begins(closure if callable(closure) else None)
+        other = self._listener.before_step(closure if callable(closure) else None)
         if other is None:
             return None
         if "closure" in kwargs:
@@ -83,9 +82,9 @@ class StepHooks:
         if self._steps:
             self._steps.pop()
             if not self._steps:
-                self._listener.step_ends()
+                self._listener.after_step()
 
-    def _look(self, frame: FrameType | None) -> None:
+    def _notice_failure(self, frame: FrameType | None) -> None:
         """Forget steps that are not on the stack any more."""
         if not self._steps:
             return

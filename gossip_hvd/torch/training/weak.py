@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 
-def weakly(method: Callable[..., None]) -> Callable[..., None]:
+def weakly(method: Callable[..., T]) -> Callable[..., T | None]:
     """A hook that does not keep its object alive.
 
     PyTorch keeps hooks of a parameter where Python's collector cannot see them, so one that held
@@ -15,8 +17,7 @@ def weakly(method: Callable[..., None]) -> Callable[..., None]:
     """
     weak, function = weakref.ref(method.__self__), method.__func__  # type: ignore[attr-defined]
 
-    def hook(*args: Any) -> None:
-        if (alive := weak()) is not None:
-            function(alive, *args)
+    def hook(*args: Any) -> T | None:
+        return None if (alive := weak()) is None else function(alive, *args)
 
     return hook

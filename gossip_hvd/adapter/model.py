@@ -1,21 +1,21 @@
 """Runs the rounds of one model on this rank, for all frameworks.
 
-An adapter reports when gradients have been averaged and when the local step is over; ``Rounds``
-decides when a round runs. ``Gossip`` adds the methods for users.
+An adapter reports the events of a step: ``reduced``, ``before_step``, ``after_step``. The engine's
+calendar says what follows from each, and ``Model`` waits until it is done.
 """
 
 from __future__ import annotations
 
-import functools
 import itertools
+import json
+import logging
 import time
 import weakref
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
 
 from gossip_hvd.adapter.first_rounds import FirstRounds
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.adapter.registry import begin, close_all, run_all_owed, wire_for
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.engine.engine import Engine
@@ -31,12 +31,32 @@ from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import Wire
+from gossip_hvd.transport.mpi import MpiWire
 
+log = logging.getLogger("gossip_hvd")
 _counter = itertools.count()
 
+WITHOUT_STEP = 32
+"""Rounds without a step after which it is said that weights only change in steps."""
 
-class Rounds:
-    """The rounds of one model on this rank, as an adapter runs them.
+
+class Callbacks(NamedTuple):
+    """All that a model asks of its adapter; they must not keep the adapter alive.
+
+    Attributes:
+        step_is_over: whether the last gradients can get no step any more.
+        keeps_weights: whether rounds must leave the weights as they are until the next step.
+        before_rounds, after_rounds: called around every operation of the engine.
+    """
+
+    step_is_over: Callable[[], bool | None] = lambda: True
+    keeps_weights: Callable[[], bool | None] = lambda: False
+    before_rounds: Callable[[], None] = lambda: None
+    after_rounds: Callable[[], None] = lambda: None
+
+
+class Model:
+    """The rounds of one model on this rank; all ranks make it together, and owe no rounds then.
 
     Args:
         current: the running session.
@@ -45,10 +65,10 @@ class Rounds:
         facts: what else must be equal on all ranks, such as shapes.
 
     Attributes:
-        session: the running session.
-        method: how the nodes train together.
-        options: how the engine runs the method.
-        engine: runs the rounds.
+        engine: runs the rounds; it exists from ``build`` on.
+        adapter: its callbacks, if it has any.
+        number: counts the models of this process.
+        skipped: rounds that have run without a step since the last step.
         key: prefix of operations' names; equal on all ranks, and different for every model.
         merging: the call that averages the replicas, for warnings.
 
@@ -57,23 +77,19 @@ class Rounds:
     """
 
     engine: Engine
+    adapter = Callbacks()
     merging = "hvd.average_parameters(model)"
 
     def __init__(
-        self,
-        current: Session,
-        method: Method,
-        options: EngineOptions,
-        facts: Mapping[str, object],
+        self, current: Session, method: Method, options: EngineOptions, facts: Mapping[str, object]
     ) -> None:
         hosts = len(set(current.world.hosts))
         # A node that has yet to join the others knows its own host only.
         options = options.over(hosts if current.lasting is None else max(2, hosts))
         self.session, self.method, self.options = current, method, options
-        self._number = next(_counter)
-        self.key = f"gossip_hvd.{self._number}"
+        self.number, self.skipped = next(_counter), 0
+        self.key = f"gossip_hvd.{self.number}"
         everything = {"method": method, "engine options": options, **facts}
-        run_all_owed()
         require_agreement(current.world, "DistributedOptimizer", everything)
         if current.lasting is None:
             self._wire = wire_for(current)
@@ -103,12 +119,7 @@ class Rounds:
         return tuple(dict.fromkeys((WEIGHTS, *self.method.writes, *self.method.reads)))
 
     def build(self, layout: Layout, memory: Memory) -> None:
-        """Make the engine for a model, or a new one if the model's parameters have changed.
-
-        Args:
-            layout: the model's tensors and segments.
-            memory: the tensors' values.
-        """
+        """Make the engine for a model, or a new one if the model's parameters have changed."""
         current, before = self.session, getattr(self, "engine", None)
         if before is not None:
             current.require_abort("a change of the parameters that are trained")
@@ -121,11 +132,8 @@ class Rounds:
             weakref.finalize(self.engine, progress.retire).atexit = False
         if before is not None:
             self.engine.resume(before)
-            return
-        if not (current.world.rank or self.engine.alone):
+        elif not (current.world.rank or self.engine.alone):
             self._first = FirstRounds()
-        begin(self._number, self)
-        current.closers.setdefault("gossip", functools.partial(close_all, current))
 
     def _engine(self, layout: Layout, memory: Memory, progress: ThreadProgress | None) -> Engine:
         current, chosen, lasting = self.session, self.options, self.session.lasting
@@ -161,112 +169,88 @@ class Rounds:
 
         return LastingEngine(lasting.membership, take, memory, self.method, **options)
 
-    def replaced(self) -> None:
-        """Report that the program has set other weights, to which no older exchange belongs."""
-        self.engine.restart()
-
-    def learn(self, rates: Sequence[float]) -> None:
-        """Report the learning rate of every tensor, before ``reduced``, if the method needs it."""
-        self.engine.learn(rates)
-
-    def poll(self) -> None:
-        """Continue the exchange in flight a little, if no thread does; called from hooks."""
-        self.engine.poll()
+    # The events of a step, in their order ------------------------------------------------------
 
     def reduced(self) -> None:
-        """Report the end of a backward pass whose gradients have been averaged over the node."""
+        """The node has averaged its gradients: one more round is owed."""
         self._record.mark("reduced")
         if self.delegated or self.engine.alone:
             if isinstance(self.engine, LastingEngine):
                 self.engine.reduced_alone()
             return
-        if self.pay():
-            self.completed()
+        if self.run_overdue():
+            self.count_step()
         if (steps := self.engine.reduced()) is not None:
             if self.engine.owes_weights:
                 self._keep_weights()
-            self._run(steps)
+            self.run(steps)
 
-    def stepping(self) -> None:
-        """Report that the local step begins; rounds since the last step change the weights now."""
+    def before_step(self) -> None:
+        """The optimizer is about to step: rounds since its last step change the weights now."""
         if self.delegated:
             return
+        self.skipped = 0
         self.engine.commit()
         if not self.engine.alone:
             self.engine.before_step()
 
-    def stepped(self) -> None:
-        """Report that the local step is over; the rounds that are due run now."""
-        self._run(self.engine.after_step())
+    def after_step(self) -> None:
+        """The optimizer has stepped: the rounds that are due run now."""
+        self.run(self.engine.after_step())
 
-    def completed(self) -> None:
-        """Report that a whole training step is over; after a SIGTERM the job may end here."""
+    def count_step(self) -> None:
+        """Count a whole step, also a skipped one as other nodes do; a SIGTERM ends the job here."""
         self.session.terminator.stepped()
 
-    def pay(self) -> bool:
-        """Run the round of a skipped step, for example of a loss scaler, since peers wait for it.
+    # Between two steps -------------------------------------------------------------------------
 
-        Returns:
-            Whether there was one.
-        """
-        skipped = self.engine.calendar.overdue
-        if skipped:
-            self._keep_weights()
-            self._run(self.engine.after_step())
-        return skipped
+    def run_overdue(self, *, surely_skipped: bool = False) -> bool:
+        """Run the round of a step that a loss scaler has skipped, say; returns whether one ran."""
+        if not ((surely_skipped or self.adapter.step_is_over()) and self.engine.calendar.overdue):
+            return False
+        self._keep_weights()
+        self.after_step()
+        self.skipped += 1
+        if self.skipped == WITHOUT_STEP and self.engine.deferred is not None:
+            log.warning(
+                "gossip_hvd: rank %d: %d gradient reductions and no optimizer.step(): what other "
+                "nodes have sent waits for the next step, which changes the weights.",
+                self.session.world.rank,
+                WITHOUT_STEP,
+            )
+        return True
 
     def run_owed(self) -> None:
         """Run all due rounds before this rank waits for all ranks, since some may wait for them."""
-        if hasattr(self, "engine") and not self.broken and self.engine.owed:
+        if not self.broken and self.engine.owed:
             self._keep_weights()
-            self._run(self.engine.run_owed())
+            self.run(self.engine.run_owed())
 
     def drain(self) -> None:
-        """Run all rounds that are due, and merge the exchange in flight; all ranks must call.
+        """Run all rounds that are owed, and merge those in flight; all ranks must call."""
+        self.run(self.engine.drain())
 
-        Afterwards the weights do not change until the next step.
-
-        Example:
-            >>> def finish_exchange(optimizer):  # on all ranks
-            ...     optimizer.gossip.drain()
-        """
-        self._run(self.engine.drain())
-
-    def meet(self) -> None:
+    def meet_new_nodes(self) -> None:
         """Begin to train with nodes that have just joined; all ranks must call, at a commit."""
         assert isinstance(self.engine, LastingEngine)
-        self._run(self.engine.average_with_new_nodes())
-
-    def close(self) -> None:
-        """Finish all rounds and stop; all ranks must call."""
-        self.drain()
-        self.stop()
-
-    def stop(self) -> None:
-        """Stop without finishing any round."""
-        self.engine.close()
+        self.run(self.engine.average_with_new_nodes())
 
     def break_off(self, why: str) -> None:
-        """Refuse every later round, since this rank's weights are not what other nodes expect.
-
-        Args:
-            why: the reason, for the errors.
-
-        Raises:
-            BrokenOffError: always.
-        """
+        """Raise BrokenOffError now and in every later round: the weights fit no other node's."""
         self._fail(BrokenOffError(why))
-        self._run(iter(()))
+        self.run(iter(()))
 
     def _keep_weights(self) -> None:
-        """Prepare for a round outside of a local step; by default it may change the weights."""
+        if self.adapter.keeps_weights():
+            self.engine.defer()
 
-    def _run(self, steps: Steps) -> None:
+    def run(self, steps: Steps) -> None:
         """Run an operation to its end, after one that was interrupted.
 
         Raises:
             BrokenOffError: if an earlier round has failed half-way.
         """
+        self.adapter.before_rounds()
         if self._broken is not None:
             raise BrokenOffError(
                 f"rank {self.session.world.rank}: a round of {self.key!r} failed before "
@@ -291,6 +275,7 @@ class Rounds:
         if self._first and (sentence := self._first.waited(self.engine, since)):
             self.session.notices.describes(sentence)
             self._first = None
+        self.adapter.after_rounds()
 
     def _drive(self, operation: Operation) -> None:
         try:
@@ -304,3 +289,15 @@ class Rounds:
 
     def _fail(self, error: BaseException) -> None:
         self._broken, self._record.broken = error, True
+
+
+def wire_for(current: Session) -> MpiWire:
+    """A wire that no model on any rank uses; all ranks must call.
+
+    The communicator of a deleted model is used again.
+    """
+    mine = json.dumps(sorted(current.wires)).encode()
+    taken = set[int]().union(*map(json.loads, current.world.allgather(mine, "wire")))
+    place = next(number for number in range(len(taken) + 1) if number not in taken)
+    wire = current.wires[place] = current.world.wire(place)
+    return wire

@@ -1,0 +1,168 @@
+"""Which parameters an optimizer trains now, and whether the program has loaded other weights."""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from collections.abc import Collection, Sequence
+from typing import Any
+
+import torch
+
+from gossip_hvd.adapter.model import Model
+from gossip_hvd.buffer.blocks import Segments, blocks_of, layout_of
+from gossip_hvd.buffer.layout import Layout
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.job.agreement import require_agreement
+from gossip_hvd.torch.training.bundles import Named
+from gossip_hvd.torch.training.history import history_of
+from gossip_hvd.torch.training.memory import TorchMemory, field_of, require_apart
+from gossip_hvd.torch.training.weak import weakly
+
+SAMPLED, VALUES = 4, 64
+"""How many parameters show a load, from the first layer to the last, and how much of each."""
+
+
+class TrainedParameters:
+    """The parameters of one optimizer, from which its model's engine is built.
+
+    Attributes:
+        names: the name of every parameter that it trains now.
+        offered: all names that the user gave, also of parameters that the optimizer may yet get.
+        known: ids of all parameters that it trains, and of those that another one has taken over.
+        exchanged: those that required a gradient when the engine was built.
+        polling: by a parameter's id, the hook that moves the exchange, with ``progress="hooks"``.
+        state_loaded: whether the program has loaded a state of the optimizer since ``notice_load``.
+    """
+
+    offered: Sequence[Named] = ()
+
+    def __init__(
+        self,
+        model: Model,
+        optimizer: torch.optim.Optimizer,
+        named: Sequence[Named],
+        segments: Segments,
+    ) -> None:
+        self._model, self._segments = model, segments
+        self._history = functools.partial(history_of, weakref.ref(optimizer))
+        self.names = {p: name for name, p in named}
+        self.known = set(map(id, self.names))
+        self.polling: dict[int, Any] = {}
+
+    def layout(self) -> Layout:
+        """Order and segments of the parameters that require gradients now."""
+        fields = [field_of(name, p) for p, name in self.names.items() if p.requires_grad]
+        if not fields:
+            raise ConfigError("no parameter of this optimizer requires a gradient.")
+        finder = None if fields[0].name.startswith("allreduce.noname") else blocks_of
+        return layout_of(fields, self._segments, finder)
+
+    def build(self, layout: Layout) -> None:
+        """Make memory and engine for the parameters of a layout."""
+        model, by_name = self._model, {n: p for p, n in self.names.items() if p.requires_grad}
+        parameters = [by_name[field.name] for field in layout.fields]
+        if len(model.session.cluster.nodes) > 1 and model.method.name not in ("allreduce", "none"):
+            require_apart([field.name for field in layout.fields], parameters)
+        model.build(layout, TorchMemory(layout, parameters, model.slots, self._history))
+        self._unfrozen = [p.requires_grad for p in self.names]
+        self.exchanged = set(parameters)
+        places = {(len(parameters) - 1) * i // (SAMPLED - 1) for i in range(SAMPLED)}
+        self._sampled, self.state_loaded = [parameters[i] for i in sorted(places)], False
+        self.remember()
+        for p in parameters if model.options.progress == "hooks" else ():
+            if id(p) not in self.polling:
+                self.polling[id(p)] = p.register_post_accumulate_grad_hook(weakly(self._poll))  # type: ignore[no-untyped-call]
+
+    def rebuild(self) -> None:
+        """Make the engine anew if parameters were added, frozen or unfrozen; on all ranks."""
+        if self._unfrozen == [p.requires_grad for p in self.names]:
+            return
+        self._model.drain()
+        facts = {f"parameter {n!r}": p.requires_grad for p, n in self.names.items()}
+        require_agreement(self._model.session.world, "parameters that require gradients", facts)
+        self.build(self.layout())
+
+    def add(self, new: Sequence[torch.Tensor]) -> list[Named]:
+        """Name more parameters; they are exchanged from the next ``rebuild`` on."""
+        names = {id(p): name for name, p in self.offered}
+        named = [(names.get(id(p), f"added.{i}"), p) for i, p in enumerate(new, len(self.names))]
+        self.names.update((p, name) for name, p in named)
+        self.known.update(map(id, new))
+        return named
+
+    def drop(self, ids: set[int]) -> None:
+        """Train these parameters no more."""
+        for key in ids & self.polling.keys():
+            self.polling.pop(key).remove()
+        for parameter in [p for p in self.names if id(p) in ids]:
+            del self.names[parameter]
+
+    def lie_in(self, places: Collection[int]) -> bool:
+        """Whether every parameter that is exchanged has one of these results of ``data_ptr()``."""
+        return all(p.data_ptr() in places for p in self.exchanged if p.numel())
+
+    def remember(self) -> None:
+        """Take a sample of the weights as gossip leaves them."""
+        self._seen = [part.clone() for part in self._sample()]
+
+    def notice_load(self) -> None:
+        """Forget the exchange in flight if other weights came with a state of the optimizer.
+
+        If a program saves and loads the same weights, the exchange must be merged.
+        """
+        if not self.state_loaded:
+            return
+        self.state_loaded = False
+        pairs = zip(self._sample(), self._seen, strict=True)
+        # The model may have moved to another device meanwhile.
+        if any(not torch.equal(now.to(seen.device), seen) for now, seen in pairs):
+            self._model.engine.restart()
+
+    def _sample(self) -> list[torch.Tensor]:
+        return [parameter.detach().reshape(-1)[:VALUES] for parameter in self._sampled]
+
+    def _poll(self, _: torch.Tensor) -> None:
+        self._model.engine.poll()
+
+
+def refuse_unknown(optimizer: torch.optim.Optimizer, known: set[int]) -> None:
+    """Refuse a step that would train parameters which neither averaging nor gossip knows.
+
+    Args:
+        optimizer: about to step.
+        known: ids of the parameters that are averaged and gossiped, by whatever optimizer.
+
+    Raises:
+        ConfigError: names the place of the first such parameter.
+    """
+    for g, group in enumerate(optimizer.param_groups):
+        if known.issuperset(map(id, group["params"])):
+            continue
+        for i, p in enumerate(group["params"]):
+            if id(p) not in known:
+                raise ConfigError(
+                    f"parameter {i} of group {g}, {tuple(p.shape)}, came into param_groups after "
+                    "DistributedOptimizer: its gradient is not averaged, its weights are not "
+                    "gossiped. Use optimizer.add_param_group, or wrap a new optimizer."
+                )
+
+
+def refuse_abandoned(optimizer: torch.optim.Optimizer, trained: set[int]) -> None:
+    """Refuse a step with a gradient of a parameter that no distributed optimizer trains.
+
+    Args:
+        optimizer: one that another optimizer has taken some parameters from.
+        trained: ids of the parameters of all distributed optimizers.
+
+    Raises:
+        ConfigError: names the place of the first such parameter.
+    """
+    for g, group in enumerate(optimizer.param_groups):
+        for i, p in enumerate(group["params"]):
+            if p.grad is not None and id(p) not in trained:
+                raise ConfigError(
+                    f"parameter {i} of group {g}, {tuple(p.shape)}: a later DistributedOptimizer "
+                    "had taken it over, and is gone, so its gradient is not averaged and its "
+                    "weights are not gossiped. Wrap a new optimizer for all parameters."
+                )
