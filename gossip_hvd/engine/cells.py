@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -132,6 +133,7 @@ class SlotState:
         in_place: True if the merge must wait for the sends, which read the same memory.
         renewed: True if the merge has put its result into ``copy`` too, for the next round.
         missing: messages that must be complete before the merge.
+        fetching: waits until a card has written what this rank sends; None if the host has.
     """
 
     slot: str
@@ -146,6 +148,12 @@ class SlotState:
     in_place: bool = False
     renewed: bool = False
     missing: int = 0
+    fetching: Callable[[], None] | None = None
+
+    def fetched(self) -> None:
+        """Wait until the host may read what this rank sends."""
+        if self.fetching is not None:
+            self.fetching()
 
     @property
     def key(self) -> Key:
@@ -158,3 +166,7 @@ class SlotMessage(Message):
     """A message with the values of one slot of a cell."""
 
     state: SlotState
+
+    def complete(self) -> None:
+        """Wait for values that come from a card."""
+        self.state.fetched()

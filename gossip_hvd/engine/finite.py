@@ -23,7 +23,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.errors import ConfigError, NotFiniteError
+from gossip_hvd.errors import ConfigError, NotFiniteError, PlanError
 from gossip_hvd.methods.plan import GRADIENTS, Stage, Transfer
 
 log = logging.getLogger("gossip_hvd")
@@ -90,6 +90,14 @@ def refusal(where: str, node: int, sent: Array, arrived: Arrived) -> NotFiniteEr
         f"{where}: values of node {guilty[0]} are not finite (NaN or infinite), and would spread "
         "to all nodes. Look at its data, loss and learning rate; nan_policy='skip' leaves such "
         "values out, nan_policy='ignore' does not look."
+    )
+
+
+def too_large(where: str, wire_dtype: str | None) -> PlanError:
+    """The error for a finite value that the wire would round to infinity."""
+    return PlanError(
+        f"{where}: a value is too large for wire_dtype={wire_dtype!r}. Use "
+        "wire_dtype='bfloat16', or None."
     )
 
 

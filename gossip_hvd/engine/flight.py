@@ -15,10 +15,10 @@ import numpy as np
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.cells import Key, SlotMessage, SlotState
+from gossip_hvd.engine.finite import too_large
 from gossip_hvd.engine.gather import Gather
 from gossip_hvd.engine.lane import Lane
 from gossip_hvd.engine.lowering import Lowered, Posted
-from gossip_hvd.engine.merging import Merging
 from gossip_hvd.engine.narrow import Narrow, Written
 from gossip_hvd.engine.notes import (
     NoteMessage,
@@ -26,8 +26,8 @@ from gossip_hvd.engine.notes import (
     notes_to_send,
     rooms_for_notes,
 )
+from gossip_hvd.engine.on_card import OnCard, merging_for
 from gossip_hvd.engine.seat import Seat
-from gossip_hvd.errors import PlanError
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.methods.contract import Context, Method, State
 from gossip_hvd.methods.plan import SHARED_SLOTS, Round, Stage
@@ -158,6 +158,7 @@ class Flight:
         """What a late flight of one stage has sent."""
         states = list(self._ours.slots) if self.round.stages else []
         for state in states:
+            state.fetched()
             if state.cell.width:
                 self._narrow.sent(state)
         return Posted.of(self.own_note, states)
@@ -257,7 +258,7 @@ class Flight:
         self._exchange.send(notes_out)
         turn = self.sequence, self._stage
         self._narrow = Narrow(seat, self._exchange, self.state.seed, self.round.number, turn)
-        self._merging = Merging(
+        self._merging = merging_for(seat, self.lane)(
             *(seat, self.method, self.state, self.round, stage),
             narrow=self._narrow,
             notes=self.notes,
@@ -311,6 +312,8 @@ class Flight:
 
     def _put_out(self, state: SlotState) -> Bytes:
         """The message to send: in place if nothing changes it meanwhile, otherwise a copy."""
+        if isinstance(self._merging, OnCard) and self._merging.fetches(again=bool(self._again)):
+            return self._merging.put_out(state, self.lane, late=self.late)
         seat, cell, slot = self.seat, state.cell, state.slot
         stage, unit = self.round.stages[self._stage], cell.place.unit
         with seat.values.opened(cell.place) as views:
@@ -335,10 +338,8 @@ class Flight:
                     if other is not None or state.key not in self._copied:
                         copy[...] = values
             except FloatingPointError:
-                raise PlanError(
-                    f"{self._where}, segment {seat.grid(stage.grid).units[unit]!r}: a value is too "
-                    f"large for wire_dtype={seat.wire_dtype!r}. Use wire_dtype='bfloat16', or None."
-                ) from None
+                where = f"{self._where}, segment {seat.grid(stage.grid).units[unit]!r}"
+                raise too_large(where, seat.wire_dtype) from None
             if cell.width:
                 self._narrow.take(state, message)
             return message

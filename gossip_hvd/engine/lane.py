@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from itertools import accumulate
 
 import numpy as np
@@ -15,6 +16,9 @@ class Arena:
     """One block of memory with a place for each slot and cell.
 
     If the next round asks for the same sizes, every place stays where it is.
+
+    Attributes:
+        allocate: gives so many bytes.
     """
 
     def __init__(self) -> None:
@@ -22,6 +26,7 @@ class Arena:
         self._sizes: dict[Key, int] = {}
         self._starts: dict[Key, int] = {}
         self._total = 0
+        self.allocate: Callable[[int], Bytes] = partial(np.empty, dtype=np.uint8)
 
     @property
     def nbytes(self) -> int:
@@ -42,7 +47,7 @@ class Arena:
     def __getitem__(self, key: Key) -> Bytes:
         """The place of ``key``."""
         if self._total > self._memory.nbytes:
-            self._memory = np.empty(self._total, np.uint8)
+            self._memory = self.allocate(self._total)
         start = self._starts[key]
         return self._memory[start : start + self._sizes[key]]
 

@@ -86,6 +86,7 @@ class Narrow:
     def sent(self, state: SlotState) -> Array:
         """What the peers get from this rank."""
         assert state.copy is not None  # a narrow cell always has a copy
+        state.fetched()
         with self._writing:
             if (waiting := self._unwritten.pop(state, None)) is not None:
                 distances, out = waiting

@@ -9,9 +9,11 @@ from typing import Any
 
 import numpy as np
 
+from gossip_hvd.buffer.card import Card
 from gossip_hvd.buffer.layout import Cell, Layout, Span
 from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.buffer.mixing import Array, accumulator, dtype_of
+from gossip_hvd.engine.deferred import Deferred
 from gossip_hvd.methods.contract import RATE
 
 
@@ -38,6 +40,7 @@ class Values:
         share: the bytes that this rank carries.
 
     Attributes:
+        card: the model's own memory if it is on a GPU; otherwise None.
         arrays: the method's own arrays, this rank's share only.
         replicas: the method's own arrays that are whole on every rank of a node.
         rates: the learning rate, one for all fields or one a field; None if not reported.
@@ -45,6 +48,8 @@ class Values:
 
     def __init__(self, memory: Memory, layout: Layout, share: Span) -> None:
         self.memory, self._layout, self._share = memory, layout, share
+        own = memory.under if isinstance(memory, Deferred) else memory
+        self.card = own if isinstance(own, Card) else None
         self.arrays: dict[str, Bytes] = {}
         self.replicas: dict[str, Bytes] = {}
         self.rates: float | Sequence[float] | None = None

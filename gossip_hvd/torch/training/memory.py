@@ -2,7 +2,8 @@
 
 A parameter keeps its own storage. On the CPU its bytes are used in place, in whatever order its
 strides have, as they were when the optimizer was wrapped. A tensor on a GPU, with gaps, or whose
-strides have changed is copied to the host and back (*staged*); the results are the same.
+strides have changed is copied to the host and back (*staged*); the results are the same. Most
+models on a GPU need no such copy: see ``card``.
 """
 
 from __future__ import annotations
@@ -65,6 +66,8 @@ def require_apart(names: Sequence[str], tensors: Sequence[torch.Tensor | None]) 
 
 NOTHING: Bytes = np.empty(0, np.uint8)
 
+History = Callable[[str, torch.Tensor], torch.Tensor | None]
+
 
 @dataclass(frozen=True)
 class _Form:
@@ -83,24 +86,24 @@ class _Form:
             stride = torch.empty(tensor.shape, device="meta").stride()
         return cls(tensor.shape, stride, tensor.dtype, tensor.numel())
 
-    def fits(self, tensor: torch.Tensor) -> bool:
-        """Whether the tensor's own memory can be used as it is."""
+    def fits(self, tensor: torch.Tensor, device: torch.device) -> bool:
+        """Whether the tensor's own memory can be used as it is, on this device."""
         return (
             tensor.layout == torch.strided
             and tensor.stride() == self.stride
             and tensor.dtype == self.dtype
-            and tensor.is_cpu
+            and tensor.device == device
             and not (tensor.is_conj() or tensor.is_neg())
         )
 
-    def staging(self, beside: torch.device) -> torch.Tensor:
-        """Host memory of this form; pinned, so that a GPU can copy to it."""
+    def staging(self, device: torch.device, beside: torch.device) -> torch.Tensor:
+        """Memory of this form; pinned on the host beside a GPU, which then copies faster."""
         return torch.empty_strided(
             self.shape,
             self.stride,
             dtype=self.dtype,
-            device="cpu",
-            pin_memory=beside.type == "cuda",
+            device=device,
+            pin_memory=(device.type, beside.type) == ("cpu", "cuda"),
         )
 
 
@@ -115,12 +118,15 @@ class TorchMemory(FieldMemory):
             ``"variance"``; None where there is none yet, which counts as zeros.
     """
 
+    _device = torch.device("cpu")
+    """Where rounds use the tensors."""
+
     def __init__(
         self,
         layout: Layout,
         parameters: Sequence[torch.Tensor],
         slots: Iterable[str] = (WEIGHTS,),
-        history: Callable[[str, torch.Tensor], torch.Tensor | None] | None = None,
+        history: History | None = None,
     ) -> None:
         super().__init__(layout)
         self._parameters, self._history = list(parameters), history
@@ -169,34 +175,39 @@ class TorchMemory(FieldMemory):
         """Find the bytes of one field."""
         if tensor is not None:
             self._require_form(slot, i, tensor)
-            if self._forms[i].fits(tensor):
+            if self._forms[i].fits(tensor, self._device):
                 self._staged[slot].pop(i, None)
-                self.fields[slot][i] = _bytes_of(tensor)
+                self._hold(slot, i, tensor)
                 return
-        self.fields[slot][i] = self._stage(slot, i, tensor)
+        self._hold(slot, i, self._stage(slot, i, tensor))
 
-    def _stage(self, slot: str, i: int, tensor: torch.Tensor | None) -> Bytes:
-        """The bytes of a copy on the host; zeros where there is no tensor."""
+    def _hold(self, slot: str, i: int, tensor: torch.Tensor) -> None:
+        self.fields[slot][i] = flat(tensor).view(torch.uint8).numpy()
+
+    def _stage(self, slot: str, i: int, tensor: torch.Tensor | None) -> torch.Tensor:
+        """A copy that fits; zeros where there is no tensor."""
         values = self._staged[slot].get(i)
         if values is None:
             device = self._parameters[i].device
-            values = self._staged[slot][i] = self._forms[i].staging(device)
+            values = self._staged[slot][i] = self._forms[i].staging(self._device, device)
         if tensor is None:
             values.zero_()
         else:
             values.copy_(tensor.to_dense() if tensor.is_sparse else tensor)
-        return _bytes_of(values)
+        return values
 
     def _unstage(self, slot: str, parameter: torch.Tensor, values: torch.Tensor) -> None:
         target = parameter.data if slot == WEIGHTS else self._tensor(slot, parameter)
         if target is None:
             return
         if target.is_sparse:  # a gradient: no optimizer keeps sparse history
-            parameter.grad = values.to_sparse(target.sparse_dim())
+            parameter.grad = values.to_sparse(target.sparse_dim()).to(target.device)
         else:
             target.copy_(values)
 
     def _tensor(self, slot: str, parameter: torch.Tensor) -> torch.Tensor | None:
+        if slot == WEIGHTS:
+            return parameter
         if slot == GRADIENTS:
             return parameter.grad
         return None if self._history is None else self._history(slot, parameter)
@@ -219,14 +230,12 @@ def _place_of(tensor: torch.Tensor | None) -> object:
     return tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype
 
 
-def _bytes_of(tensor: torch.Tensor) -> Bytes:
-    """The memory of a tensor on the CPU whose elements lie without gaps, in their own order."""
+def flat(tensor: torch.Tensor) -> torch.Tensor:
+    """The real numbers of a tensor whose elements lie without gaps, in their own order."""
     values = tensor.detach()
     if values.is_complex():
         values = torch.view_as_real(values)
-    flat = values.as_strided((values.numel(),), (1,), values.storage_offset())
-    found: Bytes = flat.view(torch.uint8).numpy()
-    return found
+    return values.as_strided((values.numel(),), (1,), values.storage_offset())
 
 
 def _tell_autograd(parameters: Iterable[torch.Tensor]) -> None:

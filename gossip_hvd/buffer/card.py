@@ -1,0 +1,56 @@
+"""What a memory on a GPU, a *card*, does besides: it copies and mixes cells while the host goes on.
+
+Such a memory has no stretches, and its ``read`` and ``write`` wait for the card. The calls here
+only begin their work. Arrays that they were given must be left alone until it is complete.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from gossip_hvd.buffer.layout import Cell
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.buffer.mixing import Array
+
+Peak = Callable[[], float]
+"""Waits until some work is complete; returns the largest magnitude of its values, or their NaN."""
+
+Terms = Sequence[tuple[float, Array]]
+"""The weight wⱼ and the values rⱼ of each peer."""
+
+
+class Card(ABC):
+    """The part of a ``Memory`` whose slots lie on a card; x is one cell of a slot."""
+
+    @abstractmethod
+    def pinned(self, nbytes: int) -> Bytes:
+        """Memory of the host that the card reads and writes by itself."""
+
+    @abstractmethod
+    def fetch(self, slot: str, cell: Cell, out: Array, *, late: bool) -> Peak:
+        """``out ← x``, rounded to its dtype; only if ``late`` may x change meanwhile.
+
+        The peak is that of x if ``out`` is float16, which may be too narrow for it; otherwise 0.
+        """
+
+    @abstractmethod
+    def mix(self, slot: str, cell: Cell, sent: Array | None, terms: Terms) -> Peak:
+        """``x ← x + Σⱼ wⱼ (rⱼ − sent)`` in one more cell of memory; None stands for x itself."""
+
+    @abstractmethod
+    def change(self, cell: Cell, sent: Array, terms: Terms) -> tuple[Any, Peak]:
+        """``Σⱼ wⱼ (rⱼ − sent)``, which stays on the card; from any thread."""
+
+    @abstractmethod
+    def add(self, slot: str, cell: Cell, change: Any) -> Peak:
+        """``x ← x + change``, for a change that is complete."""
+
+    @abstractmethod
+    def before_save(self, wait: Callable[[], None]) -> None:
+        """Let the next ``save`` begin with this call."""
+
+    @abstractmethod
+    def finish(self) -> None:
+        """Wait until all fetches and changes are complete."""

@@ -1,0 +1,151 @@
+"""The cells of a stage whose values lie on a card: who waits for which copy, and what mixes there.
+
+    ATC   fetch x ─► send         receive r ─► mix                      all inside the step
+    AWC   fetch a snapshot ─► send, receive r ─► change                 while the program computes
+          add                                                           inside the next step
+
+The card knows X ← W X only. All other arithmetic is that of ``Merging``, on a copy of the cell.
+"""
+
+from __future__ import annotations
+
+import math
+from functools import cached_property, partial
+from typing import Any
+
+import numpy as np
+
+from gossip_hvd.buffer.card import Card, Peak, Terms
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.engine.cells import Key, SlotState
+from gossip_hvd.engine.finite import Arrived, policy_of, refusal, too_large
+from gossip_hvd.engine.lane import Lane
+from gossip_hvd.engine.merging import Merging
+from gossip_hvd.engine.seat import Seat
+from gossip_hvd.methods.contract import Method
+from gossip_hvd.methods.plan import VARIANCE
+
+BEYOND_FLOAT16 = 65520.0
+"""The least magnitude that float16 rounds to infinity."""
+
+
+def suits_a_card(method: Method) -> bool:
+    """Whether a method's usual step needs no arithmetic of its own, which the host would do."""
+    return not method.hooks and (method.linear or _is_plain(method))
+
+
+def _is_plain(method: Method) -> bool:
+    return type(method).apply is Method.apply and type(method).message is Method.message
+
+
+def merging_for(seat: Seat, lane: Lane) -> type[Merging]:
+    """What mixes this rank's cells; a card also pins the lane's memory."""
+    if seat.values.card is None:
+        return Merging
+    lane.incoming.allocate = lane.outgoing.allocate = seat.values.card.pinned
+    return OnCard
+
+
+class OnCard(Merging):
+    """Puts out and mixes the cells of a stage on the card, as far as it can."""
+
+    def fetches(self, *, again: bool) -> bool:
+        """Whether the card makes the next message; if not, the host may now write to the lane."""
+        if again or self._deferred or (self._stage.rule == "mix" and not self._linear):
+            self._card.finish()  # a round that was ignored may still copy into it
+            return False
+        return True
+
+    def put_out(self, cell: SlotState, lane: Lane, *, late: bool) -> Bytes:
+        """The cell's message, whose copy from the card has begun."""
+        wire = cell.cell
+        outgoing = lane.outgoing.place(cell.key, wire.copied)[: wire.copied]
+        copy, message = wire.parts(outgoing)
+        if late or wire.rounded:
+            cell.copy, cell.outgoing = copy, outgoing
+        peak = self._card.fetch(cell.slot, wire.place, copy, late=late)
+        cell.fetching = partial(_require_range, peak, self._about(cell))
+        if wire.width:
+            self._narrow.take(cell, message)
+        return message
+
+    def prepare(self, cell: SlotState) -> None:
+        """Begin to compute the change of a cell whose messages are complete."""
+        cell.fetched()
+        if not self._mixes(cell):
+            super().prepare(cell)
+        elif cell.copy is not None and (arrived := self._arrived(cell, cell.copy)):
+            self._changes[cell.key] = self._card.change(cell.cell.place, cell.copy, _terms(arrived))
+
+    def merge(self, cell: SlotState) -> None:
+        """Begin to mix a cell whose messages are complete; the memory's ``save`` waits for it."""
+        cell.fetched()
+        place = cell.cell.place
+        if self._stage.rule == "copy" and _is_plain(self._method):
+            values = cell.received[0][1].view(np.uint8)
+            self._seat.values.memory.write(cell.slot, place.start, place.stop, values)
+        elif not self._mixes(cell):
+            super().merge(cell)
+        else:
+            (self._add if cell.room is not None else self._mix)(cell)
+            if cell.cell.width:
+                self._narrow.learn(cell)
+
+    def _mix(self, cell: SlotState) -> None:
+        arrived = cell.received if cell.copy is None else self._arrived(cell, cell.copy)
+        peak = self._card.mix(cell.slot, cell.cell.place, cell.copy, _terms(arrived))
+        self._card.before_save(self._check(cell, peak, arrived))
+
+    def _add(self, cell: SlotState) -> None:
+        if cell.key not in self._changes:
+            self.prepare(cell)
+        change, peak = self._changes.pop(cell.key)
+        self._check(cell, peak, cell.received)()  # now, since the next round takes their memory
+        peak = self._card.add(cell.slot, cell.cell.place, change)
+        self._card.before_save(self._check(cell, peak, ()))
+
+    def _mixes(self, cell: SlotState) -> bool:
+        """Whether the card mixes this cell. A variance must be kept from falling below zero."""
+        simple = cell.slot != VARIANCE and policy_of(self._seat.nan_policy, cell.slot) != "skip"
+        return self._linear and simple and bool(cell.received) and not self._deferred
+
+    def _check(self, cell: SlotState, peak: Peak, arrived: Arrived) -> partial[None]:
+        raises = policy_of(self._seat.nan_policy, cell.slot) == "raise"
+        return partial(_require_finite, peak, raises, self._about(cell), self._seat.node, arrived)
+
+    def _about(self, cell: SlotState) -> str:
+        unit = self._seat.grid(self._stage.grid).units[cell.cell.place.unit]
+        return f"{self._where}, segment {unit!r}"
+
+    @cached_property
+    def _linear(self) -> bool:
+        """Whether the stage is X ← W X, and no other stage takes its memory before ``save``."""
+        return self._stage.rule == "mix" and self._method.linear and len(self._round.stages) == 1
+
+    @cached_property
+    def _changes(self) -> dict[Key, tuple[Any, Peak]]:
+        return {}
+
+    @property
+    def _card(self) -> Card:
+        assert self._seat.values.card is not None
+        return self._seat.values.card
+
+    @property
+    def _deferred(self) -> bool:
+        """Whether rounds change a copy on the host at present."""
+        return not isinstance(self._seat.values.memory, Card)
+
+
+def _terms(arrived: Arrived) -> Terms:
+    return [(transfer.weight, values) for transfer, values in arrived]
+
+
+def _require_finite(peak: Peak, raises: bool, where: str, node: int, arrived: Arrived) -> None:
+    if not math.isfinite(peak()) and raises:
+        raise refusal(where, node, np.empty(0), arrived)
+
+
+def _require_range(peak: Peak, where: str) -> None:
+    if BEYOND_FLOAT16 <= peak() < math.inf:
+        raise too_large(where, "float16")

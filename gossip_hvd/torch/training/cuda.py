@@ -1,0 +1,97 @@
+"""All calls to CUDA that training makes: the only code of a round that a CPU cannot run."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+
+import torch
+
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.job import session
+
+Call = Callable[[], None]
+
+
+class Streams:
+    """Two queues of work on one card: the program's current stream, and a side stream."""
+
+    def __init__(self, device: torch.device) -> None:
+        self.device = device
+        # Its kernels are short, and the wire waits for them.
+        self._side = torch.cuda.Stream(device, priority=-1)  # type: ignore[no-untyped-call]
+
+    def here(self, work: Call) -> Call:
+        """Queue work behind the program's; returns what makes the host wait for it."""
+        return self._queue(torch.cuda.current_stream(self.device), work)
+
+    def aside(self, work: Call) -> Call:
+        """Queue work on the side stream; returns what makes the host wait for it."""
+        return self._queue(self._side, work)
+
+    def follow(self) -> None:
+        """Make the side stream wait for all that the program has queued so far."""
+        self._side.wait_stream(torch.cuda.current_stream(self.device))
+
+    def share(self, tensor: torch.Tensor) -> None:
+        """Keep PyTorch from using this memory anew before both streams are done with it."""
+        tensor.record_stream(self._side)
+        tensor.record_stream(torch.cuda.current_stream(self.device))
+
+    def pinned(self, nbytes: int) -> Bytes:
+        """Pinned memory, which is not given back while the card may use it."""
+        array: Bytes = torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=True).numpy()
+        # PyTorch does not know of copies through NumPy's views.
+        weakref.finalize(array, torch.cuda.synchronize, self.device).atexit = False
+        return array
+
+    def _queue(self, stream: torch.cuda.Stream, work: Call) -> Call:
+        refuse_capture()
+        # A new thread begins on card 0, and should leave no context there.
+        with torch.cuda.device(self.device), torch.cuda.stream(stream):
+            work()
+            wait: Call = stream.record_event().synchronize
+        return wait
+
+
+def streams_of(device: torch.device) -> Streams | None:
+    """New streams on this device; None if it is no card."""
+    return Streams(device) if device.type == "cuda" else None
+
+
+def name_of(device: torch.device) -> str:
+    """The same text in every process that uses this card, whatever its number; empty for others."""
+    if device.type != "cuda":
+        return ""
+    card = torch.cuda.get_device_properties(device)
+    return f"{card.name} ({card.uuid})"
+
+
+def refuse_capture() -> None:
+    """Refuse to become part of a CUDA graph, whose replays would exchange nothing.
+
+    Raises:
+        ConfigError: while one is captured in a job of several ranks.
+    """
+    if torch.cuda.is_current_stream_capturing() and session.current().world.size > 1:
+        raise ConfigError(
+            "a CUDA graph is being captured, whose replays would exchange nothing with other "
+            "ranks. Keep loss.backward() and optimizer.step() outside of torch.cuda.graph, and "
+            "capture the model alone: torch.cuda.make_graphed_callables."
+        )
+
+
+class GradientStreams:
+    """Orders gradients that appear on several streams, since Horovod waits for the current one."""
+
+    def __init__(self) -> None:
+        self._last: dict[torch.device, torch.cuda.Stream] = {}
+
+    def appeared(self, device: torch.device) -> None:
+        """Make the stream of this gradient wait for those of all before it."""
+        refuse_capture()
+        stream = torch.cuda.current_stream(device)
+        if (last := self._last.get(device, stream)) != stream:
+            stream.wait_stream(last)
+        self._last[device] = stream
