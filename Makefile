@@ -28,6 +28,10 @@ WORKERS = 2
 # All time limits of the tests are multiplied by this, since the ranks share the cores.
 SLOWER = 3
 
+ANY_PYTHON = $(firstword $(PYTHON) $(realpath .venv/bin/python) python3)
+SETUP = $(ANY_PYTHON) tools/setup_env.py --python "$(PYTHON)" --frameworks "$(FRAMEWORKS)" \
+	--device "$(DEVICE)" --versions "$(VERSIONS)" --mpi "$(MPI)"
+
 .DEFAULT_GOAL := help
 .PHONY: help setup demo demo-keras test test-quick test-links soak churn matrix lint clean
 
@@ -35,13 +39,14 @@ help:  ## show this list
 	@sed -n 's/^\([a-z-]*\):.*  ## /\1\t/p' $(MAKEFILE_LIST) | expand -t 12
 
 setup:  ## make .venv: MPI, frameworks, Horovod; FRAMEWORKS= PYTHON= DEVICE= VERSIONS= MPI=
-	@$(firstword $(PYTHON) $(realpath .venv/bin/python) python3) tools/setup_env.py --python "$(PYTHON)" --frameworks "$(FRAMEWORKS)" \
-		--device "$(DEVICE)" --versions "$(VERSIONS)" --mpi "$(MPI)"
+	@$(SETUP)
 
-demo: setup  ## train on a few ranks of this machine and watch the nodes gossip
+demo:  ## train on a few ranks of this machine and watch the nodes gossip; installs PyTorch only
+	@$(SETUP) --demo torch
 	@$(IN_VENV) .venv/bin/python examples/demo.py
 
-demo-keras: setup  ## the same with Keras on TensorFlow
+demo-keras:  ## the same with Keras on TensorFlow
+	@$(SETUP) --demo tensorflow
 	@$(IN_VENV) .venv/bin/python examples/demo.py keras_digits.py
 
 test: setup  ## run the tests, two at a time; WORKERS= ARGS=
@@ -72,6 +77,7 @@ lint: setup  ## check style and types
 	.venv/bin/ruff check .
 	.venv/bin/mypy
 
-clean:  ## remove .venv and everything that was built or cached
-	rm -rf .venv build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+clean:  ## remove .venv and everything that was built or cached; a link .venv stays
+	if [ -L .venv ]; then $(ANY_PYTHON) tools/ownership.py; else rm -rf .venv; fi
+	rm -rf build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

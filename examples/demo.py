@@ -2,8 +2,8 @@
 
 ``make demo`` runs it with ``torch_digits.py``, and ``make demo-keras`` with ``keras_digits.py``.
 It starts that example under ``horovodrun`` four times: with each method, the ranks as four nodes
-of one and as two nodes of two. It prints one table, and ends with an error if the accuracy of a
-merged model is too low.
+of one and as two nodes of two. It prints a sentence and a table, and ends with an error if the
+accuracy of a merged model is too low.
 """
 
 from __future__ import annotations
@@ -76,6 +76,7 @@ def main() -> int:
     console.print(
         f"{RANKS} ranks learn to read handwritten digits, {EPOCHS} epochs, "
         f"seeds {', '.join(map(str, SEEDS))}."
+        " With PyTorch this takes about two minutes on two cores."
     )
     try:
         found = run_all(console)
@@ -85,6 +86,7 @@ def main() -> int:
     except KeyboardInterrupt:
         console.print("\nmake demo: interrupted")
         return 130
+    console.print(f"\n{summary(found)}", highlight=False)
     console.print(table(found))
     console.print(
         "Mean ± standard deviation over seeds, on test data. Seconds are of "
@@ -121,10 +123,10 @@ def run_all(console: Console) -> dict[tuple[str, int], list[dict]]:
 
 
 def advance(progress: Progress, task: TaskID) -> None:
-    """Count one more epoch; without a terminal, print a line for each seed."""
+    """Count one more epoch; without a terminal, print a line for the first and for each seed."""
     progress.advance(task)
     now = progress.tasks[task]
-    if not progress.console.is_terminal and now.completed % EPOCHS == 0:
+    if not progress.console.is_terminal and (now.completed == 1 or now.completed % EPOCHS == 0):
         print(f"{now.description}: {now.completed:.0f} of {now.total:.0f} epochs", flush=True)
 
 
@@ -177,6 +179,25 @@ def end(process: subprocess.Popen) -> None:
                 return
             word = 0  # send the signal once, then only check whether the group still exists
             time.sleep(0.1)
+
+
+def summary(found: dict[tuple[str, int], list[dict]]) -> str:
+    """Return how gossip compares with all-reduce when every rank is a node."""
+    gossip, exact = (
+        {name: statistics.mean(run[name] for run in found[method, 1]) for name, *_ in COLUMNS}
+        for method in ("crossover", "allreduce")
+    )
+
+    def compared(name: str) -> str:
+        percent = round(100 * (gossip[name] / exact[name] - 1))
+        return f"{abs(percent)}% {'more' if percent > 0 else 'fewer'}" if percent else "as many"
+
+    return (
+        f"On {RANKS} nodes gossip read {gossip['merged_accuracy']:.1%} of the digits right and "
+        f"all-reduce {exact['merged_accuracy']:.1%}; gossip sent {compared('bytes_per_node')} "
+        f"bytes and took {compared('seconds')} seconds. Bytes cost little time inside one machine: "
+        f"it is on slow links that they count."
+    )
 
 
 def table(found: dict[tuple[str, int], list[dict]]) -> Table:

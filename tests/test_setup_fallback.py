@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -28,7 +30,7 @@ class Builder:
         if device.toolkit is not None:
             (environment.records / "horovod.log").write_text("nvcc!")
             raise SetupError(PROBLEM)
-        wheel = environment.records / "wheel" / "horovod-0.28.1.whl"
+        wheel = environment.records / "horovod-0.28.1.whl"
         wheel.write_bytes(b"for the CPU")
         return wheel
 
@@ -71,7 +73,19 @@ def test_a_failed_build_is_an_error_if_the_user_chose_cuda(
 
 def test_a_cached_wheel_is_not_built_again(tmp_path: Path, builder: Builder) -> None:
     chosen = choices(tmp_path, "cpu")
-    assert install_horovod(chosen).startswith("built and installed 0.28.1")
-    (chosen.environment.records / "horovod.stamp").unlink()
-    assert install_horovod(chosen).startswith(f"from {tmp_path / 'cache'}")
+    assert "0.28.1 for torch (built)" in install_horovod(chosen)
+    shutil.rmtree(chosen.environment.records)
+    assert f"for torch (from {tmp_path / 'cache'}" in install_horovod(chosen)
     assert builder.built == [False]
+
+
+def test_a_second_framework_is_added_without_building_the_first_again(
+    tmp_path: Path, builder: Builder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(setup_env, "join_wheels", lambda _, wheels: wheels[0])
+    chosen = choices(tmp_path, "cpu")
+    install_horovod(chosen)
+    shutil.rmtree(tmp_path / "cache")
+    both = replace(chosen, frameworks=("torch", "tensorflow"))
+    assert "for torch (kept) and tensorflow (built)" in install_horovod(both)
+    assert builder.built == [False, False]

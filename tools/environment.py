@@ -18,6 +18,12 @@ canonical = lambda name: re.sub("[-_.]+", "-", name).lower()
 packages = importlib.metadata.distributions()
 print(json.dumps({canonical(one.metadata["Name"]): one.version for one in packages}))
 """
+# Some packages ship files for other versions of Python. As for pip, these are no error.
+COMPILE = """
+import compileall, os, re, sysconfig
+os.chdir(sysconfig.get_path("purelib"))
+compileall.compile_dir(".", rx=re.compile("/tests/"), quiet=2, workers=len(os.sched_getaffinity(0)))
+"""
 
 
 @dataclass(frozen=True)
@@ -81,8 +87,13 @@ class Environment:
         )
 
     def install(self, *arguments: str, log: str) -> None:
-        """Install packages in the versions of ``constraints``."""
-        self.pip("install", "--constraint", f"{self.constraints}", *arguments, log=log)
+        """Install packages in the versions of ``constraints``, without their bytecode."""
+        options = ("--no-compile", "--constraint", f"{self.constraints}")
+        self.pip("install", *options, *arguments, log=log)
+
+    def compile(self) -> None:
+        """Write the bytecode of all packages, on all cores; pip would use one."""
+        run_logged([f"{self.python}", "-c", COMPILE], self.records / "bytecode.log")
 
     def run(
         self, command: list[str], log: str, environment: Mapping[str, str], limit: float

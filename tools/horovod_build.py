@@ -3,15 +3,20 @@
 Horovod is released as source only, and the frameworks must be installed before it is compiled. So
 it cannot be an ordinary dependency of this package. The CMake files in ``cmake/`` set what current
 versions of PyTorch and TensorFlow need; Horovod's source is not changed.
+
+Each framework's part is built as a wheel of its own, so that one can be added later. The wheels are
+joined before they are installed.
 """
 
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import platform
 import re
 import shutil
+import zipfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -69,6 +74,29 @@ def build_wheel(
         environment=build_variables(environment, frameworks, device),
         progress=compiled_so_far,
     )
+    return next(folder.glob("horovod-*.whl"))
+
+
+def join_wheels(environment: Environment, wheels: Sequence[Path]) -> Path:
+    """Make one wheel of Horovod from wheels that were built for one framework each.
+
+    They differ in their library, and in the file that says what it was built for.
+    """
+    if len(wheels) == 1:
+        return wheels[0]
+    folder = environment.records / "wheel"
+    shutil.rmtree(folder, ignore_errors=True)
+    files = folder / "files"
+    metadata = files / "horovod" / "metadata.json"
+    built_for: dict[str, str] = {}
+    for wheel in reversed(wheels):  # The first one's requirements count: PyTorch's part needs more.
+        with zipfile.ZipFile(wheel) as archive:
+            archive.extractall(files)
+        built_for.update(json.loads(metadata.read_text(encoding="utf-8")))
+    metadata.write_text(json.dumps(built_for), encoding="utf-8")
+    pack = [f"{environment.python}", "-m", "wheel", "pack", "--dest-dir", f"{folder}", f"{files}"]
+    run_logged(pack, log=environment.records / "horovod-join.log")
+    shutil.rmtree(files)
     return next(folder.glob("horovod-*.whl"))
 
 

@@ -30,3 +30,11 @@ endif()
 # Most of the time of a compiler goes into the frameworks' headers. Files that are compiled together
 # read them once.
 set(CMAKE_UNITY_BUILD ON)
+
+# Much of the rest goes into tables for debuggers; HOROVOD_DEBUG=1 keeps them. The optimisation
+# stays Horovod's own, since it averages the gradients of every step.
+add_compile_options("$<$<AND:$<COMPILE_LANGUAGE:CXX>,$<NOT:$<CONFIG:Debug>>>:-g0>")
+
+# Each framework's part has a copy of Horovod's core. Built one at a time, they have different
+# versions of Eigen, so in a process that loads both each must keep to its own classes.
+add_link_options("$<HOST_LINK:LINKER:-Bsymbolic>")
