@@ -117,9 +117,9 @@ class Coordinator:
         if waiting is None:
             waiting = self._waiting[key] = _Waiting(now)
         waiting.requests[rank] = request
-        self._settle(key)
+        self._order_if_complete(key)
 
-    def _settle(self, key: Key) -> None:
+    def _order_if_complete(self, key: Key) -> None:
         """Order an operation if no rank is missing any more."""
         ranks = self.sets.get(key[0])
         waiting = self._waiting[key]
@@ -175,7 +175,7 @@ class Coordinator:
         for other, notice in self._joining.join(rank):
             self.outgoing[other].append(notice)
         for key in self._names():
-            self._settle(key)
+            self._order_if_complete(key)
         self._lead()
 
     def _lead(self) -> None:
@@ -199,7 +199,7 @@ class Coordinator:
         self._fail_join(self._joining.order)
         self._joining.finish()
         for key in self._names():
-            self._settle(key)
+            self._order_if_complete(key)
         if len(self._gone) == len(self.sets[0]):
             self._tell(self.sets[0], Response(request))
 

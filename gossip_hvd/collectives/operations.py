@@ -31,9 +31,8 @@ import sys
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.collectives.channel import Channel
@@ -41,12 +40,11 @@ from gossip_hvd.collectives.coordinator import SHUT_DOWN
 from gossip_hvd.collectives.executor import Asked, Executor
 from gossip_hvd.collectives.handle import Handle
 from gossip_hvd.collectives.inline import is_small, packed
-from gossip_hvd.collectives.joining import Joined, Notice, Steps
-from gossip_hvd.collectives.request import Response, request_for
+from gossip_hvd.collectives.joining import Joined, Notice, Report, Steps
+from gossip_hvd.collectives.named import NamedOperations
+from gossip_hvd.collectives.request import Request, Response
 from gossip_hvd.errors import OperationError
-from gossip_hvd.failures.children import refuse_in_child
 from gossip_hvd.failures.interrupts import put_off
-from gossip_hvd.failures.waits import Facts, waiting
 from gossip_hvd.failures.watch import Watch
 from gossip_hvd.transport.world import World
 
@@ -74,8 +72,8 @@ class Pacing:
     idle: float = 0.1
 
 
-class Operations:
-    """The named operations of one process; made and closed by all ranks together.
+class Operations(NamedOperations):
+    """Named operations in the order that rank 0 says; made and closed by all ranks together.
 
     Args:
         world: all ranks.
@@ -83,13 +81,12 @@ class Operations:
     """
 
     def __init__(self, world: World, watch: Watch) -> None:
-        self.rank, self.size = world.rank, world.size
         self._executor, self._channel = Executor(world), Channel(world, watch)
+        super().__init__(world.rank, self._executor.sets, Steps())
         self._watch, self._pacing = watch, Pacing()
         self._leaving: Handle | None = None
         self._numbers: defaultdict[tuple[str, int], Iterator[int]] = defaultdict(itertools.count)
         self._epoch = 0
-        self._steps = Steps()
         self._asked: dict[tuple[int, str], Asked] = {}
         self._ready: list[Response] = []  # received, and not executed yet
         self._ended: BaseException | None = None
@@ -99,44 +96,14 @@ class Operations:
         self._thread = threading.Thread(target=self._run, name="gossip-operations", daemon=True)
         self._thread.start()
 
-    @property
-    def sets(self) -> dict[int, tuple[int, ...]]:
-        """World ranks of every process set, by number."""
-        return self._executor.sets
-
-    def submit(
-        self,
-        kind: str,
-        name: str | None,
-        inputs: Sequence[Array] = (),
-        shapes: Sequence[Sequence[int]] = (),
-        outputs: Sequence[Array] | None = None,
-        awaited: bool = False,
-        **details: Any,
+    def _submit(
+        self, request: Request, inputs: Sequence[Array], outputs: list[Array], awaited: bool
     ) -> Handle:
-        """Ask for an operation; returns at once.
-
-        Args:
-            kind: one of ``request.KINDS``.
-            name: unique among operations under way; None takes the next number of this kind.
-            inputs: contiguous 1-D arrays, not to be changed before the handle is done.
-            shapes: their real shapes.
-            outputs: where to write results that have the inputs' shapes; may be the inputs.
-            awaited: whether the caller's next call is ``wait``, which may then do the work.
-            details: further fields of ``Request``.
-
-        Raises:
-            OperationError: if the name is in use, or the operations have ended.
-        """
-        refuse_in_child()
-        members = details.get("members", 0)
-        if name is None:
-            name = self.next_name(kind, members)
-        request = request_for(kind, name, inputs, shapes, details)
+        kind, name = request.kind, request.name
         awaited = awaited and is_small(request)
         handle = Handle(request, self.rank, self._known_by, self._help if awaited else None)
-        asked = Asked(handle, list(inputs), list(outputs or ()))
-        key = (members, name)
+        asked = Asked(handle, list(inputs), outputs)
+        key = request.members, name
         with self._lock:
             if self._ended is not None:
                 raise OperationError(str(self._ended))
@@ -165,50 +132,13 @@ class Operations:
         self._epoch += 1
         self._numbers.clear()
 
-    def step(self, key: str) -> int:
-        """Count one step of the optimizer with this key; cheap while nobody has joined.
-
-        Call it when this rank's part of the step can no longer be taken back, and before waiting
-        for any other rank's.
-        """
-        report = self._steps.add(key)
-        if self._steps.reporting:
-            self._channel.new.append(report)
-            self._work.set()
-        return report.first
-
-    def shadowed(self, step: int, ranks: Iterable[int]) -> bool:
-        """Whether any of these ranks has joined before this step, and only follows it.
-
-        The answer is certain for a step that they have completed together with this rank.
-        """
-        joined = self._steps.joined
-        return any(rank in joined and joined[rank] < step for rank in ranks)
-
-    def join(self, follow: Callable[[str], None]) -> tuple[int, ...]:
-        """Say that this rank is out of data; returns once all ranks have said so.
-
-        Args:
-            follow: repeats one step of the optimizer with the given key, which calls ``step``.
-
-        Returns:
-            All ranks, in the order in which they joined.
-        """
-        handle = self._begin_to_join()
-        while (key := self._next_to_follow()) is not None:
-            follow(key)
-        handle.wait()
-        assert handle.response is not None
-        return handle.response.joined
+    def _report(self, reports: Sequence[Report]) -> None:
+        self._channel.new.extend(reports)
+        self._work.set()
 
     def _begin_to_join(self) -> Handle:
         self._channel.new.append(self._steps.report())
         return self.submit("join", "join")
-
-    def _next_to_follow(self) -> str | None:
-        text = f"rank {self.rank} has joined and waits for ranks that still have data"
-        with waiting(Facts(text), margin=float("inf")):
-            return self._steps.to_follow.get()
 
     def _known_by(self) -> tuple[int, ...]:
         """The ranks that this rank's operations wait for, or that know them."""

@@ -104,12 +104,12 @@ class Terminator:
             case "terminate" if self._rank == 0 and not self._steps:
                 self._steps[0] = self._bind()
                 self._send(range(1, self._size), "report")
-                self._settle()
+                self._announce_last_step()
             case "report":
                 self._send([0], "within", step=self._bind())
             case "within":
                 self._steps[sender] = step
-                self._settle()
+                self._announce_last_step()
             case "until":
                 self._last = step
 
@@ -119,7 +119,7 @@ class Terminator:
             self._bound = self.step + 1
             return self._bound
 
-    def _settle(self) -> None:
+    def _announce_last_step(self) -> None:
         if len(self._steps) == self._size:
             last = max(self._steps.values())
             self._send(range(1, self._size), "until", step=last)

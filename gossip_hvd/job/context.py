@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
-from gossip_hvd.collectives.operations import Operations
+from gossip_hvd.collectives.named import NamedOperations
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.sigterm import Terminator
 from gossip_hvd.failures.waits import Calls, Facts
@@ -75,7 +75,7 @@ class Session:
     scope: str
     node_comm: Any
     arguments: dict[str, Any]
-    operations: Operations
+    operations: NamedOperations
     post: Post | SocketPost
     notices: Notices
     terminator: Terminator

@@ -25,7 +25,6 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from struct import Struct
-from typing import Any
 
 import numpy as np
 
@@ -34,8 +33,8 @@ from gossip_hvd.collectives.encoding import decode_requests, encode
 from gossip_hvd.collectives.handle import Handle
 from gossip_hvd.collectives.inline import packed
 from gossip_hvd.collectives.joining import Report
-from gossip_hvd.collectives.operations import Operations
-from gossip_hvd.collectives.request import Request, Response, agreed, request_for
+from gossip_hvd.collectives.named import NamedOperations
+from gossip_hvd.collectives.request import Request, Response, agreed
 from gossip_hvd.errors import ConfigError, NodeLostError, OperationError
 from gossip_hvd.membership.contributions import JOIN, Contribution, Contributions, Key, Pending
 from gossip_hvd.membership.following import Following
@@ -54,8 +53,8 @@ REMEMBERED = 1024
 """A rank remembers this number of operations that it has delivered."""
 
 
-class LastingOperations(Operations):
-    """The named operations of one rank, with the interface of ``Operations``.
+class LastingOperations(NamedOperations):
+    """Named operations on which all remaining ranks agree; their only process set is 0.
 
     Args:
         post: sends messages to the other ranks.
@@ -76,7 +75,7 @@ class LastingOperations(Operations):
         self._view = self.program_view = self._newest = membership.view
         self._keeps_ranks = False
         self._following = Following()
-        self._steps = self._following.steps
+        super().__init__(*self._numbering(), self._following.steps)
         self._views = {self._view.number: self._view}
         self._entering: set[int] = set()
         self._lost: frozenset[int] = frozenset()
@@ -88,38 +87,24 @@ class LastingOperations(Operations):
         self._delivered: deque[tuple[int, dict[int, int]]] = deque(maxlen=REMEMBERED)
         self._state_lock = threading.RLock()
 
-    @property
-    def rank(self) -> int:  # type: ignore[override]
-        """This rank's position among the remaining ranks."""
-        return self.program_view.order.index(self._me)
-
-    @property
-    def sets(self) -> dict[int, tuple[int, ...]]:
-        """The remaining ranks, counted from 0, as process set 0."""
-        return {0: tuple(range(len(self.program_view.ranks)))}
+    def _numbering(self) -> tuple[int, dict[int, tuple[int, ...]]]:
+        """This rank and the process sets, if the remaining ranks are counted from 0."""
+        order = self.program_view.order
+        return order.index(self._me), {0: tuple(range(len(order)))}
 
     @property
     def pending(self) -> bool:
         """Whether this rank waits for an operation."""
         return bool(self._pending)
 
-    def submit(
-        self,
-        kind: str,
-        name: str | None,
-        inputs: Sequence[Array] = (),
-        shapes: Sequence[Sequence[int]] = (),
-        outputs: Sequence[Array] | None = None,
-        awaited: bool = False,
-        **details: Any,
+    def _submit(
+        self, request: Request, inputs: Sequence[Array], outputs: list[Array], awaited: bool
     ) -> Handle:
-        """See ``Operations.submit``."""
+        kind, name = request.kind, request.name
         if kind in ("add_process_set", "remove_process_set"):
             raise ConfigError(
                 "on_node_loss='continue' does not support process sets other than all ranks."
             )
-        name = self.next_name(kind) if name is None else name
-        request = request_for(kind, name, inputs, shapes, details)
         with self._state_lock:
             self._enter_newest_view()  # The program may already see it.
             ranks = self.program_view.order
@@ -137,7 +122,7 @@ class LastingOperations(Operations):
                 )
             handle = Handle(request, self._me, tuple, self._help)
             now = self._membership.clock()
-            pending = Pending(next(self._serials), handle, list(outputs or ()), now)
+            pending = Pending(next(self._serials), handle, outputs, now)
             self._pending[key] = pending
             only_receives = kind == "broadcast" and request.root != self._me
             values = b"" if only_receives else b"".join(array.tobytes() for array in inputs)
@@ -149,12 +134,9 @@ class LastingOperations(Operations):
         return handle
 
     def next_name(self, kind: str, members: int = 0) -> str:
-        """See ``Operations.next_name``."""
+        """See ``NamedOperations.next_name``."""
         self.numbers[kind] += 1
         return f"{kind}.noname.{self.numbers['join']}.{self.numbers[kind]}"
-
-    def renumber(self) -> None:
-        """Does nothing: every rank makes all calls between two calls of ``join``."""
 
     @property
     def counters(self) -> dict[str, int]:
@@ -166,30 +148,14 @@ class LastingOperations(Operations):
         self.numbers = defaultdict(int, counters)
         self._steps.count, self._steps.phase = self.numbers.pop("steps"), self.numbers["join"]
 
-    def step(self, key: str) -> int:
-        """See ``Operations.step``."""
-        report = self._steps.add(key)
-        if self._steps.reporting:
-            with self._state_lock:
-                self._report([report])
-        return report.first
-
     def shadowed(self, step: int, ranks: Iterable[int]) -> bool:
-        """See ``Operations.shadowed``."""
-        order, joined = self.program_view.order, self._steps.joined
-        return any(joined.get(order[rank], step) < step for rank in ranks)
+        """See ``NamedOperations.shadowed``."""
+        return super().shadowed(step, (self.program_view.order[rank] for rank in ranks))
 
     def _begin_to_join(self) -> Handle:
-        """See ``Operations``."""
         with self._state_lock:
             values = np.array([self._following.begin(), self._membership.halt.commits])
             return self.submit("join", "join", [values], [values.shape])
-
-    def leave(self) -> None:
-        """Does nothing: the ranks wait for each other in a barrier."""
-
-    def close(self) -> None:
-        """Does nothing: there is nothing to close."""
 
     def show(self, view: View) -> None:
         """Let the program see the ranks of this view; call it only while the program waits."""
@@ -197,6 +163,7 @@ class LastingOperations(Operations):
             self._newest = max(self._newest, view, key=lambda one: one.number)
             if self._newest is not self.program_view and not self._keeps_ranks:
                 self.program_view = self._newest
+                self.rank, self.sets = self._numbering()
                 for listener in self.listeners:
                     listener(self.program_view)
 
@@ -336,9 +303,9 @@ class LastingOperations(Operations):
             self._following.lead(self._view.ranks - joined)
 
     def _report(self, reports: Sequence[Report]) -> None:
-        """Tell the ranks that are out of data of steps."""
         message = HEADER.pack(STEPS, 0, 0, 0) + encode(reports)
-        self._send(self._contributions.joined.keys() & self._view.ranks, message)
+        with self._state_lock:
+            self._send(self._contributions.joined.keys() & self._view.ranks, message)
 
     def _all_have_joined(self, handle: Handle, taken: Mapping[int, Contribution]) -> None:
         """All ranks are out of data: begin anew."""

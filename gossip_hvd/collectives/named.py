@@ -1,0 +1,127 @@
+"""World-wide operations matched by name, whichever way the ranks agree on them.
+
+There are two ways: rank 0 orders them (``operations``), or all ranks agree, so that any of them may
+be lost (``membership/operations``).
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.collectives.handle import Handle
+from gossip_hvd.collectives.joining import Report, Steps
+from gossip_hvd.collectives.request import Request, request_for
+from gossip_hvd.failures.children import refuse_in_child
+from gossip_hvd.failures.waits import Facts, waiting
+
+
+class NamedOperations(ABC):
+    """The named operations of one rank.
+
+    Attributes:
+        rank: this one, as the program counts.
+        sets: world ranks of every process set, by number.
+    """
+
+    def __init__(self, rank: int, sets: dict[int, tuple[int, ...]], steps: Steps) -> None:
+        self.rank, self.sets, self._steps = rank, sets, steps
+
+    def submit(
+        self,
+        kind: str,
+        name: str | None,
+        inputs: Sequence[Array] = (),
+        shapes: Sequence[Sequence[int]] = (),
+        outputs: Sequence[Array] | None = None,
+        awaited: bool = False,
+        **details: Any,
+    ) -> Handle:
+        """Ask for an operation; returns at once.
+
+        Args:
+            kind: one of ``request.KINDS``.
+            name: unique among operations under way; None takes the next number of this kind.
+            inputs: contiguous 1-D arrays, not to be changed before the handle is done.
+            shapes: their real shapes.
+            outputs: where to write results that have the inputs' shapes; may be the inputs.
+            awaited: whether the caller's next call is ``wait``, which may then do the work.
+            details: further fields of ``Request``.
+
+        Raises:
+            OperationError: if the name is in use, or the operations have ended.
+        """
+        refuse_in_child()
+        if name is None:
+            name = self.next_name(kind, details.get("members", 0))
+        request = request_for(kind, name, inputs, shapes, details)
+        return self._submit(request, inputs, list(outputs or ()), awaited)
+
+    def step(self, key: str) -> int:
+        """Count one step of the optimizer with this key; cheap while nobody has joined.
+
+        Call it when this rank's part of the step can no longer be taken back, and before waiting
+        for any other rank's.
+        """
+        report = self._steps.add(key)
+        if self._steps.reporting:
+            self._report([report])
+        return report.first
+
+    def shadowed(self, step: int, ranks: Iterable[int]) -> bool:
+        """Whether any of these ranks has joined before this step, and only follows it.
+
+        The answer is certain for a step that they have completed together with this rank.
+        """
+        joined = self._steps.joined
+        return any(joined.get(rank, step) < step for rank in ranks)
+
+    def join(self, follow: Callable[[str], None]) -> tuple[int, ...]:
+        """Say that this rank is out of data; returns once all ranks have said so.
+
+        Args:
+            follow: repeats one step of the optimizer with the given key, which calls ``step``.
+
+        Returns:
+            All ranks, in the order in which they joined.
+        """
+        handle = self._begin_to_join()
+        while (key := self._next_to_follow()) is not None:
+            follow(key)
+        handle.wait()
+        assert handle.response is not None
+        return handle.response.joined
+
+    def _next_to_follow(self) -> str | None:
+        text = f"rank {self.rank} has joined and waits for ranks that still have data"
+        with waiting(Facts(text), margin=float("inf")):
+            return self._steps.to_follow.get()
+
+    @abstractmethod
+    def next_name(self, kind: str, members: int = 0) -> str:
+        """The name of an operation that was given none: calls match by their order."""
+
+    @abstractmethod
+    def _submit(
+        self, request: Request, inputs: Sequence[Array], outputs: list[Array], awaited: bool
+    ) -> Handle:
+        """Let the other ranks know of a request."""
+
+    @abstractmethod
+    def _report(self, reports: Sequence[Report]) -> None:
+        """Let the ranks that are out of data know of steps."""
+
+    @abstractmethod
+    def _begin_to_join(self) -> Handle:
+        """Let the other ranks know that this one is out of data."""
+
+    def renumber(self) -> None:  # noqa: B027
+        """Count from the start again, if some ranks can have made fewer calls."""
+
+    def leave(self) -> None:  # noqa: B027
+        """Submit nothing any more."""
+
+    def close(self) -> None:  # noqa: B027
+        """Free what the operations hold, once all ranks have left."""
