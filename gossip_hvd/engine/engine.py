@@ -394,7 +394,7 @@ class Engine:
             self.state = self.method.finish(self.state, flight.round, flight.own_note, flight.notes)
 
     def _context(self) -> Context:
-        return reported(self.method, self._values.rates, self.loss)
+        return reported(self.method, self._values.rates, self.loss, self.timing)
 
     def _next_sequence(self) -> int:
         self._sequence += 1

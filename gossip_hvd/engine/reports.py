@@ -8,7 +8,9 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.contract import Context, Method
 
 
-def reported(method: Method, rates: float | Sequence[float] | None, loss: float | None) -> Context:
+def reported(
+    method: Method, rates: float | Sequence[float] | None, loss: float | None, timing: str
+) -> Context:
     """The reports that the method may read.
 
     Raises:
@@ -25,4 +27,4 @@ def reported(method: Method, rates: float | Sequence[float] | None, loss: float 
             "before backward (Keras's fit tells it itself)."
         )
     rate = rates if rates is None or isinstance(rates, float) else max(rates)
-    return Context(rate, loss)
+    return Context(rate, loss, timing)

@@ -106,10 +106,12 @@ class Context:
         rate: the learning rate of the step, equal on all nodes; the largest one if parameters have
             different rates; None if none was reported.
         loss: the loss of this node, equal on all its ranks; None if none was reported.
+        timing: ``"atc"`` or ``"awc"``.
     """
 
     rate: float | None = None
     loss: float | None = None
+    timing: str = "atc"
 
 
 @dataclass(frozen=True, slots=True)

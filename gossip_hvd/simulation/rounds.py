@@ -65,7 +65,7 @@ class Rounds:
         self.states = [method.start(nodes, len(layout.segments), seed)] * nodes
         self.sent = np.zeros(nodes, np.int64)
         self.losses: Sequence[float] | None = None
-        self.calendar, self._late = Calendar.of(method, staleness), timing == "awc"
+        self.calendar, self._timing = Calendar.of(method, staleness), timing
         self._flying: list[Flight] = []
         self._segments = layout.segment_grid(cluster.node_sizes)
         self._parts = layout.part_grid(nodes, cluster.node_sizes)
@@ -113,7 +113,7 @@ class Rounds:
         contexts = self._contexts()
         self.states = shared(once(lambda s, c: method.observe(s, number, c), self.states, contexts))
         first = self._plan(0)
-        late = self._late and method.overlaps(first)
+        late = self._timing == "awc" and method.overlaps(first)
         if not late:
             self._bring_in(number)
         if is_mean(first, len(self.states)):
@@ -174,8 +174,8 @@ class Rounds:
     def _contexts(self) -> list[Context]:
         """What each node reports to the method."""
         if self.losses is None or not self.method.needs_loss:
-            return [reported(self.method, self.table.rates, None)] * len(self.states)
-        return [reported(self.method, self.table.rates, loss) for loss in self.losses]
+            return [reported(self.method, self.table.rates, None, self._timing)] * len(self.states)
+        return [reported(self.method, self.table.rates, loss, self._timing) for loss in self.losses]
 
     # Hooks -----------------------------------------------------------------------------------
 
