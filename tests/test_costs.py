@@ -236,6 +236,28 @@ def test_plan_prints_a_table_and_a_reason(
     assert "\x1b" not in output, "output to a pipe has colours"
 
 
+def test_plan_shows_the_ten_shortest_steps_and_explains_those_above_its_choice(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "1000")
+
+    def table(*more: str) -> tuple[list[list[str]], str]:
+        assert main(["plan", "--model-mb", "35", "--compute-ms", "20", *more]) == 0
+        rows, _, reasons = capsys.readouterr().out.partition("Recommended")
+        cells = [line.replace(" *", "*").split() for line in rows.splitlines()]
+        return [row for row in cells if row[1:] and row[1][:3] in ("atc", "awc")], reasons
+
+    (rows, reasons), (every, _) = table(), table("--all")
+    assert len(rows) == 10 < len(every)
+    assert rows[:8] == every[:8]
+    assert every == sorted(every, key=lambda row: float(row[6]))
+    assert "allreduce" in [row[0] for row in rows]
+    (chosen,) = [i for i, row in enumerate(rows) if "*" in row[1]]
+    assert f"method={rows[chosen][0]!r}" in reasons
+    assert "the nodes never agree" in reasons
+    assert all(f"{method} ({timing})" in reasons for method, timing, *_ in rows[:chosen])
+
+
 def test_plan_prints_json_and_reads_a_measured_cluster(
     capsys: pytest.CaptureFixture[str], tmp_path: Any
 ) -> None:
@@ -246,7 +268,7 @@ def test_plan_prints_json_and_reads_a_measured_cluster(
     assert main([*PLAN, "--measured", str(file), "--latency", "30us", "--json"]) == 0
     output = json.loads(capsys.readouterr().out)
     assert output["cluster"] == Measured(6, 2, Speeds(1e8, 3e-5)).plain()
-    study = Study(GossipPGA(), Job.of(6, 2, 350_000_000, 0.12))
+    study = Study(GossipPGA(), Job.of(6, 2, 350_000_000, 0.12, largest=1 << 22))
     expected = study.predict(Speeds(1e8, 3e-5), "awc").seconds
     assert expected in [one["seconds"] for one in output["predictions"]]
 

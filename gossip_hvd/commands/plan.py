@@ -5,19 +5,21 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import math
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from gossip_hvd.adapter.options import CHUNK, CHUNK_ON_HOST, WIRE_DTYPES
+from gossip_hvd.adapter.options import WIRE_DTYPES, EngineOptions
+from gossip_hvd.commands import peers
 from gossip_hvd.commands.arguments import amount, whole
 from gossip_hvd.commands.tables import console, show
 from gossip_hvd.costs import Advice, Job, Measured, Prediction, Speeds, Study, advise
 from gossip_hvd.costs.advice import METHODS as ADVISED
-from gossip_hvd.costs.advice import MORE
+from gossip_hvd.costs.advice import passed_over
 from gossip_hvd.costs.units import bits_per_second, chance_and_time, counted, in_words, seconds
 from gossip_hvd.costs.wires import BITS
-from gossip_hvd.errors import unknown
+from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.methods import METHODS, method_of
 from gossip_hvd.plain import as_json
 from gossip_hvd.settings import refuse_unknown
@@ -33,20 +35,26 @@ MB = 1e6
 SEGMENTS = 10_000
 """The most segments; a plan for more would take minutes."""
 
+ROWS = 10
+"""Of the table, without ``--all``."""
+
+OF_COSTS = ("model_mb", "compute_ms", "local", "bandwidth", "latency", "late", "measured")
+OF_PEERS = ("method", "nodes", "rounds", "segments", "seed")
+"""In the first release ``plan`` had only these arguments, and did what ``peers`` does."""
+
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's arguments."""
     add = parser.add_argument
     add("--nodes", type=whole(), help="machines (default 4)")
     add("--local", type=whole(), help="ranks of each machine (default 1)")
-    add("--model-mb", type=amount(), required=True, help="megabytes of weights, in float32")
-    add("--compute-ms", type=amount(), required=True, help="a step without other machines")
+    add("--model-mb", type=amount(), help="megabytes of weights, in float32 (required)")
+    add("--compute-ms", type=amount(), help="a step without other machines (required)")
     add("--bandwidth", help="of a machine's link, such as 25gbit (default 10gbit)")
     add("--latency", help="between two machines, such as 30us (default 50us)")
     add(
         "--segments",
         type=whole(most=SEGMENTS),
-        default=16,
         help="of the model, each with its own peer (default 16)",
     )
     add(
@@ -58,28 +66,53 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--measured", type=Path, metavar="FILE", help="take the cluster from `bench --json`")
     add("--method", metavar="A,B", help="some methods only, such as crossover,gossip_pga")
     add("--json", action="store_true", help="print every combination as JSON")
+    add("--all", action="store_true", help=f"print all rows, not only {ROWS}")
+    earlier = parser.add_argument_group("deprecated: without a model, plan does what `peers` does")
+    earlier.add_argument("--rounds", type=whole(), help="see peers")
+    earlier.add_argument("--seed", type=int, help="see peers")
 
 
 def run(given: argparse.Namespace) -> int:
     """Print the predictions and a recommendation."""
     refuse_unknown()
+    if not (given.json or given.all) and all(getattr(given, name) is None for name in OF_COSTS):
+        return _as_peers(given)
     job, speeds = _asked(given)
-    names = sorted(METHODS) if given.method is None else given.method.split(",")
+    names = sorted(METHODS) if given.method is None else given.method.replace(" ", "").split(",")
     for name in names:
         if name not in METHODS:
             raise unknown("method", name, METHODS)
     found = {name: _predictions(name, job, speeds) for name in {*names, *ADVISED}}
-    advice = _advice([one for name in ADVISED for one in found[name]], job, speeds)
+    advice = advise([one for name in ADVISED for one in found[name]])
     wanted = [one for name in names for one in found[name]]
     if given.json:
         print(as_json(_plain(job, speeds, wanted, advice), indent=2))
     else:
-        _print(job, speeds, wanted, advice)
+        every = [one for name in sorted(found) for one in found[name]]
+        _print(job, speeds, every, advice, whole_table=given.all or given.method is not None)
     return 0
+
+
+def _as_peers(given: argparse.Namespace) -> int:
+    """Run a command line of the first release."""
+    parser = argparse.ArgumentParser()
+    peers.add_arguments(parser)
+    parser.set_defaults(**{n: v for n in OF_PEERS if (v := getattr(given, n)) is not None})
+    code = peers.run(parser.parse_args([]))
+    print(
+        "gossip_hvd: `plan` without a model is deprecated: `peers` prints this. For what a step "
+        f"costs, give --model-mb and --compute-ms:\n{EXAMPLE}",
+        file=sys.stderr,
+    )
+    return code
 
 
 def _asked(given: argparse.Namespace) -> tuple[Job, Speeds]:
     """The job and the cluster; an argument beats what was measured."""
+    if given.model_mb is None or given.compute_ms is None:
+        raise ConfigError(f"plan: expected --model-mb and --compute-ms, as in: {EXAMPLE}")
+    if given.rounds is not None or given.seed is not None:
+        raise ConfigError("plan: --rounds and --seed are expected by `peers`, not with a model.")
     measured = None if given.measured is None else Measured.read(given.measured)
     nodes, ranks = (measured.nodes, measured.ranks) if measured else (4, 1)
     nodes = nodes if given.nodes is None else given.nodes
@@ -92,28 +125,14 @@ def _asked(given: argparse.Namespace) -> tuple[Job, Speeds]:
         speeds = dataclasses.replace(speeds, latency=seconds(given.latency))
     compute = given.compute_ms / 1e3
     late = chance_and_time(given.late) if given.late is not None else (0.05, compute)
-    nbytes, segments = round(given.model_mb * MB), given.segments
-    return Job.of(nodes, ranks, nbytes, compute, segments, late=late, largest=CHUNK), speeds
+    nbytes, segments = round(given.model_mb * MB), given.segments or 16
+    largest = EngineOptions().largest
+    return Job.of(nodes, ranks, nbytes, compute, segments, late=late, largest=largest), speeds
 
 
 def _predictions(name: str, job: Job, speeds: Speeds) -> list[Prediction]:
     study = Study(method_of(name), job)
     return [study.predict(speeds, t, wire) for t in study.timings for wire in WIRE_DTYPES]
-
-
-def _advice(found: Sequence[Prediction], job: Job, speeds: Speeds) -> Advice:
-    """The advice for messages of the usual size, or for larger ones if these shorten the step."""
-    usual, more = advise(found), dataclasses.replace(job, largest=CHUNK_ON_HOST)
-    larger = advise([one for name in ADVISED for one in _predictions(name, more, speeds)])
-    if larger.choice.late > usual.choice.late * (1 - MORE):
-        return usual
-    return dataclasses.replace(
-        larger,
-        arguments=f"{larger.arguments}, chunk_bytes={CHUNK_ON_HOST}",
-        reason=f"{larger.reason} All this is for messages of {CHUNK_ON_HOST >> 20} MiB, which need "
-        f"less processor time. With those of {CHUNK >> 10} KiB, as in the table, the best step "
-        f"takes {in_words(usual.choice.late)}.",
-    )
 
 
 def _plain(job: Job, speeds: Speeds, found: Sequence[Prediction], advice: Advice) -> dict[str, Any]:
@@ -128,32 +147,51 @@ def _plain(job: Job, speeds: Speeds, found: Sequence[Prediction], advice: Advice
     }
 
 
-def _print(job: Job, speeds: Speeds, found: Sequence[Prediction], advice: Advice) -> None:
-    chance, delay = job.late
-    others = _narrower()
-    by_choice = {(one.method, one.timing, one.wire_dtype): one for one in found}
+def _print(
+    job: Job, speeds: Speeds, found: Sequence[Prediction], advice: Advice, *, whole_table: bool
+) -> None:
+    """A row for each method and timing, on the recommended wire; the shortest step first."""
+    (chance, delay), choice = job.late, advice.choice
+    ranked = sorted(
+        (one for one in found if one.wire_dtype == choice.wire_dtype),
+        key=lambda one: (float(_ms(one.late)), one is not choice),
+    )
+    shown = ranked if whole_table else _first(ranked, choice)
+    others = [wire for wire in (None, *_narrower()) if wire != choice.wire_dtype]
+    late = {(one.method, one.timing, one.wire_dtype): one.late for one in found}
     rows = [
-        [*_cells(one), *(_ms(by_choice[one.method, one.timing, wire].seconds) for wire in others)]
-        for one in found
-        if one.wire_dtype is None
+        [*_cells(one, choice), *(_ms(late[one.method, one.timing, wire]) for wire in others)]
+        for one in shown
     ]
     show(
         f"{counted(job.nodes, 'node')} of {counted(job.ranks, 'rank')}, "
         f"{speeds.bandwidth / 1e6:.4g} MB/s and {in_words(speeds.latency)} between them; "
-        f"{job.layout.nbytes / MB:.4g} MB of weights, {job.compute * 1e3:.4g} ms of computation",
-        [*COLUMNS, *(f"{wire}\nms" for wire in others)],
+        f"{job.layout.nbytes / MB:.4g} MB of weights, {job.compute * 1e3:.4g} ms of computation; "
+        f"{choice.wire_dtype or 'float32'} on the wire",
+        [*COLUMNS, *(f"{wire or 'float32'}\nms" for wire in others)],
         rows,
         texts=2,
         notes=(
-            f"late: a step if each node is late by {in_words(delay)} in {chance:.3g} of its steps. "
+            f"late: a step if each node is late by {in_words(delay)} in {chance:.3g} of its steps; "
+            "rows are sorted by it. "
             "gap: 1 minus the factor by which a round shrinks the distance between nodes. halved "
             "after: so many rounds. MB and messages: what a node sends in a step. memory: of a "
-            "rank. The last columns are steps with such values on the wire."
+            "rank. The last columns are the same as late, with other values on the wire."
         ),
     )
     out = console()
-    out.print(f"Recommended: {advice.arguments}", style="bold")
+    if len(shown) < len(ranked):
+        out.print(f"--all shows {counted(len(ranked) - len(shown), 'more row')}.")
+    out.print(f"\nRecommended: {advice.arguments} (the row with *)", style="bold")
     out.print(advice.reason)
+    for reason, names in passed_over(choice, shown[: shown.index(choice)]).items():
+        out.print(f"Not {', '.join(names)}: {reason}.")
+
+
+def _first(ranked: Sequence[Prediction], choice: Prediction) -> list[Prediction]:
+    """The first rows; the choice and all-reduce, with which it is compared, are among them."""
+    kept = sorted(ranked, key=lambda one: one is not choice and one.method != "allreduce")[:ROWS]
+    return [one for one in ranked if one in kept]
 
 
 COLUMNS = (
@@ -170,11 +208,11 @@ COLUMNS = (
 )
 
 
-def _cells(one: Prediction) -> list[str]:
+def _cells(one: Prediction, choice: Prediction) -> list[str]:
     halved = one.agreement.halved
     return [
         one.method,
-        one.timing,
+        one.timing + " *" * (one is choice),
         f"{one.sent / MB:.4g}",
         f"{one.messages:.0f}",
         _ms(one.seconds),

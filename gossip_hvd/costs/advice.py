@@ -6,6 +6,7 @@ whose step is at most ``MORE`` longer than the shortest of all.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from operator import attrgetter
@@ -66,6 +67,22 @@ def advise(predictions: Sequence[Prediction]) -> Advice:
     shortest = min(p.late for p in ordered)
     choice = next(p for p in ordered if p.late <= shortest * (1 + MORE))
     return Advice(choice, _arguments(choice), " ".join(_reasons(choice, ordered)))
+
+
+def passed_over(choice: Prediction, faster: Sequence[Prediction]) -> dict[str, list[str]]:
+    """Why predictions with shorter steps were not chosen: for each reason, methods and timings."""
+    found: dict[str, list[str]] = {}
+    for one in faster:
+        if one.agreement.halved == math.inf:
+            reason = "the nodes never agree"
+        elif one.agreement.halved > choice.agreement.halved:
+            reason = "the nodes need more rounds to agree, which may cost accuracy"
+        elif choice.late <= one.late * (1 + MORE):
+            reason = f"a step is less than {MORE:.0%} shorter"
+        else:
+            reason = f"worth a try, but the choice is made between {' and '.join(METHODS)}"
+        found.setdefault(reason, []).append(f"{one.method} ({one.timing})")
+    return found
 
 
 def _change(p: Prediction) -> tuple[int, int, int]:
