@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from gossip_hvd.adapter.first_rounds import ROUNDS, FirstRounds, hidden
+from gossip_hvd.engine.state import begin_at
 from gossip_hvd.failures.events import Event
 from gossip_hvd.job.notices import Notices
 from gossip_hvd.methods import Crossover, LocalSGD, Method
@@ -33,7 +34,7 @@ def test_the_time_without_waiting_counts_as_hidden() -> None:
 
 @pytest.mark.parametrize(
     ("method", "rounds", "sent"),
-    [(Crossover(), ROUNDS, "1.05 MB"), (LocalSGD(period=12), 12, "131 KB")],
+    [(Crossover(), ROUNDS, "1.05 MB"), (LocalSGD(period=12), 24, "131 KB")],
 )
 def test_the_line_comes_after_the_first_rounds_with_an_exchange(
     method: Method, rounds: int, sent: str
@@ -46,7 +47,22 @@ def test_the_line_comes_after_the_first_rounds_with_an_exchange(
         lines.append(first.waited(sim.engines[0], since))
     assert lines[:-1] == [None] * (rounds - 1)
     assert f"on 4 nodes: each node sends {sent} in a step" in str(lines[-1])
-    assert str(lines[-1]).endswith("hides 0% of the exchange.")
+    assert "hides" not in str(lines[-1])
+    assert ("timing='awc'" in str(lines[-1])) == ("awc" in method.timings)
+
+
+@pytest.mark.parametrize(("timing", "start"), [("atc", 0), ("awc", 0), ("atc", 500)])
+def test_the_bytes_are_those_of_a_usual_step_on_a_narrow_wire(timing: str, start: int) -> None:
+    sim = Simulation.of_vector(2, Crossover(), 100_000, wire_dtype="int8", timing=timing)
+    sim.fill(np.random.default_rng(0).standard_normal((2, 100_000)))
+    for engine in sim.engines:
+        begin_at(engine, start)
+    first, line = FirstRounds(), None
+    for _ in range(ROUNDS + 1):
+        sim.step()
+        line = line or first.waited(sim.engines[0], time.monotonic())
+    assert 85 < float(str(line).split("sends ")[1].split(" KB")[0]) < 120
+    assert ("computation hides" in str(line)) == (timing == "awc")
 
 
 def test_the_line_is_printed_once_if_logging_is_not_configured(

@@ -11,17 +11,22 @@ from gossip_hvd.engine.engine import Engine
 from gossip_hvd.failures.events import Event
 
 ROUNDS = 10
-"""After how many rounds the sentence is made."""
+"""After how many rounds, from the first exchange on, the sentence is made."""
 
 Interval = tuple[float, float]
 """Begin and end, in seconds of the monotonic clock."""
 
 
 class FirstRounds:
-    """Notes when the program waited for rounds, until ``ROUNDS`` of them are over."""
+    """Notes when the program waited for rounds, until ``ROUNDS`` of them are over.
+
+    The bytes of the first exchange do not count: a narrow wire sends it in full.
+    """
 
     def __init__(self) -> None:
         self._waits: deque[Interval] = deque(maxlen=4 * ROUNDS)
+        self._first: int | None = None
+        self._sent: dict[int, int] = {}  # by complete rounds, whenever it has grown
 
     def waited(self, engine: Engine, since: float) -> str | None:
         """Note that the program has waited since then.
@@ -31,20 +36,34 @@ class FirstRounds:
             since: seconds of the monotonic clock.
 
         Returns:
-            The sentence, once there were enough rounds and one of them has exchanged something.
+            The sentence, once there were enough rounds and two of them have exchanged something.
         """
         self._waits.append((since, time.monotonic()))
-        seat = engine.seat
-        if engine.number < ROUNDS or not seat.record.bytes_sent:
+        seat, sent = engine.seat, engine.seat.record.bytes_sent
+        if sent == max(self._sent.values(), default=0):
             return None
-        rounds = engine.number - engine.in_flight  # the newest one has only begun
-        sent = seat.record.bytes_sent * seat.ranks / rounds
-        part = hidden(list(seat.record.events), seat.siblings, self._waits)
+        if self._first is None:
+            self._first = engine.number
+        complete = engine.number - engine.in_flight  # the newest round has only begun
+        if complete < self._first:
+            return None
+        self._sent[complete] = sent
+        begin = min(self._sent)
+        if complete == begin or engine.number + 1 < self._first + ROUNDS:
+            return None
+        each = (sent - self._sent[begin]) * seat.ranks / (complete - begin)
         return (
             f"method {engine.method.name!r} on {len(seat.cluster.nodes)} nodes: each node sends "
-            f"{amount(sent)} in a step"
-            + ("." if part is None else f", and computation hides {part:.0%} of the exchange.")
+            f"{amount(each)} in a step{self._overlap(engine)}."
         )
+
+    def _overlap(self, engine: Engine) -> str:
+        """The end of the sentence: how much of the exchange the computation hides, or could."""
+        if engine.timing == "atc":
+            could = "awc" in engine.method.timings
+            return "; on a slow link, timing='awc' sends while the next step computes" * could
+        part = hidden(list(engine.seat.record.events), engine.seat.siblings, self._waits)
+        return "" if part is None else f", and computation hides {part:.0%} of the exchange"
 
 
 def hidden(
