@@ -8,6 +8,7 @@ import sys
 from collections.abc import Sequence
 from io import TextIOWrapper
 
+from gossip_hvd import __version__
 from gossip_hvd.commands import (
     Command,
     bench,
@@ -36,7 +37,8 @@ COMMANDS: tuple[Command, ...] = (
 EXIT_CODES = (
     "exit codes: 0 done; 1 a test has failed, a simulated training has diverged, or the output was "
     "not read to its end; 2 wrong arguments or settings, or a file that cannot be read or written; "
-    "130 interrupted. launch and bench end with the code of what they have started."
+    "3 a job of launch has ended without some of its nodes; 130 interrupted. Otherwise "
+    "launch and bench end with the code of what they have started."
 )
 
 
@@ -77,6 +79,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m gossip_hvd", description=__doc__, epilog=EXIT_CODES
     )
+    parser.add_argument("-V", "--version", action="version", version=f"gossip_hvd {__version__}")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
     for command in COMMANDS:
         its = commands.add_parser(

@@ -3,17 +3,25 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
 from gossip_hvd.errors import ConfigError, nearest, unknown
 from gossip_hvd.methods import METHODS
+from gossip_hvd.quantities import read_time
 
 PREFIX = "GOSSIP_HVD_"
 
 LONGEST = 1e9
 """The longest time limit in seconds, thirty years; larger ones overflow in timers."""
+
+NEVER = ("never", "inf", "infinity", "none", "off")
+
+OF_KUBERNETES = re.compile(r".*_(SERVICE_(HOST|PORT.*)|PORT(_\d+_.*)?)")
+"""Variables that every pod gets for a service; ours by their prefix if it is named gossip-hvd."""
 
 
 @dataclass(frozen=True)
@@ -52,34 +60,35 @@ def _count(text: str) -> int:
 def _addresses(text: str) -> tuple[tuple[str, int], ...]:
     """Host and port of every node."""
     pairs = [address.rpartition(":") for address in text.split(",")]
-    found = tuple((host, _positive(port)) for host, _, port in pairs)
+    found = tuple((host.strip(" []"), _positive(port)) for host, _, port in pairs)
     if not all(host and port < 1 << 16 for host, port in found):
         raise ValueError(text)
     return found
 
 
 def _seconds(text: str) -> float:
-    value = float(text)
+    value = read_time(text, "s")
     if not 0 < value <= LONGEST:
         raise ValueError(text)
     return value
 
 
 def _seconds_or_never(text: str) -> float:
-    return float("inf") if text == "never" else _seconds(text)
+    return float("inf") if text.lower() in NEVER else _seconds(text)
 
 
 def _folder(text: str) -> str:
-    if not text:
-        raise ValueError(text)
-    return text
+    """No shell has read a value from a manifest or in quotes, so ~ and $HOME are expanded here."""
+    return os.path.expanduser(os.path.expandvars(text))
 
 
-def _name_of(known: Collection[str]) -> Callable[[str], str]:
+def _name_of(known: Collection[str], **others: str) -> Callable[[str], str]:
     def parse(text: str) -> str:
-        if text not in known:
-            raise ValueError(text)
-        return text
+        plain = text.lower().replace("-", "_")
+        for name in (text, others.get(plain, plain)):
+            if name in known:
+                return name
+        raise ValueError(text)
 
     return parse
 
@@ -114,7 +123,7 @@ VARIABLES: dict[str, Variable] = {
         "how long a rank that has ended waits for others",
     ),
     "LOG": Variable(
-        _name_of(LEVELS),
+        _name_of(LEVELS, trace="debug", warn="warning", critical="error", fatal="error"),
         None,
         f"one of {', '.join(LEVELS)}",
         "level of the logger gossip_hvd; warning hides the line after the first rounds",
@@ -166,8 +175,8 @@ def setting(name: str, argument: Any = None, environ: Mapping[str, str] | None =
     variable = VARIABLES[name]
     if argument is not None:
         return argument
-    text = (os.environ if environ is None else environ).get(PREFIX + name)
-    if text is None:
+    text = _text(name, environ)
+    if not text:
         return variable.default
     try:
         return variable.parse(text)
@@ -180,7 +189,21 @@ def setting(name: str, argument: Any = None, environ: Mapping[str, str] | None =
 
 def given(name: str, argument: Any = None) -> bool:
     """Whether an argument or the environment gives a setting's value."""
-    return argument is not None or PREFIX + name in os.environ
+    return argument is not None or bool(_text(name))
+
+
+def compared(name: str) -> object:
+    """What ranks compare of a variable: its value, but a folder as it was typed."""
+    with suppress(ConfigError):  # An argument may have taken its place.
+        if VARIABLES[name].parse is not _folder:
+            return setting(name)
+    return _text(name) or None
+
+
+def _text(name: str, environ: Mapping[str, str] | None = None) -> str:
+    """A variable without the blanks and quotes that a file of variables leaves; empty if unset."""
+    text = (os.environ if environ is None else environ).get(PREFIX + name, "").strip()
+    return text[1:-1] if text[:1] + text[-1:] in ('""', "''") else text
 
 
 def stall_limits(environ: Mapping[str, str] | None = None) -> tuple[float, float]:
@@ -205,7 +228,7 @@ def stall_limits(environ: Mapping[str, str] | None = None) -> tuple[float, float
     for name, horovods in (("STALL_WARNING", "CHECK_TIME"), ("STALL_TIMEOUT", "SHUTDOWN_TIME")):
         value = setting(name, environ=variables)
         seconds = _seconds_of_horovod(variables, f"{horovods}_SECONDS")
-        if PREFIX + name in variables:
+        if _text(name, variables):
             limits.append(value)
         elif disabled > 0:
             limits.append(float("inf"))
@@ -238,6 +261,9 @@ def _seconds_of_horovod(environ: Mapping[str, str], name: str) -> float | None:
 
 def refuse_unknown(environ: Mapping[str, str] | None = None) -> None:
     """Raise if the environment has an unknown variable with our prefix; suggest the nearest one."""
-    for key in os.environ if environ is None else environ:
+    variables = os.environ if environ is None else environ
+    for key in variables:
+        if "KUBERNETES_SERVICE_HOST" in variables and OF_KUBERNETES.fullmatch(key):
+            continue
         if key.startswith(PREFIX) and key[len(PREFIX) :] not in VARIABLES:
             raise unknown("environment variable", key, [PREFIX + name for name in VARIABLES])

@@ -25,7 +25,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("torch",),
     ("torch/training",),
     ("torch/operations", "adapter", "checkpoint"),
-    ("job", "simulate"),
+    ("job", "simulate", "launching"),
     ("simulation",),
     ("costs", "membership"),
     ("observe",),
@@ -34,7 +34,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("buffer", "topology", "failures"),
     ("draws", "schedules", "trees", "__init__"),
     ("kinds",),
-    ("errors", "plain"),
+    ("errors", "plain", "quantities"),
 )
 """All layers, the highest first. A unit may import units of lower layers, not of its own layer.
 

@@ -45,7 +45,7 @@ PARSED = {
     "LOG": "warning",
     "ON_NODE_LOSS": "continue",
     "LOSS_PATIENCE": 2.5,
-    "NODES": (("a", 1), ("[::1]", 20000)),
+    "NODES": (("a", 1), ("::1", 20000)),
     "NODE": 0,
     "JOIN": (("b", 2),),
 }
@@ -53,19 +53,17 @@ BAD = [
     ("NODE_SIZE", "0"),
     ("NODE_SIZE", "-1"),
     ("NODE_SIZE", "two"),
-    ("NODE_SIZE", ""),
     ("NODE_SIZE", "1.5"),
     ("SEED", "x"),
     ("STALL_TIMEOUT", "0"),
     ("STALL_TIMEOUT", "-3"),
     ("STALL_TIMEOUT", "nan"),
-    ("STALL_TIMEOUT", "inf"),
+    ("STALL_TIMEOUT", "5MB"),
     ("STALL_TIMEOUT", "soon"),
     ("STALL_TIMEOUT", "1e10"),
     ("STALL_WARNING", "never"),
-    ("SCOPE", "World"),
+    ("SCOPE", "wrld"),
     ("METHOD", "gosip"),
-    ("RECORD_DIR", ""),
     ("LOG", "loud"),
     ("ON_NODE_LOSS", "go on"),
     ("NODES", "a"),
@@ -119,8 +117,8 @@ def test_any_text_is_valid_or_an_error_that_names_the_variable(name: str, text: 
         assert len(str(error)) < 600
         return
     if isinstance(value, float):
-        assert 0 < value <= LONGEST or text == "never"
-    assert type(value) in (str, int, float)
+        assert 0 < value <= LONGEST or value == math.inf
+    assert type(value) in (str, int, float, tuple) or value is VARIABLES[name].default
     assert value != ""
 
 

@@ -51,7 +51,7 @@ def observe(
         >>> observation = hvd.observe(every=10, callback=lambda values, step: seen.append(values))
         >>> observation.close()
     """
-    place = None if folder is None else Path(folder)
+    place = None if folder is None else Path(folder).expanduser()
     wanted = Wanted(place, every, callback, tensorboard, segments)
     session = current()
     run_all_owed()

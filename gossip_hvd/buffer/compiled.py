@@ -36,8 +36,8 @@ def load(source: Path) -> ctypes.CDLL | None:
 
 def cache_folder() -> Path:
     """Where this package keeps what it has built for the user."""
-    given = os.environ.get("XDG_CACHE_HOME")
-    return (Path(given) if given else Path.home() / ".cache") / "gossip_hvd"
+    given = os.environ.get("XDG_CACHE_HOME", "")  # Its standard says to ignore a relative one.
+    return (Path(given) if os.path.isabs(given) else Path.home() / ".cache") / "gossip_hvd"
 
 
 def _own_folder() -> Path:

@@ -5,7 +5,10 @@ from __future__ import annotations
 import argparse
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
+
+from gossip_hvd.quantities import read_size, read_time
 
 MOST = 10**6
 """Nodes, ranks, rounds or steps; with more, a command would run for days."""
@@ -41,9 +44,30 @@ def amount(least: float = 0.0, most: float = 1e9) -> Callable[[str], float]:
     return read
 
 
+def megabytes(text: str) -> float:
+    """Reads a number of megabytes, or a size with its unit."""
+    with suppress(ValueError):
+        if (value := read_size(text, "MB")) <= 1e9:
+            return value
+    raise _wrong(text, "a number of megabytes, or a size such as 350MB or 1.5GiB")
+
+
+def milliseconds(text: str) -> float:
+    """Reads a number of milliseconds, or a time with its unit."""
+    with suppress(ValueError):
+        if (value := read_time(text, "ms")) <= 1e9:
+            return value
+    raise _wrong(text, "a number of milliseconds, or a time such as 120ms or 1.5s")
+
+
+def home_path(text: str) -> Path:
+    """Reads the name of a file or folder; a shell leaves the ~ of ``--json=~/a`` as it is."""
+    return Path(os.path.expanduser(text))
+
+
 def new_file(text: str) -> Path:
     """Reads the name of a file that will be written after a long computation."""
-    path = Path(text)
+    path = home_path(text)
     if problem := refusal(path):
         raise argparse.ArgumentTypeError(problem)
     return path

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import argparse
-from pathlib import Path
 
+from gossip_hvd.commands.arguments import home_path
 from gossip_hvd.failures.postmortem import as_json, as_text, examine
 
 NAME = "postmortem"
@@ -15,7 +15,7 @@ EXAMPLE = "GOSSIP_HVD_RECORD_DIR=records horovodrun …; python -m gossip_hvd po
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's arguments."""
     parser.add_argument(
-        "folder", type=Path, metavar="DIR", help="the folder that GOSSIP_HVD_RECORD_DIR named"
+        "folder", type=home_path, metavar="DIR", help="the folder that GOSSIP_HVD_RECORD_DIR named"
     )
     parser.add_argument("--json", action="store_true", help="print JSON")
 

@@ -13,7 +13,14 @@ import numpy as np
 
 from gossip_hvd import __version__
 from gossip_hvd.buffer.layout import Layout
-from gossip_hvd.commands.arguments import amount, new_file, whole
+from gossip_hvd.commands.arguments import (
+    amount,
+    home_path,
+    megabytes,
+    milliseconds,
+    new_file,
+    whole,
+)
 from gossip_hvd.commands.problems import HIDDEN, PROBLEMS, choose
 from gossip_hvd.commands.tables import console, show
 from gossip_hvd.costs import Job, Speeds
@@ -105,16 +112,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--noise", type=amount(), help="quadratic: of gradients; teacher: wrong labels (default 0)")
     add("--spread", type=amount(), help="quadratic: distance of the nodes' optima (default 0.1)")
     add("--model", choices=(*HIDDEN, "cnn"), help="fashion: which network (default mlp)")
-    add("--data", type=Path, metavar="DIR", help="fashion, text: take the files of this folder")
+    add(
+        "--data", type=home_path, metavar="DIR", help="fashion, text: take the files of this folder"
+    )
     add("--optimizer", choices=sorted(OPTIMIZERS), help="default: what suits the problem")
     add("--rate", type=amount(), help="the first learning rate")
     add("--decay", choices=sorted(DECAYS), default="none", help="of the learning rate")
     add = parser.add_argument_group("the cluster, for modelled seconds").add_argument
-    add("--compute-ms", type=amount(), default=100.0, help="a step without other machines")
+    add("--compute-ms", type=milliseconds, default=100.0, help="a step without other machines")
     add("--bandwidth", default="10gbit", help="of a machine's link, such as 25gbit")
     add("--latency", default="50us", help="between two machines, such as 30us")
     add("--late", metavar="P,TIME", help="each node is late by TIME with probability P")
-    add("--model-mb", type=amount(), help="take the times of a model of this size")
+    add("--model-mb", type=megabytes, help="take the times of a model of this size")
     add = parser.add_argument_group("output").add_argument
     add("--every", type=whole(), metavar="STEPS", help="measure after so many steps")
     add("--json", type=new_file, metavar="FILE", help="write the options and all curves")

@@ -2,41 +2,35 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Collection
+import math
+from collections.abc import Callable
+from contextlib import suppress
 
 from gossip_hvd.errors import ConfigError
-
-RATES = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
-"""Bits per second in each unit."""
-
-TIMES = {"us": 1e6, "ms": 1e3, "s": 1.0}
-"""How many of each unit a second has."""
+from gossip_hvd.quantities import read_rate, read_time
 
 
 def bits_per_second(text: str) -> float:
     """The bits per second of a text such as ``"25gbit"``.
 
     Raises:
-        ConfigError: if it is not a number with one of the units of ``RATES``.
+        ConfigError: if it is not a number with the unit of a rate.
 
     Example:
         >>> from gossip_hvd.costs.units import bits_per_second
         >>> bits_per_second("25gbit")
         25000000000.0
     """
-    number, unit = _parts(text, RATES, "25gbit")
-    return number * RATES[unit]
+    return _above_zero(read_rate, text, "25gbit, 25Gbps or 3GB/s")
 
 
 def seconds(text: str) -> float:
     """The seconds of a text such as ``"30us"``.
 
     Raises:
-        ConfigError: if it is not a number with one of the units of ``TIMES``.
+        ConfigError: if it is not a number with the unit of a time.
     """
-    number, unit = _parts(re.sub("[µμ]", "u", text), TIMES, "30us")
-    return number / TIMES[unit]
+    return _above_zero(read_time, text, "30us, 1.5ms or 2s")
 
 
 def chance_and_time(text: str) -> tuple[float, float]:
@@ -47,7 +41,7 @@ def chance_and_time(text: str) -> tuple[float, float]:
     """
     chance, _, time = text.partition(",")
     try:
-        return float(chance), seconds(time)
+        return float(chance.replace("%", "", 1)) / (100 if "%" in chance else 1), seconds(time)
     except ValueError:
         raise ConfigError(
             f"{text!r:.50}: expected a probability and a time, such as 0.05,100ms."
@@ -95,11 +89,8 @@ def counted(number: int, what: str) -> str:
     return f"{number} {what}{'s' * (number != 1)}"
 
 
-def _parts(text: str, units: Collection[str], example: str) -> tuple[float, str]:
-    found = re.fullmatch(r"(\d+\.?\d*|\.\d+) *([a-z]+)(?:/s)?", text.strip().lower())
-    if found is None or found[2] not in units or not float(found[1]):
-        raise ConfigError(
-            f"{text!r:.50}: expected a number above 0 with its unit, {', '.join(units)}, such as "
-            f"{example}."
-        )
-    return float(found[1]), found[2]
+def _above_zero(read: Callable[[str], float], text: str, examples: str) -> float:
+    with suppress(ValueError):
+        if 0 < (value := read(text)) < math.inf:
+            return value
+    raise ConfigError(f"{text!r:.50}: expected a number above 0 with its unit, such as {examples}.")

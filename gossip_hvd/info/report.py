@@ -20,7 +20,7 @@ from gossip_hvd import __version__
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.info.launch import launch_lines
 from gossip_hvd.methods import method_of
-from gossip_hvd.settings import PREFIX, VARIABLES, setting, stall_limits
+from gossip_hvd.settings import PREFIX, VARIABLES, given, setting, stall_limits
 from gossip_hvd.transport import mpi
 
 PACKAGES = (
@@ -121,7 +121,7 @@ def options() -> dict[str, dict[str, Any]]:
 
 def _source(name: str) -> str:
     """Where the value of a setting comes from."""
-    return "environment" if PREFIX + name in os.environ else "default"
+    return "environment" if given(name) else "default"
 
 
 def version_of(package: str) -> str:

@@ -7,20 +7,21 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.job.environment import refuse_other_launchers
+from gossip_hvd.job.environment import refuse_other_launchers, several_ranks
 from gossip_hvd.job.guard import guarded
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import mpi
 from gossip_hvd.transport.world import SHUTDOWN, World
 
-LAUNCHERS = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "PMIX_RANK", "HOROVOD_SIZE", "WORLD_SIZE")
-"""Variables that a launcher sets for its ranks."""
-
 
 def launched() -> bool:
-    """Whether a launcher such as mpirun has started this process as one of several ranks."""
-    return any(name in os.environ for name in LAUNCHERS)
+    """Whether a launcher such as mpirun has started this process as a rank.
+
+    Pods and the shells of batch systems have such variables too, for a world of one.
+    """
+    by_pmix = "PMIX_NAMESPACE" in os.environ and "SLURM_STEP_NUM_TASKS" not in os.environ
+    return by_pmix or "OMPI_COMM_WORLD_SIZE" in os.environ or several_ranks() is not None
 
 
 @contextmanager

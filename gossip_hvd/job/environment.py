@@ -16,6 +16,16 @@ FILES = ("HOROVOD_TIMELINE", "HOROVOD_AUTOTUNE_LOG")
 DYNAMIC = "DYNAMIC"
 """A value in place of a file: ``start_timeline`` will name the file."""
 
+LAUNCHERS = {
+    "HOROVOD_SIZE": "horovodrun --gloo",
+    "WORLD_SIZE": "torchrun",
+    "OMPI_COMM_WORLD_SIZE": "the mpirun of another MPI than the one that mpi4py loads",
+    "SLURM_STEP_NUM_TASKS": "srun without --mpi=pmix",
+    "PMI_SIZE": "the mpiexec of MPICH or Intel MPI",
+    "MV2_COMM_WORLD_SIZE": "the launcher of MVAPICH",
+}
+"""Variables with a number of ranks, and who has started these if MPI does not know them."""
+
 
 @contextmanager
 def horovod_variables(framework: str, node: int, second: bool) -> Iterator[None]:
@@ -73,6 +83,14 @@ def _files(framework: str, node: int, second: bool) -> dict[str, str]:
     }
 
 
+def several_ranks() -> str | None:
+    """The variable by which a launcher says that it has started several ranks, if there is one."""
+    sizes = {name: os.environ.get(name, "").strip() for name in LAUNCHERS}
+    if "SLURM_PTY_PORT" in os.environ or sizes["OMPI_COMM_WORLD_SIZE"]:
+        del sizes["SLURM_STEP_NUM_TASKS"]  # The tasks are a shell, or belong to mpirun.
+    return next((name for name, size in sizes.items() if size.isdecimal() and int(size) > 1), None)
+
+
 def refuse_other_launchers(size: int) -> None:
     """Raise if another launcher has started ranks that MPI does not know.
 
@@ -84,10 +102,9 @@ def refuse_other_launchers(size: int) -> None:
     Raises:
         ConfigError: names the launcher.
     """
-    for launcher, name in (("horovodrun --gloo", "HOROVOD_SIZE"), ("torchrun", "WORLD_SIZE")):
-        started = os.environ.get(name, "")
-        if size == 1 and started.isdecimal() and int(started) > 1:
-            raise ConfigError(
-                f"{name}={started}, and MPI knows one rank: ranks were started by {launcher}, or "
-                "that variable is left over. Start them with horovodrun --mpi or mpirun."
-            )
+    if size == 1 and (name := several_ranks()):
+        raise ConfigError(
+            f"{name}={os.environ[name]}, and MPI knows one rank: ranks were started by "
+            f"{LAUNCHERS[name]}, or that variable is left over. Start them with horovodrun --mpi "
+            "or mpirun, that of the Open MPI which `python -m gossip_hvd info` names."
+        )

@@ -16,7 +16,7 @@ def rank() -> int:
         ...     print("only rank 0 prints this")
         only rank 0 prints this
     """
-    return session.current().world.rank
+    return session.number("rank")
 
 
 def size() -> int:
@@ -29,7 +29,7 @@ def size() -> int:
         >>> hvd.size()
         1
     """
-    return session.current().world.size
+    return session.number("size")
 
 
 def local_rank() -> int:
@@ -42,7 +42,7 @@ def local_rank() -> int:
         >>> hvd.local_rank()
         0
     """
-    return session.current().world.local_rank
+    return session.number("local_rank")
 
 
 def local_size() -> int:
@@ -55,7 +55,7 @@ def local_size() -> int:
         >>> hvd.local_size()
         1
     """
-    return session.current().world.local_size
+    return session.number("local_size")
 
 
 def cross_rank() -> int:
@@ -68,7 +68,7 @@ def cross_rank() -> int:
         >>> hvd.cross_rank()
         0
     """
-    return session.current().world.cross_rank
+    return session.number("cross_rank")
 
 
 def cross_size() -> int:
@@ -81,7 +81,7 @@ def cross_size() -> int:
         >>> hvd.cross_size()
         1
     """
-    return session.current().world.cross_size
+    return session.number("cross_size")
 
 
 def node() -> int:
@@ -96,7 +96,7 @@ def node() -> int:
         >>> hvd.node()
         0
     """
-    return session.current().node
+    return session.number("node")
 
 
 def nodes() -> int:
@@ -109,7 +109,7 @@ def nodes() -> int:
         >>> hvd.nodes()
         1
     """
-    return len(session.current().cluster.nodes)
+    return session.number("nodes")
 
 
 def node_rank() -> int:
@@ -122,8 +122,7 @@ def node_rank() -> int:
         >>> hvd.node_rank()
         0
     """
-    running = session.current()
-    return running.cluster.node_rank(running.world.rank)
+    return session.number("node_rank")
 
 
 def node_size() -> int:
@@ -136,7 +135,7 @@ def node_size() -> int:
         >>> hvd.node_size()
         1
     """
-    return len(session.current().node_ranks)
+    return session.number("node_size")
 
 
 def barrier() -> None:

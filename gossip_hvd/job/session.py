@@ -7,6 +7,7 @@ import logging
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -25,12 +26,14 @@ from gossip_hvd.job.horovod import start_horovod
 from gossip_hvd.job.lasting import LastingJob, LastingWorld, facts_of, start_lasting
 from gossip_hvd.job.notices import Notices
 from gossip_hvd.job.versions import BENEATH, versions
+from gossip_hvd.job.workers import hand_down, inherited, refuse_in_worker
 from gossip_hvd.observe.observation import Wanted
 from gossip_hvd.settings import (
     LOSSES,
     PREFIX,
     SCOPES,
     VARIABLES,
+    compared,
     refuse_unknown,
     setting,
     stall_limits,
@@ -42,6 +45,16 @@ from gossip_hvd.transport.world import SHUTDOWN, World
 log = logging.getLogger("gossip_hvd")
 
 
+NUMBERS: dict[str, Callable[[Session], int]] = {
+    **{name: attrgetter(f"world.{name}") for name in ("rank", "local_rank", "cross_rank")},
+    **{name: attrgetter(f"world.{name}") for name in ("size", "local_size", "cross_size")},
+    "node": attrgetter("node"),
+    "nodes": lambda session: len(session.cluster.nodes),
+    "node_rank": lambda session: session.cluster.node_rank(session.world.rank),
+    "node_size": lambda session: len(session.node_ranks),
+}
+"""A rank's place in the job."""
+
 _session: Session | None = None
 
 
@@ -52,8 +65,16 @@ def current() -> Session:
         ConfigError: if ``init`` has not been called.
     """
     if _session is None:
+        refuse_in_worker()
         raise ConfigError("gossip_hvd has not been initialised: call hvd.init() first.")
     return _session
+
+
+def number(name: str) -> int:
+    """One of ``NUMBERS``, on a rank or in one of its workers."""
+    if _session is None and (numbers := inherited()):
+        return numbers[name]
+    return NUMBERS[name](current())
 
 
 def is_initialized() -> bool:
@@ -66,7 +87,7 @@ def is_initialized() -> bool:
         >>> hvd.is_initialized()
         True
     """
-    return _session is not None
+    return _session is not None or bool(inherited())
 
 
 def init(
@@ -102,6 +123,7 @@ def init(
     """
     global _session
     refuse_in_child()
+    refuse_in_worker()
     arguments = {
         "comm": comm if not isinstance(comm, Sequence) else list(comm),
         "process_sets": process_sets,
@@ -116,6 +138,7 @@ def init(
                 "`import gossip_hvd.… as hvd` and call only its init()."
             )
         _session = _start(arguments)
+        hand_down(lambda: {name: number(name) for name in NUMBERS} if _session else {})
         if (folder := setting("OBSERVE")) is not None:
             _session.observe(Wanted(Path(folder)))
     elif arguments != _session.arguments:
@@ -235,6 +258,8 @@ def _start(arguments: dict[str, Any]) -> Session:
     refuse_unknown()
     if level := setting("LOG"):
         log.setLevel(level.upper())
+        if log.level < logging.WARNING and not log.hasHandlers():
+            _show_the_log()
     scope = arguments["horovod_scope"]
     if scope not in SCOPES:
         raise unknown("horovod_scope", scope, SCOPES)
@@ -263,6 +288,13 @@ def _start(arguments: dict[str, Any]) -> Session:
         raise
 
 
+def _show_the_log() -> None:
+    """Print our log until the program sets up its own; Python would show warnings only."""
+    handler = logging.StreamHandler()
+    handler.addFilter(lambda _: not logging.root.handlers)
+    log.addHandler(handler)
+
+
 def _connected(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]) -> Session:
     """Connect all ranks, compare their settings, and make the session."""
     world = World(MPI, comm)
@@ -281,7 +313,7 @@ def _connected(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]) -> 
             "horovod_scope": scope,
             "node_size": node_size,
             "the limits of waits": stall_limits(),
-            **{PREFIX + name: os.environ.get(PREFIX + name) for name in VARIABLES},
+            **{PREFIX + name: compared(name) for name in VARIABLES},
         },
     )
     cluster = (

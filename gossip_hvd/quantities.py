@@ -1,0 +1,68 @@
+"""Reads times, sizes and rates as people type them: 5min, 350 MB, 25Gbps.
+
+Each function raises ``ValueError`` for a text that it does not know, or that has two meanings.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from decimal import Decimal
+
+QUANTITY = re.compile(r"\s*\+?((?:\d[\d_]*\.?\d*|\.\d+)(?:[eE][-+]?\d{1,3})?)\s*(\D*?)\s*")
+
+SECONDS = {
+    "ns": "1e-9",
+    "[uµμ]s(ec)?": "1e-6",
+    "ms(ec)?": "1e-3",
+    "s|secs?|seconds?": "1",
+    "m|mins?|minutes?": "60",
+    "h|hrs?|hours?": "3600",
+    "d|days?": "86400",
+}
+"""The spellings of each unit, and its worth."""
+
+PREFIXES = {
+    "": 1,
+    **{letter: 1000**power for power, letter in enumerate("kmgt", 1)},
+    **{f"{letter}i": 1024**power for power, letter in enumerate("kmgt", 1)},
+}
+
+BYTES = {f"{prefix}b(ytes?)?": f"{size}" for prefix, size in PREFIXES.items()}
+
+BITS_PER_SECOND = {
+    **{f"{p}(bits?|(?-i:b))(/s|/sec|ps)?": f"{size}" for p, size in PREFIXES.items()},
+    **{f"{p}(bytes?|(?-i:B))(/s|/sec|(?-i:ps))": f"{8 * size}" for p, size in PREFIXES.items()},
+    "g|gbe|gige": "1e9",
+}
+"""Only here the case of a letter counts: b is a bit, B a byte."""
+
+
+def read_time(text: str, unit: str = "") -> float:
+    """A time in ``unit``, which a bare number has too; without one, in seconds."""
+    return _read(text, SECONDS, unit)
+
+
+def read_size(text: str, unit: str = "") -> float:
+    """A size in ``unit``, which a bare number has too; without one, in bytes."""
+    return _read(text, BYTES, unit)
+
+
+def read_rate(text: str) -> float:
+    """The rate of a link in bits per second."""
+    return _read(text, BITS_PER_SECOND, "")
+
+
+def _read(text: str, units: Mapping[str, str], wanted: str) -> float:
+    found = QUANTITY.fullmatch(text) if len(text) < 100 else None
+    if found is None:
+        raise ValueError(f"{text!r:.50}: expected a number and its unit")
+    value = Decimal(found[1]) * _worth(found[2] or wanted, units)
+    return float(value / _worth(wanted, units) if wanted else value)
+
+
+def _worth(unit: str, units: Mapping[str, str]) -> Decimal:
+    for spellings, worth in units.items():
+        if re.fullmatch(spellings, unit, re.IGNORECASE):
+            return Decimal(worth)
+    raise ValueError(f"{unit!r}: expected a known unit")

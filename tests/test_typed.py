@@ -1,0 +1,120 @@
+"""Settings and units as people type them, and variables that a platform has set."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from gossip_hvd import __version__
+from gossip_hvd.buffer.compiled import cache_folder
+from gossip_hvd.cli import main
+from gossip_hvd.commands.arguments import megabytes, milliseconds
+from gossip_hvd.costs.units import bits_per_second, chance_and_time, seconds
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.job.bare import launched
+from gossip_hvd.job.environment import refuse_other_launchers
+from gossip_hvd.quantities import read_rate, read_size, read_time
+from gossip_hvd.settings import PREFIX, VARIABLES, compared, given, refuse_unknown, setting
+
+
+@pytest.mark.parametrize(
+    ("name", "texts", "value"),
+    [
+        ("LOG", ["INFO", " Info\r", '"info"'], "info"),
+        ("LOG", ["WARN"], "warning"),
+        ("METHOD", ["Gossip-PGA"], "gossip_pga"),
+        ("STALL_TIMEOUT", ["600", "600s", "10m", "10 min", "6e2"], 600.0),
+        ("STALL_TIMEOUT", ["Never", "inf", "off"], math.inf),
+        ("NODES", ["a:1, [::1]:2"], (("a", 1), ("::1", 2))),
+        ("OBSERVE", ["~/runs", "$HOME/runs"], "/home/me/runs"),
+    ],
+)
+def test_spellings_of_a_variable(
+    name: str, texts: list[str], value: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", "/home/me")
+    for text in texts:
+        monkeypatch.setenv(PREFIX + name, text)
+        assert setting(name) == value
+        assert compared(name) == (text if name == "OBSERVE" else value)
+
+
+def test_an_empty_variable_is_not_set(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, variable in VARIABLES.items():
+        monkeypatch.setenv(PREFIX + name, "")
+        assert (setting(name), given(name)) == (variable.default, False)
+
+
+@pytest.mark.parametrize(
+    ("read", "texts", "value"),
+    [
+        (bits_per_second, "25Gbps|25 Gb/s|25GBIT|25GbE|25G|25000Mbit/s|3.125GB/s", 25e9),
+        (seconds, "30us|30 µs|0.03MS|3e-5s|30000ns", 3e-5),
+        (megabytes, "350|350MB|350 mb|0.35GB|3.5e2", 350),
+        (megabytes, "1GiB|1024MiB", 1073.741824),
+        (milliseconds, "120|120ms|0.12 s", 120),
+        (chance_and_time, "5%, 100ms|0.05,0.1s", (0.05, 0.1)),
+    ],
+)
+def test_spellings_of_a_quantity(read: Callable[[str], object], texts: str, value: object) -> None:
+    assert {read(text) for text in texts.split("|")} == {value}
+
+
+@pytest.mark.parametrize(
+    ("read", "text"),
+    [
+        (read_rate, "25"),
+        (read_rate, "25GB"),
+        (read_rate, "25GBPS"),
+        (read_size, "350M"),
+        (read_time, "1,500s"),
+    ],
+)
+def test_a_text_with_two_meanings_is_refused(read: Callable[[str], float], text: str) -> None:
+    with pytest.raises(ValueError, match="expected a"):
+        read(text)
+
+
+@pytest.mark.parametrize(
+    "given",
+    ["WORLD_SIZE=1", "PMIX_RANK=0", "PMI_SIZE=1", "SLURM_STEP_NUM_TASKS=4 SLURM_PTY_PORT=9"],
+)
+def test_a_shell_in_a_pod_or_an_allocation_is_no_rank(
+    given: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for one in given.split():
+        monkeypatch.setenv(*one.split("="))
+    assert not launched()
+
+
+@pytest.mark.parametrize(
+    ("name", "launcher"), [("PMI_SIZE", "MPICH"), ("SLURM_STEP_NUM_TASKS", "srun")]
+)
+def test_several_jobs_of_one_rank_are_refused(
+    name: str, launcher: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(name, "2")
+    assert launched()
+    refuse_other_launchers(2)
+    with pytest.raises(ConfigError, match=f"{name}=2, .* {launcher}"):
+        refuse_other_launchers(1)
+
+
+def test_a_service_of_our_name_is_no_misspelt_setting() -> None:
+    service = {PREFIX + name: "1" for name in ("SERVICE_HOST", "PORT", "PORT_22_TCP_ADDR")}
+    refuse_unknown({"KUBERNETES_SERVICE_HOST": "a", **service})
+    with pytest.raises(ConfigError, match="SERVICE_HOST"):
+        refuse_unknown(service)
+
+
+def test_a_relative_cache_folder_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", "cache")
+    assert cache_folder() == Path.home() / ".cache" / "gossip_hvd"
+
+
+def test_the_version(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--version"]) == 0
+    assert capsys.readouterr().out == f"gossip_hvd {__version__}\n"
