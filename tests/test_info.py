@@ -13,7 +13,7 @@ import pytest
 from gossip_hvd.cli import main
 from gossip_hvd.info import check as checks
 from gossip_hvd.info import report as reports
-from gossip_hvd.info.check import Finding, as_text, check
+from gossip_hvd.info.check import Finding, check, summary
 from gossip_hvd.info.launch import gpus, launch_lines
 
 
@@ -77,7 +77,7 @@ def test_equal_nodes_share_a_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 def test_a_missing_launcher_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "/nowhere")
-    found = check()
+    found = list(check())
     assert [one.verdict for one in found] == ["FAIL", "FAIL"]
     assert "is not on PATH" in found[0].words
 
@@ -116,4 +116,18 @@ def test_a_failure_is_counted_and_is_the_exit_code(
     monkeypatch.setattr("gossip_hvd.commands.info.check", lambda ranks: found)
     assert main(["info", "--check"]) == 1
     assert "1 of 3 failed" in capsys.readouterr().out
-    assert "all that was tried works" in as_text(found[:1], 2, 1.0)
+    assert "all that was tried works" in summary(found[:1], 1.0)
+
+
+def test_a_result_is_told_while_the_ranks_still_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fake = tmp_path / "mpirun"
+    fake.write_text(f"""#!/bin/sh\necho '{checks.MARK}["one", "ok", "'$$'"]'; exec sleep 1000\n""")
+    fake.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
+    results = checks._run("mpirun", 2, 1, "torch")
+    launcher = Path("/proc", next(results).words)
+    assert launcher.exists()
+    results.close()
+    assert not launcher.exists()

@@ -10,8 +10,10 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
 SERVER = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin:/usr/local/sbin")
@@ -85,7 +87,7 @@ def test_nodes_receive_settings_and_arguments_and_their_output_is_shown(
     script = 'echo "$GOSSIP_HVD_NODE $GOSSIP_HVD_ON_NODE_LOSS $(pwd) $1"; exit $GOSSIP_HVD_NODE'
     job = start(environ, script, "it's one")
     out, err = job.communicate(timeout=120)
-    assert job.returncode == 0, err
+    assert job.returncode == 3, err
     assert sorted(out.splitlines()) == [f"{i} continue {os.getcwd()} it's one" for i in range(2)]
     assert "node 1 on 127.0.0.2 has ended: 1" in err
 
@@ -101,6 +103,16 @@ def test_the_launcher_passes_a_signal_to_all_nodes(environ: dict[str, str], tmp_
     assert not any(Path("/proc", one.read_text().strip()).exists() for one in files)
 
 
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+def test_nodes_end_with_the_launcher(number: int, environ: dict[str, str], tmp_path: Path) -> None:
+    job = start(environ, 'echo $$ > "$1/$GOSSIP_HVD_NODE"; exec sleep 200', str(tmp_path))
+    files = [tmp_path / str(node) for node in range(2)]
+    wait_for(files)
+    os.killpg(job.pid, number)
+    job.communicate(timeout=120)
+    assert not any(Path("/proc", one.read_text().strip()).exists() for one in files)
+
+
 def test_nodes_continue_and_can_print_if_the_host_of_the_launcher_is_lost(
     environ: dict[str, str], tmp_path: Path
 ) -> None:
@@ -110,7 +122,12 @@ def test_nodes_continue_and_can_print_if_the_host_of_the_launcher_is_lost(
     )
     job = start(environ, script, str(tmp_path))
     wait_for([tmp_path / str(node) for node in range(2)])
-    os.killpg(job.pid, signal.SIGKILL)  # Also its ssh clients, as if their host had failed.
+    # As if their host had failed: none of its processes sees the end of another.
+    processes = [psutil.Process(job.pid), *psutil.Process(job.pid).children(recursive=True)]
+    for number in (signal.SIGSTOP, signal.SIGKILL):
+        for process in processes:
+            with suppress(psutil.NoSuchProcess):
+                process.send_signal(number)
     job.communicate(timeout=120)
     (tmp_path / "go").touch()
     wait_for([tmp_path / f"done{node}" for node in range(2)])

@@ -18,6 +18,7 @@ from typing import Any
 from benchmarks.churn.plot import plot
 from benchmarks.churn.summary import summarize
 from benchmarks.testbed import Testbed, exit_on_sigterm
+from gossip_hvd.launching.launch import INCOMPLETE
 
 PROGRAM = Path(__file__).with_name("training.py")
 
@@ -151,7 +152,7 @@ def main() -> int:
         churn.run(job, until)
         ended = False
         with suppress(subprocess.TimeoutExpired):
-            ended = job.wait(END_LIMIT) == 0
+            ended = job.wait(END_LIMIT) in (0, INCOMPLETE)  # A node may be down at the end.
         churn.write("look")
         if job.poll() is None:
             job.kill()

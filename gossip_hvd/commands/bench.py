@@ -5,20 +5,21 @@ from __future__ import annotations
 import argparse
 import os
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
-from gossip_hvd.commands.arguments import amount, refusal, whole
+from gossip_hvd.commands.arguments import home_path, megabytes, milliseconds, refusal, whole
 from gossip_hvd.commands.tables import console, show
 from gossip_hvd.costs.units import counted, in_words
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.info.check import ENVIRONMENT
 from gossip_hvd.job.bare import bare_job, launched
+from gossip_hvd.launching.attended import Attended
+from gossip_hvd.launching.variables import for_one_machine
 from gossip_hvd.measure.bench import Asked, Report, measure
 from gossip_hvd.measure.team import Team
 from gossip_hvd.plain import as_json
-from gossip_hvd.settings import PREFIX, refuse_unknown
+from gossip_hvd.settings import PREFIX, refuse_unknown, setting
 from gossip_hvd.topology.nodes import Cluster
 
 NAME = "bench"
@@ -32,10 +33,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add(
         "--model-mb",
-        type=amount(),
+        type=megabytes,
         help="megabytes of weights (default: 0.25 s on the link, at most 100)",
     )
-    add("--compute-ms", type=amount(), help="of a step without other machines (default: as long)")
+    add(
+        "--compute-ms",
+        type=milliseconds,
+        help="of a step without other machines (default: as long)",
+    )
     add("--steps", type=whole(0), default=6, help="of each method; 0 for links only (default 6)")
     add(
         "--ranks",
@@ -45,7 +50,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add(
         "--json",
-        type=Path,
+        type=home_path,
         nargs="?",
         const=PRINT,
         metavar="FILE",
@@ -74,6 +79,8 @@ def run(given: argparse.Namespace) -> int:
 
 def _problem(given: argparse.Namespace, cluster: Cluster) -> str:
     """Why nothing should be measured; empty if nothing speaks against it."""
+    if sum(map(len, cluster.nodes)) < 2:
+        return "the launcher has started one rank. Start two or more, or run bench without it."
     if len(cluster.nodes) < 2:
         return (
             "there is one node, and so no link between nodes. Start ranks on several machines, or "
@@ -107,10 +114,12 @@ def _launch(given: argparse.Namespace) -> int:
         command += [] if value is None else [f"--{name}", f"{value}"]
     if given.json is not None:
         command += ["--json", *([] if given.json == PRINT else [f"{given.json}"])]
-    environment = {**ENVIRONMENT, f"{PREFIX}NODE_SIZE": "1", **os.environ}
+    environment = ENVIRONMENT | for_one_machine(os.environ)
+    environment[f"{PREFIX}NODE_SIZE"] = f"{setting('NODE_SIZE') or 1}"
     if sys.stdout.isatty():
         environment["COLUMNS"] = f"{shutil.get_terminal_size().columns}"
-    return subprocess.run(command, env=environment, check=False).returncode
+    with Attended(command, environment) as ranks:
+        return ranks.process.wait()
 
 
 def _tell(report: Report, file: Path | None) -> None:

@@ -7,8 +7,7 @@ import dataclasses
 import time
 
 from gossip_hvd.commands.arguments import whole
-from gossip_hvd.info.check import as_text as check_text
-from gossip_hvd.info.check import check
+from gossip_hvd.info.check import Finding, check, summary
 from gossip_hvd.info.launch import nodes_of, this_machine
 from gossip_hvd.info.report import as_text as report_text
 from gossip_hvd.info.report import mpi_settings, report
@@ -40,16 +39,26 @@ def run(given: argparse.Namespace) -> int:
         if world.rank:
             return 0
     else:
+        if given.check and not given.json:
+            print("First what is installed, then the self-test, a line a test.", flush=True)
         nodes = this_machine()
     facts = report(nodes, tuning)
-    started = time.monotonic()
-    found = check(given.ranks) if given.check else []
-    seconds = time.monotonic() - started
     if given.json:
+        found = list(check(given.ranks)) if given.check else []
         facts["check"] = [dataclasses.asdict(one) for one in found]
         print(as_json(facts, indent=2))
     else:
         print(report_text(facts))
-        if found:
-            print(check_text(found, given.ranks, seconds))
+        found = _check_aloud(given.ranks) if given.check else []
     return int(any(one.verdict == "FAIL" for one in found))
+
+
+def _check_aloud(ranks: int) -> list[Finding]:
+    """Run the self-test, and print each result as it comes."""
+    print(f"self-test on {ranks} ranks of this machine", flush=True)
+    started, found = time.monotonic(), []
+    for one in check(ranks):
+        print(one, flush=True)
+        found.append(one)
+    print(summary(found, time.monotonic() - started))
+    return found

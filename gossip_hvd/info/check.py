@@ -2,28 +2,26 @@
 
 from __future__ import annotations
 
-import contextlib
 import importlib.util
 import json
 import os
 import shutil
-import signal
 import subprocess
 import sys
+import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from gossip_hvd.info.ranks import MARK
+from gossip_hvd.launching.attended import Attended
+from gossip_hvd.launching.variables import for_one_machine
 
 SECONDS = 240.0
 LAST_LINES = 12
+NAME_WIDTH = 42
 ENVIRONMENT = {
-    # The test may run with more ranks than cores, and as root in containers.
-    "OMPI_ALLOW_RUN_AS_ROOT": "1",
-    "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
-    "OMPI_MCA_rmaps_base_oversubscribe": "1",
     "OMP_NUM_THREADS": "1",
     "TF_CPP_MIN_LOG_LEVEL": "3",
     "CUDA_MODULE_LOADING": "LAZY",
@@ -45,40 +43,41 @@ class Finding:
     verdict: str
     words: str
 
+    def __str__(self) -> str:
+        return f"  {self.verdict:6}{self.name:{NAME_WIDTH}}  {self.words}".rstrip()
 
-def check(ranks: int = 2) -> list[Finding]:
+
+def check(ranks: int = 2) -> Iterator[Finding]:
     """Run the whole self-test.
 
     Args:
         ranks: number of processes, all on this machine; half of them form a node.
 
-    Returns:
-        The results, in the order of the tests.
+    Yields:
+        Each result as soon as it is known.
     """
     node_size = max(1, ranks // 2)
-    found = [one for name in LAUNCHERS for one in _launcher(name, ranks)]
-    if found[0].verdict == "FAIL":
-        return found
+    mpirun = _launcher("mpirun", ranks)
+    yield from mpirun
+    yield from _launcher("horovodrun", ranks)
+    if mpirun[0].verdict == "FAIL":
+        return
     parts = {"torch": ("torch",), "keras": ("tensorflow", "keras")}
     for part, modules in parts.items():
         absent = [name for name in modules if importlib.util.find_spec(name) is None]
         if absent:
-            found.append(Finding(part, "none", f"{absent[0]} is not installed"))
+            yield Finding(part, "none", f"{absent[0]} is not installed")
         elif not _horovod_has(modules[0]):
-            found.append(Finding(part, "FAIL", f"there is no Horovod built for {modules[0]}"))
+            yield Finding(part, "FAIL", f"there is no Horovod built for {modules[0]}")
         else:
-            found += _run("mpirun", ranks, node_size, part)
-    return found
+            yield from _run("mpirun", ranks, node_size, part)
 
 
-def as_text(found: Sequence[Finding], ranks: int, seconds: float) -> str:
-    """The results as a table, with a summary in the last line."""
-    wide = max(len(one.name) for one in found)
-    lines = [f"  {one.verdict:6}{one.name:{wide + 2}}{one.words}".rstrip() for one in found]
+def summary(found: Sequence[Finding], seconds: float) -> str:
+    """The last line of the self-test."""
     failed = sum(one.verdict == "FAIL" for one in found)
     verdict = f"{failed} of {len(found)} failed" if failed else "all that was tried works"
-    head = f"self-test on {ranks} ranks of this machine"
-    return "\n".join([head, *lines, f"{verdict} ({seconds:.0f} s)"])
+    return f"{verdict} ({seconds:.0f} s)"
 
 
 def _horovod_has(framework: str) -> bool:
@@ -94,7 +93,7 @@ def _launcher(name: str, ranks: int) -> list[Finding]:
     if shutil.which(name) is None:
         words = "is not on PATH; activate the environment, or load MPI"
         return [Finding(title, "FAIL", words)]
-    found = _run(name, ranks, 1, "mpi")
+    found = list(_run(name, ranks, 1, "mpi"))
     failed = [one for one in found if one.verdict == "FAIL"]
     if failed:
         return [Finding(title, "FAIL", failed[0].words)]
@@ -106,47 +105,25 @@ def _launcher(name: str, ranks: int) -> list[Finding]:
     return [works, seen["MPI library"], seen["MPI threads"]] if name == "mpirun" else [works]
 
 
-def _without_slurm(environ: Mapping[str, str]) -> dict[str, str]:
-    """Without Slurm's allocation, whose machines Open MPI would use instead of this one."""
-    return {k: v for k, v in environ.items() if not k.startswith(("SLURM_", "PMI"))}
-
-
-def _run(launcher: str, ranks: int, node_size: int, part: str) -> list[Finding]:
+def _run(launcher: str, ranks: int, node_size: int, part: str) -> Iterator[Finding]:
     """Start ranks that test one part, and read their results."""
     command = [launcher, *LAUNCHERS[launcher], "-np", f"{ranks}", sys.executable, "-m"]
     command += ["gossip_hvd.info.ranks", f"{node_size}", part]
-    process = subprocess.Popen(
-        command,
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        errors="replace",
-        env={**ENVIRONMENT, **_without_slurm(os.environ)},
-        start_new_session=True,
-    )
-    started = time.monotonic()
-    try:
-        output, _ = process.communicate(timeout=SECONDS)
-    except subprocess.TimeoutExpired:
-        _end(process)
-        output, _ = process.communicate()
-    finally:
-        _end(process)
-    # A launcher may print the results of two ranks on one line.
-    decode = json.JSONDecoder().raw_decode
-    findings = [Finding(*decode(text)[0]) for text in output.split(MARK)[1:]]
-    if process.returncode != 0:
+    variables = ENVIRONMENT | for_one_machine(os.environ)
+    started, said = time.monotonic(), []
+    with Attended(command, variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as job:
+        limit = threading.Timer(SECONDS, job.end)
+        limit.daemon = True
+        limit.start()
+        for line in job.process.stdout or ():
+            # A launcher may print the results of two ranks on one line.
+            text, *results = line.decode(errors="replace").rstrip().split(MARK)
+            yield from (Finding(*json.JSONDecoder().raw_decode(one)[0]) for one in results)
+            if not results:
+                said.append(text)
+        code = job.process.wait()
+        limit.cancel()
+    if code != 0:
         late = time.monotonic() - started >= SECONDS
-        ended = f"not done after {SECONDS:.0f} s" if late else f"exit code {process.returncode}"
-        last = [line for line in output.splitlines() if MARK not in line][-LAST_LINES:]
-        findings.append(Finding(part, "FAIL", "\n".join([f"{ended}; it said:", *last])))
-    return findings
-
-
-def _end(process: subprocess.Popen[str]) -> None:
-    """End a launcher and its ranks, if they still run."""
-    if process.poll() is None:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
+        ended = f"not done after {SECONDS:.0f} s" if late else f"exit code {code}"
+        yield Finding(part, "FAIL", "\n".join([f"{ended}; it said:", *said[-LAST_LINES:]]))

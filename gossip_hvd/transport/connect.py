@@ -6,6 +6,7 @@ import socket
 import struct
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from multiprocessing.connection import wait
 
 from gossip_hvd.errors import ConfigError, PeerLostError
@@ -17,8 +18,8 @@ HELLO = struct.Struct("<8sqqq")
 A rank accepts a connection only if the number of ranks and the job are its own.
 """
 
-MARK, ENDED = b"gossip1\n", b"ended-1\n"
-"""Marks of a rank, and of the launcher, which tells that a rank has ended."""
+MARK, ENDED, MISSED = b"gossip1\n", b"ended-1\n", b"missed1\n"
+"""Marks of a rank, and of the launcher: "this rank has ended", "is this rank still missed?"."""
 
 Address = tuple[str, int]
 """Host and port."""
@@ -136,6 +137,9 @@ class _Start:
             connection.sendall(self._hello)
             self.connections[caller] = connection
             return
+        if mark == MISSED and caller in self.missing:
+            with suppress(OSError):
+                connection.sendall(MISSED)
         connection.close()  # The caller is the launcher, another program or another job.
         if mark == ENDED and caller in self.missing:
             self.ended.add(caller)
@@ -167,14 +171,37 @@ def tell_ended(address: Address, ranks: Iterable[int], size: int, job: int) -> b
     return True
 
 
+def still_misses(address: Address, rank: int, size: int, job: int) -> bool | None:
+    """Whether the rank at an address still waits to meet another; None if it does not answer yet.
+
+    Args:
+        address: of the rank that is asked.
+        rank: the other one.
+        size: number of ranks at the start of the job.
+        job: the number of the job.
+    """
+    connection = _call(address, HELLO.pack(MISSED, rank, size, job))
+    if connection is None:
+        return None
+    with connection:
+        try:
+            return receive_bytes(connection, len(MISSED)) == MISSED
+        except OSError as error:
+            return None if isinstance(error, TimeoutError) else False
+
+
 def listen(rank: int, address: Address) -> socket.socket:
-    """Listen at a rank's address, until the job ends.
+    """Listen at a rank's port, by IPv4 and IPv6, until the job ends.
 
     Raises:
         ConfigError: if the port is already in use.
     """
+    both = socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if both else socket.AF_INET
     try:
-        return socket.create_server(("", address[1]), backlog=128)
+        return socket.create_server(
+            ("", address[1]), family=family, backlog=128, dualstack_ipv6=both
+        )
     except OSError as error:
         raise ConfigError(
             f"rank {rank} cannot listen on port {address[1]}: {error.strerror}. Does another job "

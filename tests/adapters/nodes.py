@@ -13,6 +13,7 @@ def train(
     program: list[str],
     *options: str,
     nodes: int = 3,
+    lost: int = 1,
     limit: float = 60.0,
     environ: Mapping[str, str] | None = None,
 ) -> Outcome:
@@ -22,20 +23,22 @@ def train(
         program: arguments of Python.
         options: of ``launch``, such as ``"--restart", "1"``.
         nodes: the number of nodes.
+        lost: how many of them are missing at the end.
         limit: see ``launch.launch``.
         environ: see ``launch.launch``.
     """
     hosts = ["--hosts", ",".join(["localhost"] * nodes)]
     command = ["launch", *options, *hosts, "python", *program]
     outcome = launch(COMMAND, 1, *command, launcher="python", limit=limit, environ=environ)
-    assert outcome.code == 0, outcome.text
+    assert outcome.code == (3 if lost else 0), outcome.text
+    assert not lost or f"without {lost} of its {nodes} nodes" in outcome.err.splitlines()[-1]
     assert not outcome.left
     return outcome
 
 
 def train_and_return(program: list[str], limit: float, environ: Mapping[str, str]) -> None:
     """Run a program that kills node 1 of 3; it must join again, and all print the same result."""
-    outcome = train(program, "--restart", "1", limit=limit, environ=environ)
+    outcome = train(program, "--restart", "1", lost=0, limit=limit, environ=environ)
     assert "ranks [1] are lost; 2 nodes train on from round " in outcome.err
     assert "ranks [3] have joined; 3 nodes train on from round " in outcome.err
     lines = sorted(outcome.out.splitlines())

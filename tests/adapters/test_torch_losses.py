@@ -21,11 +21,11 @@ SAVING = Path(__file__).with_name("lasting_checkpoints.py")
 
 def test_training_continues_until_one_node_is_left(tmp_path: Path) -> None:
     records = {"GOSSIP_HVD_RECORD_DIR": str(tmp_path / "records")}
-    outcome = train([str(LOSING_TWO), "atc", str(tmp_path)], environ=records)
+    outcome = train([str(LOSING_TWO), "atc", str(tmp_path)], lost=2, environ=records)
     assert [change.lost for change in read_changes(tmp_path / "records")] == [(0,), (2,)]
     assert "ranks [0] are lost; 2 nodes train on from round " in outcome.err
     assert "ranks [2] are lost; 1 node trains on from round " in outcome.err
-    assert outcome.err.count("has ended: -9") == 2
+    assert outcome.err.count("has ended: 137 (SIGKILL)") == 2
     assert outcome.out.startswith("rank 0 of 1 has done ")
     run = read_run(tmp_path)
     assert list(run.ranks) == [0, 1, 2]
@@ -94,7 +94,7 @@ def test_a_checkpoint_is_complete_although_a_node_is_lost_while_it_is_saved(
     tmp_path: Path,
 ) -> None:
     def run(nodes: int) -> tuple[list[str], str]:
-        outcome = train([str(SAVING), str(tmp_path)], nodes=nodes)
+        outcome = train([str(SAVING), str(tmp_path)], nodes=nodes, lost=nodes - 2)
         return sorted(outcome.out.splitlines()), outcome.text
 
     lines, text = run(3)

@@ -1,0 +1,190 @@
+"""Runs beside a program on its host: passes signals on, and leaves none of its processes behind.
+
+The text of this file is sent to the host, so it uses Python's own library only. Its input is one
+line of JSON, the task, and then one order a line: the number of a signal, or ``END``. An input that
+ends without ``END`` is a lost connection, and the program goes on.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import os
+import select
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+END = "end"
+"""The order to end the program, by force if need be."""
+
+ANSWER = "gossip_hvd host: "
+"""Stands before the answer of ``survey``; a login script may print too."""
+
+PATIENCE = 5.0
+"""Seconds between SIGTERM and SIGKILL, and after which output that nobody takes is dropped."""
+
+LOOK = 0.05
+"""Seconds between two looks at processes that are to end."""
+
+CANNOT_RUN = 127
+"""The exit code for a program that cannot be started, as in a shell."""
+
+PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
+
+
+def survey(task: dict[str, Any]) -> int:
+    """Print what this host lacks for a job, what it is called, and which names it does not know."""
+    try:
+        os.chdir(task["folder"])
+        absent = [name for name in task["programs"] if shutil.which(name) is None]
+        problem = f"there is no program {absent[0]!r} that can be run" if absent else ""
+    except OSError as error:
+        problem = f"the working folder {task['folder']}: {error.strerror}"
+    connection = os.environ.get("SSH_CONNECTION", "").split()
+    answer = {
+        "problem": problem,
+        "machine": socket.gethostname(),
+        "address": connection[2] if len(connection) > 2 else "",
+        "unknown": [name for name in task["names"] if not _resolves(name)],
+    }
+    print(ANSWER + json.dumps(answer), flush=True)
+    return 0
+
+
+def _resolves(name: str) -> bool:
+    with suppress(OSError, UnicodeError):
+        return bool(socket.getaddrinfo(name, None))
+    return False
+
+
+def attend(task: dict[str, Any]) -> int:
+    """Run the program; returns its exit code, as a shell would."""
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        program = _start(task)
+    except OSError as error:
+        print(f"gossip_hvd: {error.filename}: {error.strerror}.", file=sys.stderr, flush=True)
+        return CANNOT_RUN
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda heard, _: _signal(program.pid, heard))
+    threading.Thread(target=_obey, args=[program.pid], daemon=True).start()
+    copies = [
+        threading.Thread(target=_pass_on, args=(stream.fileno(), target), daemon=True)
+        for stream, target in ((program.stdout, 1), (program.stderr, 2))
+        if stream is not None
+    ]
+    for copy in copies:
+        copy.start()
+    ended, status = os.wait()
+    while ended != program.pid:  # an orphan
+        ended, status = os.wait()
+    _wait_for_all(1.0)  # Helpers, such as MPI's, clean up and end by themselves.
+    _end(_descendants())
+    for copy in copies:
+        copy.join(PATIENCE)
+    return 128 + os.WTERMSIG(status) if os.WIFSIGNALED(status) else os.WEXITSTATUS(status)
+
+
+def _start(task: dict[str, Any]) -> subprocess.Popen[bytes]:
+    """Start the program so that it dies with this process, and its orphans become our children."""
+    prctl = ctypes.CDLL(None).prctl
+    prctl(PR_SET_CHILD_SUBREAPER, 1)
+
+    def prepare() -> None:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # A shell's background jobs ignore it.
+        prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL))
+
+    output = subprocess.PIPE if task["remote"] else None
+    return subprocess.Popen(
+        task["command"],
+        cwd=task["folder"],
+        stdin=subprocess.DEVNULL if task["input"] is None else task["input"],
+        stdout=output,
+        stderr=output,
+        start_new_session=True,
+        preexec_fn=prepare,
+    )
+
+
+def _obey(program: int) -> None:
+    for line in sys.stdin:
+        if line.strip() == END:
+            _end([program])
+        elif int(line) == signal.SIGKILL:
+            _kill_all()
+        else:
+            _signal(program, int(line))
+
+
+def _signal(process: int, number: int) -> None:
+    """Send a signal; an interrupt goes to the whole group, as from a terminal."""
+    with suppress(OSError):
+        os.kill(-process if number == signal.SIGINT else process, number)
+
+
+def _end(asked: list[int]) -> None:
+    """Ask some processes to end; then kill all that are left."""
+    for process in asked:
+        _signal(process, signal.SIGTERM)
+    _wait_for_all(PATIENCE)
+    _kill_all()
+
+
+def _wait_for_all(seconds: float) -> None:
+    until = time.monotonic() + seconds
+    while _descendants() and time.monotonic() < until:
+        time.sleep(LOOK)
+
+
+def _kill_all() -> None:
+    until = time.monotonic() + PATIENCE
+    while time.monotonic() < until and (left := _descendants()):
+        for process in left:
+            _signal(process, signal.SIGKILL)
+        time.sleep(LOOK)
+
+
+def _descendants() -> list[int]:
+    """The living processes below this one; ranks have process groups of their own."""
+    children: dict[int, list[int]] = {}
+    for name in filter(str.isdecimal, os.listdir("/proc")):
+        with suppress(OSError, ValueError):
+            state, parent = Path("/proc", name, "stat").read_bytes().rpartition(b")")[2].split()[:2]
+            if state != b"Z":
+                children.setdefault(int(parent), []).append(int(name))
+    found = [os.getpid()]
+    for process in found:
+        found.extend(children.pop(process, ()))
+    return found[1:]
+
+
+def _pass_on(source: int, target: int) -> None:
+    """Copy one stream to the launcher, as long as somebody takes it."""
+    os.set_blocking(target, False)
+    while data := os.read(source, 1 << 16):
+        while data and select.select([], [target], [], PATIENCE)[1]:
+            try:
+                data = data[os.write(target, data) :]
+            except BlockingIOError:
+                continue
+            except OSError:
+                break
+
+
+def main() -> int:
+    """Read the task, and carry it out."""
+    task = json.loads(sys.stdin.readline())
+    os.environ.update(task["variables"])
+    return attend(task) if "command" in task else survey(task)
+
+
+if __name__ == "__main__":
+    os._exit(main())  # A thread may read for ever.
