@@ -7,6 +7,7 @@ import re
 import ml_dtypes
 import numpy as np
 import pytest
+import rows
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -129,3 +130,16 @@ def test_skip_is_refused_if_it_would_change_the_sum(method: Method) -> None:
     with pytest.raises(ConfigError, match="nan_policy='skip' needs mutual exchanges"):
         for _ in range(5):
             sim.step()
+
+
+@pytest.mark.parametrize(("name", "timing"), rows.CASES)
+def test_an_infinity_that_all_nodes_have_stays_where_it_is(name: str, timing: str) -> None:
+    row, trained = rows.ROWS[name], np.arange(rows.COLUMNS) != 2
+    n = 2 if row.even else 3
+    start = np.tile(np.where(trained, 1.0, -np.inf), (n, 1))
+    sim = rows.simulation(row, n, timing, start=start, nan_policy="ignore")
+    step = rows.OPTIMIZERS[row.optimizer](0.1)
+    for t in range(5):
+        sim.train(lambda node, _: trained * (1.0 + node), step, 0.1, rows.losses_at(t, n))
+    assert np.isneginf(sim.nodes()[:, ~trained]).all()
+    assert (np.abs(sim.nodes()[:, trained]) < 10).all()

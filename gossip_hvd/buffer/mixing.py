@@ -15,7 +15,7 @@ from typing import Any
 
 import ml_dtypes
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 from gossip_hvd.buffer import loops
 
@@ -107,6 +107,13 @@ def add(now: Array, change: Array, out: Array) -> None:
     for part in _blocks(now.size):
         mine = _widen(now[part], scratch[: part.stop - part.start])
         out[part] = np.add(mine, change[part], out=mine)
+
+
+def minus(one: Array, other: Array, dtype: DTypeLike) -> Array:
+    """``one − other`` as a new array of this dtype, and 0 for equal infinities."""
+    out = one.astype(dtype)
+    _subtract(out, other.astype(dtype, copy=False), out)
+    return out
 
 
 def _subtract(theirs: Array, own: Array, out: Array) -> None:

@@ -7,7 +7,7 @@ from copy import copy
 import numpy as np
 
 from gossip_hvd.buffer.memory import Bytes, Memory, PlainMemory
-from gossip_hvd.buffer.mixing import dtype_of
+from gossip_hvd.buffer.mixing import dtype_of, minus
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.values import Values
@@ -38,7 +38,7 @@ def squared_distance(engine: Engine, mean: Bytes) -> float:
     total, seat = 0.0, engine.seat
     for cell in seat.share_cells():
         with seat.values.opened(cell) as slots:
-            own = slots[WEIGHTS].astype(np.float64)
-        own -= mean[cell.start : cell.stop].view(dtype_of(cell.dtype)).astype(np.float64)
-        total += float(own @ own)
+            common = mean[cell.start : cell.stop].view(dtype_of(cell.dtype))
+            apart = minus(slots[WEIGHTS], common, np.float64)
+        total += float(apart @ apart)
     return total

@@ -19,7 +19,7 @@ import numpy as np
 
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Bytes, Memory, PlainMemory
-from gossip_hvd.buffer.mixing import accumulator, dtype_of
+from gossip_hvd.buffer.mixing import accumulator, dtype_of, minus
 
 
 class Deferred:
@@ -88,7 +88,7 @@ class Deferred:
         kind = dtype_of(dtype)
         wide = accumulator(kind)
         total = here.view(kind).astype(wide)
-        total += now.view(kind).astype(wide) - then.view(kind).astype(wide)
+        total += minus(now.view(kind), then.view(kind), wide)
         self.under.write(slot, start, stop, total.astype(kind).view(np.uint8))
 
     def _of(self, slot: str) -> Memory:

@@ -36,9 +36,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-import numpy as np
-
-from gossip_hvd.buffer.mixing import Array, accumulator
+from gossip_hvd.buffer.mixing import Array, accumulator, minus
 from gossip_hvd.methods.contract import Arrival, Method, Slots, State
 from gossip_hvd.methods.needs import Needs
 from gossip_hvd.methods.plan import WEIGHTS, Round, Stage, Transfer
@@ -108,7 +106,7 @@ class Ceca(Method):
         meeting = Schedule(self.ports).peers(0, state.nodes, arrival.number)
         wide = accumulator(x.dtype).type
         b, b_hat = wide(meeting.x_weights[1]), wide(meeting.others_weights[1])
-        delta = np.subtract(arrival.received[0], arrival.sent, dtype=wide)
+        delta = minus(arrival.received[0], arrival.sent, wide)
         if meeting.d:
             x += (b * delta).astype(x.dtype)
             e[...] = (1 - b_hat) * e + (b_hat - b) * delta

@@ -35,9 +35,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-import numpy as np
-
-from gossip_hvd.buffer.mixing import accumulator
+from gossip_hvd.buffer.mixing import accumulator, minus
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.contract import Arrival, Method, Slots, State
 from gossip_hvd.methods.gossip import mixing_round
@@ -103,7 +101,7 @@ class NoLoCo(Method):
         x, outer, momentum = slots[WEIGHTS], slots[OUTER], slots[MOMENTUM]
         if arrival.stage.rule == "mix":
             wide = accumulator(x.dtype).type
-            gradient = np.subtract(x, outer, dtype=wide)
+            gradient = minus(x, outer, wide)
             momentum[...] = wide(self.alpha) * momentum + wide(self.beta) * gradient
             x[...] = outer + momentum
         outer[...] = x

@@ -42,7 +42,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from gossip_hvd.buffer.mixing import Array, accumulator, combine, mean
+from gossip_hvd.buffer.mixing import Array, accumulator, combine, mean, minus
 from gossip_hvd.methods.contract import Arrival, Context, Slots, State
 from gossip_hvd.methods.gossip import OverGraph, mixing_round
 from gossip_hvd.methods.needs import Needs
@@ -172,7 +172,7 @@ def _push(
     after = _kept(mass, sends) + sum(came)
     if arrival.sent is not now and after != mass:
         wide = accumulator(now.dtype)
-        since = np.subtract(now, arrival.sent, dtype=wide)
+        since = minus(now, arrival.sent, wide)
         now += (wide.type(mass / after - 1.0) * since).astype(now.dtype)
     combine(now, arrival.sent, arrival.received, [share / after for share in came], out=now)
 

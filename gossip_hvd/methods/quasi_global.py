@@ -34,7 +34,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from gossip_hvd.buffer.mixing import Array, accumulator
+from gossip_hvd.buffer.mixing import Array, accumulator, minus
 from gossip_hvd.methods.contract import RATE, Slots, State
 from gossip_hvd.methods.momentum import History, require_weights
 from gossip_hvd.methods.needs import Needs, union
@@ -124,8 +124,7 @@ class QuasiGlobal(History, Over):
 def _moved(part: Slots) -> Array:
     """The values of x − x⁺."""
     now = part[WEIGHTS]
-    difference: Array = np.subtract(part[START], now, dtype=accumulator(now.dtype))
-    return difference
+    return minus(part[START], now, accumulator(now.dtype))
 
 
 def _track(tracked: Array, value: Array, keep: float) -> None:

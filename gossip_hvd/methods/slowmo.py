@@ -31,7 +31,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from gossip_hvd.buffer.mixing import accumulator
+from gossip_hvd.buffer.mixing import accumulator, minus
 from gossip_hvd.methods.contract import RATE, Arrival, Method, Slots, State
 from gossip_hvd.methods.global_averaging import GossipPGA
 from gossip_hvd.methods.needs import Needs, union
@@ -106,7 +106,7 @@ class SlowMo(GossipPGA):
         x, x0, u, gamma = slots[WEIGHTS], slots[SLOW], slots[VELOCITY], slots[RATE]
         kind = accumulator(x.dtype).type
         alpha, beta = kind(self.alpha), kind(self.beta)
-        behind = np.subtract(x0, x, dtype=kind)
+        behind = minus(x0, x, kind)
         before = beta * u
         x[...] = x + (1 - alpha) * behind - alpha * gamma * before
         np.divide(behind, gamma, out=behind, where=gamma > 0)

@@ -22,7 +22,7 @@ import numpy as np
 
 from gossip_hvd.buffer.layout import ALIGN, Layout
 from gossip_hvd.buffer.memory import Memory
-from gossip_hvd.buffer.mixing import Array, dtype_of
+from gossip_hvd.buffer.mixing import Array, dtype_of, minus
 from gossip_hvd.draws import uniform_integers
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.methods.plan import WEIGHTS
@@ -137,7 +137,7 @@ class Samples:
 
     def _estimate(self, sample: _Sample) -> Estimate:
         values = sample.values.astype(np.float64)
-        spread = np.square(values - values.mean(axis=0)).mean(axis=0)
+        spread = np.square(minus(values, values.mean(axis=0), np.float64)).mean(axis=0)
         squares, start = {}, 0
         for segment, (size, one_in) in zip(self._seat.layout.segments, sample.parts, strict=True):
             squares[segment.name] = one_in * float(spread[start : start + size].sum())
