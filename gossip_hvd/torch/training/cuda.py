@@ -32,6 +32,7 @@ class Streams:
 
     def follow(self) -> None:
         """Make the side stream wait for all that the program has queued so far."""
+        refuse_capture()
         self._side.wait_stream(torch.cuda.current_stream(self.device))
 
     def share(self, tensor: torch.Tensor) -> None:
@@ -47,9 +48,9 @@ class Streams:
         return array
 
     def _queue(self, stream: torch.cuda.Stream, work: Call) -> Call:
-        refuse_capture()
         # A new thread begins on card 0, and should leave no context there.
         with torch.cuda.device(self.device), torch.cuda.stream(stream):
+            refuse_capture()
             work()
             wait: Call = stream.record_event().synchronize
         return wait
@@ -72,9 +73,9 @@ def refuse_capture() -> None:
     """Refuse to become part of a CUDA graph, whose replays would exchange nothing.
 
     Raises:
-        ConfigError: while one is captured in a job of several ranks.
+        ConfigError: while one is captured.
     """
-    if torch.cuda.is_current_stream_capturing() and session.current().world.size > 1:
+    if torch.cuda.is_current_stream_capturing():
         raise ConfigError(
             "a CUDA graph is being captured, whose replays would exchange nothing with other "
             "ranks. Keep loss.backward() and optimizer.step() outside of torch.cuda.graph, and "
@@ -82,16 +83,15 @@ def refuse_capture() -> None:
         )
 
 
-class GradientStreams:
-    """Orders gradients that appear on several streams, since Horovod waits for the current one."""
+_last_streams: dict[torch.device, torch.cuda.Stream] = {}
 
-    def __init__(self) -> None:
-        self._last: dict[torch.device, torch.cuda.Stream] = {}
 
-    def appeared(self, device: torch.device) -> None:
-        """Make the stream of this gradient wait for those of all before it."""
-        refuse_capture()
-        stream = torch.cuda.current_stream(device)
-        if (last := self._last.get(device, stream)) != stream:
-            stream.wait_stream(last)
-        self._last[device] = stream
+def order_gradient(device: torch.device) -> None:
+    """Make the stream of a new gradient wait for those before it; Horovod waits for one only."""
+    if not session.is_initialized() or session.current().world.size == 1:
+        return
+    refuse_capture()
+    stream = torch.cuda.current_stream(device)
+    if (last := _last_streams.get(device, stream)) != stream:
+        stream.wait_stream(last)
+    _last_streams[device] = stream

@@ -15,8 +15,10 @@ from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.torch.training.bundles import Named
+from gossip_hvd.torch.training.card import memory_for
 from gossip_hvd.torch.training.history import history_of
-from gossip_hvd.torch.training.memory import TorchMemory, field_of, require_apart
+from gossip_hvd.torch.training.memory import field_of, require_apart
+from gossip_hvd.torch.training.shared_cards import require_own_cards
 from gossip_hvd.torch.training.weak import weakly
 
 SAMPLED, VALUES = 4, 64
@@ -47,6 +49,7 @@ class TrainedParameters:
         self._model, self._segments = model, segments
         self._history = functools.partial(history_of, weakref.ref(optimizer))
         self.names = {p: name for name, p in named}
+        require_own_cards(model.session, self.names, world=model.delegated)
         self.known = set(map(id, self.names))
         self.polling: dict[int, Any] = {}
 
@@ -64,7 +67,8 @@ class TrainedParameters:
         parameters = [by_name[field.name] for field in layout.fields]
         if len(model.session.cluster.nodes) > 1 and model.method.name not in ("allreduce", "none"):
             require_apart([field.name for field in layout.fields], parameters)
-        model.build(layout, TorchMemory(layout, parameters, model.slots, self._history))
+        memory = memory_for(model.method, layout, parameters, model.slots, self._history)
+        model.build(layout, memory)
         self._unfrozen = [p.requires_grad for p in self.names]
         self.exchanged = set(parameters)
         places = {(len(parameters) - 1) * i // (SAMPLED - 1) for i in range(SAMPLED)}
@@ -120,10 +124,16 @@ class TrainedParameters:
             self._model.engine.restart()
 
     def _sample(self) -> list[torch.Tensor]:
-        return [parameter.detach().reshape(-1)[:VALUES] for parameter in self._sampled]
+        return [_first_values(parameter.detach()) for parameter in self._sampled]
 
     def _poll(self, _: torch.Tensor) -> None:
         self._model.engine.poll()
+
+
+def _first_values(tensor: torch.Tensor) -> torch.Tensor:
+    if not tensor.is_contiguous():  # ``reshape`` would copy all of it, as with channels_last
+        tensor = tensor[: VALUES // tensor[0].numel() + 1]
+    return tensor.reshape(-1)[:VALUES]
 
 
 def refuse_unknown(optimizer: torch.optim.Optimizer, known: set[int]) -> None:

@@ -15,7 +15,7 @@ import torch
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.torch.operations.handles import watched
-from gossip_hvd.torch.training import sparse
+from gossip_hvd.torch.training import cuda, sparse
 from gossip_hvd.torch.training.arguments import ReductionOptions
 from gossip_hvd.torch.training.bundles import Bundle, Launched, Named, bundles_of, gradients_of
 from gossip_hvd.torch.training.outermost import at_end_of_backward
@@ -179,6 +179,8 @@ class NodeReduction:
         self._at_end_of_backward()
 
     def _on_gradient(self, parameter: torch.Tensor) -> None:
+        if parameter.is_cuda:
+            cuda.order_gradient(parameter.device)
         if self._ending() is None:
             # Runs once all gradients of this backward exist, as in PyTorch's own DDP. It belongs
             # to the backward: where that raises it is gone, and what had begun is forgotten.
