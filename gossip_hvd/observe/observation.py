@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
@@ -13,9 +14,11 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.activity import Activity
 from gossip_hvd.failures.events import Recorder
 from gossip_hvd.observe.clocks import common_clock
+from gossip_hvd.observe.command import command_line
 from gossip_hvd.observe.entries import facts_of_round, facts_of_step
 from gossip_hvd.observe.lines import Lines, path_of
 from gossip_hvd.observe.model import News, ObservedModel, period_of
+from gossip_hvd.observe.side_jobs import SideJob
 from gossip_hvd.observe.tensorboard import Scalars
 from gossip_hvd.observe.threads import processor_seconds
 from gossip_hvd.observe.totals import PREFIX, Totals
@@ -82,6 +85,8 @@ class Observation:
         self.is_open = False
         self._lines: Lines | None = None
         self._scalars: Scalars | None = None
+        self._board = SideJob(f"writing for TensorBoard in {wanted.folder}")
+        self._calling = SideJob("the callback of hvd.observe")
         self._models: dict[str, ObservedModel] = {}
         self._latest: dict[str, float] = {}
         self._number = self._steps = 0
@@ -147,9 +152,10 @@ class Observation:
         self._models.clear()
         self._write("threads", seconds=processor_seconds())
         self._write("end")
-        for file in (self._lines, self._scalars):
-            if file is not None:
-                file.close()
+        if self._lines is not None:
+            self._lines.close()
+        if self._scalars is not None:
+            self._board.run(self._scalars.close)
 
     # What the session and the adapter call ---------------------------------------------------
 
@@ -168,7 +174,7 @@ class Observation:
             folder = self._wanted.folder / part
             self._lines = Lines(path_of(folder, rank), self._head(rank))
             if self._wanted.tensorboard:
-                self._scalars = Scalars(folder / "tensorboard", rank)
+                self._scalars = self._board.run(Scalars, folder / "tensorboard", rank)
         self._latest = {} if self._wire else {NODES: len(self._nodes)}
         self.reset()
         for record in list(self._activity.recorders):
@@ -229,9 +235,9 @@ class Observation:
             return
         values = self.values() | {PREFIX + "thread_seconds": sum(threads.values())}
         if self._scalars is not None:
-            self._scalars.write(values, self._number)
+            self._board.run(self._scalars.write, values, self._number)
         if self._wanted.callback is not None:
-            self._wanted.callback(values, self._number)
+            self._calling.run(self._wanted.callback, values, self._number)
 
     def _write(self, what: str, **facts: Any) -> None:
         """Write a line, with the time."""
@@ -244,6 +250,7 @@ class Observation:
             "rank": rank,
             "size": sum(map(len, self._nodes)),
             "host": self._activity.host,
+            "command": command_line(sys.orig_argv),
             "nodes": self._nodes,
             "run": self._clock.zero,  # equal on all ranks, and of no other run
             "started": time.time() - self._clock.at(time.monotonic()),

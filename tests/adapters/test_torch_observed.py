@@ -8,6 +8,7 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock, patch
 
 import numpy as np
 import pytest
@@ -117,3 +118,26 @@ def require_facts(run: Run, every: list[dict[str, Any]]) -> None:
     assert sent.total() >= sum(facts["sent"] for facts in every) > 0
     assert np.isfinite(pairs(run).rate).sum() > 0
     assert [estimate.number for _, estimate in run.ranks[0].estimates] == [3, 6]
+
+
+@on_ranks([Job(2)])
+def test_side_jobs_that_fail_cost_one_warning_each(rank: Any) -> None:
+    model = torch.nn.Linear(2, 1)
+    optimizer = hvd.DistributedOptimizer(
+        torch.optim.SGD(model.parameters(), lr=0.01), model.named_parameters()
+    )
+    offline = Mock(side_effect=ConnectionError("offline"))
+    with tempfile.TemporaryDirectory() as own, patch("gossip_hvd.failures.output.warn") as warn:
+        observation = hvd.observe(rank.gather(own)[0], every=1, callback=offline, tensorboard=True)
+        with open("/dev/full", "wb") as full:  # The disk fills up after the file was opened.
+            os.dup2(full.fileno(), observation._scalars._file.fileno())
+        for _ in range(3):
+            optimizer.zero_grad()
+            model(torch.ones(2)).backward()
+            optimizer.step()
+        observation.close()
+        rank.settle()
+    disk, callback = (call.args[0] for call in warn.call_args_list)
+    assert "No space left" in disk
+    assert "offline" in callback
+    assert offline.call_count == 3
