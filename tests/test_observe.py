@@ -295,17 +295,14 @@ def test_the_command_writes_a_page_pictures_and_a_trace(
     assert main(["report", str(tmp_path)]) == 2
 
 
-def test_runs_of_one_name_stay_apart(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr("gossip_hvd.commands.report.find_spec", lambda _: None)
+def test_runs_of_one_name_stay_apart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossip_hvd.commands.report.pictures", lambda *_: None)  # saves seconds
     folders = [tmp_path / "first/a", tmp_path / "second/a"]
     for folder in folders:
         observed(folder, Crossover(), 1)
     assert main(["report", *map(str, folders), "--output", str(tmp_path / "out")]) == 0
     traces = {path.name for path in (tmp_path / "out").glob("*trace.json")}
     assert traces == {"first-a-trace.json", "second-a-trace.json"}
-    assert "no pictures: pip install 'gossip_hvd[plots]'" in capsys.readouterr().out
 
 
 def test_damaged_files_are_named(tmp_path: Path) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
+from decimal import Decimal
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -15,11 +17,14 @@ from gossip_hvd.commands.report import file_names
 from gossip_hvd.costs import Speeds
 from gossip_hvd.costs.observed import predicted
 from gossip_hvd.observe.account import Passage, RoundTaken, StepTaken
-from gossip_hvd.observe.chart import short, ticks
+from gossip_hvd.observe.chart import GridChart, short
+from gossip_hvd.observe.command import command_line
 from gossip_hvd.observe.consensus import Estimate
+from gossip_hvd.observe.drawing import svg
 from gossip_hvd.observe.page import page
 from gossip_hvd.observe.report import Report, charts, learning
 from gossip_hvd.observe.run import Logged, RankRun, Run
+from gossip_hvd.observe.spending import milliseconds, percent
 from gossip_hvd.observe.times import rank_times
 
 NODES = 4
@@ -99,14 +104,15 @@ def test_a_slow_pair_is_named_and_a_late_rank_is_none(tmp_path: Path) -> None:
 
 
 def test_the_page_needs_no_other_file(tmp_path: Path) -> None:
-    first, second = made(tmp_path, rate={(0, 1): 4e6}), made(tmp_path, name="<b>&'")
+    first, second = made(tmp_path, rate={(0, 1): 4e6}), made(tmp_path, name="_<b>&'$^$名")
     text = page([Report(first), Report(second)])
-    assert not re.search(r"https?:|src=|url\(|@import|<script|<link", text)
+    assert not re.search(r"https?:|src=|url\((?!#)|@import|<script|<link", text)
     assert "<b>&'" not in text
     drawings = re.findall(r"<svg.*?</svg>", text, re.DOTALL)
-    assert len(drawings) > 2 * len(list(charts([Report(first)])))
+    assert len(drawings) == len(list(charts([Report(first), Report(second)])))
+    assert second.name in ElementTree.fromstring(drawings[-1]).itertext()
     for drawing in drawings:
-        assert "nan" not in drawing
+        assert not re.search(r"[ >]nan\b", drawing)
         ElementTree.fromstring(drawing)
 
 
@@ -161,27 +167,65 @@ def test_a_constant_has_an_axis_from_zero(tmp_path: Path) -> None:
     run = made(tmp_path)
     for its in run.ranks.values():
         its.logged = [Logged(float(n), n, {"distance": 0.0}) for n in range(3)]
-    text = page([Report(run)])
-    assert ">0.5</text>" in text
-    assert ">-0.4</text>" not in text
+    text = svg(learning([Report(run)])["distance"][0])
+    assert ">0.4</text>" in text
+    assert "−" not in text
 
 
 def test_a_prediction_is_shown_beside_what_was_measured(tmp_path: Path) -> None:
     report = Report(made(tmp_path))
     report.predicted = predicted(report, Speeds(bandwidth=1e3))
     assert report.predicted["step_seconds"] > report.measured["step_seconds"]
-    assert f"<td>{short(report.predicted['step_seconds'])}</td>" in page([report])
+    assert f">{short(report.predicted['step_seconds'])}</td>" in page([report])
 
 
-@given(st.floats(-1e9, 1e9), st.floats(1e-6, 1e9))
-def test_ticks_are_few_and_within_the_axis(low: float, size: float) -> None:
-    high = low + size
-    found = ticks(low, high)
-    assert 1 <= len(found) <= 6
-    if high > low + 1e-6 * abs(low):
-        margin = 1e-6 * max(abs(low), abs(high), size)
-        assert low - margin <= found[0] <= found[-1] <= high + margin
-        assert np.all(np.diff(found) > 0)
+@given(st.lists(st.floats(1e-7, 1e3), min_size=4, max_size=4))
+def test_printed_parts_add_up(seconds: list[float]) -> None:
+    *parts, step = map(Decimal, milliseconds(seconds, sum(seconds)))
+    assert sum(parts) == step
+    assert [float(part) / 1e3 for part in parts] == pytest.approx(seconds, abs=sum(seconds) / 100)
+    assert sum(percent(seconds)) == 100
+
+
+@pytest.mark.parametrize(
+    ("how", "model", "words"),
+    [
+        ({}, {"timing": "atc"}, "messages: 90% of a step of 1000 ms. Try timing='awc'"),
+        ({}, {}, "narrower wire_dtype"),
+        ({}, {"wire_dtype": "int8"}, "less often"),
+        ({"compute": {2: 0.2}}, {}, "Others wait for rank 2"),
+        ({"rate": {(0, 1): 4e6}}, {}, "slow links"),
+        ({"compute": dict.fromkeys(range(NODES), 0.7)}, {}, "computing: 70%"),
+    ],
+)
+def test_the_largest_cost_comes_first_with_a_suggestion(tmp_path: Path, how, model, words) -> None:
+    run = replace(made(tmp_path, **how), models={"m": MODEL | model})
+    assert words in next(Report(run).sentences())[0]
+
+
+def test_a_run_is_known_by_date_length_and_command_without_secrets(tmp_path: Path) -> None:
+    typed = [
+        "/bin/python",
+        "a.py",
+        "--hf-token",
+        "x",
+        "--api_key=x",
+        "--tokens",
+        "5",
+        "s3://me:x@b/c",
+    ]
+    facts = Report(replace(made(tmp_path), command=command_line(typed))).facts
+    assert facts["command"] == "python a.py --hf-token ... --api_key=... --tokens 5 s3://...@b/c"
+    assert facts["started"] == "1970-01-01 00:00 UTC"
+    assert facts["length"] == "40 steps; 40 s with the set-up"
+
+
+@pytest.mark.parametrize("nodes", [2, 3, 20])
+def test_nodes_are_whole_numbers(nodes: int) -> None:
+    drawn = ElementTree.fromstring(svg(GridChart("MB", np.full((nodes, nodes), 100.0))))
+    numbers = [one.text for one in drawn.iter("text") if "node" not in one.text]
+    assert "0" in numbers
+    assert all(map(str.isdigit, numbers))
 
 
 @pytest.mark.parametrize(

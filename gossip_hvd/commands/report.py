@@ -6,15 +6,14 @@ import argparse
 import re
 from collections.abc import Sequence
 from dataclasses import replace
-from importlib.util import find_spec
 from itertools import count
 from pathlib import Path
 
 from gossip_hvd.commands.arguments import whole
 from gossip_hvd.costs import Measured, Speeds
 from gossip_hvd.costs.observed import predicted
+from gossip_hvd.observe.drawing import write_png
 from gossip_hvd.observe.page import page
-from gossip_hvd.observe.png import write_png
 from gossip_hvd.observe.report import Report, charts
 from gossip_hvd.observe.run import read_run
 from gossip_hvd.observe.trace import write_trace
@@ -93,10 +92,7 @@ def predict(reports: Sequence[Report], speeds: Speeds) -> None:
 
 
 def pictures(reports: Sequence[Report], folder: Path) -> None:
-    """Write every chart of the page as a PNG file, if matplotlib is installed."""
-    if find_spec("matplotlib") is None:
-        print("no pictures: pip install 'gossip_hvd[plots]'")
-        return
+    """Write every chart of the page as a PNG file."""
     found = list(charts(reports))
     for name, (_, chart) in zip(file_names([name for name, _ in found]), found, strict=True):
         path = folder / f"{name}.png"

@@ -1,4 +1,4 @@
-"""Charts as plain data; ``svg`` draws them in the page, ``png`` as pictures."""
+"""Charts as plain data; ``drawing`` draws them."""
 
 from __future__ import annotations
 
@@ -34,11 +34,13 @@ class LineChart:
         title: what is shown, with its unit.
         axis: what the horizontal axis shows, with its unit.
         lines: one for each run.
+        named: whether a legend names them.
     """
 
     title: str
     axis: str
     lines: Sequence[Line]
+    named: bool = False
 
 
 @dataclass(frozen=True)
@@ -72,17 +74,6 @@ class GridChart:
 
 
 Chart = LineChart | BarChart | GridChart
-
-
-def ticks(low: float, high: float, most: int = 5) -> list[float]:
-    """Round numbers from ``low`` to ``high``, at steps of 1, 2 or 5 times a power of ten."""
-    if not (math.isfinite(low) and math.isfinite(high)) or high <= low:
-        return [low]
-    rough = (high - low) / most
-    power = 10.0 ** math.floor(math.log10(rough))
-    step = next(power * size for size in (1, 2, 5, 10) if power * size >= rough * (1 - 1e-9))
-    first = math.ceil(low / step - 1e-9)
-    return [step * i for i in range(first, math.floor(high / step + 1e-9) + 1)]
 
 
 def short(value: float) -> str:

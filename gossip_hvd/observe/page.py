@@ -7,9 +7,10 @@ from html import escape
 from importlib.resources import files
 
 from gossip_hvd.observe.chart import Chart, short
+from gossip_hvd.observe.drawing import svg
 from gossip_hvd.observe.measures import MEASURES
 from gossip_hvd.observe.report import Report, learning
-from gossip_hvd.observe.svg import draw
+from gossip_hvd.observe.spending import PARTS, milliseconds, parts_of, percent, spending
 
 
 def page(reports: Sequence[Report]) -> str:
@@ -26,30 +27,58 @@ def page(reports: Sequence[Report]) -> str:
 
 def _body(reports: Sequence[Report]) -> Iterator[str]:
     yield f"<h1>What {'this job' if len(reports) == 1 else 'these jobs'} spent time on</h1>"
-    yield '<ul class="found">'
+    several = len(reports) > 1
     for report in reports:
-        before = f"{report.run.name}: " if len(reports) > 1 else ""
+        if several:
+            yield f"<h2>{escape(report.run.name)}</h2>"
+        yield '<ul class="found">'
         for words, slow in report.sentences():
-            yield f'<li class="{"slow" if slow else "fine"}">{escape(before + words)}</li>'
-    yield "</ul>"
-    yield _summary(reports)
-    yield from _learning(reports)
+            yield f'<li class="{"slow" if slow else "fine"}">{escape(words)}</li>'
+        facts = (f"<dt>{name}</dt><dd>{escape(fact)}</dd>" for name, fact in report.facts.items())
+        yield f'</ul><div class="halves">{_costs(report)}<dl>{"".join(facts)}</dl></div>'
+    if several:
+        yield f"<h2>Side by side</h2>{_side_by_side(reports)}"
     for report in reports:
-        yield from _of_run(report, len(reports) > 1)
+        yield from _of_run(report, several)
+    yield from _learning(reports)
 
 
-def _summary(reports: Sequence[Report]) -> str:
-    head = ["run", "method", "nodes", "ranks", "steps", *MEASURES.values()]
+def _costs(report: Report) -> str:
+    """The parts of a step, the largest first, and their sum."""
+    if not (spent := spending(report.times)):
+        return ""
+    seconds = list(spent.values())
+    shares = [f"{share}%" for share in (*percent(seconds), 100)]
+    rows = zip([*spent, "one step"], milliseconds(seconds, sum(seconds)), shares, strict=True)
+    note = f"In a step a node sends {short(report.measured['megabytes_sent'])} MB."
+    if hidden := report.measured["hidden_wait_seconds"]:
+        note += (
+            f" Messages travel for {short(1e3 * hidden)} ms while ranks compute: this hidden wait "
+            "costs nothing."
+        )
+    table = _table(["mean over ranks", "ms", "share"], list(rows), "sum")
+    return f'<div>{table}<p class="soft">{note}</p></div>'
+
+
+IN_PARTS = (f"{PARTS[0]}, ms", *(f"+\xa0{part}" for part in PARTS[1:]), "= one step, ms")
+"""Heads of the columns that add up to a step."""
+
+
+def _side_by_side(reports: Sequence[Report]) -> str:
     rows = []
     for report in reports:
-        run, numbers = report.run, report.measured
-        ranks = sum(map(len, run.nodes))
-        facts = [run.name, report.method, str(len(run.nodes)), str(ranks), str(report.steps)]
-        rows.append((*facts, *(short(numbers[name]) for name in MEASURES)))
-        if report.predicted:
-            guess = (short(report.predicted[n]) if n in report.predicted else "–" for n in MEASURES)
-            rows.append(("", "predicted", "", "", "", *guess))
-    return f"<h2>In short</h2>{_table(head, rows, words=2)}"
+        seconds = [spending(report.times).get(part, 0.0) for part in PARTS]
+        sent = short(report.measured["megabytes_sent"])
+        rows.append((report.run.name, *milliseconds(seconds, sum(seconds)), sent))
+    return _table(["run", *IN_PARTS, MEASURES["megabytes_sent"]], rows, "cards")
+
+
+def _prediction(report: Report) -> str:
+    rows = [
+        (MEASURES[name], short(report.measured[name]), short(value))
+        for name, value in report.predicted.items()
+    ]
+    return _table(["", "measured", "predicted"], rows)
 
 
 def _learning(reports: Sequence[Report]) -> Iterator[str]:
@@ -60,20 +89,20 @@ def _learning(reports: Sequence[Report]) -> Iterator[str]:
             "<code>observation.log(loss=…, accuracy=…)</code> to see them here.</p>"
         )
     for name, charts in found.items():
-        yield f"<h2>{_heading(name)}</h2>{_legend(reports)}"
+        yield f"<h2>{_heading(name)}</h2>"
         yield _figures(charts)
 
 
 def _of_run(report: Report, several: bool) -> Iterator[str]:
     name = report.run.name if several else ""
+    if report.predicted:
+        yield f"<h2>{_heading('what was to be expected', name)}</h2>{_prediction(report)}"
     if report.time_charts:
         yield f"<h2>{_heading('where the time went', name)}</h2>"
         yield (
             "<p>Training stands still while a rank waits for its node's gradients, mixes, or waits "
-            "for messages. A hidden wait costs nothing: messages travel while the rank computes."
-            "</p>"
+            "for messages.</p>"
         )
-        yield _parts_legend(report.time_charts[0].parts)
         yield _figures([*report.time_charts, *report.segment_charts])
         yield f"<h2>{_heading('ranks', name)}</h2>"
         yield (
@@ -85,7 +114,7 @@ def _of_run(report: Report, several: bool) -> Iterator[str]:
         yield f"<h2>{_heading('who met whom', name)}</h2>"
         yield (
             "<p>Each row shows from which nodes a node has received. A pair with an orange border "
-            "and an exclamation mark is slow: it moves less than half as much in a second as is "
+            "is slow: it moves less than half as much in a second as is "
             "usual.</p>"
         )
         yield _figures(report.pair_charts)
@@ -98,65 +127,39 @@ def _heading(words: str, run: str = "") -> str:
 
 def _ranks(report: Report) -> str:
     head = [
-        *("rank", "machine", "score, fastest rank", "score, own best", "computes, s"),
-        *(
-            "waits, s",
-            "others wait for it, s",
-            "hidden wait, s",
-            "threads of gossip_hvd, % of a core",
-        ),
+        *("rank", *IN_PARTS, "others wait for it, ms", "hidden wait, ms"),
+        *("score, fastest rank", "score, own best", "threads of gossip_hvd, % of a core"),
     ]
-    rows = []
+    rows, step = [], report.measured["step_seconds"]
     for one in report.times:
-        numbers = (one.compute, one.exposed, one.held_up, one.hidden, 100 * one.threads)
-        scores = f"{one.score:.2f}", f"{one.own_score:.2f}"
-        rows.append((str(one.rank), one.host, *scores, *map(short, numbers)))
-    slow = [one.slow for one in report.times]
-    return _table(head, rows, words=2, slow=slow)
+        waits = [milliseconds([seconds], step)[0] for seconds in (one.held_up, one.hidden)]
+        scores = f"{one.score:.2f}", f"{one.own_score:.2f}", f"{100 * one.threads:.1f}"
+        name = f"{one.rank} on {one.host}"
+        rows.append((name, *milliseconds(parts_of(one), step), *waits, *scores))
+    return _table(head, rows, "cards", [one.slow for one in report.times])
 
 
 def _figures(charts: Iterable[Chart]) -> str:
-    drawn = (f"<figure><h3>{escape(c.title)}</h3>{draw(c)}</figure>" for c in charts)
+    drawn = (f"<figure><h3>{escape(c.title)}</h3>{svg(c)}</figure>" for c in charts)
     return f'<div class="charts">{"".join(drawn)}</div>'
 
 
-def _legend(reports: Sequence[Report]) -> str:
-    if len(reports) == 1:
-        return ""
-    entries = (
-        f'<li><svg viewBox="0 0 28 12"><path class="line line{i % 6}" d="M0 6H28"/></svg>'
-        f"{escape(report.run.name)}</li>"
-        for i, report in enumerate(reports)
-    )
-    return f'<ul class="legend">{"".join(entries)}</ul>'
-
-
-def _parts_legend(parts: Sequence[str]) -> str:
-    entries = (
-        f'<li><svg viewBox="0 0 28 12"><rect class="part{i}" width="28" height="12"/></svg>'
-        f"{escape(part)}</li>"
-        for i, part in enumerate(parts)
-    )
-    return f'<ul class="legend">{"".join(entries)}</ul>'
-
-
 def _table(
-    head: Sequence[str],
-    rows: Sequence[Sequence[str]],
-    words: int = 1,
-    slow: Sequence[bool] = (),
+    head: Sequence[str], rows: Sequence[Sequence[str]], kind: str = "", slow: Sequence[bool] = ()
 ) -> str:
-    """A table that scrolls if the screen is narrow; the first columns hold words."""
+    """A table whose first column holds words.
 
-    def row(cells: Sequence[str], kind: str) -> str:
-        return "".join(
-            f"<{kind}{' class=words' if i < words else ''}>{escape(cell)}</{kind}>"
-            for i, cell in enumerate(cells)
+    Args:
+        head: the name of each column.
+        rows: the cells of each row.
+        kind: ``"sum"`` if the last row is one; ``"cards"`` if a phone shows each row as a card.
+        slow: for each row, whether to mark it.
+    """
+    lines = ["<tr>" + "".join(f"<th>{escape(name)}</th>" for name in head)]
+    for row, marked in zip(rows, slow or [False] * len(rows), strict=True):
+        cells = (
+            f'<td data-head="{escape(name)}">{escape(cell)}</td>'
+            for name, cell in zip(head, row, strict=True)
         )
-
-    marks = [*slow, *([False] * len(rows))]
-    lines = (
-        f"<tr{' class=slow' if mark else ''}>{row(cells, 'td')}</tr>"
-        for cells, mark in zip(rows, marks, strict=False)
-    )
-    return f'<div class="wide"><table><tr>{row(head, "th")}</tr>{"".join(lines)}</table></div>'
+        lines.append(f"<tr{' class=slow' * marked}>{''.join(cells)}")
+    return f'<table class="{kind}">{"</tr>".join(lines)}</tr></table>'

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from functools import cached_property
 
 import numpy as np
@@ -12,6 +14,15 @@ from gossip_hvd.observe.curves import Curve, curves, in_order
 from gossip_hvd.observe.measures import measured
 from gossip_hvd.observe.pairs import Pairs, pairs
 from gossip_hvd.observe.run import Run
+from gossip_hvd.observe.spending import (
+    COMPUTING,
+    PARTS,
+    milliseconds,
+    parts_of,
+    percent,
+    spending,
+    suggestion,
+)
 from gossip_hvd.observe.times import STRAGGLER, RankTimes, rank_times
 
 AXES = {"steps": "steps", "seconds": "seconds", "megabytes": "MB sent by a node"}
@@ -20,6 +31,9 @@ AXES = {"steps": "steps", "seconds": "seconds", "megabytes": "MB sent by a node"
 
 MOST = 5
 """Slow ranks or pairs that one sentence lists."""
+
+WORTH_A_LOOK = 20
+"""Percent of a step from which the cost next to computing gets a suggestion too."""
 
 
 class Report:
@@ -67,15 +81,29 @@ class Report:
         """Of the rank that has made most."""
         return max((len(its.main) for its in self.run.ranks.values()), default=0)
 
+    @property
+    def facts(self) -> dict[str, str]:
+        """Which run this is: when, for how long, on what, and by which command."""
+        run, found = self.run, {}
+        with suppress(OverflowError, ValueError, OSError):  # a clock beyond every calendar
+            started = datetime.fromtimestamp(run.ranks[min(run.ranks)].wall, UTC)
+            found["started"] = f"{started:%Y-%m-%d %H:%M} UTC"
+            long = f"{timedelta(seconds=round(run.seconds))} h"
+            length = f"{short(run.seconds)} s" if run.seconds < 120 else long
+            found["length"] = f"{self.steps} steps; {length} with the set-up"
+        return found | {
+            "nodes": str(len(run.nodes)),
+            "ranks": str(sum(map(len, run.nodes))),
+            "method": self.method,
+            "command": run.command or "not recorded",
+        }
+
     def sentences(self) -> Iterator[tuple[str, bool]]:
         """What a reader should know first, and whether it is about something slow."""
-        numbers = self.measured
         if not self.times:
             yield "No whole training step was observed.", False
             return
-        part = numbers["exposed_wait_seconds"] / numbers["step_seconds"]
-        step = short(numbers["step_seconds"])
-        yield f"A step takes {step} s. Ranks wait for messages for {part:.0%} of it.", False
+        yield from self._largest_costs()
         fastest = {f"{one.rank} on {one.host}": one.score for one in self.times}
         if slow := _slow(fastest):
             yield f"Ranks that compute slower than the fastest one: {slow}.", True
@@ -98,6 +126,22 @@ class Report:
         if not all(its.ended for rank, its in self.run.ranks.items() if rank not in self.run.lost):
             yield "The job has not ended by hvd.shutdown(), so the last steps may be missing.", True
 
+    def _largest_costs(self) -> Iterator[tuple[str, bool]]:
+        """The largest part of a step, with what to try; after computing, also the next one."""
+        spent = spending(self.times)
+        (first, second, *_), seconds = spent, list(spent.values())
+        shares, step = percent(seconds), milliseconds(seconds, sum(seconds))[-1]
+        slowest = min(self.times, key=lambda one: one.score)
+        known = (
+            next(iter(self.run.models.values()), {}),
+            slowest.rank if slowest.score < STRAGGLER else None,
+            bool(self.pairs.slow),
+        )
+        largest = f"The largest cost is {first}: {shares[0]}% of a step of {step} ms."
+        yield f"{largest} {suggestion(first, *known)}", False
+        if first == COMPUTING and shares[1] >= WORTH_A_LOOK:
+            yield f"Next is {second}: {shares[1]}%. {suggestion(second, *known)}", False
+
     def _about_nodes(self) -> Iterator[tuple[str, bool]]:
         """Which nodes were lost, and where to see those that have joined."""
         lost = self.run.lost
@@ -112,9 +156,8 @@ class Report:
         """Where the time of one step goes, by rank, if a whole step was observed."""
         if not self.times:
             return []
-        parts = ("computing", "waiting for the node's gradients", "mixing", "waiting for messages")
-        rows = [(f"rank {t.rank}", (t.compute, t.node, t.work, t.exposed)) for t in self.times]
-        return [BarChart("Seconds of one step", parts, rows)]
+        rows = [(f"rank {t.rank}", parts_of(t)) for t in self.times]
+        return [BarChart("Seconds of one step", PARTS, rows)]
 
     @property
     def segment_charts(self) -> list[BarChart]:
@@ -159,6 +202,7 @@ def learning(reports: Sequence[Report]) -> dict[str, list[Chart]]:
                 f"{name} by {axis.split()[0] if what != 'megabytes' else 'bytes'}",
                 axis,
                 _lines(reports, name, what),
+                named=len(reports) > 1,
             )
             for what, axis in axes.items()
         ]

@@ -87,6 +87,7 @@ class Run:
         nodes: world ranks of each node.
         models: facts of each model that has gossiped, by key.
         ranks: of each rank whose file was found, by rank.
+        command: of the first rank; empty for files that do not name it.
     """
 
     name: str
@@ -94,6 +95,13 @@ class Run:
     nodes: tuple[tuple[int, ...], ...]
     models: dict[str, dict[str, Any]]
     ranks: dict[int, RankRun]
+    command: str = ""
+
+    @property
+    def seconds(self) -> float:
+        """From the start to the end of the last step."""
+        last = (step for its in self.ranks.values() for step in its.main[-1:])
+        return max((end for step in last for _, _, end in step.parts), default=0.0)
 
     @property
     def missing(self) -> list[int]:
@@ -135,7 +143,7 @@ def read_run(folder: Path) -> Run:
             _, its = next(read_lines(path), (0, {}))
             if its and its.get("run") == head.get("run"):
                 ranks[rank], _ = _read(path, models)
-    return Run(folder.resolve().name, folder, nodes, models, ranks)
+    return Run(folder.resolve().name, folder, nodes, models, ranks, str(head.get("command", "")))
 
 
 def _read(path: Path, models: dict[str, dict[str, Any]]) -> tuple[RankRun, dict[str, Any]]:
