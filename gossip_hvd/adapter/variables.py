@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from gossip_hvd.adapter.constraints import constrain
 from gossip_hvd.adapter.framework import ABSENT, Framework, NodeAverage
 from gossip_hvd.adapter.gossip import Gossip
 from gossip_hvd.adapter.model import Model
@@ -45,6 +46,7 @@ class VariablesGossip(Gossip):
         model: runs the rounds.
         framework: the framework of the variables.
         how: how gradients are averaged over the node.
+        owner: as given.
         seconds: time that training steps have spent in rounds, including waits.
         optimizer: returns the Keras optimizer that has this gossip, and None for a tape.
     """
@@ -74,7 +76,7 @@ class VariablesGossip(Gossip):
             if owner == "optimizer"
             else "hvd.average_variables(model.variables)"
         )
-        self.framework, self._segments, self._owner = framework, segments, owner
+        self.framework, self._segments, self.owner = framework, segments, owner
         self.seconds = 0.0
         self.optimizer: Callable[[], Any] = lambda: None
         process_set = current.process_sets[framework.name]
@@ -133,6 +135,8 @@ class VariablesGossip(Gossip):
             >>> optimizer.gossip.average_parameters()
         """
         super().average_parameters()
+        if self.active:
+            constrain(self._variables)
         self.merged = True
 
     def trains_only(self, variables: Sequence[Any]) -> bool:
@@ -200,7 +204,7 @@ class VariablesGossip(Gossip):
             raise ConfigError("this optimizer has no variables to train.")
         for other in everywhere(self.model.session.world, "the optimizer's variables"):
             if isinstance(other, VariablesGossip) and any(other.trains(v) for _, v in named):
-                if other._owner != self._owner:
+                if other.owner != self.owner:
                     raise ConfigError(
                         "DistributedGradientTape and DistributedOptimizer train the same "
                         "variables: gradients would be averaged twice. Use one of them."
@@ -215,7 +219,7 @@ class VariablesGossip(Gossip):
         layout = layout_of(fields, self._segments, finder)
         kinds = [(tuple(v.shape), f.dtype) for f, (_, v) in zip(fields, named, strict=True)]
         segments = [(span.start, span.stop) for span in layout.segments]
-        what, names = f"the {self._owner}'s variables", [name for name, _ in named]
+        what, names = f"the {self.owner}'s variables", [name for name, _ in named]
         require_same_variables(self.model.session.world, what, names, kinds, segments=segments)
         by_name = dict(zip(unique, (v for _, v in named), strict=True))
         ordered = self._variables = [by_name[each.name] for each in layout.fields]
