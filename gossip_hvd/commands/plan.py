@@ -38,7 +38,7 @@ SEGMENTS = 10_000
 ROWS = 10
 """Of the table, without ``--all``."""
 
-OF_COSTS = ("model_mb", "compute_ms", "local", "bandwidth", "latency", "late", "measured")
+OF_COSTS = ("model_mb", "compute_ms", "local", "bandwidth", "latency", "pcie", "late", "measured")
 OF_PEERS = ("method", "nodes", "rounds", "segments", "seed")
 """In the first release ``plan`` had only these arguments, and did what ``peers`` does."""
 
@@ -52,6 +52,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--compute-ms", type=amount(), help="a step without other machines (required)")
     add("--bandwidth", help="of a machine's link, such as 25gbit (default 10gbit)")
     add("--latency", help="between two machines, such as 30us (default 50us)")
+    add("--pcie", help="between a rank's GPU and its host, such as 25GB/s (default: no GPUs)")
     add(
         "--segments",
         type=whole(most=SEGMENTS),
@@ -127,7 +128,9 @@ def _asked(given: argparse.Namespace) -> tuple[Job, Speeds]:
     late = chance_and_time(given.late) if given.late is not None else (0.05, compute)
     nbytes, segments = round(given.model_mb * MB), given.segments or 16
     largest = EngineOptions().largest
-    return Job.of(nodes, ranks, nbytes, compute, segments, late=late, largest=largest), speeds
+    pcie = None if given.pcie is None else bits_per_second(given.pcie) / 8
+    job = Job.of(nodes, ranks, nbytes, compute, segments, late=late, largest=largest, pcie=pcie)
+    return job, speeds
 
 
 def _predictions(name: str, job: Job, speeds: Speeds) -> list[Prediction]:
@@ -142,6 +145,7 @@ def _plain(job: Job, speeds: Speeds, found: Sequence[Prediction], advice: Advice
         "model_bytes": job.layout.nbytes,
         "compute": job.compute,
         "late": job.late,
+        "pcie": job.pcie,
         "predictions": [dataclasses.asdict(one) for one in found],
         "advice": {"arguments": advice.arguments, "reason": advice.reason},
     }
@@ -180,6 +184,11 @@ def _print(
         ),
     )
     out = console()
+    if job.pcie is not None:
+        out.print(
+            f"With copies from and to GPUs at {job.pcie / 1e9:.3g} GB/s, which were counted, not "
+            "measured. Memory is that of the host, pinned in powers of two."
+        )
     if len(shown) < len(ranked):
         out.print(f"--all shows {counted(len(ranked) - len(shown), 'more row')}.")
     out.print(f"\nRecommended: {advice.arguments} (the row with *)", style="bold")

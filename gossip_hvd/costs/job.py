@@ -21,6 +21,7 @@ class Job:
             included.
         largest: bytes of the largest message with weights between nodes.
         late: the probability that a node is late in a step, and by how many seconds.
+        pcie: bytes per second between a rank's GPU and its host, each way; None without GPUs.
 
     Example:
         >>> from gossip_hvd.costs import Job
@@ -34,12 +35,15 @@ class Job:
     compute: float
     largest: int = 1 << 18
     late: tuple[float, float] = (0.0, 0.0)
+    pcie: float | None = None
 
     def __post_init__(self) -> None:
         if self.nodes < 1 or self.ranks < 1:
             raise ConfigError(
                 f"{self.nodes} nodes of {self.ranks} ranks: expected 1 or more of both."
             )
+        if self.pcie is not None and not self.pcie > 0:
+            raise ConfigError(f"pcie={self.pcie}: expected bytes per second above 0, or None.")
         if not (0 <= self.late[0] <= 1 and self.late[1] >= 0 and self.compute >= 0):
             raise ConfigError(
                 f"compute={self.compute}, late={self.late}: expected seconds of 0 or more, and a "

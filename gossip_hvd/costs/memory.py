@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from gossip_hvd.buffer.mixing import accumulator, dtype_of
 from gossip_hvd.buffer.residues import WIDTHS
+from gossip_hvd.costs.cards import mirror, on_card, pinned
 from gossip_hvd.costs.job import Job
 from gossip_hvd.costs.loads import Load
 from gossip_hvd.methods.contract import Method
@@ -19,7 +20,8 @@ def memory(
     Each rank carries its share of the model. It receives into memory of its own, from every peer.
     What it sends is copied if it is rounded, or if it travels during the next step. Beside integers
     it keeps the float32 numbers that its peers read from them. What a late round will change is
-    computed before the merge, in the memory of the received values if these are wide enough.
+    computed before the merge, in the memory of the received values if these are wide enough. With
+    GPUs this is the memory of the host; see ``cards``.
 
     Args:
         method: names its arrays.
@@ -36,11 +38,18 @@ def memory(
         for load in stages
     ]
     kept = 4 / job.itemsize if wire_dtype in WIDTHS else 0.0
+    card = on_card(method, job)
     copies = [
-        load.on_wire(load.touched, job, wire_dtype) + kept * load.touched
+        load.sent
+        if load.exact
+        else load.on_wire(load.touched, job, wire_dtype) + kept * load.touched
         for load in stages
-        if not load.exact and (late or rounded)
+        if card or (not load.exact and (late or rounded))
     ]
     arrays = len(method.arrays) / job.ranks + len(method.replicas)
-    rounds = (max(received, default=0.0) + max(copies, default=0.0)) / job.ranks
+    blocks = max(received, default=0.0), max(copies, default=0.0)
+    if card:
+        rounds = float(sum(pinned(block / job.ranks) for block in blocks))
+    else:
+        rounds = sum(blocks) / job.ranks + mirror(method, job)
     return rounds + arrays * job.layout.nbytes

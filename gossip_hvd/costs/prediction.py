@@ -10,6 +10,7 @@ from functools import cached_property, lru_cache
 import numpy as np
 
 from gossip_hvd.costs.agreement import Agreement, agreement
+from gossip_hvd.costs.cards import on_card, with_copies
 from gossip_hvd.costs.job import Job
 from gossip_hvd.costs.loads import Load, load_of
 from gossip_hvd.costs.memory import memory
@@ -93,10 +94,17 @@ class Study:
         """What a step costs on a cluster with these speeds."""
         job, late = self.job, timing == "awc"
         rounds = self._loads(wire_dtype)
+        if on_card(self.method, job):
+            speeds = replace(speeds, mixing=math.inf)
         beats = [
             beat_of(loads, job, speeds, wire_dtype, hidden=late and self.method.overlaps(plan))
             for loads, plan in zip(rounds, self._plans, strict=True)
         ]
+        if job.pcie is not None:
+            beats = [
+                with_copies(beat, loads, self.method, job, wire_dtype)
+                for beat, loads in zip(beats, rounds, strict=True)
+            ]
         # ``pace`` does not count the first half.
         seconds = pace(beats * 2, job.compute)
         stages = [load for loads in rounds for load in loads]

@@ -8,6 +8,7 @@ from pathlib import Path
 import torch
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.info.launch import gpus
 from gpu import refusals, times, values
 from gpu.table import Table
 
@@ -20,6 +21,8 @@ def run(parts: Sequence[str], out: Path) -> bool:
     if cards := torch.cuda.device_count() * torch.cuda.is_available():
         torch.cuda.set_device(hvd.local_rank() % cards)
         card = f"{cards} x {torch.cuda.get_device_name()}"
+    elif unused := gpus():
+        table.say(f"This PyTorch cannot use {unused[0]}: a build for the CPU, or an old driver?")
     torch.backends.cudnn.allow_tf32 = False  # It rounds convolutions to 11 bits.
     nccl = "with" if hvd.nccl_built() else "without"
     table.say(f"{card}. PyTorch {torch.__version__}, Horovod {nccl} NCCL, {hvd.size()} ranks.")
