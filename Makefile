@@ -33,7 +33,7 @@ SETUP = $(ANY_PYTHON) tools/setup_env.py --python "$(PYTHON)" --frameworks "$(FR
 	--device "$(DEVICE)" --versions "$(VERSIONS)" --mpi "$(MPI)"
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-keras test test-quick test-links soak churn matrix lint clean
+.PHONY: help setup demo demo-keras test test-quick test-gpu bundle test-links soak churn matrix lint clean
 
 help:  ## show this list
 	@sed -n 's/^\([a-z-]*\):.*  ## /\1\t/p' $(MAKEFILE_LIST) | expand -t 12
@@ -56,6 +56,13 @@ test: setup  ## run the tests, two at a time; WORKERS= ARGS=
 test-quick: setup  ## what finds most mistakes in three minutes; WORKERS= ARGS=
 	$(IN_VENV) GOSSIP_TESTS_SLOWER=$(SLOWER) .venv/bin/python -m pytest -m "not slow" \
 		-n $(WORKERS) --dist loadscope $(ARGS)
+
+test-gpu:  ## values, times and a trace on a GPU; without one, the same path on the CPU; ARGS=
+	@$(SETUP) --demo torch
+	@$(IN_VENV) PYTHONPATH=tests .venv/bin/python -m gpu $(ARGS)
+
+bundle:  ## pack test-gpu and its wheels for a machine without a network; ARGS=
+	@$(ANY_PYTHON) tools/bundle.py $(ARGS)
 
 test-links: setup  ## the faults of links too, on hosts of their own; needs root
 	$(IN_VENV) GOSSIP_TESTS=links .venv/bin/python -m pytest -s tests/adapters/test_torch_links.py $(ARGS)
