@@ -23,6 +23,7 @@ from gossip_hvd.engine.lane import Lane
 from gossip_hvd.engine.merging import Merging
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.methods.contract import Method
+from gossip_hvd.methods.over import Over
 from gossip_hvd.methods.plan import VARIANCE
 
 BEYOND_FLOAT16 = 65520.0
@@ -35,7 +36,11 @@ def suits_a_card(method: Method) -> bool:
 
 
 def _is_plain(method: Method) -> bool:
-    return type(method).apply is Method.apply and type(method).message is Method.message
+    """Whether it sends the values themselves, and mixes by the rules that all methods have."""
+    calls = type(method).apply, type(method).message
+    if isinstance(method, Over) and type(method).delegate is Over.delegate:
+        return calls == (Over.apply, Over.message) and _is_plain(method.delegate(0)[0])
+    return calls == (Method.apply, Method.message)
 
 
 def merging_for(seat: Seat, lane: Lane) -> type[Merging]:
@@ -72,7 +77,7 @@ class OnCard(Merging):
     def prepare(self, cell: SlotState) -> None:
         """Begin to compute the change of a cell whose messages are complete."""
         cell.fetched()
-        if not self._mixes(cell):
+        if cell.room is None or not self._mixes(cell):
             super().prepare(cell)
         elif cell.copy is not None and (arrived := self._arrived(cell, cell.copy)):
             self._changes[cell.key] = self._card.change(cell.cell.place, cell.copy, _terms(arrived))
@@ -94,7 +99,11 @@ class OnCard(Merging):
     def _mix(self, cell: SlotState) -> None:
         arrived = cell.received if cell.copy is None else self._arrived(cell, cell.copy)
         peak = self._card.mix(cell.slot, cell.cell.place, cell.copy, _terms(arrived))
-        self._card.before_save(self._check(cell, peak, arrived))
+        check = self._check(cell, peak, arrived)
+        if cell.copy is None or self._method.linear:
+            self._card.before_save(check)
+        else:
+            check()  # It may be late, and the next round about to take its memory.
 
     def _add(self, cell: SlotState) -> None:
         if cell.key not in self._changes:
@@ -120,7 +129,8 @@ class OnCard(Merging):
     @cached_property
     def _linear(self) -> bool:
         """Whether the stage is X ← W X, and no other stage takes its memory before ``save``."""
-        return self._stage.rule == "mix" and self._method.linear and len(self._round.stages) == 1
+        known = self._method.linear or _is_plain(self._method)
+        return known and self._stage.rule == "mix" and len(self._round.stages) == 1
 
     @cached_property
     def _changes(self) -> dict[Key, tuple[Any, Peak]]:
