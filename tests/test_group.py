@@ -210,3 +210,14 @@ def test_part_of_a_group(me: Rank) -> None:
                 assert np.array_equal(found, reduced(chosen, length, "float32", "sum"))
             part.barrier()
             part.free()
+
+
+@on_ranks(JOBS, bare=True)
+def test_minimum_and_maximum_keep_a_nan_of_any_rank(me: Rank) -> None:
+    for group in groups(me):
+        for length in (7, 4096, 70_001):
+            for op in ("min", "max"):
+                found = np.ones(length, np.float32)
+                found[me.rank] = np.nan
+                group.allreduce(found, op)
+                assert np.flatnonzero(np.isnan(found)).tolist() == list(range(me.size))

@@ -100,6 +100,19 @@ CASES = {
         8,
         "",
     ),
+    "asyncio cancels its task, and afterwards we listen again": (
+        "import asyncio\n"
+        "async def main():\n"
+        "    try:\n"
+        "        signal.raise_signal(signal.SIGINT)\n"
+        "        await asyncio.sleep(9)\n"
+        "    except asyncio.CancelledError:\n"
+        "        print('cancelled', flush=True)\n"
+        "listen()\nasyncio.run(main())\n"
+        "interrupt()\nwith waiting(WAIT):\n    deep()",
+        7,
+        "cancelled",
+    ),
     "what a child hears is its own": (
         "this_is_rank(3)\n"
         "listen()\n"

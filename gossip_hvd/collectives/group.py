@@ -98,15 +98,18 @@ class Group:
         two_levels = not (small or self._host_count == 1) and self._inside.Get_size() > 1
         if source is None or np.may_share_memory(source, values):
             source = values
-        if source is not values and not (two_levels and self._mpi_reduces(values)):
+        if source is not values and not (two_levels and self._mpi_reduces(values, op)):
             np.copyto(values, source)
             source = values
         if self.size == 1 or not values.size:
             return
         step = LARGEST // values.itemsize
+        if not self._mpi_reduces(values, op):
+            # In one call a rank receives its share from every rank of its host.
+            step = max(1, step * self._share_count // (max(self._local_rank_of) + 1))
         for start in range(0, values.size, step):
             part = values[start : start + step]
-            if self._mpi_reduces(values) and (small or self._host_count == 1):
+            if self._mpi_reduces(values, op) and (small or self._host_count == 1):
                 self._comm.Allreduce(self._mpi.IN_PLACE, part, self._operation(op))
             elif small:
                 every = np.empty((self.size, part.size), part.dtype)
@@ -117,7 +120,7 @@ class Group:
                 self._allreduce(part, op, taken)
 
     def _allreduce(self, values: Array, op: str, source: Array) -> None:
-        large = values.nbytes >= LARGE * self._host_count and self._mpi_reduces(values)
+        large = values.nbytes >= LARGE * self._host_count and self._mpi_reduces(values, op)
         if large and self.size > self._host_count:
             self._ring(values, op, source)
             return
@@ -127,7 +130,7 @@ class Group:
         if self._across != self._mpi.COMM_NULL and self._across.Get_size() > 1:
             mine = self._inside.Get_rank()
             share = values[shares[mine] : shares[mine + 1]]
-            if self._mpi_reduces(share):
+            if self._mpi_reduces(share, op):
                 self._across.Allreduce(self._mpi.IN_PLACE, share, self._operation(op))
             else:
                 parts = _cuts(share.size, self._across.Get_size())
@@ -191,9 +194,14 @@ class Group:
         others = self._inside.Get_size() - self._share_count
         return _cuts(length, self._share_count) + [length] * others
 
-    def _mpi_reduces(self, values: Array) -> bool:
-        """Whether MPI can reduce these: it knows neither 16-bit floats nor sums of bools."""
-        return values.dtype.kind in "iu" or (values.dtype.kind == "f" and values.itemsize > 2)
+    def _mpi_reduces(self, values: Array, op: str) -> bool:
+        """Whether MPI can reduce these.
+
+        It knows neither 16-bit floats nor sums of bools, and its min and max may drop a NaN.
+        """
+        if values.dtype.kind == "f":
+            return values.itemsize > 2 and op not in ("min", "max")
+        return values.dtype.kind in "iu"
 
     def _operation(self, op: str) -> Any:
         return getattr(self._mpi, {"min": "MIN", "max": "MAX", "product": "PROD"}.get(op, "SUM"))
@@ -204,7 +212,7 @@ class Group:
         """Reduce this rank's part of ``source`` into the same part of ``values``."""
         me, size = comm.Get_rank(), comm.Get_size()
         mine = values[cuts[me] : cuts[me + 1]]
-        if self._mpi_reduces(values):
+        if self._mpi_reduces(values, op):
             counts = [b - a for a, b in pairwise(cuts)]
             result = np.empty_like(mine) if source is values else mine
             comm.Reduce_scatter(source, result, counts, self._operation(op))

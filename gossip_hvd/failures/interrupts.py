@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from types import FrameType
 
-from gossip_hvd.failures.children import delayed_by_fork
+from gossip_hvd.failures.children import delayed_by_fork, off_in_children
 from gossip_hvd.failures.exits import RAISED, End
 from gossip_hvd.failures.output import say
 from gossip_hvd.failures.signals import is_free, signals_heard, take
@@ -24,6 +24,8 @@ from gossip_hvd.failures.waits import Wait, current_waits, facts_of
 
 UNHEARD = 2.0
 """Seconds after which Python will not handle an interrupt any more."""
+
+_PYTHONS_OWN = signal.default_int_handler
 
 
 class _PutOff:
@@ -67,7 +69,7 @@ def end_on_unheard_interrupts(rank: int, end: End) -> None:
         rank: this rank.
         end: called once the reason is written.
     """
-    if not is_free(signal.SIGINT, signal.default_int_handler):
+    if not is_free(signal.SIGINT, _PYTHONS_OWN):
         return
     listening, before = signals_heard()
     heard = threading.Event()
@@ -75,7 +77,7 @@ def end_on_unheard_interrupts(rank: int, end: End) -> None:
     def hear(number: int, frame: FrameType | None) -> None:
         heard.set()
         if not delayed_by_fork(number) and not _put_off.delays():
-            signal.default_int_handler(number, frame)
+            _PYTHONS_OWN(number, frame)
 
     def listen() -> None:
         while said := os.read(listening, 64):
@@ -99,4 +101,11 @@ def end_on_unheard_interrupts(rank: int, end: End) -> None:
         heard.clear()
 
     take(signal.SIGINT, hear)
+    # asyncio.run cancels its task on Ctrl-C only if it finds the handler of this name in place.
+    vars(signal)["default_int_handler"] = hear
     threading.Thread(target=listen, name="gossip-interrupts", daemon=True).start()
+
+
+@off_in_children
+def _restore_the_default() -> None:
+    vars(signal)["default_int_handler"] = _PYTHONS_OWN

@@ -9,7 +9,8 @@ import random
 import signal
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from multiprocessing import get_context
 
 import numpy as np
 import pytest
@@ -20,6 +21,8 @@ from ranks import ALL, BOTH_SCOPES, ODD, UNEVEN, Job, on_ranks
 import gossip_hvd.torch as hvd
 from gossip_hvd.collectives.operations import Pacing
 from gossip_hvd.job import session
+from gossip_hvd.torch.operations import handles
+from gossip_hvd.torch.operations import state as broadcasts
 
 MANY = [Job(1), Job(1, "world"), Job(2), *BOTH_SCOPES, *UNEVEN[:2]]
 FLOATS = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
@@ -442,3 +445,30 @@ def test_an_interrupt_of_the_working_thread_loses_no_operation(me: Rank) -> None
         handle.wait()
         assert found.tolist() == [me.size]
     assert caught == (40 if me.rank == me.size - 1 else 0)
+
+
+@on_ranks([Job(2, "world")])
+def test_more_than_mpi_counts_is_sent_in_pieces_or_refused(me: Rank) -> None:
+    expected = torch.arange(3000.0).reshape(1000, 3).t()
+    weight = torch.nn.Parameter(expected + me.rank)
+    optimizer = torch.optim.SGD([weight], lr=0.1, momentum=0.9)
+    optimizer.state[weight]["momentum_buffer"] = expected + me.rank
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(broadcasts, "LARGEST", 1024)
+        patch.setattr(handles, "MOST", 2047)
+        hvd.broadcast_parameters([weight], 0)
+        hvd.broadcast_optimizer_state(optimizer, 0)
+        assert hvd.broadcast_object(f"{me.rank}" * 5000) == "0" * 5000
+        with pytest.raises(ValueError, match="3000 elements, and Horovod's MPI counts to 2047"):
+            hvd.allreduce(expected)
+    assert torch.equal(weight, expected)
+    assert torch.equal(optimizer.state[weight]["momentum_buffer"], expected)
+
+
+@on_ranks([Job(2)])
+def test_a_worker_without_a_fork_knows_its_rank_and_cannot_communicate(me: Rank) -> None:
+    with ProcessPoolExecutor(1, get_context(("forkserver", "spawn")[me.rank])) as worker:
+        found = [worker.submit(ask).result() for ask in (hvd.rank, hvd.size, hvd.node_size)]
+        assert found == [me.rank, 2, 1]
+        with pytest.raises(hvd.ConfigError, match=f"is a worker of rank {me.rank}"):
+            worker.submit(session.current).result()

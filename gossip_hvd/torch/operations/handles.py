@@ -23,6 +23,7 @@ from gossip_hvd.failures.waits import Facts, waiting
 from gossip_hvd.job import session
 from gossip_hvd.torch.operations.process_sets import NodeProcessSet, horovod_set, number_of
 from gossip_hvd.torch.operations.tensors import array_of, restored, staged, tensor_of
+from gossip_hvd.transport.world import MOST
 
 SPIN = 1e-2
 """Seconds for which a wait for Horovod only yields its core; then it sleeps between two tests.
@@ -219,6 +220,12 @@ def _start_horovod(
     details: dict[str, Any],
 ) -> Any:
     """Start an operation of Horovod's; returns its handle."""
+    for source in sources:
+        if source.numel() > MOST and source.is_cpu:
+            raise RefusedError(
+                f"{kind} {name!r}: the tensor has {source.numel()} elements, and Horovod's MPI "
+                f"counts to {MOST}. Send it in parts."
+            )
     function = getattr(horovod, f"{'grouped_' * grouped}{kind}_async{'_' * inplace}")
     arguments: dict[str, Any] = {"name": name, "process_set": set_of_horovod}
     if kind in ("allreduce", "reducescatter"):

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from gossip_hvd.collectives.group import LARGEST
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.torch.operations.handles import begin, synchronize
@@ -74,7 +75,8 @@ def broadcast_bytes(data: bytes, root_rank: int, name: str, process_set: Any) ->
     synchronize(begin("broadcast", [length], f"{name}.sz", process_set, **how))
     content = torch.zeros(int(length), dtype=torch.uint8, device="cpu")
     content[: len(data)] = torch.from_numpy(np.frombuffer(bytearray(data), np.uint8))
-    synchronize(begin("broadcast", [content], f"{name}.t", process_set, **how))
+    for piece in _pieces(content):
+        synchronize(begin("broadcast", [piece], f"{name}.t", process_set, **how))
     return content.numpy().tobytes()
 
 
@@ -88,9 +90,18 @@ def broadcast_tensors(
             synchronize(begin("broadcast", tensors, name, process_set, grouped=True, **how))
         return
     # Horovod has no grouped broadcast: start all, then wait.
+    pieces = [piece for tensor in tensors for piece in _pieces(tensor)]
     handles = [
-        begin("broadcast", [tensor], f"{name}.{i}", process_set, **how)
-        for i, tensor in enumerate(tensors)
+        begin("broadcast", [piece], f"{name}.{i}", process_set, **how)
+        for i, piece in enumerate(pieces)
     ]
     for handle in handles:
         synchronize(handle)
+
+
+def _pieces(tensor: torch.Tensor) -> list[torch.Tensor]:
+    """Views of a tensor, each small enough for one call of MPI."""
+    if tensor.numel() * tensor.element_size() <= LARGEST:
+        return [tensor]
+    halves = tensor.detach().squeeze().chunk(2)
+    return [piece for half in halves for piece in _pieces(half)]
