@@ -11,6 +11,7 @@ import pytest
 from launch import launch
 
 from gossip_hvd.costs import Measured
+from gossip_hvd.measure.busy import Usage, busy
 from gossip_hvd.measure.findings import findings
 from gossip_hvd.measure.pairs import matchings
 
@@ -48,6 +49,12 @@ def test_a_slow_link_between_two_fast_nodes_is_named() -> None:
     assert findings(rates[2:, 2:], NAMES) == [], "with only one link, none can be called slow"
 
 
+def test_a_machine_is_busy_by_other_programs_and_not_by_its_ranks() -> None:
+    ranks = [("a", Usage(own=4.5, used=10, total=10)), ("b", Usage(own=1, used=8, total=10))] * 2
+    (found,) = busy([*ranks, ("c", Usage(0, 0, 0))])
+    assert "took 60% of the processors of b" in found
+
+
 PROGRAM = """
 import sys
 from gossip_hvd.cli import main
@@ -68,6 +75,7 @@ def test_info_and_bench_on_real_ranks(tmp_path: Path) -> None:
     assert "all exchange in pairs" in " ".join(done.out[end:].split())
     assert "Recommended: method=" in done.out[end:]
     assert "\x1b" not in done.out, "output to a pipe has colours"
+    assert [done.err.count(f"[{part}/7] ") for part in range(1, 8)] == [1] * 7
     found = json.loads(file.read_text())
     cluster = Measured.read(file)
     assert (cluster.nodes, cluster.ranks) == (2, 2)

@@ -69,7 +69,8 @@ def run(given: argparse.Namespace) -> int:
         own = _problem(given, cluster) if world.rank == 0 else ""
         problem = world.allgather(own.encode(), "the arguments of bench")[0].decode()
         if not problem:
-            report = measure(Team(world, cluster, world.wire()), asked)
+            team = Team(world, cluster, world.wire())
+            report = measure(team, asked) if world.rank else measure(team, asked, _progress)
             if world.rank == 0:
                 _tell(report, given.json)
     if problem and world.rank == 0:
@@ -122,6 +123,10 @@ def _launch(given: argparse.Namespace) -> int:
         return ranks.process.wait()
 
 
+def _progress(line: str) -> None:
+    print(line, file=sys.stderr, flush=True)  # stdout may be JSON
+
+
 def _tell(report: Report, file: Path | None) -> None:
     if file == PRINT:
         print(as_json(report.plain(), indent=2), flush=True)
@@ -130,6 +135,8 @@ def _tell(report: Report, file: Path | None) -> None:
         file.write_text(as_json(report.plain(), indent=2) + "\n", encoding="utf-8")
     _print_links(report)
     _print_steps(report)
+    for sentence in report.busy:
+        console().print(f"Busy: {sentence}", style="bold red")
 
 
 def _print_links(report: Report) -> None:

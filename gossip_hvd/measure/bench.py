@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from gossip_hvd import __version__
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.costs import Advice, Job, Measured, Prediction, Speeds, Study, advise
+from gossip_hvd.measure.busy import Usage, busy_since
 from gossip_hvd.measure.findings import findings
 from gossip_hvd.measure.links import Links, measure_links
 from gossip_hvd.measure.processors import sharing
@@ -72,6 +73,7 @@ class Report:
         job: the model and the computation.
         steps: each prediction, and the seconds that were measured.
         advice: for this job.
+        busy: sentences about machines on which other programs computed meanwhile.
     """
 
     cluster: Measured
@@ -82,6 +84,7 @@ class Report:
     job: Job
     steps: Sequence[tuple[Prediction, float]]
     advice: Advice
+    busy: Sequence[str] = ()
 
     def plain(self) -> dict[str, Any]:
         """As values for JSON, in bytes and seconds; NaN for what was not measured."""
@@ -95,6 +98,7 @@ class Report:
             "alone": self.links.alone,
             "inside": None if inside is None else {"bandwidth": inside[0], "latency": inside[1]},
             "slow": list(self.slow),
+            "busy": list(self.busy),
             "model_bytes": self.job.layout.nbytes,
             "compute": self.job.compute,
             "transfer": self.transfer,
@@ -117,15 +121,20 @@ class Report:
         return self.job.layout.nbytes / self.cluster.speeds.bandwidth
 
 
-def measure(team: Team, asked: Asked) -> Report:
+def measure(team: Team, asked: Asked, tell: Callable[[str], None] = lambda _: None) -> Report:
     """Measure the cluster; every rank calls it and has the same result.
 
     Args:
         team: all ranks; two nodes or more.
         asked: the model and the methods.
+        tell: gets a line whenever a part of the measurement begins.
     """
-    names = _names(team)
+    names, before = _names(team), Usage.now()
+    parts = 1 + len(asked.choices) * bool(asked.steps)
+    tell(f"[1/{parts}] the links between {len(names)} nodes")
     links, factor = measure_links(team), sharing(team)
+    for sentence in busy_since(before, team):
+        tell(f"      busy: {sentence}")
     usual = Speeds(links.bandwidth, links.latency)
     speeds = replace(usual, mixing=usual.mixing / factor, message=usual.message * factor)
     nodes, ranks = len(team.cluster.nodes), max(team.cluster.node_sizes)
@@ -135,15 +144,17 @@ def measure(team: Team, asked: Asked) -> Report:
     largest = EngineOptions().over(hosts).largest
     job = Job.of(nodes, ranks, nbytes, compute, asked.segments, largest=largest)
     predictions = [_predicted(choice, job, speeds) for choice in asked.choices]
-    steps = []
+    steps: list[tuple[Prediction, float]] = []
     for choice, found in zip(asked.choices if asked.steps else (), predictions, strict=False):
+        tell(f"[{len(steps) + 2}/{parts}] steps of {', '.join(filter(None, choice))}")
         options = EngineOptions(timing=choice.timing, wire_dtype=choice.wire_dtype).over(hosts)
         method = method_of(choice.method)
         seconds = measure_step(team, method, job.layout, compute, options, asked.steps)
         steps.append((found, seconds))
     cluster = Measured(nodes, ranks, speeds)
     slow = findings(links.rates, names) if hosts > 1 else []  # memory is no network
-    return Report(cluster, names, hosts == 1, links, slow, job, steps, _advice(predictions, steps))
+    advice, busy = _advice(predictions, steps), busy_since(before, team)
+    return Report(cluster, names, hosts == 1, links, slow, job, steps, advice, busy)
 
 
 def _predicted(choice: Choice, job: Job, speeds: Speeds) -> Prediction:
