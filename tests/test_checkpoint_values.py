@@ -15,7 +15,7 @@ from test_checkpoint import NODE, PARTY, Ranks
 
 from gossip_hvd.checkpoint import content, folder, tensors
 from gossip_hvd.checkpoint.content import Tensor
-from gossip_hvd.checkpoint.directories import Directory, compare
+from gossip_hvd.checkpoint.directories import Directory, compare, located
 from gossip_hvd.checkpoint.format import Format
 from gossip_hvd.checkpoint.job import Found, newest, save, state_of
 from gossip_hvd.checkpoint.merge import Merge
@@ -122,6 +122,14 @@ def test_a_link_is_the_same_directory_and_another_working_directory_is_not(
     monkeypatch.chdir(tmp_path)
     assert Directory.of(Path("run")).differs_from(before)
     assert not Directory.of(Path("run")).differs_from(Directory.of(tmp_path / "link"))
+
+
+def test_a_tilde_is_the_home_unless_a_job_has_saved_in_a_folder_of_that_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    saved(Path("~/old"), 0)
+    assert (located("~/old"), located("~/new")) == (Path("~/old"), Path.home() / "new")
 
 
 # Merging -----------------------------------------------------------------------------------------

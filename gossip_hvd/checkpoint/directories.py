@@ -22,6 +22,14 @@ NUMBER = re.compile(r"(\d+(?:[-_:.]\d+)*)")
 """A number in a path; a date or a time of day is one number."""
 
 
+def located(directory: str | Path) -> Path:
+    """A directory as the user means it: ``~`` is the home.
+
+    Earlier releases made a folder of that name. If the directory is there, the job goes on in it.
+    """
+    return Path(directory if os.path.exists(directory) else os.path.expanduser(directory))
+
+
 class Directory(NamedTuple):
     """The directory of all checkpoints, as one rank sees it.
 

@@ -13,7 +13,7 @@ scale with its codes. So such a layer, or such an optimizer, is the first rank's
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any
 
@@ -21,6 +21,7 @@ from gossip_hvd.checkpoint.content import Tensor, parts, read
 from gossip_hvd.checkpoint.folder import Reader
 from gossip_hvd.checkpoint.job import Found
 from gossip_hvd.checkpoint.means import Mean, mean_of
+from gossip_hvd.engine.earlier import history_of, is_first
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.kinds import COMMON, Kinds
 from gossip_hvd.trees import unflatten
@@ -125,8 +126,18 @@ class Merge:
             self._unmerged.append(f"{' '.join(where).strip()} ({why})")
         return self._state(where, {} if why else means, make)
 
-    def warn(self) -> None:
-        """Say what was not averaged, and why."""
+    def warn(self, gossips: Iterable[Mapping[str, Any]] = ()) -> None:
+        """Say what was not averaged, and why.
+
+        Args:
+            gossips: the saved states of the first rank's gossip.
+        """
+        if any(is_first(one) and history_of(one.get("replicas", {})) for one in gossips):
+            log.warning(
+                "gossip_hvd: when this checkpoint was written, quasi_global kept its momentum "
+                "outside of the optimizer, and a merge starts from the optimizer's own. To keep "
+                "it, restore on the same nodes and save once more."
+            )
         if self._unmerged:
             more = len(self._unmerged) - NAMED
             log.warning(

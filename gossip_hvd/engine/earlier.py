@@ -36,7 +36,7 @@ BYTE = np.dtype(np.uint8)
 
 def is_first(plain: Mapping[str, Any]) -> bool:
     """Whether a state has the first meaning."""
-    return plain["version"] == 1 and "distances" not in plain
+    return plain.get("version") == 1 and "distances" not in plain
 
 
 def history_of(replicas: Mapping[str, Bytes]) -> dict[str, Bytes]:
@@ -111,12 +111,16 @@ def _states(seat: Seat, round_: Round, grid: Grid) -> list[SlotState]:
 
 
 def _distance(seat: Seat, states: list[SlotState]) -> float:
-    """How far what was sent is from the values that the model has now."""
+    """How far what was sent is from the values that the model has now.
+
+    A value counts 1 at most, so that one that is infinite does not hide all others.
+    """
     seat.values.memory.load({state.slot for state in states})
     total = 0.0
     for state in states:
         assert state.outgoing is not None
         copy, _ = state.cell.parts(state.outgoing)
         with seat.values.opened(state.cell.place) as views, np.errstate(all="ignore"):
-            total += float(np.abs(copy.astype(np.float64) - views[state.slot]).sum())
-    return total if np.isfinite(total) else np.inf
+            now = views[state.slot].astype(state.cell.wide)
+            total += float(np.fmin(np.abs(copy.astype(now.dtype) - now), 1).sum())
+    return total

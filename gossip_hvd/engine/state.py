@@ -20,6 +20,15 @@ import numpy as np
 
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.engine.checking import (
+    LARGEST,
+    as_bytes,
+    is_number,
+    kind_of,
+    number_or_none,
+    require_same,
+    take,
+)
 from gossip_hvd.engine.earlier import history_of, is_first, posted_of
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.lowering import Lowered, Posted
@@ -29,9 +38,6 @@ from gossip_hvd.methods.contract import Context, State, restored
 from gossip_hvd.methods.plan import Round
 
 VERSION = 2
-
-LARGEST = 1 << 53
-"""Integers in a state must be smaller; no real round, seed or period is as large."""
 
 REMEDY = (
     "Build the same model, optimizer and method on the same nodes, or restore with merge=True, "
@@ -185,8 +191,8 @@ def checked(plain: Any, engine: Engine) -> Saved:
         CheckpointError: names the first entry that is missing, damaged or does not fit.
     """
     if not isinstance(plain, Mapping):
-        raise CheckpointError(f"a saved state is a dictionary, and this is a {_kind(plain)}.")
-    version = _take(plain, "version", int)
+        raise CheckpointError(f"a saved state is a dictionary, and this is a {kind_of(plain)}.")
+    version = take(plain, "version", int)
     if not 1 <= version <= VERSION:
         raise CheckpointError(
             f"a saved state of version {version}; this gossip_hvd reads versions 1 to {VERSION}."
@@ -201,20 +207,20 @@ def checked(plain: Any, engine: Engine) -> Saved:
         "seed": engine.state.seed,
     }
     differs = "the saved state differs in its {key}: saved {there}, here {here}. " + REMEDY
-    _require_same(plain, expected, differs)
-    number = _take(plain, "round", int)
+    require_same(plain, expected, differs)
+    number = take(plain, "round", int)
     if not 0 <= number < LARGEST:
         raise CheckpointError(f"the saved state's round is {number}.")
     own = _own(plain, seat.rank)
-    state = _take(plain, "state", Mapping)
+    state = take(plain, "state", Mapping)
     _require_state(engine.state, state, "state")
-    begun = _take(plain, "begun", bool)
+    begun = take(plain, "begun", bool)
     replicas = _arrays(plain, "replicas", seat.values.replicas) if own else {}
     return Saved(
         number,
         restored(engine.state, state),
         begun and own,
-        _number_or_none(plain, "loss"),
+        number_or_none(plain, "loss"),
         _rates(plain, len(seat.layout.fields)),
         _arrays(plain, "arrays", seat.values.arrays) if own else {},
         replicas,
@@ -225,17 +231,9 @@ def checked(plain: Any, engine: Engine) -> Saved:
     )
 
 
-def _require_same(plain: Mapping[str, Any], expected: Mapping[str, Any], differs: str) -> None:
-    """Raise an error, with the text ``differs``, if a value is not the expected one."""
-    for key, value in expected.items():
-        there, here = _text(_take(plain, key, object)), _text(value)
-        if there != here:
-            raise CheckpointError(differs.format(key=key, there=there[:300], here=here[:300]))
-
-
 def _own(plain: Mapping[str, Any], rank: int) -> bool:
     """Whether the state is this rank's; refuses another rank's if it holds what differs by rank."""
-    theirs = _take(plain, "rank", int)
+    theirs = take(plain, "rank", int)
     if theirs == rank:
         return True
     differs = [key for key in ("arrays", "replicas", "in_flight", "deferred") if plain.get(key)]
@@ -265,27 +263,18 @@ def _require_state(start: Any, plain: Any, where: str) -> None:
         for i, (one, value) in enumerate(zip(start, plain, strict=True)):
             _require_state(one, value, f"{where}[{i}]")
         return
-    fits = _is_number(plain) if _is_number(start) else type(plain) is type(start)
+    fits = is_number(plain) if is_number(start) else type(plain) is type(start)
     if not fits:
-        raise CheckpointError(f"the saved {where} is a {_kind(plain)}, not a {_kind(start)}.")
+        raise CheckpointError(f"the saved {where} is a {kind_of(plain)}, not a {kind_of(start)}.")
 
 
 def _arrays(plain: Mapping[str, Any], key: str, mine: Mapping[str, Bytes]) -> dict[str, Bytes]:
-    theirs = _take(plain, key, Mapping)
+    theirs = take(plain, key, Mapping)
     if set(theirs) != set(mine):
         raise CheckpointError(
             f"the saved {key} are {sorted(map(str, theirs))}, here they are {sorted(mine)}."
         )
-    return {n: _array(theirs[n], mine[n].nbytes, f"{key}[{n!r}]") for n in mine}
-
-
-def _array(value: Any, nbytes: int, where: str) -> Bytes:
-    if not isinstance(value, np.ndarray) or value.dtype != np.uint8 or value.shape != (nbytes,):
-        shape = getattr(value, "shape", "")
-        raise CheckpointError(
-            f"the saved {where} is a {_kind(value)} {shape}, expected {nbytes} bytes."
-        )
-    return value
+    return {n: as_bytes(theirs[n], mine[n].nbytes, f"{key}[{n!r}]") for n in mine}
 
 
 def _distances(plain: Mapping[str, Any], engine: Engine) -> Bytes:
@@ -297,27 +286,27 @@ def _distances(plain: Mapping[str, Any], engine: Engine) -> Bytes:
     found = plain.get("distances", unknown)
     if isinstance(found, np.ndarray) and found.nbytes != unknown.nbytes:
         return unknown
-    return _array(found, unknown.nbytes, "distances")
+    return as_bytes(found, unknown.nbytes, "distances")
 
 
 def _posted(
     plain: Mapping[str, Any], engine: Engine, number: int, state: Mapping[str, Any]
 ) -> Posted | None:
-    entry = _take(plain, "in_flight", object)
+    entry = take(plain, "in_flight", object)
     if entry is None:
         return None
     if not isinstance(entry, Mapping):
-        raise CheckpointError(f"the saved in_flight is a {_kind(entry)}.")
+        raise CheckpointError(f"the saved in_flight is a {kind_of(entry)}.")
     differs = (
         "an exchange was in flight with {key}={there}, here it is {here}. Use the same, or save "
         "with drain=True."
     )
-    _require_same(entry, _wire(engine), differs)
-    note = _take(entry, "note", list)
+    require_same(entry, _wire(engine), differs)
+    note = take(entry, "note", list)
     after, method = restored(engine.state, state), engine.method
     plan = method.plan(after, max(0, number - 1), engine.seat.node)
     numbers = len(note) == len(method.note(after, plan.number, Context()))
-    numbers = numbers and all(map(_is_number, note))
+    numbers = numbers and all(map(is_number, note))
     if number < 1 or not engine.flies_late(plan) or not numbers:
         raise CheckpointError(f"the saved in_flight does not fit round {number - 1}.")
     sent = np.asarray(note, np.float64)
@@ -332,18 +321,20 @@ def _sent(entry: Mapping[str, Any], seat: Seat, plan: Round) -> dict[str, Bytes]
     for stage in plan.stages:
         for state in Lowered(seat, stage, late=True, early=False).slots:
             sizes[state.slot] = sizes.get(state.slot, 0) + state.cell.seen
-    theirs = _take(entry, "values", Mapping)
+    theirs = take(entry, "values", Mapping)
     if set(theirs) != set(sizes):
         raise CheckpointError(f"the saved in_flight has values of {sorted(map(str, theirs))}.")
-    return {n: _array(theirs[n], size, f"in_flight['values'][{n!r}]") for n, size in sizes.items()}
+    return {
+        n: as_bytes(theirs[n], size, f"in_flight['values'][{n!r}]") for n, size in sizes.items()
+    }
 
 
 def _written(entry: Mapping[str, Any]) -> tuple[tuple[int, ...], Bytes]:
     """The cells that were in flight, and their messages on a narrow wire."""
-    cells, written = _take(entry, "cells", list), _take(entry, "written", np.ndarray)
+    cells, written = take(entry, "cells", list), take(entry, "written", np.ndarray)
     if not all(type(start) is int for start in cells):
         raise CheckpointError("the saved in_flight['cells'] are not whole numbers.")
-    return tuple(cells), _array(written, written.nbytes, "in_flight['written']")
+    return tuple(cells), as_bytes(written, written.nbytes, "in_flight['written']")
 
 
 def _deferred(plain: Mapping[str, Any], engine: Engine) -> dict[str, tuple[Bytes, Bytes]]:
@@ -358,52 +349,17 @@ def _deferred(plain: Mapping[str, Any], engine: Engine) -> dict[str, tuple[Bytes
     for slot, pair in entry.items():
         if not isinstance(pair, Mapping) or set(pair) != {"then", "now"}:
             raise CheckpointError(f"the saved deferred[{slot!r}] has no 'then' and 'now'.")
-        then, now = (_array(pair[k], nbytes, f"deferred[{slot!r}][{k!r}]") for k in ("then", "now"))
+        then, now = (
+            as_bytes(pair[k], nbytes, f"deferred[{slot!r}][{k!r}]") for k in ("then", "now")
+        )
         found[slot] = (then, now)
     return found
 
 
 def _rates(plain: Mapping[str, Any], count: int) -> float | list[float] | None:
-    rates = _take(plain, "rates", object)
-    if isinstance(rates, list) and len(rates) == count and all(map(_is_number, rates)):
+    rates = take(plain, "rates", object)
+    if isinstance(rates, list) and len(rates) == count and all(map(is_number, rates)):
         return [float(rate) for rate in rates]
     if isinstance(rates, list):
         raise CheckpointError(f"the saved rates are not {count} numbers.")
-    return _number_or_none(plain, "rates")
-
-
-def _number_or_none(plain: Mapping[str, Any], key: str) -> float | None:
-    value = _take(plain, key, object)
-    if value is None:
-        return None
-    if not _is_number(value):
-        raise CheckpointError(f"the saved {key} is a {_kind(value)}, not a number.")
-    return float(value)
-
-
-def _is_number(value: Any) -> bool:
-    if isinstance(value, int) and not isinstance(value, bool):
-        return abs(value) < LARGEST
-    return isinstance(value, float)
-
-
-def _take(plain: Mapping[str, Any], key: str, kind: Any) -> Any:
-    if key not in plain:
-        raise CheckpointError(f"the saved state has no {key!r}: it is damaged, or none of ours.")
-    value = plain[key]
-    if not isinstance(value, kind) or (kind is int and isinstance(value, bool)):
-        raise CheckpointError(f"the saved {key} is a {_kind(value)}, not a {kind.__name__}.")
-    return value
-
-
-def _kind(value: Any) -> str:
-    return type(value).__name__
-
-
-def _text(value: Any) -> str:
-    """A text that is equal for values that differ only as JSON changes keys and lists."""
-    if isinstance(value, Mapping):
-        return "{" + ", ".join(sorted(f"{k}: {_text(v)}" for k, v in value.items())) + "}"
-    if isinstance(value, list | tuple):
-        return "[" + ", ".join(map(_text, value)) + "]"
-    return repr(value)
+    return number_or_none(plain, "rates")

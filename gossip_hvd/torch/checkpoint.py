@@ -22,6 +22,7 @@ import torch
 
 from gossip_hvd.checkpoint import job
 from gossip_hvd.checkpoint.content import Content
+from gossip_hvd.checkpoint.directories import located
 from gossip_hvd.checkpoint.job import RESTORE, Found, Party
 from gossip_hvd.checkpoint.merge import Merge
 from gossip_hvd.checkpoint.together import with_all_ranks
@@ -119,7 +120,7 @@ def save_checkpoint(
         }
         return FORMAT.content(state)
 
-    path = with_all_ranks(lambda party: job.save(party, Path(directory), content, keep))
+    path = with_all_ranks(lambda party: job.save(party, located(directory), content, keep))
     if session.current().world.rank == 0:
         log.info("gossip_hvd: saved %s", path)
     return path
@@ -168,7 +169,7 @@ def restore(
     merge = merge or session.current().lasting is not None
 
     def load(party: Party) -> tuple[Party, Found, Any, bool] | None:
-        found = job.newest(party, Path(directory))
+        found = job.newest(party, located(directory))
         if found is None:
             return None
         merged = merge or not found.fits(party.cluster)
@@ -229,7 +230,7 @@ def _mean(found: Found, models: Mapping[str, Any], optimizers: Mapping[str, Any]
     finally:
         files.close()
     if session.current().world.rank == 0:
-        files.warn()
+        files.warn(gossip[0].values())
     return state
 
 

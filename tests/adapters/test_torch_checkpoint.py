@@ -17,6 +17,7 @@ import torch
 from academic import batch, mlp, plain, sgd
 from rank import Rank
 from ranks import Job, on_ranks
+from torch.nn.utils import prune
 
 import gossip_hvd.torch as hvd
 
@@ -282,3 +283,24 @@ def test_several_models_by_name_and_another_model_is_refused(me: Rank) -> None:
         assert found is not None
         assert found.merged
         train(me, again, changed, range(2))
+
+
+@on_ranks([Job(2)])
+def test_a_merge_keeps_a_pruned_layer_whole_and_averages_the_rest_and_adam(me: Rank) -> None:
+    torch.manual_seed(me.rank)
+    model = torch.nn.Sequential(torch.nn.Linear(6, 6), torch.nn.BatchNorm1d(6))
+    prune.random_unstructured(model[0], "weight", 0.5)
+    optimizer = torch.optim.Adam(model.parameters())
+    model(torch.randn(4, 6)).exp().sum().backward()
+    optimizer.step()
+
+    def values() -> dict[str, Any]:
+        return {**model.state_dict(), **optimizer.state[model[1].weight]}
+
+    first, second = me.gather(copy.deepcopy(values()))
+    with directory(me) as path:
+        hvd.save_checkpoint(path, model=model, optimizer=optimizer)
+        hvd.restore(path, model=model, optimizer=optimizer, merge=True)
+    for name, value in values().items():
+        expected = first[name] if name.startswith("0.") else (first[name] + second[name]) / 2
+        assert torch.allclose(value.float(), expected), name

@@ -17,6 +17,7 @@ import numpy as np
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.checkpoint import job
 from gossip_hvd.checkpoint.content import Content
+from gossip_hvd.checkpoint.directories import located
 from gossip_hvd.checkpoint.job import RESTORE, Found, Party
 from gossip_hvd.checkpoint.merge import Merge
 from gossip_hvd.checkpoint.together import with_all_ranks
@@ -85,7 +86,7 @@ class GossipCheckpoint(Callback):
         super().__init__()
         if every < 1 or keep < 1:
             raise ConfigError(f"every={every}, keep={keep}: expected 1 or more of both.")
-        self.directory, self.every, self.keep, self.resume = Path(directory), every, keep, resume
+        self.directory, self.every, self.keep, self.resume = located(directory), every, keep, resume
         self.on_terminate = on_terminate
         self._last_whole_epoch = -1
 
@@ -284,5 +285,5 @@ def _mean(found: Found, layers: Mapping[str, str]) -> dict[str, Any]:
     finally:
         files.close()
     if session.current().world.rank == 0:
-        files.warn()
+        files.warn([gossip[0] or {}])
     return state
