@@ -7,12 +7,11 @@ import dataclasses
 import math
 import sys
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 from gossip_hvd.adapter.options import WIRE_DTYPES, EngineOptions
 from gossip_hvd.commands import peers
-from gossip_hvd.commands.arguments import amount, whole
+from gossip_hvd.commands.arguments import home_path, megabytes, milliseconds, whole
 from gossip_hvd.commands.tables import console, show
 from gossip_hvd.costs import Advice, Job, Measured, Prediction, Speeds, Study, advise
 from gossip_hvd.costs.advice import METHODS as ADVISED
@@ -48,8 +47,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("--nodes", type=whole(), help="machines (default 4)")
     add("--local", type=whole(), help="ranks of each machine (default 1)")
-    add("--model-mb", type=amount(), help="megabytes of weights, in float32 (required)")
-    add("--compute-ms", type=amount(), help="a step without other machines (required)")
+    add("--model-mb", type=megabytes, help="megabytes of weights, in float32 (required)")
+    add("--compute-ms", type=milliseconds, help="a step without other machines (required)")
     add("--bandwidth", help="of a machine's link, such as 25gbit (default 10gbit)")
     add("--latency", help="between two machines, such as 30us (default 50us)")
     add("--pcie", help="between a rank's GPU and its host, such as 25GB/s (default: no GPUs)")
@@ -64,7 +63,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="each machine is late by TIME with probability P, such as 0.05,100ms (default: 0.05, "
         "and the time of --compute-ms)",
     )
-    add("--measured", type=Path, metavar="FILE", help="take the cluster from `bench --json`")
+    add("--measured", type=home_path, metavar="FILE", help="take the cluster from `bench --json`")
     add("--method", metavar="A,B", help="some methods only, such as crossover,gossip_pga")
     add("--json", action="store_true", help="print every combination as JSON")
     add("--all", action="store_true", help=f"print all rows, not only {ROWS}")
