@@ -4,7 +4,7 @@ Importing this package does no work: pick an adapter, ``import gossip_hvd.torch 
 ``import gossip_hvd.tensorflow as hvd``, as one would pick ``horovod.torch``.
 """
 
-from importlib import import_module
+import sys
 from typing import Any
 
 from gossip_hvd.errors import (
@@ -18,16 +18,16 @@ from gossip_hvd.errors import (
     PlanError,
     StallError,
 )
+from gossip_hvd.moved import MOVED, OldNames, todays
 
 __version__ = "0.1.0"
 
-MOVED = {"session": "gossip_hvd.job.session"}
-"""Old names of modules in this package, and where they are now."""
+sys.meta_path.append(OldNames())
 
 
 def __getattr__(name: str) -> Any:
-    if name in MOVED:
-        return import_module(MOVED[name])
+    if f"{__name__}.{name}" in MOVED:
+        return todays(f"{__name__}.{name}")
     if name == "run":
         raise AttributeError(
             "gossip_hvd.run does not exist: Horovod's run starts processes. Keep `import horovod` "

@@ -34,7 +34,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("buffer", "topology", "failures"),
     ("draws", "schedules", "trees", "__init__"),
     ("kinds",),
-    ("errors", "plain", "quantities"),
+    ("errors", "moved", "plain", "quantities"),
 )
 """All layers, the highest first. A unit may import units of lower layers, not of its own layer.
 
@@ -199,10 +199,7 @@ def test_importing_the_package_loads_no_libraries() -> None:
     assert not loaded_by("import gossip_hvd") & (HEAVY | {"numpy", "ml_dtypes"})
 
 
-def test_old_names_of_the_package_are_found_or_explained() -> None:
-    from gossip_hvd import session
-
-    assert session.__name__ == "gossip_hvd.job.session"
+def test_names_that_the_package_lacks_are_explained() -> None:
     with pytest.raises(AttributeError, match="Keep `import horovod`"):
         gossip_hvd.run  # noqa: B018
     with pytest.raises(AttributeError, match="no attribute 'nothing'"):

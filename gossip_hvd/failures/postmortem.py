@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip_hvd.failures.memberships import Change, read_changes
-from gossip_hvd.failures.record import Record, RecordError, read_record
+from gossip_hvd.failures.record import Record, RecordError, paths_in, read_record
 
 KILLED = "left no record: it was killed, or its host or link is gone"
 
@@ -57,7 +57,7 @@ def examine(folder: Path) -> Report:
     changes = read_changes(folder)
     records: dict[int, Record] = {}
     refused: list[str] = []
-    for path in sorted(folder.glob("record*.jsonl")):
+    for path in paths_in(folder):
         try:
             record = read_record(path)
         except RecordError as error:

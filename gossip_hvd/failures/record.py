@@ -87,6 +87,19 @@ def path_of(folder: Path, rank: int) -> Path:
     return folder / f"record{rank:05d}.jsonl"
 
 
+def paths_in(folder: Path) -> list[Path]:
+    """The records in a folder. The first release named them as observed runs are named today."""
+    paths = list(folder.glob("record*.jsonl"))
+    return sorted(paths or filter(_begins_as_record, folder.glob("rank*.jsonl")))
+
+
+def _begins_as_record(path: Path) -> bool:
+    if not path.is_file() or not os.access(path, os.R_OK):
+        return False
+    with path.open("rb") as file:
+        return FORMAT.encode() in file.read(64)
+
+
 def write_record(folder: Path, record: Record, events: Iterable[Event]) -> Path:
     """Write a whole file or none, readable by its owner only.
 
