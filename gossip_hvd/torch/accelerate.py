@@ -66,11 +66,10 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
             hvd.init(horovod_scope=horovod_scope, node_size=node_size)
         self._gossip = dict(gossip or {})
         arguments["dataloader_config"] = _loader_config(arguments.get("dataloader_config"))
-        with _hidden_launcher():
+        with hidden_launcher():
             super().__init__(**arguments)
         for state in (PartialState(), AcceleratorState()):
-            state.num_processes, state.process_index = hvd.size(), hvd.rank()
-            state.local_process_index = hvd.local_rank()
+            tell_ranks(state)
         if self.device.type == "cuda":
             torch.cuda.set_device(hvd.local_rank())
             PartialState().device = torch.device("cuda", hvd.local_rank())
@@ -133,13 +132,13 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
     @contextmanager
     def main_process_first(self) -> Iterator[None]:
         """Rank 0 runs the block first, then all others."""
-        with _in_two_turns(self.is_main_process):
+        with in_two_turns(self.is_main_process):
             yield
 
     @contextmanager
     def local_main_process_first(self) -> Iterator[None]:
         """The first rank of every host runs the block first, then all others."""
-        with _in_two_turns(self.is_local_main_process):
+        with in_two_turns(self.is_local_main_process):
             yield
 
     def gather(self, tensor: Any) -> Any:
@@ -210,6 +209,12 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         hvd.barrier()
 
 
+def tell_ranks(state: Any) -> None:
+    """Give this job's ranks to a state of Accelerate, which believes that it is alone."""
+    state.num_processes, state.process_index = hvd.size(), hvd.rank()
+    state.local_process_index = hvd.local_rank()
+
+
 def _each(function: Callable[[torch.Tensor], torch.Tensor], data: Any) -> Any:
     """Apply a function to all tensors in nested lists, tuples and mappings.
 
@@ -228,7 +233,7 @@ def _only_tensors(data: Any) -> bool:
 
 
 @contextmanager
-def _in_two_turns(first: bool) -> Iterator[None]:
+def in_two_turns(first: bool) -> Iterator[None]:
     """Ranks with ``first`` run the block, then the others; all ranks must enter it."""
     if not first:
         hvd.barrier()
@@ -254,7 +259,7 @@ def _loader_config(given: DataLoaderConfiguration | None) -> DataLoaderConfigura
 
 
 @contextmanager
-def _hidden_launcher() -> Iterator[None]:
+def hidden_launcher() -> Iterator[None]:
     """Remove the variables that make Accelerate start torch.distributed, for a moment."""
     hidden = {
         key: value

@@ -1,4 +1,4 @@
-"""Training with Lightning and Accelerate, if they are installed."""
+"""Training with Lightning, Accelerate and Hugging Face's Trainer, if they are installed."""
 
 from __future__ import annotations
 
@@ -49,6 +49,15 @@ def test_accelerates_guides() -> None:
     )
     assert done.code == 0, done.text
     assert "all passed" in done.out
+
+
+def test_hugging_faces_trainer(tmp_path: Path) -> None:
+    if importlib.util.find_spec("transformers") is None:
+        pytest.skip("transformers is not installed")
+    program = Path(__file__).with_name("transformers_job.py")
+    done = launch(program, 2, f"{tmp_path}", limit=120, environ={"GOSSIP_HVD_NODE_SIZE": "1"})
+    assert done.code == 0, done.text
+    assert done.out.count("all passed") == 2
 
 
 SYNCED = """

@@ -1,0 +1,76 @@
+"""Fine-tunes GPT-2 on a text with Hugging Face's Trainer; needs the extra ``transformers``.
+
+    horovodrun -np 16 -H a:8,b:8 python examples/gpt2.py book.txt
+    GOSSIP_HVD_NODE_SIZE=1 horovodrun -np 2 python examples/gpt2.py LICENSE      one machine
+
+Only the import of Trainer and TrainingArguments, and ``gossip=``, belong to gossip. The trainer
+merges the replicas before it evaluates or saves them. The last tenth of the text is the test.
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+from pathlib import Path
+
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from gossip_hvd.torch.transformers import Trainer, TrainingArguments  # was: from transformers
+
+
+def options() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("text", type=Path, help="a file in UTF-8")
+    parser.add_argument("--model", default="openai-community/gpt2", help="on the hub, or a folder")
+    parser.add_argument("--method", default="crossover", help="allreduce, to compare (crossover)")
+    parser.add_argument("--steps", type=int, default=20, help="each of two batches a rank (20)")
+    parser.add_argument("--batch", type=int, default=2, help="samples in a batch (2)")
+    parser.add_argument("--context", type=int, default=128, help="tokens in a sample (128)")
+    parser.add_argument("--output", default="runs/gpt2", help="the model's folder (runs/gpt2)")
+    return parser
+
+
+def main() -> None:
+    args = options().parse_args()
+    if not args.text.is_file():
+        options().error(f"{args.text} is not a file")
+    settings = TrainingArguments(
+        args.output,
+        max_steps=args.steps,
+        per_device_train_batch_size=args.batch,
+        gradient_accumulation_steps=2,
+        logging_steps=5,
+        save_strategy="no",
+        disable_tqdm=True,  # a launcher prints lines; it cannot redraw a bar
+        use_cpu=not torch.cuda.is_available(),
+    )
+    with settings.main_process_first():  # one download for each host
+        tokenizer = AutoTokenizer.from_pretrained(args.model)
+        model = AutoModelForCausalLM.from_pretrained(args.model)
+
+    tokens = tokenizer(args.text.read_text(encoding="utf-8"), verbose=False).input_ids
+    if len(tokens) < 2 * args.context:
+        options().error(f"{args.text} has {len(tokens)} tokens, fewer than twice --context")
+    rows = torch.tensor(tokens).unfold(0, args.context, args.context)
+    samples = [{"input_ids": row, "labels": row} for row in rows]
+    cut = len(samples) * 9 // 10
+
+    trainer = Trainer(
+        model,
+        settings,
+        train_dataset=samples[:cut],
+        eval_dataset=samples[cut:],
+        gossip={"method": args.method},
+    )
+    before = math.exp(trainer.evaluate()["eval_loss"])
+    trainer.train()
+    after = math.exp(trainer.evaluate()["eval_loss"])
+    trainer.save_model()
+    if trainer.is_world_process_zero():
+        tokenizer.save_pretrained(args.output)
+        print(f"Perplexity {before:.1f} before, {after:.1f} after. The model is in {args.output}.")
+
+
+if __name__ == "__main__":
+    main()

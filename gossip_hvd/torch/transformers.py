@@ -1,0 +1,159 @@
+"""Hugging Face's ``Trainer`` with gossip; needs the extra ``transformers``.
+
+    from gossip_hvd.torch.transformers import Trainer, TrainingArguments    # was: from transformers
+
+Start the program with ``horovodrun -np N`` or ``mpirun``. The trainer gets a ``GossipAccelerator``,
+which divides the data and wraps the optimizer. What the trainer would ask of torch.distributed
+itself is done here.
+"""
+
+from __future__ import annotations
+
+__all__ = ["Trainer", "TrainingArguments"]
+
+from contextlib import AbstractContextManager
+from functools import cached_property, partial
+from typing import Any
+from unittest.mock import patch
+
+import torch
+import transformers
+
+import gossip_hvd.torch as hvd
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.torch.accelerate import GossipAccelerator, hidden_launcher, in_two_turns, tell_ranks
+
+REFUSED = {
+    "deepspeed": "every rank needs the whole model",
+    "fsdp": "every rank needs the whole model",
+    "parallelism_config": "every rank needs the whole model",
+    "ddp_backend": "ranks talk over MPI, without torch.distributed",
+    "auto_find_batch_size": "one rank would start again without the others",
+    "enable_jit_checkpoint": "ranks would save at different steps",
+}
+"""Training arguments that cannot be used with gossip, and why."""
+
+
+class TrainingArguments(transformers.TrainingArguments):  # type: ignore[misc]
+    """Hugging Face's arguments, which know this job's ranks; calls ``hvd.init`` if nobody has.
+
+    Raises:
+        ConfigError: for an argument that cannot be used with gossip, such as ``fsdp``.
+    """
+
+    def __post_init__(self) -> None:
+        for name, reason in REFUSED.items():
+            if getattr(self, name):
+                raise ConfigError(f"{name} cannot be used with gossip: {reason}. Leave it out.")
+        super().__post_init__()
+        if (self.accelerator_config.gradient_accumulation_kwargs or {}).get("sync_each_batch"):
+            raise ConfigError(
+                "sync_each_batch cannot be used with gossip: nodes would exchange their weights "
+                "several times in a step. Leave it out."
+            )
+
+    @cached_property
+    def _setup_devices(self) -> torch.device:
+        if not hvd.is_initialized():
+            hvd.init()
+        with hidden_launcher():
+            device: torch.device = super()._setup_devices
+        tell_ranks(self.distributed_state)
+        if device.type == "cuda":  # one GPU for each rank, not DataParallel over all
+            device, self._n_gpu = torch.device("cuda", hvd.local_rank()), 1
+            torch.cuda.set_device(device)
+        return device
+
+    def main_process_first(
+        self, local: bool = True, desc: str = "work"
+    ) -> AbstractContextManager[None]:
+        """The first rank of every host, or of the world, runs the block first, then all others."""
+        return in_two_turns((hvd.local_rank() if local else hvd.rank()) == 0)
+
+
+class Trainer(transformers.Trainer):  # type: ignore[misc]
+    """Hugging Face's ``Trainer``, with one exchange for each step of the optimizer.
+
+    The replicas are merged before each evaluation and checkpoint, and when training ends. So what
+    is measured and saved is one model.
+
+    Args:
+        model: as for Hugging Face's ``Trainer``.
+        args: ``TrainingArguments`` of this module.
+        more, named: the other arguments of Hugging Face's ``Trainer``.
+        gossip: arguments of ``DistributedOptimizer``, such as ``{"method": "crossover"}``.
+
+    Raises:
+        ConfigError: if ``args`` are Hugging Face's own, which know of one process only.
+    """
+
+    def __init__(
+        self,
+        model: Any = None,
+        args: Any = None,
+        *more: Any,
+        gossip: dict[str, Any] | None = None,
+        **named: Any,
+    ) -> None:
+        if args is None:
+            args = TrainingArguments("tmp_trainer")
+        if not isinstance(args, TrainingArguments):
+            raise ConfigError(
+                f"these {type(args).__name__} know of one process only. Import both classes from "
+                f"here: from {__name__} import Trainer, TrainingArguments"
+            )
+        self._gossip_options = gossip
+        self._replicas_differ = False
+        super().__init__(model, args, *more, **named)
+
+    def create_accelerator_and_postprocess(self) -> None:
+        """Make a ``GossipAccelerator``; the trainer has no argument for its accelerator's class."""
+        ours = partial(GossipAccelerator, gossip=self._gossip_options)
+        with patch("transformers.trainer.Accelerator", ours):
+            super().create_accelerator_and_postprocess()
+
+    def get_batch_samples(self, *args: Any, **kwargs: Any) -> Any:
+        """Take the batches of the next step, after which the replicas will differ."""
+        self._replicas_differ = True
+        return super().get_batch_samples(*args, **kwargs)
+
+    def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
+        """Evaluate the merged model; all ranks must call this."""
+        self._merge()
+        return super().evaluation_loop(*args, **kwargs)
+
+    def store_flos(self) -> None:
+        """Count the floating-point operations of all ranks."""
+        self.current_flos: float = sum(hvd.allgather_object(self.current_flos))
+        super().store_flos()
+
+    def _merge(self) -> None:
+        if self._replicas_differ:
+            hvd.average_parameters(self.model, buffers=True)
+            self._replicas_differ = False
+
+    def _maybe_log_save_evaluate(self, tr_loss: torch.Tensor, *args: Any, **kwargs: Any) -> None:
+        if self.control.should_log:
+            hvd.allreduce_(tr_loss, name="gossip_hvd.trainer.loss")
+        super()._maybe_log_save_evaluate(tr_loss, *args, **kwargs)
+
+    def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
+        self._merge()
+        super()._save_checkpoint(*args, **kwargs)
+        # The others may have looked for the best checkpoint before rank 0 had written it.
+        self.state.best_model_checkpoint = hvd.allgather_object(self.state.best_model_checkpoint)[0]
+
+    def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
+        super()._load_optimizer_and_scheduler(checkpoint)
+        if checkpoint is not None:
+            self.optimizer.optimizer.gossip.begin_at(self.state.global_step)
+
+    def _load_best_model(self) -> None:
+        super()._load_best_model()
+        # Other hosts may not see rank 0's folder.
+        hvd.broadcast_parameters(self.model.state_dict(), root_rank=0)
+
+    def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
+        self._merge()
+        hvd.allreduce_(self._tr_loss, name="gossip_hvd.trainer.loss")
+        return super()._finalize_training(*args, **kwargs)

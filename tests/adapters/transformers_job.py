@@ -1,0 +1,134 @@
+"""Hugging Face's Trainer on two nodes, with a small GPT-2: python transformers_job.py FOLDER.
+
+Two nodes mix to the exact mean. So with plain SGD they must learn what one process learns from all
+samples, and report its losses.
+"""
+
+from __future__ import annotations
+
+import runpy
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import tokenizers
+import torch
+import transformers
+from torch.nn.utils import parameters_to_vector
+
+import gossip_hvd.torch as hvd
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.torch.transformers import Trainer, TrainingArguments
+
+FOLDER = Path(sys.argv[1])
+STEPS, RATE = 3, 0.1
+TOKENS = torch.randint(16, (8, 6), generator=torch.Generator().manual_seed(0))
+LABELS = TOKENS.masked_fill(torch.arange(6) > torch.arange(1, 9)[:, None], -100)  # uneven lengths
+LABELS[:, 0] = -100  # Nothing predicts the first token, yet the trainer would count it.
+SAMPLES = [{"input_ids": x, "labels": y} for x, y in zip(TOKENS, LABELS, strict=True)]
+
+
+def gpt2(seed: int) -> Any:
+    torch.manual_seed(seed)
+    sizes = {"vocab_size": 16, "n_positions": 8, "n_embd": 16, "n_layer": 1, "n_head": 2}
+    zeros = ("resid_pdrop", "embd_pdrop", "attn_pdrop", "bos_token_id", "eos_token_id")
+    return transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes, **dict.fromkeys(zeros, 0)))
+
+
+def weights(model: Any) -> torch.Tensor:
+    return parameters_to_vector(model.parameters()).detach()
+
+
+def trainer_of(name: str, timing: str = "atc", **more: Any) -> Trainer:
+    """A trainer whose every step takes all samples: two batches of two on each rank."""
+    args = TrainingArguments(
+        f"{FOLDER / name}",
+        max_steps=STEPS,
+        per_device_train_batch_size=2,
+        gradient_accumulation_steps=2,
+        optim="sgd",
+        learning_rate=RATE,
+        lr_scheduler_type="constant",
+        max_grad_norm=0,
+        logging_steps=2,
+        save_steps=2,
+        use_cpu=True,
+        disable_tqdm=True,
+        **more,
+    )
+    gossip = {"method": "crossover", "timing": timing}
+    return Trainer(gpt2(hvd.rank()), args, None, SAMPLES, SAMPLES, gossip=gossip)
+
+
+def learns_and_resumes_as_one_process() -> None:
+    alone, losses = gpt2(0), []
+    sgd = torch.optim.SGD(alone.parameters(), RATE)
+    for _ in range(STEPS):
+        sgd.zero_grad()
+        loss = alone(TOKENS, labels=LABELS).loss
+        loss.backward()
+        sgd.step()
+        losses.append(loss.item())
+
+    trainer = trainer_of("plain")
+    assert trainer.train().training_loss == pytest.approx(sum(losses) / STEPS, rel=1e-5)
+    assert trainer.state.log_history[0]["loss"] == pytest.approx(sum(losses[:2]) / 2, rel=1e-4)
+    assert trainer.state.total_flos == STEPS * trainer.floating_point_ops({"input_ids": TOKENS})
+    predicted = torch.from_numpy(trainer.predict(SAMPLES[:5]).predictions)
+    torch.testing.assert_close(predicted, alone(TOKENS[:5]).logits)
+
+    resumed = trainer_of("resumed")
+    resumed.train(f"{FOLDER / 'plain' / 'checkpoint-2'}")
+    for one in (trainer, resumed):
+        assert one.optimizer.optimizer.gossip.round == STEPS, "one exchange a step"
+        torch.testing.assert_close(weights(one.model), weights(alone))
+    resumed.train()
+    assert resumed.optimizer.optimizer.gossip.round == 2 * STEPS
+
+
+def evaluates_and_saves_the_merged_model() -> None:
+    """Under AWC the replicas of two nodes differ."""
+    best = {"eval_strategy": "steps", "load_best_model_at_end": True, "greater_is_better": True}
+    for name, step, more in (("last", STEPS, {}), ("best", 2, best)):
+        trainer = trainer_of(name, "awc", **more)
+        trainer.train()
+        saved = transformers.GPT2LMHeadModel.from_pretrained(FOLDER / name / f"checkpoint-{step}")
+        assert torch.equal(weights(trainer.model), weights(saved))
+    assert trainer.evaluate()["eval_loss"] == pytest.approx(trainer.state.best_metric)
+
+
+def the_example_learns() -> None:
+    base, text, tuned = FOLDER / "base", FOLDER / "text", FOLDER / "tuned"
+    if hvd.rank() == 0:
+        letters = tokenizers.models.BPE({"a": 1, "b": 2}, [])
+        transformers.GPT2Tokenizer(tokenizer_object=tokenizers.Tokenizer(letters)).save_pretrained(
+            base
+        )
+        gpt2(0).save_pretrained(base)
+        text.write_text("ab" * 100)
+    hvd.barrier()
+    sys.argv[1:] = [f"{text}", f"--model={base}", f"--output={tuned}", "--context=8", "--steps=5"]
+    runpy.run_path(f"{Path(__file__).parents[2] / 'examples' / 'gpt2.py'}", run_name="__main__")
+    hvd.barrier()
+    row = torch.tensor([[1, 2] * 4])
+    after = transformers.GPT2LMHeadModel.from_pretrained(tuned)
+    assert after(row, labels=row).loss < gpt2(0)(row, labels=row).loss
+
+
+def refuses_by_name() -> None:
+    with pytest.raises(ConfigError, match="auto_find_batch_size cannot be used"):
+        trainer_of("refused", auto_find_batch_size=True)
+    each_batch = {"gradient_accumulation_kwargs": {"sync_each_batch": True}}
+    with pytest.raises(ConfigError, match="sync_each_batch cannot be used"):
+        trainer_of("refused", accelerator_config=each_batch)
+    with pytest.raises(ConfigError, match="Import both classes from here"):
+        Trainer(gpt2(0), transformers.TrainingArguments(f"{FOLDER}"))
+
+
+if __name__ == "__main__":
+    learns_and_resumes_as_one_process()
+    evaluates_and_saves_the_merged_model()
+    the_example_learns()
+    refuses_by_name()
+    print("all passed")
