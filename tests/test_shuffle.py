@@ -7,8 +7,8 @@ import random
 import numpy as np
 import pytest
 
-from gossip_hvd.adapter.shuffle import RingShuffle
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.job.shuffle import RingShuffle
 from gossip_hvd.transport.simulated import Switchboard
 
 

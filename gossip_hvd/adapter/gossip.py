@@ -14,7 +14,6 @@ from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.state import begin_at, checked, plain_state, set_state
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job.agreement import require_agreement, require_success
-from gossip_hvd.membership.engine import LastingEngine
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import WEIGHTS
 
@@ -107,7 +106,7 @@ class Gossip:
             ...     return {"gossip": optimizer.gossip.state_dict()}
         """
         self._model.session.notices.knows()
-        if drain or self.options.staleness or self._model.session.lasting is not None:
+        if drain or self.options.staleness or not self._model.session.restores_exchanges:
             self.drain()
         else:
             self._model.run_overdue()
@@ -163,8 +162,11 @@ class Gossip:
             >>> def resume(optimizer, saved_round):  # on all ranks
             ...     optimizer.gossip.begin_at(saved_round)
         """
-        if isinstance(self._model.engine, LastingEngine):
-            self._model.engine.require_later(number)
+        if (earliest := self._model.session.earliest_round) and number < earliest:
+            raise ConfigError(
+                f"this job is at round {earliest}, and with on_node_loss='continue' it "
+                f"cannot go back to round {number}: restore a checkpoint before the first step."
+            )
         self._model.run(self._model.engine.discard())
         begin_at(self._model.engine, number)
         self._model.session.notices.levels()

@@ -19,7 +19,7 @@ from gossip_hvd.engine.progress import Steps, drive
 from gossip_hvd.engine.state import fingerprint
 from gossip_hvd.errors import ConfigError, NoJobError
 from gossip_hvd.failures.waits import Facts
-from gossip_hvd.job.context import Session
+from gossip_hvd.job.lasting_session import LastingSession
 
 
 class Serializer(Protocol):
@@ -55,10 +55,9 @@ class Joining:
     """
 
     def __init__(
-        self, session: Session, serializer: Serializer, on_change: Callable[[bool], None]
+        self, session: LastingSession, serializer: Serializer, on_change: Callable[[bool], None]
     ) -> None:
-        assert session.lasting is not None
-        self._session, self._lasting = session, session.lasting
+        self._session, self._lasting = session, session.job
         self._serializer, self._on_change = serializer, on_change
         self._me = self._lasting.links.rank
         # For each new rank that has a state: its large tensors, and the commit of this state.

@@ -7,6 +7,7 @@ from typing import Any
 from gossip_hvd.adapter.elastic import begin_again
 from gossip_hvd.adapter.joining import Joining, Serializer
 from gossip_hvd.job import session
+from gossip_hvd.job.lasting_session import LastingSession
 
 _Base: Any = object
 """Stands for the state's class, which comes next in the order of its bases."""
@@ -56,7 +57,7 @@ class JoiningState(_Base):  # type: ignore[misc]
 
     def _joining_of_job(self) -> Joining | None:
         current = session.current()
-        if current.lasting is not None and self._joining is None:
+        if isinstance(current, LastingSession) and self._joining is None:
             self._joining = Joining(current, self._serializer(), self._changed)
         return self._joining
 

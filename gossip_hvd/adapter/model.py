@@ -7,12 +7,11 @@ calendar says what follows from each, and ``Model`` waits until it is done.
 from __future__ import annotations
 
 import itertools
-import json
 import logging
 import time
 import weakref
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple, cast
 
 from gossip_hvd.adapter.first_rounds import FirstRounds
 from gossip_hvd.adapter.options import EngineOptions
@@ -26,12 +25,10 @@ from gossip_hvd.failures.events import Recorder
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Session
 from gossip_hvd.membership.engine import LastingEngine
-from gossip_hvd.membership.view import View
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import Wire
-from gossip_hvd.transport.mpi import MpiWire
 
 log = logging.getLogger("gossip_hvd")
 _counter = itertools.count()
@@ -83,18 +80,13 @@ class Model:
     def __init__(
         self, current: Session, method: Method, options: EngineOptions, facts: Mapping[str, object]
     ) -> None:
-        hosts = len(set(current.world.hosts))
-        # A node that has yet to join the others knows its own host only.
-        options = options.over(hosts if current.lasting is None else max(2, hosts))
+        options = options.over(current.hosts)
         self.session, self.method, self.options = current, method, options
         self.number, self.skipped = next(_counter), 0
         self.key = f"gossip_hvd.{self.number}"
         everything = {"method": method, "engine options": options, **facts}
         require_agreement(current.world, "DistributedOptimizer", everything)
-        if current.lasting is None:
-            self._wire = wire_for(current)
-        else:
-            current.lasting.add_model(method, options.nan_policy)
+        self._new_engine = current.add_model(method, options.nan_policy)
         self._unfinished: Operation | None = None
         self._broken: BaseException | None = None
         self._first: FirstRounds | None = None
@@ -124,8 +116,7 @@ class Model:
         if before is not None:
             current.require_abort("a change of the parameters that are trained")
             before.close()
-        several = len(current.cluster.nodes) > 1 or current.lasting is not None
-        late = self.options.timing == "awc" and several
+        late = self.options.timing == "awc" and not current.stays_alone
         progress = ThreadProgress() if late and self.options.progress != "hooks" else None
         self.engine = self._engine(layout, memory, progress)
         if progress is not None:
@@ -136,7 +127,7 @@ class Model:
             self._first = FirstRounds()
 
     def _engine(self, layout: Layout, memory: Memory, progress: ThreadProgress | None) -> Engine:
-        current, chosen, lasting = self.session, self.options, self.session.lasting
+        chosen = self.options
 
         def seat(cluster: Cluster, rank: int, wire: Wire, memory: Memory) -> Seat:
             return Seat(
@@ -153,21 +144,8 @@ class Model:
                 record=self._record,
             )
 
-        options: dict[str, Any] = {
-            "seed": chosen.seed,
-            "timing": chosen.timing,
-            "staleness": chosen.staleness,
-            "progress": progress,
-        }
-        if lasting is None:
-            mine = seat(current.cluster, current.world.rank, self._wire, memory)
-            return Engine(mine, self.method, **options)
-
-        def take(view: View, memory: Memory) -> Seat:
-            lasting.operations.show(view)
-            return seat(view.cluster, lasting.links.rank, lasting.new_wire(view), memory)
-
-        return LastingEngine(lasting.membership, take, memory, self.method, **options)
+        timing = {"timing": chosen.timing, "staleness": chosen.staleness, "progress": progress}
+        return self._new_engine(seat, memory, seed=chosen.seed, **timing)
 
     # The events of a step, in their order ------------------------------------------------------
 
@@ -175,8 +153,7 @@ class Model:
         """The node has averaged its gradients: one more round is owed."""
         self._record.mark("reduced")
         if self.delegated or self.engine.alone:
-            if isinstance(self.engine, LastingEngine):
-                self.engine.reduced_alone()
+            self.session.reduced_alone()
             return
         if self.run_overdue():
             self.count_step()
@@ -232,8 +209,7 @@ class Model:
 
     def meet_new_nodes(self) -> None:
         """Begin to train with nodes that have just joined; all ranks must call, at a commit."""
-        assert isinstance(self.engine, LastingEngine)
-        self.run(self.engine.average_with_new_nodes())
+        self.run(cast(LastingEngine, self.engine).average_with_new_nodes())
 
     def break_off(self, why: str) -> None:
         """Raise BrokenOffError now and in every later round: the weights fit no other node's."""
@@ -257,8 +233,7 @@ class Model:
                 f"({self._broken}), and cannot be finished: replicas no longer fit together. "
                 "Restore a checkpoint in a new job, or end this one."
             ) from self._broken
-        if isinstance(self.engine, LastingEngine):
-            steps = self.engine.across_views(steps)
+        steps = self.session.across_losses(steps)
         number = self.engine.number
         since = time.monotonic() if self._first else 0.0
         before, self._unfinished = self._unfinished, None
@@ -289,15 +264,3 @@ class Model:
 
     def _fail(self, error: BaseException) -> None:
         self._broken, self._record.broken = error, True
-
-
-def wire_for(current: Session) -> MpiWire:
-    """A wire that no model on any rank uses; all ranks must call.
-
-    The communicator of a deleted model is used again.
-    """
-    mine = json.dumps(sorted(current.wires)).encode()
-    taken = set[int]().union(*map(json.loads, current.world.allgather(mine, "wire")))
-    place = next(number for number in range(len(taken) + 1) if number not in taken)
-    wire = current.wires[place] = current.world.wire(place)
-    return wire

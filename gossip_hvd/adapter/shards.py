@@ -8,10 +8,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip_hvd.adapter.lasting_shuffle import LastingShuffle
-from gossip_hvd.adapter.shuffle import RingShuffle
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import require_agreement
+from gossip_hvd.job.shuffle import RingShuffle
 
 
 def ring_of(
@@ -32,11 +31,7 @@ def ring_of(
     facts: dict[str, object] = {"batch_size": batch, "seed": seed, "arrays": len(shard)}
     facts |= {f"array {i} of this rank's samples": str(kind) for i, kind in enumerate(kinds)}
     require_agreement(current.world, "RingShuffledDataset", facts)
-    ring: RingShuffle
-    if current.lasting is None:
-        ring = RingShuffle(shard, batch, current.world.wire(), current.world.size, seed)
-    else:
-        ring = LastingShuffle(shard, batch, current.lasting, current.world, seed)
+    ring = current.shuffle(shard, batch, seed)
     ring.start()
     current.closers[f"ring shuffle {len(current.closers)}"] = ring.close
     return ring

@@ -109,8 +109,7 @@ class VariablesGossip(Gossip):
     def active(self) -> bool:
         """Whether there are rounds to run, beside the average over the node."""
         # A graph that is traced while this node is alone must also run when others have joined.
-        alone = self.model.session.lasting is None and self.begun and self.model.engine.alone
-        return self.begun and not self.model.delegated and not alone
+        return self.begun and not self.model.delegated and not self.model.session.stays_alone
 
     @property
     def merged(self) -> bool:

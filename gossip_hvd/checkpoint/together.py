@@ -7,7 +7,6 @@ from typing import TypeVar
 
 from gossip_hvd.checkpoint.job import Party
 from gossip_hvd.job import session
-from gossip_hvd.job.repeated import repeated
 
 T = TypeVar("T")
 
@@ -20,6 +19,6 @@ def with_all_ranks(action: Callable[[Party], T]) -> T:
     """
     current = session.current()
     with current.patient():
-        return repeated(
-            current, lambda ranks: action(Party(ranks, current.cluster, current.siblings))
+        return current.with_same_ranks(
+            lambda ranks: action(Party(ranks, current.cluster, current.siblings))
         )

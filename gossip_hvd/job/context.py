@@ -2,26 +2,36 @@
 
 from __future__ import annotations
 
+import json
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from typing import Any, Protocol
+from typing import Any, ClassVar, Protocol, TypeVar
 
+from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.collectives.named import NamedOperations
-from gossip_hvd.errors import ConfigError
+from gossip_hvd.engine.engine import Engine
+from gossip_hvd.engine.progress import Steps
+from gossip_hvd.engine.seat import Seat
 from gossip_hvd.failures.sigterm import Terminator
 from gossip_hvd.failures.waits import Calls, Facts
 from gossip_hvd.failures.watch import Watch
-from gossip_hvd.job.lasting import LastingJob, LastingWorld
+from gossip_hvd.job.agreement import Gatherer, require_agreement
 from gossip_hvd.job.notices import Notices
-from gossip_hvd.membership.view import View
+from gossip_hvd.job.shuffle import RingShuffle
+from gossip_hvd.methods import Method
 from gossip_hvd.observe.observation import Observation, Wanted
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.transport import Wire
 from gossip_hvd.transport.mpi import MpiWire, Post
 from gossip_hvd.transport.sockets import SocketPost
-from gossip_hvd.transport.world import Part, World
+from gossip_hvd.transport.world import SHUTDOWN, Part, World
+
+T = TypeVar("T")
+Seating = Callable[[Cluster, int, Wire, Memory], Seat]
+"""Makes the seat of a rank among these nodes."""
 
 
 class Horovod(Protocol):
@@ -45,7 +55,7 @@ class Horovod(Protocol):
 
 @dataclass
 class Session:
-    """One job, from ``init`` to ``shutdown``.
+    """One job, from ``init`` to ``shutdown``; ``LastingSession`` is the kind that outlives nodes.
 
     Attributes:
         world: all ranks.
@@ -66,7 +76,8 @@ class Session:
         wires: the models' wires, by number; the number of a deleted one is used again.
         compared: packages that have the same version on all ranks.
         observation: what ``hvd.observe`` has made; None if nobody observes.
-        lasting: with ``on_node_loss="continue"``, this rank's part in the job; otherwise None.
+        restores_exchanges: whether an exchange in flight can be saved, and sent again.
+        constant_size: whether all ranks always count the same ranks.
     """
 
     world: World
@@ -88,7 +99,13 @@ class Session:
     )
     compared: set[str] = field(default_factory=set)
     observation: Observation | None = None
-    lasting: LastingJob | None = None
+    restores_exchanges: ClassVar[bool] = True
+    constant_size: ClassVar[bool] = True
+
+    @property
+    def lasting(self) -> object:
+        """The job of a ``LastingSession``; None for any other."""
+        return getattr(self, "job", None)
 
     @property
     def node(self) -> int:
@@ -104,58 +121,6 @@ class Session:
     def siblings(self) -> Part:
         """Small collectives of this node's ranks."""
         return self.world.part(self.node_comm, self.node_ranks)
-
-    def observe(self, wanted: Wanted) -> Observation:
-        """Observe the job from now on; ends an earlier observation. All ranks must call."""
-        self.end_observation()
-        wire = self.world.wire() if self.lasting is None else None
-        self.observation = Observation(self.world, self.watch.activity, wanted, wire)
-        self.observation.begin(*self._place)
-        return self.observation
-
-    def observe_new_nodes(self) -> None:
-        """Observe nodes that have just joined, if all ranks are observed; all ranks must call."""
-        assert self.lasting is not None
-        observation = self.observation
-        observed = observation is not None and observation.is_open
-        every = self.world.allgather(b"yes" if observed else b"no", "observe")
-        if observation is not None and b"no" not in every:
-            start = self.lasting.membership.view.start.rounds
-            observation.begin(*self._place, part=f"from-round-{start}")
-
-    @property
-    def _place(self) -> tuple[int, Cluster]:
-        """This rank and the nodes, by the numbers with which messages are sent."""
-        if self.lasting is None:
-            return self.world.rank, self.cluster
-        return self.lasting.links.rank, self.lasting.membership.view.cluster
-
-    def end_observation(self) -> None:
-        """End an observation, if there is one; all ranks must call."""
-        if self.observation is None:
-            return
-        # A node that has joined may observe nothing, and then compares no clocks.
-        if self.lasting is None:
-            self.observation.compare_clocks()
-        self.observation.close()
-
-    def enter(self, view: View) -> None:
-        """Count the ranks and nodes of this view from 0, also in this rank's record."""
-        assert isinstance(self.world, LastingWorld)
-        self.world.enter(view)
-        self.cluster = view.renumbered
-        activity = self.watch.activity
-        activity.rank, activity.size = self._place[0], max(view.ranks) + 1
-        activity.node = self.node
-
-    def steady(self) -> AbstractContextManager[None]:
-        """Within it ranks keep their numbers, also if one is lost; see ``LastingOperations``."""
-        return nullcontext() if self.lasting is None else self.lasting.operations.steady()
-
-    def require_abort(self, what: str) -> None:
-        """Raise ConfigError if the job continues without lost nodes, which ``what`` cannot."""
-        if self.lasting is not None:
-            raise ConfigError(f"{what} does not work with on_node_loss='continue'.")
 
     @contextmanager
     def patient(self) -> Iterator[None]:
@@ -189,3 +154,83 @@ class Session:
         text = f"rank {me} (node {self.node}) waits for ranks {list(others)} to {what}"
         key, sequence = (calls.key, calls.begun) if calls else ("", 0)
         return Facts(text, others, travels=travels, key=key, sequence=sequence)
+
+    # What a job that may lose nodes does in another way ----------------------------------------
+
+    @property
+    def stays_alone(self) -> bool:
+        """Whether there is no other node, and none can come."""
+        return len(self.cluster.nodes) == 1
+
+    @property
+    def hosts(self) -> int:
+        """The number of machines, for the size of messages."""
+        return len(set(self.world.hosts))
+
+    @property
+    def earliest_round(self) -> int:
+        """The earliest round to which a model can go back."""
+        return 0
+
+    def add_model(self, method: Method, nan_policy: str) -> Callable[..., Engine]:
+        """Returns what makes a model's engines of a ``Seating``, memory and options; all call."""
+        # The communicator of a model that all ranks have deleted is used again.
+        mine = json.dumps(sorted(self.wires)).encode()
+        taken = set[int]().union(*map(json.loads, self.world.allgather(mine, "wire")))
+        place = next(number for number in range(len(taken) + 1) if number not in taken)
+        wire = self.wires[place] = self.world.wire(place)
+        return lambda seat, memory, **options: Engine(
+            seat(self.cluster, self.world.rank, wire, memory), method, **options
+        )
+
+    def across_losses(self, steps: Steps) -> Steps:
+        """An operation of an engine as this job runs it."""
+        return steps
+
+    def reduced_alone(self) -> None:
+        """The node has averaged its gradients, and no round follows."""
+
+    def shuffle(self, shard: Sequence[Bytes], batch: int, seed: int) -> RingShuffle:
+        """This rank's part in a ring shuffle of samples."""
+        return RingShuffle(shard, batch, self.world.wire(), self.world.size, seed)
+
+    def require_equal(self, facts: Mapping[str, object]) -> None:
+        """Compare facts of ``init`` on all ranks."""
+        require_agreement(self.world, "init", facts)
+
+    def require_abort(self, what: str) -> None:
+        """Raise ConfigError if the job continues without lost nodes, which ``what`` cannot."""
+
+    def steady(self) -> AbstractContextManager[None]:
+        """Within it ranks keep their numbers."""
+        return nullcontext()
+
+    def with_same_ranks(self, action: Callable[[Gatherer], T]) -> T:
+        """Call an action that gathers from all ranks, and that may begin again at any time."""
+        return action(self.world)
+
+    def observe(self, wanted: Wanted) -> Observation:
+        """Observe the job from now on; ends an earlier observation. All ranks must call."""
+        self.end_observation()
+        self.observation = Observation(self.world, self.watch.activity, wanted, self.world.wire())
+        self.observation.begin(self.world.rank, self.cluster)
+        return self.observation
+
+    def end_observation(self) -> None:
+        """End an observation, if there is one; all ranks must call."""
+        if self.observation is not None:
+            self.observation.compare_clocks()
+            self.observation.close()
+
+    def meet_at_the_end(self) -> None:
+        """Finish all rounds and operations, and wait for all ranks."""
+        for closer in self.closers.values():
+            closer()
+        self.end_observation()
+        self.terminator.close()
+        self.operations.leave()
+        self.watch.activity.left = True
+        self.world.barrier(SHUTDOWN)
+        self.operations.close()
+        # A fast rank must not close Horovod or MPI while a slow one still uses it.
+        self.world.barrier(SHUTDOWN)

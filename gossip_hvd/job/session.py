@@ -13,7 +13,7 @@ from typing import Any
 
 from gossip_hvd import __version__
 from gossip_hvd.collectives.operations import Operations
-from gossip_hvd.errors import ConfigError, NodeLostError, unknown
+from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.failures.children import in_child, off_in_children, refuse_in_child
 from gossip_hvd.failures.exits import end_on_errors
 from gossip_hvd.failures.sigterm import Terminator
@@ -23,7 +23,7 @@ from gossip_hvd.job.context import Horovod, Session
 from gossip_hvd.job.environment import refuse_other_launchers
 from gossip_hvd.job.guard import end_if_uncaught, guarded
 from gossip_hvd.job.horovod import start_horovod
-from gossip_hvd.job.lasting import LastingJob, LastingWorld, facts_of, start_lasting
+from gossip_hvd.job.lasting_session import lasting_session
 from gossip_hvd.job.notices import Notices
 from gossip_hvd.job.versions import BENEATH, versions
 from gossip_hvd.job.workers import hand_down, inherited, refuse_in_worker
@@ -40,7 +40,7 @@ from gossip_hvd.settings import (
 )
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import mpi
-from gossip_hvd.transport.world import SHUTDOWN, World
+from gossip_hvd.transport.world import World
 
 log = logging.getLogger("gossip_hvd")
 
@@ -150,7 +150,7 @@ def init(
         )
     new = [n for n in ("horovod", framework, *packages) if n not in _session.compared]
     if new:
-        _require_equal(_session.world, _session.lasting, {**(facts or {}), **versions(new)})
+        _session.require_equal({**(facts or {}), **versions(new)})
         _session.compared.update(new)
     if framework not in _session.frameworks:
         start_horovod(_session, framework, hvd, process_sets)
@@ -206,33 +206,13 @@ def shutdown() -> None:
     # Another rank may still evaluate or save for long, so the limit is longer here. The closers
     # come first: they run this rank's due rounds, for which other ranks may wait.
     with session.patient():
-        try:
-            _meet_at_the_end(session)
-        except NodeLostError:
-            assert session.lasting is not None
-            session.lasting.stop()  # The others train on: this program has ended early.
+        session.meet_at_the_end()
         for hvd in session.frameworks.values():
             hvd.shutdown()
     session.watch.close()
     session.post.free()
     session.node_comm.Free()
     session.world.free()
-
-
-def _meet_at_the_end(session: Session) -> None:
-    """Finish all rounds and operations, and wait for all ranks."""
-    if session.lasting is not None:
-        session.lasting.membership.leaving = True
-    for closer in session.closers.values():
-        closer()
-    session.end_observation()
-    session.terminator.close()
-    session.operations.leave()
-    session.watch.activity.left = True
-    session.world.barrier(SHUTDOWN)
-    session.operations.close()
-    # A fast rank must not close Horovod or MPI while a slow one still uses it.
-    session.world.barrier(SHUTDOWN)
 
 
 def _shutdown_at_exit() -> None:
@@ -280,7 +260,7 @@ def _start(arguments: dict[str, Any]) -> Session:
         comm = MPI.COMM_WORLD.Create_group(MPI.COMM_WORLD.Get_group().Incl(comm))
     refuse_other_launchers(MPI.COMM_WORLD.Get_size())
     watch = guarded(MPI, comm)
-    connected = _lasting if arguments["on_node_loss"] == "continue" else _connected
+    connected = lasting_session if arguments["on_node_loss"] == "continue" else _connected
     try:
         return connected(MPI, comm, watch, arguments)
     except ConfigError:
@@ -332,35 +312,3 @@ def _connected(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]) -> 
     return Session(
         world, watch, cluster, scope, node_comm, arguments, operations, post, notices, terminator
     )
-
-
-def _require_equal(world: World, lasting: LastingJob | None, facts: Mapping[str, object]) -> None:
-    """Compare facts on all ranks now, and on nodes that join later."""
-    require_agreement(world, "init", facts)
-    if lasting is not None:
-        lasting.facts.update((name, str(value)) for name, value in facts.items())
-
-
-def _lasting(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]) -> Session:
-    """Connect nodes that are MPI jobs of their own, and make the session."""
-    lasting = start_lasting(comm, arguments)
-    world = LastingWorld(MPI, comm, lasting)
-    _require_equal(world, lasting, {**versions(BENEATH), **facts_of(MPI)})
-    view = lasting.operations.program_view  # A node may be lost before all have started.
-    cluster = view.renumbered
-    session = Session(
-        world,
-        watch,
-        cluster,
-        arguments["horovod_scope"],
-        comm.Dup(),
-        arguments,
-        lasting.operations,
-        lasting.post,
-        Notices(world.rank, len(cluster.nodes)),
-        Terminator(world.rank, world.size, watch.mailbox),
-        lasting=lasting,
-    )
-    session.enter(view)
-    lasting.operations.listeners.append(session.enter)
-    return session

@@ -183,18 +183,6 @@ class LastingEngine(Engine):
             self.calendar = self.calendar.at(reductions)
             self.averages = averages
 
-    def require_later(self, number: int) -> None:
-        """Refuse to go back to an earlier round, since the ranks agree on the number of a round.
-
-        Raises:
-            ConfigError: if this round has already begun.
-        """
-        if number < self.reductions:
-            raise ConfigError(
-                f"this job is at round {self.reductions}, and with on_node_loss='continue' it "
-                f"cannot go back to round {number}: restore a checkpoint before the first step."
-            )
-
     def reduced_alone(self) -> None:
         """Count a reduction while there is no other node, since another one may join later.
 

@@ -136,7 +136,7 @@ class _Gatherer:
     def allgather(self, data: bytes, what: str) -> list[bytes]:
         """The data of all ranks, in the order of ranks."""
         current = session.current()
-        if current.lasting is not None:
+        if not current.constant_size:
             return current.world.allgather(data, what)  # Between two operations ranks may be lost.
         content = torch.from_numpy(np.frombuffer(bytearray(data), np.uint8))
         length = torch.tensor([len(data)], dtype=torch.int64, device="cpu")

@@ -18,7 +18,7 @@ class RingShuffledDataset(keras.utils.PyDataset):  # type: ignore[misc]
 
     Every rank holds a part of the samples in memory. With p ranks, each has seen all samples after
     p epochs. This is the sample shuffle of GossipGraD (Daily et al., 2018, arXiv 1803.05880); see
-    ``gossip_hvd.adapter.shuffle``.
+    ``gossip_hvd.job.shuffle``.
 
     An epoch begins whenever Keras begins to read the data. On PyTorch the first ``fit`` reads one
     batch to build the model, and this counts as an epoch: the samples move once more.

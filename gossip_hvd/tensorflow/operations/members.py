@@ -47,7 +47,7 @@ def as_tensor(count: Callable[[], int], name: str | None = None) -> Any:
 
     In a graph it is a constant, or read anew each time if nodes may be lost or join.
     """
-    if tf.executing_eagerly() or session.current().lasting is None:
+    if tf.executing_eagerly() or session.current().constant_size:
         return tf.constant(count(), tf.int32, name=name)
     with tf.device("/cpu:0"):
         number = tf.numpy_function(lambda: np.int32(count()), [], tf.int32, name=name)

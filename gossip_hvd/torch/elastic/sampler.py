@@ -36,7 +36,7 @@ class ElasticSampler(horovods.ElasticSampler):  # type: ignore[misc]
             epoch: its number, which decides the order of samples.
         """
         current = session.current()
-        if current.lasting is not None:
+        if not current.constant_size:
             # Ranks notice a loss at different steps; after a common operation all count alike.
             run_all_owed()
             current.world.barrier("ElasticSampler.set_epoch")

@@ -17,10 +17,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip_hvd.adapter.shuffle import RingShuffle
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.lasting import LastingJob
+from gossip_hvd.job.shuffle import RingShuffle
 from gossip_hvd.membership.view import View
 from gossip_hvd.transport.sockets import SocketWire
 from gossip_hvd.transport.world import World
