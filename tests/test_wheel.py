@@ -76,7 +76,7 @@ def test_the_wheel_works_with_an_installed_horovod(wheel: Path, tmp_path: Path) 
     if any(libraries.glob("libmpi.so*")):  # MPI was installed from a wheel
         variables |= {"LD_LIBRARY_PATH": f"{libraries}", "OPAL_PREFIX": f"{HERE.folder}"}
     done = subprocess.run(
-        [other.python, "-m", "gossip_hvd", "info", "--check", "--json"],
+        [other.programs / "gossip_hvd", "info", "--check", "--json"],
         capture_output=True,
         text=True,
         timeout=600 * SLOWER,

@@ -9,7 +9,7 @@ from dataclasses import replace
 from itertools import count
 from pathlib import Path
 
-from gossip_hvd.commands.arguments import whole
+from gossip_hvd.commands.arguments import home_path, whole
 from gossip_hvd.costs import Measured, Speeds
 from gossip_hvd.costs.observed import predicted
 from gossip_hvd.observe.drawing import write_png
@@ -28,16 +28,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "runs",
         nargs="+",
-        type=Path,
+        type=home_path,
         metavar="RUN",
         help="a folder that GOSSIP_HVD_OBSERVE or hvd.observe named; several are compared",
     )
     parser.add_argument(
-        "--output", type=Path, metavar="DIR", help="where to write (default: the first run)"
+        "--output", type=home_path, metavar="DIR", help="where to write (default: the first run)"
     )
     parser.add_argument(
         "--measured",
-        type=Path,
+        type=home_path,
         metavar="FILE",
         help="of `bench --json FILE`: show beside each run what was to be expected there",
     )

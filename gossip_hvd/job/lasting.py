@@ -6,7 +6,6 @@ Each node is an MPI job of its own, since MPI ends a whole job when one of its p
 from __future__ import annotations
 
 import logging
-import os
 import threading
 import time
 from collections.abc import Sequence
@@ -29,7 +28,7 @@ from gossip_hvd.membership.service import Membership
 from gossip_hvd.membership.view import View
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import GRADIENTS
-from gossip_hvd.settings import PREFIX, VARIABLES, setting, stall_limits
+from gossip_hvd.settings import PREFIX, VARIABLES, compared, setting, stall_limits
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport.connect import connect_all, listen
 from gossip_hvd.transport.sockets import SocketPost, SocketWire
@@ -307,5 +306,5 @@ def facts_of(mpi: Any) -> dict[str, object]:
     return {
         "the version of gossip_hvd": __version__,
         "the version of MPI": mpi.Get_library_version(),
-        **{PREFIX + name: os.environ.get(PREFIX + name) for name in shared},
+        **{PREFIX + name: compared(name) for name in shared},
     }

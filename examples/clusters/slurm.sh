@@ -1,0 +1,14 @@
+#!/bin/bash
+# From an activated environment, in a folder that all machines see:
+#     sbatch examples/clusters/slurm.sh examples/torch_digits.py
+# Options of sbatch beat the lines below: sbatch --nodes=8 --ntasks-per-node=4 --gpus-per-node=4 …
+#SBATCH --job-name=gossip
+#SBATCH --nodes=2
+#SBATCH --ntasks-per-node=2
+#SBATCH --time=01:00:00
+
+export OMP_NUM_THREADS=${SLURM_CPUS_PER_TASK:-1}
+export GOSSIP_HVD_RECORD_DIR=records-$SLURM_JOB_ID   # written if the job fails
+
+# Hosts and ranks are Slurm's. The options are those of horovodrun.
+exec mpirun --bind-to none --map-by slot --mca pml ob1 --mca btl ^openib python "$@"
