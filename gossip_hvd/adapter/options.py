@@ -8,6 +8,7 @@ from typing import Any
 from gossip_hvd.buffer.layout import require_aligned
 from gossip_hvd.buffer.residues import WIDTHS
 from gossip_hvd.engine.finite import NAN_POLICIES
+from gossip_hvd.engine.widths import NARROW
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.methods.staleness import LONGEST
 from gossip_hvd.settings import setting
@@ -33,7 +34,7 @@ class EngineOptions:
         wire_dtype: ``"int8"``, ``"int6"`` or ``"int4"`` sends each weight in so many bits, relative
             to those of the peer, and an optimizer's history in 16 bits; ``"bfloat16"`` or
             ``"float16"`` sends float32 and float64 values in 16 bits. The mean over nodes stays
-            exact.
+            exact. Two widths, as in ``"int4+int8"``, are those of weights and history.
         chunk_bytes: bytes of the largest message with weights; None for 256 KiB to 4 MiB, as
             the link's measured rate allows.
         asks: how many messages of ``chunk_bytes``, or 256 KiB, a rank sends, and how many it
@@ -73,8 +74,8 @@ class EngineOptions:
         made = cls(**taken)
         if made.timing not in TIMINGS:
             raise unknown("timing", made.timing, TIMINGS)
-        if made.wire_dtype not in WIRE_DTYPES:
-            raise unknown("wire_dtype", made.wire_dtype, [w for w in WIRE_DTYPES if w])
+        if made.wire_dtype not in (*WIRE_DTYPES, *NARROW):
+            raise unknown("wire_dtype", made.wire_dtype, [*filter(None, WIRE_DTYPES), "int4+int8"])
         if made.nan_policy not in NAN_POLICIES:
             raise unknown("nan_policy", made.nan_policy, NAN_POLICIES)
         if made.progress not in PROGRESS:

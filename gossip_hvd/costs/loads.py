@@ -7,10 +7,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from gossip_hvd.buffer.layout import ALIGN
-from gossip_hvd.buffer.residues import WIDTHS
 from gossip_hvd.costs.job import Job
 from gossip_hvd.costs.wires import wire_bytes
-from gossip_hvd.methods.plan import WEIGHTS, Stage, Transfer
+from gossip_hvd.engine.widths import NARROW, wire_of
+from gossip_hvd.methods.plan import GRADIENTS, MOMENTUM, VARIANCE, WEIGHTS, Stage, Transfer
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +26,7 @@ class Load:
         sources: from how many nodes it receives.
         exact: whether it belongs to an exact mean, which is never rounded on the wire.
         weights: the part of these bytes that are weights, and no other slot, from 0 to 1.
+        history: the part that is an optimizer's history.
     """
 
     sent: int
@@ -36,16 +37,18 @@ class Load:
     sources: int
     exact: bool
     weights: float = 1.0
+    history: float = 0.0
 
     def on_wire(self, nbytes: float, job: Job, wire_dtype: str | None) -> float:
         """The bytes that ``nbytes`` of this stage take on the wire."""
         wire = None if self.exact else wire_dtype
-        if wire not in WIDTHS:
+        if wire not in NARROW:
             return wire_bytes(nbytes, job.dtype, job.itemsize, wire)
-        # Only weights travel in 8 bits or less (``engine/cells.py``).
+        rest = 1 - self.weights - self.history
+        parts = {WEIGHTS: self.weights, MOMENTUM: self.history, GRADIENTS: rest}
         return sum(
-            wire_bytes(part * nbytes, job.dtype, job.itemsize, dtype)
-            for part, dtype in ((self.weights, wire), (1 - self.weights, "bfloat16"))
+            wire_bytes(part * nbytes, job.dtype, job.itemsize, wire_of(slot, wire))
+            for slot, part in parts.items()
         )
 
 
@@ -77,6 +80,7 @@ def load_of(stage: Stage, job: Job) -> Load:
         len({t.peer for t in stage.receives}),
         exact=stage.rule != "mix",
         weights=sum(slot == WEIGHTS for slot, _ in units) / max(1, len(units)),
+        history=sum(slot in (MOMENTUM, VARIANCE) for slot, _ in units) / max(1, len(units)),
     )
 
 

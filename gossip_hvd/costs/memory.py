@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from gossip_hvd.buffer.mixing import accumulator, dtype_of
-from gossip_hvd.buffer.residues import WIDTHS
 from gossip_hvd.costs.cards import mirror, on_card, pinned
 from gossip_hvd.costs.job import Job
 from gossip_hvd.costs.loads import Load
+from gossip_hvd.engine.widths import NARROW
 from gossip_hvd.methods.contract import Method
 
 
@@ -37,7 +37,7 @@ def memory(
         load.on_wire(load.received, job, wire_dtype) + (not load.exact) * change * load.touched
         for load in stages
     ]
-    kept = 4 / job.itemsize if wire_dtype in WIDTHS else 0.0
+    kept = 4 / job.itemsize if wire_dtype in NARROW else 0.0
     card = on_card(method, job)
     copies = [
         load.sent

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from gossip_hvd.buffer.residues import HEAD, ROW, WIDTHS
+from gossip_hvd.engine.widths import NARROW
 from gossip_hvd.errors import unknown
+from gossip_hvd.methods.plan import WEIGHTS
 
 FLOATS = {"bfloat16": 16, "float16": 16}
 """Bits of one value on the wires of 16 bits, which round float32 and float64 only."""
 
-BITS = FLOATS | {name: width.bits for name, width in WIDTHS.items()}
-"""Bits of one value, by the name of a wire dtype."""
+BITS = FLOATS | {name: WIDTHS[slots[WEIGHTS]].bits for name, slots in NARROW.items()}
+"""Bits of one weight, by the name of a wire dtype."""
 
 
 def wire_bytes(nbytes: float, dtype: str, itemsize: int, wire_dtype: str | None) -> float:

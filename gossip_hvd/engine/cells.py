@@ -12,6 +12,7 @@ from gossip_hvd.buffer.layout import ALIGN, LARGEST_MESSAGE, Cell
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, accumulator, dtype_of
 from gossip_hvd.buffer.residues import WIDTHS, Width
+from gossip_hvd.engine.widths import wire_of
 from gossip_hvd.methods.plan import WEIGHTS, Transfer
 from gossip_hvd.transport.exchange import Message
 
@@ -80,11 +81,9 @@ class CellState:
 
 def on_wire(place: Cell, slot: str, wire_dtype: str | None) -> CellState:
     """One slot of the cell as it travels; a wire of 16 bits rounds float32 and float64 only."""
+    wire_dtype = wire_of(slot, wire_dtype)
     if wire_dtype in WIDTHS:
-        if slot == WEIGHTS:
-            return CellState(place, np.dtype(np.float32), WIDTHS[wire_dtype])
-        # Adam divides by its history, so small values need as many exact digits as large ones.
-        wire_dtype = "bfloat16"
+        return CellState(place, np.dtype(np.float32), WIDTHS[wire_dtype])
     rounds = wire_dtype is not None and place.dtype in ("float32", "float64")
     return CellState(place, dtype_of(wire_dtype if rounds else place.dtype))
 

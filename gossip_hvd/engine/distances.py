@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import product
 
 import numpy as np
 
@@ -19,31 +20,32 @@ FORGETS = 0.9
 
 
 class Distances:
-    """How far other nodes' weights may be from this node's, for each row of each cell.
+    """How far other nodes' values may be from this node's, for each row of each cell.
 
     Args:
-        cells: those of this rank that travel on a narrow wire.
+        cells: those of this rank.
+        slots: those that travel in 8 bits or less.
 
     Attributes:
         rows: float32 distances of all rows; infinite where nothing has been received yet.
     """
 
-    def __init__(self, cells: Iterable[Cell]) -> None:
-        self._places: dict[int, slice] = {}
+    def __init__(self, cells: Iterable[Cell], slots: Iterable[str]) -> None:
+        self._places: dict[tuple[str, int], slice] = {}
         count = 0
-        for cell in cells:
+        for slot, cell in product(slots, cells):
             rows = rows_of(cell.nbytes // dtype_of(cell.dtype).itemsize)
-            self._places[cell.index] = slice(count, count + rows)
+            self._places[slot, cell.index] = slice(count, count + rows)
             count += rows
         self.rows = np.full(count, np.inf, np.float32)
 
-    def of(self, cell: Cell) -> Array:
+    def of(self, slot: str, cell: Cell) -> Array:
         """Those of one cell; changes are kept."""
-        return self.rows[self._places[cell.index]]
+        return self.rows[self._places[slot, cell.index]]
 
-    def learn(self, cell: Cell, found: Sequence[Array], margin: float) -> None:
+    def learn(self, slot: str, cell: Cell, found: Sequence[Array], margin: float) -> None:
         """Expect at most ``margin`` times the distances that were found in this round."""
-        known = self.of(cell)
+        known = self.of(slot, cell)
         with np.errstate(over="ignore"):
             largest = np.float32(margin) * np.max(found, axis=0)
         earlier = np.where(np.isfinite(known), np.float32(FORGETS) * known, 0)

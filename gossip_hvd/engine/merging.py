@@ -86,8 +86,9 @@ class Merging:
             if not (passes or finite(now)):
                 unit = self._seat.grid(stage.grid).units[place.unit]
                 raise refusal(f"{self._where}, segment {unit!r}", self._seat.node, sent, arrived)
-        if cell.cell.width:
-            self._narrow.learn(cell)
+            if cell.cell.width:
+                self._narrow.bound(cell, now)
+                self._narrow.learn(cell)
 
     def _arrived(self, cell: SlotState, sent: Array) -> Arrived:
         """The values that may be mixed."""

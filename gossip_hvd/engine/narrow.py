@@ -20,7 +20,8 @@ from gossip_hvd.buffer.residues import Width, read, rows_of, write
 from gossip_hvd.engine.cells import SlotMessage, SlotState
 from gossip_hvd.engine.distances import completed, offset_of, values_of
 from gossip_hvd.engine.seat import Seat
-from gossip_hvd.methods.plan import SHARED_SLOTS
+from gossip_hvd.engine.widths import coarsest, raise_to
+from gossip_hvd.methods.plan import SHARED_SLOTS, VARIANCE
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 
 
@@ -69,6 +70,7 @@ class Narrow:
         self._seed, self._number, self._turn = seed, number, turn
         self._again: dict[tuple[SlotState, int], Again] = {}
         self._found: dict[SlotState, list[Array]] = {}
+        self._steps: dict[SlotState, Array] = {}
         self._unwritten: dict[SlotState, tuple[Array, Bytes]] = {}
         self._writing = Lock()  # the program may save a cell while a thread sends it
 
@@ -78,7 +80,7 @@ class Narrow:
         Until then the copy holds the exact values, and from then on what readers get: the same
         values if ``in_full``, since then no reader can read them before they travel again.
         """
-        distances = self._distances.of(state.cell.place).copy()
+        distances = self._distances.of(state.slot, state.cell.place).copy()
         if in_full:
             distances[...] = np.inf
         self._unwritten[state] = distances, out
@@ -118,6 +120,10 @@ class Narrow:
             return
         size, mine = state.cell.size, self.sent(state)
         found = self._found[state] = []
+        if state.slot == VARIANCE:
+            assert state.outgoing is not None
+            _, own = state.cell.parts(state.outgoing)
+            self._steps[state] = coarsest([own, *(data for _, data in state.received)], size)
         for i, (_, peer) in enumerate(state.sources):
             transfer, data = state.received[i]
             values = np.empty(size, np.float32)
@@ -129,10 +135,16 @@ class Narrow:
             found.append(distances)
             state.received[i] = transfer, values
 
+    def bound(self, state: SlotState, mixed: Array) -> None:
+        """Keep a second moment above its rounding; see ``widths``."""
+        if (steps := self._steps.pop(state, None)) is not None:
+            raise_to(mixed, steps)
+            state.renewed = False
+
     def learn(self, state: SlotState) -> None:
         """Learn from a cell that has been read how far apart the nodes are."""
         if found := self._found.pop(state):
-            self._distances.learn(state.cell.place, found, width_of(state).margin)
+            self._distances.learn(state.slot, state.cell.place, found, width_of(state).margin)
 
     def _try(self, state: SlotState, peer: int, data: Bytes) -> bool:
         """Answer which rows cannot be read, and await them; True if there are none."""

@@ -7,11 +7,11 @@ from dataclasses import InitVar, dataclass, field
 
 from gossip_hvd.buffer.layout import LARGEST_MESSAGE, Cell, Grid, Layout, owner
 from gossip_hvd.buffer.memory import Memory
-from gossip_hvd.buffer.residues import WIDTHS
 from gossip_hvd.engine.cells import CellState, largest_cell, on_wire
 from gossip_hvd.engine.distances import Distances
 from gossip_hvd.engine.lane import Lane
 from gossip_hvd.engine.values import Values
+from gossip_hvd.engine.widths import narrow_slots
 from gossip_hvd.failures.events import Recorder
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import Wire
@@ -85,8 +85,9 @@ class Seat:
             for name, grid in self._grids.items()
         }
 
-        units = range(len(self.layout.segments) if self.wire_dtype in WIDTHS else 0)
-        self.distances = Distances(cell for unit in units for cell in self.cells("segments", unit))
+        units = range(len(self.layout.segments))
+        cells = (cell for unit in units for cell in self.cells("segments", unit))
+        self.distances = Distances(cells, narrow_slots(self.wire_dtype))
 
     def grid(self, name: str) -> Grid:
         """The cells of ``"segments"`` or ``"parts"``."""

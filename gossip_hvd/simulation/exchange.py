@@ -113,10 +113,12 @@ class Exchange:
 
     def mix(self, posted: Sequence[Posted]) -> None:
         """Let the method mix a cell on all nodes."""
+        table = self._turn.table
         for one in posted:
-            self._turn.rounding.learn(one.cell, one.found)
             for group in self._groups[one.slot, one.cell.unit]:
                 self._mix(group, one)
+            mixed = table[one.slot][:, table.columns(one.cell)]
+            self._turn.rounding.learn(one.slot, one.cell, one.found, mixed)
 
     def _mix(self, group: Alike, posted: Posted) -> None:
         """Mix one cell of nodes that are alike, some of them at a time."""
@@ -186,7 +188,7 @@ class Exchange:
             return Posted(slot, cell, values, copied, {})
         groups = self._groups[slot, cell.unit]
         sources = {n: peers for g in groups for n, peers in zip(g.nodes, g.peers, strict=True)}
-        found, more = rounding.narrow(travels, turn.number, values, sources)
+        found, more = rounding.narrow(slot, travels, turn.number, values, sources)
         self.sent += more
         return Posted(slot, cell, values, copied, found)
 

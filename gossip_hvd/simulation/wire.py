@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import numpy as np
 
@@ -12,10 +13,25 @@ from gossip_hvd.buffer.residues import WIDTHS, read, rows_of, write
 from gossip_hvd.costs.wires import BITS
 from gossip_hvd.engine.cells import CellState, on_wire
 from gossip_hvd.engine.distances import Distances, completed, offset_of, values_of
+from gossip_hvd.engine.widths import coarsest, narrow_slots, raise_to
 from gossip_hvd.errors import PlanError, unknown
+from gossip_hvd.methods.plan import VARIANCE
 
-Found = Mapping[int, Sequence[Array]]
-"""For each node, how far it is from each peer whose values it gets, row by row."""
+
+class Read(NamedTuple):
+    """What a node finds in the narrow messages of a cell, row by row.
+
+    Attributes:
+        distances: from each peer whose values it gets.
+        steps: the coarsest rounding of a second moment; None for other slots.
+    """
+
+    distances: list[Array]
+    steps: Array | None
+
+
+Found = Mapping[int, Read]
+"""What each node has read."""
 
 
 class Rounding:
@@ -37,8 +53,8 @@ class Rounding:
         if wire_dtype is not None and wire_dtype not in BITS:
             raise unknown("wire_dtype", wire_dtype, BITS)
         self._dtype, self._seed = wire_dtype, seed
-        self._width = WIDTHS.get(wire_dtype or "")
-        self._known = [Distances(cells) for _ in range(nodes if self._width else 0)]
+        self._slots = narrow_slots(wire_dtype)
+        self._known = [Distances(cells, self._slots) for _ in range(nodes if self._slots else 0)]
 
     def cell(self, place: Cell, slot: str, *, mixes: bool) -> CellState:
         """One slot of the cell as it travels; only mixing may be rounded."""
@@ -57,6 +73,7 @@ class Rounding:
 
     def narrow(
         self,
+        slot: str,
         cell: CellState,
         number: int,
         values: Array,
@@ -67,6 +84,7 @@ class Rounding:
         A row that a peer cannot read travels again in full. So all peers of a node get the same.
 
         Args:
+            slot: its name.
             cell: the cell.
             number: of the round.
             values: of each node, shape (nodes, elements); replaced by what the peers get.
@@ -77,27 +95,30 @@ class Rounding:
             messages: answers, and rows in full.
         """
         assert cell.width is not None
-        found = dict[int, list[Array]]()
+        found = dict[int, Read]()
         more = np.zeros(len(values), np.int64)
         offset = offset_of(self._seed, number, cell.place)
         messages = {node: np.empty(cell.nbytes, np.uint8) for node in sources}
         for node, message in messages.items():
-            known = self._known[node].of(cell.place)
+            known = self._known[node].of(slot, cell.place)
             write(cell.width, values[node], known, offset, message, values[node])
         for node, peers in sources.items():
-            found[node] = []
+            seen = (messages[one] for one in (node, *peers))
+            found[node] = Read([], coarsest(seen, cell.size) if slot == VARIANCE else None)
             for peer in peers:
                 distances = read(cell.width, messages[peer], values[node], offset)
                 unread = np.isinf(distances)
                 if unread.any():
                     distances = completed(distances, values[peer], values[node])
                     more[peer] += 4 * np.count_nonzero(values_of(unread, cell.size))
-                found[node].append(distances)
+                found[node].distances.append(distances)
             more[node] += len(peers) * -(-rows_of(cell.size) // 8)
         return found, more
 
-    def learn(self, cell: Cell, found: Found) -> None:
-        """Keep what the nodes have found, once they mix the cell."""
-        for node, distances in found.items():
-            if distances and self._width is not None:
-                self._known[node].learn(cell, distances, self._width.margin)
+    def learn(self, slot: str, cell: Cell, found: Found, mixed: Array) -> None:
+        """Keep what the nodes have found, and keep mixed second moments above their rounding."""
+        for node, (distances, steps) in found.items():
+            if distances:
+                self._known[node].learn(slot, cell, distances, WIDTHS[self._slots[slot]].margin)
+            if steps is not None:
+                raise_to(mixed[node], steps)
