@@ -12,6 +12,7 @@ from typing import Any
 import networkx
 import numpy as np
 import reference
+import reference_outer
 from reference import Dense
 
 from gossip_hvd.buffer.layout import Field, Layout
@@ -23,6 +24,8 @@ from gossip_hvd.methods import (
     Ceca,
     Crossover,
     DecentLaM,
+    DiLoCo,
+    GASLoC,
     Gossip,
     GossipAGA,
     GossipGraD,
@@ -31,6 +34,7 @@ from gossip_hvd.methods import (
     Method,
     NoLoCo,
     PostLocalSGD,
+    Pull,
     QuasiGlobal,
     Schedule,
     Silent,
@@ -202,6 +206,20 @@ ROWS: dict[str, Row] = {
     "noloco": Row(
         NoLoCo(period=2, alpha=0.4, beta=0.8),
         dense(R.NoLoCo, Custom.from_function(partners), H=2, alpha=0.4, beta=0.8),
+    ),
+    "diloco": Row(
+        DiLoCo(period=3, outer_rate=0.8, outer_momentum=0.4),
+        dense(reference_outer.DiLoCo, H=3, eta=0.8, momentum=0.4),
+    ),
+    "gasloc": Row(
+        GASLoC("one_peer_exponential", period=2, outer_rate=0.8, outer_momentum=0.2, alpha=0.9),
+        dense(reference_outer.GASLoC, OnePeerExponential(), H=2, eta=0.8, gamma=0.2, alpha=0.9),
+    ),
+    "pull": Row(Pull(kappa=0.3, mu=MU), dense(reference_outer.Pull, Fair(), kappa=0.3)),
+    "pull adam": Row(
+        Pull(Gossip(peers=3), mu=MU),
+        dense(reference_outer.PullAdam, KPeerExponential(3)),
+        optimizer="Adam",
     ),
     "averaged_momentum": Row(
         AveragedMomentum("crossover"), dense(R.Gossip, Fair(), slots=("X", "V"))

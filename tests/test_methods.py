@@ -163,7 +163,7 @@ def test_the_mean_is_kept_and_disagreement_shrinks(name: str, timing: str) -> No
     still = Quadratic(np.zeros((n, COLUMNS)), np.zeros(COLUMNS))
     mean, first = sim.nodes().mean(axis=0), sim.nodes().std(axis=0).max()
     # These methods turn disagreement into momentum, so the mean of their weights changes.
-    kept = row.method.name not in ("decentlam", "quasi_global", "slowmo")
+    kept = row.method.name not in ("decentlam", "diloco", "quasi_global", "slowmo")
     for t in range(STEPS):
         train(sim, row, still, t)
         w = masses(sim)

@@ -27,6 +27,7 @@ from gossip_hvd.costs import Job, Speeds
 from gossip_hvd.costs.units import bits_per_second, chance_and_time, in_words, seconds
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, Method, method_of
+from gossip_hvd.methods.recipes import RECIPES, take_recipe
 from gossip_hvd.schedules import warm_up_and_decay
 from gossip_hvd.settings import refuse_unknown, setting
 from gossip_hvd.simulation.clock import Clock
@@ -76,6 +77,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's arguments."""
     add = parser.add_argument_group("the job").add_argument
     add("--method", default=None, help=f"one of {', '.join(sorted(METHODS))}")
+    add("--recipe", choices=sorted(RECIPES), help="a method and a wire, in place of --method")
     add(
         "--option",
         action="append",
@@ -156,8 +158,11 @@ def _complete(given: argparse.Namespace) -> None:
     """Choose what the user has left out."""
     choose(given)
     offer = PROBLEMS[given.problem]
+    wire = {"recipe": given.recipe, "wire_dtype": given.wire_dtype}
+    given.method = take_recipe(given.method, wire)
     chosen = {
         "method": setting("METHOD"),
+        "wire_dtype": wire["wire_dtype"],
         "seed": setting("SEED"),
         "optimizer": offer.optimizer,
         "rate": offer.rate,
@@ -201,7 +206,7 @@ def _clock(given: argparse.Namespace, layout: Layout) -> Clock:
     return Clock(job, speeds, wire_dtype=given.wire_dtype, seed=given.seed)
 
 
-def _method(name: str, options: dict[str, Any]) -> Method:
+def _method(name: str | Method, options: dict[str, Any]) -> Method:
     """The method with its options; those that begin with ``base.`` are options of its base."""
     own = {name: value for name, value in options.items() if not name.startswith("base.")}
     of_base = {name[5:]: value for name, value in options.items() if name.startswith("base.")}
@@ -231,7 +236,7 @@ def _by_round(phases: dict[str, Any]) -> dict[int | str, Any]:
 def _plain(given: argparse.Namespace) -> dict[str, Any]:
     """All arguments as values for JSON, with what was chosen for those that were left out."""
     return {"version": __version__} | {
-        name: str(value) if isinstance(value, Path) or value == math.inf else value
+        name: str(value) if isinstance(value, Path | Method) or value == math.inf else value
         for name, value in vars(given).items()
         if name != "run"
     }

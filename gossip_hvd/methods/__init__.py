@@ -8,6 +8,8 @@ from gossip_hvd.methods.ceca import Ceca
 from gossip_hvd.methods.contract import Method, State, restored
 from gossip_hvd.methods.crossover import Crossover
 from gossip_hvd.methods.decentlam import DecentLaM
+from gossip_hvd.methods.diloco import DiLoCo
+from gossip_hvd.methods.gasloc import GASLoC
 from gossip_hvd.methods.global_averaging import GossipAGA, GossipPGA
 from gossip_hvd.methods.gossip import Gossip
 from gossip_hvd.methods.gossipgrad import GossipGraD
@@ -15,6 +17,7 @@ from gossip_hvd.methods.local_sgd import LocalSGD, PostLocalSGD
 from gossip_hvd.methods.momentum import AveragedMomentum
 from gossip_hvd.methods.noloco import NoLoCo
 from gossip_hvd.methods.over import Silent
+from gossip_hvd.methods.pull import Pull
 from gossip_hvd.methods.push_sum import SGP
 from gossip_hvd.methods.quasi_global import QuasiGlobal
 from gossip_hvd.methods.registry import METHODS, method_of
@@ -30,6 +33,8 @@ __all__ = [
     "Ceca",
     "Crossover",
     "DecentLaM",
+    "DiLoCo",
+    "GASLoC",
     "Gossip",
     "GossipAGA",
     "GossipGraD",
@@ -38,6 +43,7 @@ __all__ = [
     "Method",
     "NoLoCo",
     "PostLocalSGD",
+    "Pull",
     "QuasiGlobal",
     "Schedule",
     "Silent",

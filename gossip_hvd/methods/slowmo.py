@@ -32,21 +32,16 @@ from typing import ClassVar
 import numpy as np
 
 from gossip_hvd.buffer.mixing import accumulator, minus
-from gossip_hvd.methods.contract import RATE, Arrival, Method, Slots, State
-from gossip_hvd.methods.global_averaging import GossipPGA
-from gossip_hvd.methods.needs import Needs, union
-from gossip_hvd.methods.plan import WEIGHTS, Round
+from gossip_hvd.methods.contract import RATE, Method, Slots
+from gossip_hvd.methods.needs import Needs
+from gossip_hvd.methods.outer import SLOW, VELOCITY, Outer
+from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.methods.registry import registered
-
-SLOW, VELOCITY = "slow", "velocity"
-
-SLOW_MEAN = "slow mean"
-"""The rule of an exact average that a slow step follows."""
 
 
 @registered
 @dataclass(frozen=True)
-class SlowMo(GossipPGA):
+class SlowMo(Outer):
     """SlowMo: an exact average in every ``period``-th round, followed by a step with slow momentum.
 
     u ← β u + (x₀ − x̄) / γ ; x₀ ← x₀ − α γ u: Wang, Tantia, Ballas, Rabbat, "SlowMo", ICLR 2020
@@ -73,34 +68,7 @@ class SlowMo(GossipPGA):
 
     @property
     def needs(self) -> Needs:
-        base = super().needs
-        return replace(
-            base,
-            arrays=union(base.arrays, (SLOW, VELOCITY)),
-            hooks=union(base.hooks, ("begin",)),
-            rate=True,
-        )
-
-    def begin(self, state: State, number: int, slots: Slots) -> None:
-        """Before the first round, x₀ is the model that all nodes start with."""
-        super().begin(state, number, slots)
-        slots[SLOW][...] = slots[WEIGHTS]
-
-    def plan(self, state: State, number: int, me: int) -> Round:
-        plan = super().plan(state, number, me)
-        if not self.due(state, number) or not plan.stages:
-            return plan
-        first, *rest = plan.stages
-        return replace(plan, stages=(replace(first, rule=SLOW_MEAN), *rest))
-
-    def apply(self, state: State, arrival: Arrival, slots: Slots) -> None:
-        """The base's mean of this part, then its slow step."""
-        if arrival.stage.rule != SLOW_MEAN:
-            super().apply(state, arrival, slots)
-            return
-        super().apply(state, replace(arrival, stage=replace(arrival.stage, rule="mean")), slots)
-        if arrival.slot == WEIGHTS:
-            self._slow_step(slots)
+        return replace(super().needs, rate=True)
 
     def _slow_step(self, slots: Slots) -> None:
         x, x0, u, gamma = slots[WEIGHTS], slots[SLOW], slots[VELOCITY], slots[RATE]

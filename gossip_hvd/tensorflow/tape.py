@@ -28,6 +28,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method, method_of
 from gossip_hvd.methods.plan import MOMENTUM, VARIANCE
+from gossip_hvd.methods.recipes import take_recipe
 from gossip_hvd.settings import given, setting
 from gossip_hvd.tensorflow.framework import TensorFlow, refuse_strategy_and_xla
 from gossip_hvd.tensorflow.keras.arguments import node_average
@@ -107,6 +108,7 @@ def DistributedGradientTape(  # noqa: N802 - Horovod's name
         groups=num_groups if groups is None else groups,
         process_set=process_set,
     )
+    method = take_recipe(method, options)
     engine = EngineOptions.take(options)
     chosen = method_of(setting("METHOD", method), EngineOptions.names(), **options)
     if (

@@ -1,0 +1,75 @@
+"""DiLoCo: nodes train alone for H steps; their mean movement is the gradient of an outer optimizer.
+
+    every H rounds:   Δ = θ − (1/n) Σ_j x_j
+                      b ← μ b + Δ
+                      θ ← θ − η (Δ + μ b) ;   x_i ← θ          (Nesterov's momentum)
+
+| paper | here |
+|---|---|
+| inner optimizer, AdamW | the user's; its history stays local |
+| H | ``period`` |
+| outer learning rate η, outer momentum μ | ``outer_rate``, ``outer_momentum`` |
+| θ, b | arrays ``"slow"``, ``"velocity"`` |
+
+Cost: 2M(n−1)/n bytes in one of H rounds; memory as for SlowMo.
+
+Differs from the paper: weights are averaged, not their differences from θ, which is the same; the
+rounds between may gossip (``base``). With one node no outer step is made.
+
+Reference: Douillard et al., "DiLoCo: Distributed low-communication training of language models",
+2023 (arXiv 2311.08105).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+from gossip_hvd.buffer.mixing import accumulator, minus
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.methods.contract import Method, Slots, State
+from gossip_hvd.methods.outer import SLOW, VELOCITY, Outer
+from gossip_hvd.methods.plan import WEIGHTS
+from gossip_hvd.methods.registry import registered
+
+
+@registered
+@dataclass(frozen=True)
+class DiLoCo(Outer):
+    """DiLoCo: local steps, and in every ``period``-th round an outer step with Nesterov's momentum.
+
+    Δ = θ − x̄ ; b ← μ b + Δ ; θ ← θ − η (Δ + μ b): Douillard et al., "DiLoCo", 2023
+    (arXiv 2311.08105).
+
+    Attributes:
+        base: the method of the other rounds, or its name; ``"none"`` is the paper.
+        period: H, in rounds.
+        outer_rate: η, more than 0.
+        outer_momentum: μ, at least 0 and less than 1.
+
+    Example:
+        >>> from gossip_hvd.methods import DiLoCo
+        >>> DiLoCo(period=500)
+        DiLoCo(base='none', period=500, outer_rate=0.7, outer_momentum=0.9)
+    """
+
+    name: ClassVar[str] = "diloco"
+
+    base: str | Method = "none"
+    period: float = 100
+    outer_rate: float = 0.7
+    outer_momentum: float = 0.9
+
+    def start(self, nodes: int, segments: int, seed: int) -> State:
+        if not (self.outer_rate > 0 and 0 <= self.outer_momentum < 1):
+            raise ConfigError(f"{self}: expected outer_rate > 0 and 0 ≤ outer_momentum < 1.")
+        return super().start(nodes, segments, seed)
+
+    def _slow_step(self, slots: Slots) -> None:
+        x, theta, b = slots[WEIGHTS], slots[SLOW], slots[VELOCITY]
+        wide = accumulator(x.dtype).type
+        eta, mu = wide(self.outer_rate), wide(self.outer_momentum)
+        delta = minus(theta, x, wide)
+        b[...] = mu * b + delta
+        x[...] = theta - eta * (delta + mu * b)
+        theta[...] = x

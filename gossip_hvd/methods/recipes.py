@@ -1,0 +1,66 @@
+"""Recipes: a method and a wire that were measured together, under one name.
+
+``"accurate"`` is for those who want all-reduce's result. Each part answers one cause of the gap:
+
+- The first rounds are all-reduce. Gradients and curvature are largest then, and what nodes lose by
+  being apart there is not made up later. This is most of the price of AWC.
+- Three peers in 4 bits keep nodes much nearer than one peer in 16, with about as many bytes.
+- Pull keeps each node's momentum from carrying it away.
+
+docs/studies.md has the results and the bytes.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from gossip_hvd.errors import ConfigError, unknown
+from gossip_hvd.methods.contract import Method
+from gossip_hvd.methods.gossip import Gossip
+from gossip_hvd.methods.pull import Pull
+from gossip_hvd.methods.schedule import Schedule
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """What a recipe chooses.
+
+    Attributes:
+        method: how nodes train together.
+        wire_dtype: how values travel, unless the user says otherwise.
+    """
+
+    method: Method
+    wire_dtype: str
+
+
+RECIPES = {"accurate": Recipe(Schedule({0: "allreduce", 25: Pull(Gossip(peers=3))}), "int4")}
+
+
+def take_recipe(method: str | Method | None, options: dict[str, Any]) -> str | Method | None:
+    """Replace the option ``recipe`` by what it stands for.
+
+    Args:
+        method: what the user has given; None for nothing.
+        options: the user's; loses ``recipe``, and gets its ``wire_dtype`` if it has none.
+
+    Returns:
+        The recipe's method; without a recipe, ``method``.
+
+    Raises:
+        ConfigError: for an unknown recipe, or one beside a method.
+    """
+    name = options.pop("recipe", None)
+    if name is None:
+        return method
+    if not isinstance(name, str) or name not in RECIPES:
+        raise unknown("recipe", str(name), RECIPES)
+    if method is not None:
+        raise ConfigError(
+            f"recipe={name!r} beside method={method!r}: a recipe chooses the method; give one of "
+            "them."
+        )
+    if options.get("wire_dtype") is None:
+        options["wire_dtype"] = RECIPES[name].wire_dtype
+    return RECIPES[name].method
