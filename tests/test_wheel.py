@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -60,6 +62,15 @@ def test_the_wheel_requires_the_promised_packages_and_not_horovod(wheel: Path) -
     ]
     assert "horovod" not in " ".join(needs)
     assert "Requires-Python: <3.15,>=3.11" in lines
+
+
+def test_the_wheels_readme_has_no_relative_link(wheel: Path) -> None:
+    text = zipfile.ZipFile(wheel).read(f"gossip_hvd-{__version__}.dist-info/METADATA").decode()
+    assert "docs/install.md" in text
+    assert re.findall(r"\]\((?!https://|#).*", text) == []
+    standing_alone = runpy.run_path(f"{ROOT / 'setup.py'}")["standing_alone"]
+    found = standing_alone("[a](docs/a.md)", "https://example.org/b/")
+    assert found == "[a](https://example.org/b/blob/main/docs/a.md)"
 
 
 def test_the_wheel_works_with_an_installed_horovod(wheel: Path, tmp_path: Path) -> None:
