@@ -51,9 +51,9 @@ demo-keras:  ## the same with Keras on TensorFlow
 
 test: setup  ## run the tests, two at a time; WORKERS= ARGS=
 	$(IN_VENV) GOSSIP_TESTS_SLOWER=$(SLOWER) .venv/bin/python -m pytest \
-		-n $(WORKERS) --dist loadscope $(ARGS)
+		-n $(WORKERS) --dist loadscope --durations 10 $(ARGS)
 
-test-quick: setup  ## what finds most mistakes in three minutes; WORKERS= ARGS=
+test-quick: setup  ## what finds most mistakes in a few minutes; WORKERS= ARGS=
 	$(IN_VENV) GOSSIP_TESTS_SLOWER=$(SLOWER) .venv/bin/python -m pytest -m "not slow" \
 		-n $(WORKERS) --dist loadscope $(ARGS)
 
@@ -69,6 +69,8 @@ test-links: setup  ## the faults of links too, on hosts of their own; needs root
 
 soak: setup  ## a thousand seeded runs with faults of every method, and 10,000 steps of real ranks
 	$(IN_VENV) .venv/bin/python tests/soak.py $(ARGS)
+	$(IN_VENV) GOSSIP_TESTS=soak .venv/bin/python -m pytest -n $(WORKERS) --dist loadscope \
+		$$(grep -l '^from repeats import' tests/test_*.py)
 	$(IN_VENV) .venv/bin/python tests/losses.py
 	$(IN_VENV) .venv/bin/python tests/losses_training.py
 	$(IN_VENV) .venv/bin/python tests/adapters/steady.py

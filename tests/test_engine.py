@@ -13,6 +13,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 import pytest
+from repeats import repeats
 
 from gossip_hvd.buffer.layout import ALIGN, Field, Layout
 from gossip_hvd.buffer.memory import PlainMemory
@@ -383,7 +384,7 @@ def test_no_order_of_delivery_changes_a_bit(cluster: Cluster, seeds: int, timing
     layout = Layout.equal([Field("w", "float32", 48, 4)], 2)
     rows = np.random.default_rng(0).standard_normal((len(cluster.nodes), 48)).astype(np.float32)
     outcomes = set()
-    for order in range(seeds):
+    for order in range(repeats(seeds)):
         sim = Simulation(
             cluster, Crossover(), layout, timing=timing, order=order, slots=(), largest=ALIGN
         )
@@ -513,7 +514,7 @@ def test_nodes_that_are_always_late_reach_agreement(
 def test_stale_rounds_keep_the_sum_in_every_order_of_delivery(cluster: Cluster) -> None:
     layout = Layout.equal([Field("w", "float32", 48, 4)], 2)
     rows = np.random.default_rng(0).integers(-8, 8, (3, 48)).astype(np.float32)
-    for order in range(100):
+    for order in range(repeats(100)):
         sim = Simulation(
             cluster,
             Crossover(),

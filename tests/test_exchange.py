@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from repeats import repeats
 
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.memory import Bytes
@@ -470,7 +471,7 @@ class TwoStages:
 
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_every_byte_arrives_in_every_order_of_delivery(ranks: int) -> None:
-    for seed in range(1500):
+    for seed in range(repeats(1500)):
         both = TwoStages(ranks, seed)
         both.run()
         assert both.board.idle()

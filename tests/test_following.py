@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 from losses import Job, SimulatedPost, all_agree
+from repeats import repeats
 
 from gossip_hvd.collectives.handle import Handle
 from gossip_hvd.membership.operations import LastingOperations
@@ -126,7 +127,7 @@ def test_all_ranks_make_equally_many_steps_without_losses() -> None:
 
 
 def test_the_others_agree_if_ranks_are_lost() -> None:
-    for seed in range(40):
+    for seed in range(repeats(40)):
         programs = run(seed, losses=1 + seed % 3)
         assert len({tuple(one.ends) for one in programs}) <= 1, f"seed {seed}"
         for place in {place for one in programs for place in one.sums}:

@@ -100,6 +100,7 @@ def test_a_rank_ignores_a_decision_that_is_older_than_its_promise() -> None:
     assert receive(Voter(2, view, promised=new), 0, decision, known)[0].excluded
 
 
+@pytest.mark.slow
 def test_ranks_agree_whichever_ranks_are_lost_and_when() -> None:
     ends = {losses.run(seed) for seed in range(40)}
     assert ends >= {

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from repeats import repeats
 from rows import CASES, ROWS, SLOTS, Quadratic, simulation, train
 
 from gossip_hvd.engine.state import checked, plain_state, set_state
@@ -193,7 +194,7 @@ def places(value: Any, path: tuple[Any, ...] = ()) -> list[tuple[Any, ...]]:
     return found + [p for key, inner in items for p in places(inner, (*path, key))]
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=repeats(400), deadline=None)
 @given(st.data())
 def test_any_damage_to_a_state_is_named_or_harmless(data: st.DataObject) -> None:
     engine, state = data.draw(st.sampled_from(ENGINES))

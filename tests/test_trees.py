@@ -18,6 +18,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from repeats import repeats
 
 from gossip_hvd import plain
 from gossip_hvd.errors import CheckpointError
@@ -292,7 +293,7 @@ trees: Any = st.recursive(
 )
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=repeats(300), deadline=None)
 @given(trees)
 def test_any_tree_is_a_state_or_is_refused(tree: Any) -> None:
     try:
