@@ -13,6 +13,7 @@ import functools
 import logging
 import os
 import sys
+import weakref
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gossip_hvd.buffer.memory import Bytes
@@ -105,6 +106,20 @@ class _Due(NamedTuple):
     nbytes: int
 
 
+_abandoned: list[MPI.Request] = []
+"""Requests of deleted wires. Each holds its buffer, which MPI may still read or write."""
+
+
+def _abandon(due: dict[int, _Due], sending: dict[int, MPI.Request]) -> None:
+    _abandoned.extend([*(one.request for one in due.values()), *sending.values()])
+
+
+def _release_completed() -> None:
+    for _ in range(len(_abandoned)):  # The garbage collector may add more meanwhile.
+        if not (request := _abandoned.pop(0)).Get_status():
+            _abandoned.append(request)
+
+
 class MpiWire:
     """Point-to-point messages on a communicator of our own; see ``transport.Wire``."""
 
@@ -116,12 +131,17 @@ class MpiWire:
         largest: Any = MPI.COMM_WORLD.Get_attr(MPI.TAG_UB)
         self._largest_tag = int(largest)
         self._due: dict[int, _Due] = {}
+        self._sending: dict[int, MPI.Request] = {}
         self._pump = Pump(MPI)
+        _release_completed()
+        weakref.finalize(self, _abandon, self._due, self._sending).atexit = False
 
     def send(self, peer: int, tag: int, data: Bytes) -> MPI.Request:
         """Start to send."""
         refuse_in_child()
-        return self._comm.Isend([data, self._mpi.BYTE], peer, self._checked(tag))
+        request = self._comm.Isend([data, self._mpi.BYTE], peer, self._checked(tag))
+        self._sending[id(request)] = request
+        return request
 
     def receive(self, peer: int, tag: int, data: Bytes) -> MPI.Request:
         """Start to receive exactly ``data.nbytes``."""
@@ -147,6 +167,7 @@ class MpiWire:
                 self._pump()
                 done = self._mpi.Request.Testsome(handles, statuses) or []
             for position, status in zip(done, statuses, strict=False):
+                self._sending.pop(id(handles[position]), None)
                 due = self._due.pop(id(handles[position]), None)
                 if due is not None and status.Get_count(self._mpi.BYTE) != due.nbytes:
                     raise PeerLostError(
