@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import horovod.tensorflow as horovod
+import keras
 
 from gossip_hvd.job import session
+from gossip_hvd.tensorflow.keras.watching import watch
 
 
 def init(
@@ -50,6 +52,8 @@ def init(
         node_size=node_size,
         on_node_loss=on_node_loss,
     )
+    if keras.backend.backend() == "tensorflow":
+        watch()
 
 
 shutdown = session.shutdown

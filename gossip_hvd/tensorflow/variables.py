@@ -49,6 +49,7 @@ def broadcast_variables(
             values = np.array(_values(variable), copy=True, order="C")
             world.broadcast(values.reshape(-1).view(np.uint8), root_rank, "broadcast_variables")
             variable.assign(values)
+    _renew_constants(variables)
     for gossip in running():
         if isinstance(gossip, VariablesGossip) and gossip.begun:
             gossip.made_equal(variables)
@@ -91,7 +92,19 @@ def average_variables(variables: Sequence[Any]) -> None:
     for variable in variables:
         if not any(gossip.trains(variable) for gossip in trainers):
             _average(variable, by_node=bool(trainers))
+    _renew_constants(variables)
     current.notices.levels()
+
+
+RENEW = "_gossip_hvd_renew"
+"""The attribute of a variable that refers, weakly, to a method that makes constants of it."""
+
+
+def _renew_constants(variables: Sequence[Any]) -> None:
+    """Let layers that compute with constants make them of the variables' new values."""
+    for variable in variables:
+        if hasattr(variable, RENEW) and (renew := getattr(variable, RENEW)()) is not None:
+            renew()
 
 
 def _average(variable: Any, by_node: bool) -> None:

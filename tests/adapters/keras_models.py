@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
@@ -116,3 +118,16 @@ def sgd(**arguments: Any) -> Any:
 def backend() -> str:
     """The name of the backend of Keras."""
     return str(keras.backend.backend())
+
+
+@contextmanager
+def lines() -> Iterator[list[str]]:
+    """What this library logs meanwhile."""
+    found: list[str] = []
+    handler = logging.Handler(logging.WARNING)
+    handler.emit = lambda record: found.append(record.getMessage())  # type: ignore[method-assign]
+    logging.getLogger("gossip_hvd").addHandler(handler)
+    try:
+        yield found
+    finally:
+        logging.getLogger("gossip_hvd").removeHandler(handler)

@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
-import logging
 import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import keras
 import numpy as np
 import pytest
-from keras_models import BOTH, LAYERS, backend, compiled, data, on, sgd, small, trained, values
+from keras_models import (
+    BOTH,
+    LAYERS,
+    backend,
+    compiled,
+    data,
+    lines,
+    on,
+    sgd,
+    small,
+    trained,
+    values,
+)
 from rank import Rank
 from ranks import Job, on_ranks
 
@@ -21,19 +30,6 @@ from gossip_hvd.errors import ConfigError
 TWO_NODES = on(BOTH, [Job(2)])
 ONE_NODE = on(BOTH, [Job(2, "node", 2)])
 TENSOR = keras.ops.convert_to_tensor
-
-
-@contextmanager
-def lines() -> Iterator[list[str]]:
-    """What this library logs meanwhile."""
-    found: list[str] = []
-    handler = logging.Handler(logging.WARNING)
-    handler.emit = lambda record: found.append(record.getMessage())  # type: ignore[method-assign]
-    logging.getLogger("gossip_hvd").addHandler(handler)
-    try:
-        yield found
-    finally:
-        logging.getLogger("gossip_hvd").removeHandler(handler)
 
 
 @on_ranks(TWO_NODES)

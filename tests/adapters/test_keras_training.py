@@ -152,7 +152,7 @@ def check_optimizers(me: Rank, names: list[str]) -> None:
         assert isinstance(optimizer, getattr(keras.optimizers, name))
         assert type(optimizer).__name__ == kind.__name__
         again = type(optimizer).from_config(optimizer.get_config())
-        assert type(again) is kind
+        assert type(again) is type(optimizer)
         nodes = assert_nodes_agree(me, trained(me, optimizer, small()))
         assert not differ(nodes), name
 
@@ -207,7 +207,7 @@ def test_settings_of_the_optimizer_have_an_effect(me: Rank) -> None:
         again = type(plain).from_config(plain.get_config())
         none = hvd.DistributedOptimizer(again, method="none")
         alone = trained(me, none, small(), run_eagerly=True)
-        alike = type(plain).from_config(plain.get_config())
+        alike = keras.optimizers.SGD.from_config(plain.get_config())
         np.testing.assert_allclose(
             values(alone), values(by_the_whole_node(me, alike)), atol=1e-6, err_msg=name
         )

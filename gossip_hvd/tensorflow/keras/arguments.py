@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from typing import Any
 
@@ -10,9 +11,13 @@ import keras
 from gossip_hvd.adapter.framework import Framework, NodeAverage
 from gossip_hvd.collectives.reductions import OF_A_NODE, reduction
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.job import session
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import MOMENTUM, VARIANCE
 from gossip_hvd.tensorflow.keras.backend import MULTI
+from gossip_hvd.tensorflow.keras.nesting import nested
+
+log = logging.getLogger("gossip_hvd")
 
 
 def node_average(
@@ -93,8 +98,16 @@ def accumulate(optimizer: Any, passes: int) -> None:
             f"backward_passes_per_step={passes}: a MultiOptimizer does not accumulate; give its "
             "optimizers gradient_accumulation_steps."
         )
-    # A LossScaleOptimizer passes every gradient on; the optimizer inside accumulates.
-    optimizer = getattr(optimizer, "inner_optimizer", optimizer)
+    # A wrapper with a step of its own passes every gradient on; the optimizer inside accumulates.
+    wrapper, *inner = nested(optimizer)
+    if len(inner) > 1 and not isinstance(wrapper, keras.optimizers.LossScaleOptimizer):
+        raise ConfigError(
+            f"backward_passes_per_step={passes}: {type(wrapper).__name__} holds several "
+            "optimizers; give them gradient_accumulation_steps."
+        )
+    if inner and _has_own_step(wrapper):
+        accumulate(inner[0], passes)
+        return
     steps = optimizer.gradient_accumulation_steps
     if steps not in (None, passes):
         raise ConfigError(
@@ -107,6 +120,34 @@ def accumulate(optimizer: Any, passes: int) -> None:
             f"before its first use, or make it with gradient_accumulation_steps={passes}."
         )
     optimizer.gradient_accumulation_steps = passes
+
+
+def _has_own_step(optimizer: Any) -> bool:
+    """Whether the optimizer's class replaces Keras's ``apply`` or ``apply_gradients``."""
+    kind, base = getattr(optimizer, "_original_class", type(optimizer)), keras.optimizers.Optimizer
+    return kind.apply is not base.apply or kind.apply_gradients is not base.apply_gradients
+
+
+def passes_of(optimizer: Any) -> int:
+    """The backward passes for one average and one round.
+
+    A step of the optimizer's own may decide by every gradient, so it needs each of them averaged.
+    """
+    passes: int | None = optimizer.gradient_accumulation_steps
+    return passes if passes and not _has_own_step(optimizer) else 1
+
+
+def warn_of_rounds_without_update(optimizer: Any) -> None:
+    """Say so if the accumulation of gradients saves no exchange."""
+    passes = max(one.gradient_accumulation_steps or 1 for one in nested(optimizer))
+    current = session.current()
+    if passes > passes_of(optimizer) and len(current.cluster.nodes) > 1 and not current.world.rank:
+        log.warning(
+            "gossip_hvd: %s sees every gradient before it is accumulated, so each update costs %d "
+            "averages and rounds in place of one.",
+            type(optimizer).__name__,
+            passes,
+        )
 
 
 BUFFERS = {MOMENTUM: ("momentums", "_momentums"), VARIANCE: ("_velocities",)}

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+import keras
+
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.backend import framework
+from gossip_hvd.tensorflow.keras.watching import watch
 
 
 def init(
@@ -51,7 +54,18 @@ def init(
         node_size=node_size,
         on_node_loss=on_node_loss,
         packages=("keras",),
+        facts=_settings(),
     )
+    watch()
+
+
+def _settings() -> dict[str, object]:
+    """What Keras reads from a file of which each host has its own."""
+    names = ("floatx", "epsilon", "image_data_format")
+    return {
+        "the backend of Keras (KERAS_BACKEND, else ~/.keras/keras.json)": keras.backend.backend(),
+        **{f"Keras's {name} (keras.json)": getattr(keras.config, name)() for name in names},
+    }
 
 
 def node_process_set() -> Any:

@@ -22,6 +22,8 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.ranks import rank
 from gossip_hvd.tensorflow.functions import broadcast_object
 from gossip_hvd.tensorflow.keras.callbacks.contract import Callback, use_loaded_statistics
+from gossip_hvd.tensorflow.keras.distributed import Distributed
+from gossip_hvd.tensorflow.keras.nesting import variables_of
 from gossip_hvd.tensorflow.keras.saved import FORMAT
 from gossip_hvd.tensorflow.keras.whole import require_whole
 from gossip_hvd.tensorflow.variables import broadcast_variables, without_generators
@@ -145,7 +147,7 @@ class TensorFlowKerasState(_VariablesState):
         super().__init__(**kwargs)
 
     def _variables(self) -> list[Any]:
-        own = [] if self.optimizer is None else self.optimizer.variables
+        own = [] if self.optimizer is None else variables_of(self.optimizer)
         return list({id(v): v for v in [*self.model.variables, *own]}.values())
 
     def sync(self) -> None:
@@ -154,7 +156,7 @@ class TensorFlowKerasState(_VariablesState):
         use_loaded_statistics(self.model)
 
     def _require_whole(self) -> None:
-        if hasattr(self.optimizer, "gossip"):
+        if isinstance(self.optimizer, Distributed):
             self.optimizer.begin()
         super()._require_whole()
 
@@ -218,7 +220,8 @@ class CommitStateCallback(Callback):
 
     Args:
         state: a state of this module.
-        batches_per_commit: the number of batches between two commits.
+        batches_per_commit: the number of batches between two commits, counted across epochs.
+            With ``steps_per_execution`` a commit follows the execution in which it is due.
 
     Example:
         >>> model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(2)])
@@ -231,10 +234,22 @@ class CommitStateCallback(Callback):
     def __init__(self, state: Any, batches_per_commit: int = 1) -> None:
         super().__init__()
         self.state, self.batches_per_commit = state, batches_per_commit
+        self._batches = self._before_epoch = 0
+
+    def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
+        """Count from zero, as a node does that has just joined."""
+        self._batches = self._before_epoch = 0
+
+    def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+        """Remember the batches of earlier epochs."""
+        self._before_epoch = self._batches
 
     def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
-        """Commit after every ``batches_per_commit``-th batch."""
-        if (batch + 1) % self.batches_per_commit == 0:
+        """Commit if a ``batches_per_commit``-th batch is among those that have just run."""
+        # Keras counts the last execution of an epoch as a whole one.
+        in_epoch = min(batch + 1, (self.params or {}).get("steps") or batch + 1)
+        before, self._batches = self._batches, self._before_epoch + in_epoch
+        if self._batches // self.batches_per_commit > before // self.batches_per_commit:
             self.state.commit()
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from itertools import takewhile
 from typing import Any
 
 NUMBERED_BLOCK = re.compile(r"(?:.*?_)?(?:block|blocks|layer|layers|stage|cell)_?\d+[a-z]?(?=_|$)")
@@ -15,7 +16,7 @@ def name_of(variable: Any) -> str:
     return str(getattr(variable, "path", None) or variable.name)
 
 
-def blocks_of(names: Sequence[str]) -> dict[str, str]:
+def blocks_of(names: Sequence[str], levels_left_out: int | None = None) -> dict[str, str]:
     """Find the block of every variable: the part of its path that names a block or a layer.
 
     | path of a variable | block |
@@ -25,10 +26,16 @@ def blocks_of(names: Sequence[str]) -> dict[str, str]:
     | ``sequential/dense_2/kernel`` | ``dense_2`` |
     """
     paths = {name: name.split("/")[:-1] for name in names}
-    firsts = {path[0] if path else "" for path in paths.values()}
-    # Every path begins with the model's own name if the layers were made inside the model.
-    strip = len(firsts) == 1 and any(len(path) > 1 for path in paths.values())
+    # The model's own name, and those of wrappers around it, begin every path and say nothing.
+    levels = zip(*paths.values(), strict=False)
+    common = len(list(takewhile(lambda level: len(set(level)) == 1, levels))[:levels_left_out])
+    strip = min(common, max(map(len, paths.values()), default=1) - 1)
     return {name: _block(path[strip:] or path) or name for name, path in paths.items()}
+
+
+def earlier_blocks_of(names: Sequence[str]) -> dict[str, str]:
+    """The blocks of older saved states, for which only the model's own name did not count."""
+    return blocks_of(names, levels_left_out=1)
 
 
 def _block(path: Sequence[str]) -> str:

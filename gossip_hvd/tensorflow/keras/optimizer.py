@@ -1,21 +1,16 @@
 """``DistributedOptimizer`` for Keras 3: the optimizer's class changes, the object stays the same.
 
-So it keeps its state, its variables and its place in a model. Gradients are averaged over the node
-directly before Keras clips them, which happens once for each update of the variables. Weights are
-exchanged after ``apply``. A saved model names the original class, so it loads without this library.
+So it keeps its state, its variables and its place in a model. A saved model names the original
+class, so it loads without this library. The step itself is in ``distributed``.
 """
 
 from __future__ import annotations
 
-import weakref
-from collections.abc import Sequence
-from functools import cache, partial
 from typing import Any
 
 import keras
 
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.adapter.variables import VariablesGossip
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
@@ -24,14 +19,14 @@ from gossip_hvd.settings import given, setting
 from gossip_hvd.tensorflow.keras.arguments import (
     accumulate,
     fitted,
-    history_of,
     node_average,
     refuse_keras_2,
+    warn_of_rounds_without_update,
 )
 from gossip_hvd.tensorflow.keras.backend import framework
-from gossip_hvd.tensorflow.keras.names import blocks_of, name_of
-from gossip_hvd.tensorflow.keras.watching import OUTER, holder_of, watch
-from gossip_hvd.tensorflow.variables import average_existing
+from gossip_hvd.tensorflow.keras.distributed import Distributed, Recipe, distribute
+from gossip_hvd.tensorflow.keras.nesting import nested
+from gossip_hvd.tensorflow.keras.watching import OUTER, watch
 
 
 def DistributedOptimizer(  # noqa: N802 - Horovod's name
@@ -109,8 +104,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     refuse_keras_2(optimizer)
     watch()
     optimizer = keras.optimizers.get(optimizer)
-    if getattr(optimizer, "gossip", None) is not None:
-        raise ConfigError("this optimizer is distributed already: wrap it once.")
+    _make_ordinary(optimizer)
     how = node_average(
         backend,
         compression=compression,
@@ -131,174 +125,25 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     accumulate(optimizer, backward_passes_per_step)
     if keras.config.dtype_policy().name == "mixed_float16" and not isinstance(optimizer, OUTER):
         optimizer = keras.optimizers.LossScaleOptimizer(optimizer)
-    gossip = VariablesGossip(current, backend, chosen, engine, segments, how)
+    distribute(optimizer, Recipe(chosen, engine, segments, how))
+    optimizer.enter_job()
     current.notices.begins(chosen.name, engine.timing, given("METHOD", method))
-    gossip.optimizer = weakref.ref(optimizer)
-    # Keras would track and save what an ordinary assignment gives an optimizer.
-    object.__setattr__(optimizer, "gossip", gossip)
-    object.__setattr__(optimizer, "__class__", _distributed(type(optimizer)))  # type: ignore[arg-type]
+    warn_of_rounds_without_update(optimizer)
     return optimizer
 
 
-_Base: Any = object
-"""Stands for the class of a Keras optimizer, which ``_distributed`` fills in."""
+def _make_ordinary(optimizer: Any) -> None:
+    """Let copies that have not trained, and optimizers of an ended job, forget their arguments.
 
-
-class _Distributed(_Base):  # type: ignore[misc]
-    """Methods that replace those of an optimizer.
-
-    Attributes:
-        gossip: exchanges the weights.
-        built: Keras's.
+    Raises:
+        ConfigError: if the optimizer, or one inside it, takes part in this job.
     """
-
-    gossip: VariablesGossip
-    built: bool
-    _original_class: Any
-    _updated: Sequence[Any] = ()
-    """The variables that the running ``apply`` updates."""
-    _loss: Any = None
-
-    @classmethod
-    def from_config(cls, config: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
-        """Make an ordinary optimizer with these settings, which is not distributed."""
-        return cls._original_class.from_config(config, *args, **kwargs)
-
-    def apply(self, grads: Sequence[Any], trainable_variables: Any = None) -> None:
-        """Update variables with averaged gradients, then exchange them with other nodes."""
-        rate = self._rate()  # of this step; a schedule changes it with the number of steps
-        self._apply(grads, trainable_variables)
-        if self.gossip.begun:
-            self._exchange(rate)
-
-    def scale_loss(self, loss: Any) -> Any:
-        """Keras's ``scale_loss``, the only method that is given the loss."""
-        if self.gossip.method.needs_loss:
-            self._set("_loss", loss)
-        return super().scale_loss(loss)
-
-    def register_local_var(self, var: Any) -> None:
-        """Refused: the ranks of a node hold equal variables.
-
-        Raises:
-            ConfigError: says what to do instead.
-        """
-        raise ConfigError(
-            "register_local_var keeps a variable local to a rank, and a node's ranks must stay "
-            "equal: train local variables with an optimizer of their own."
-        )
-
-    def _apply(self, grads: Sequence[Any], trainable_variables: Any) -> None:
-        """Update the variables."""
-        super().apply(grads, trainable_variables)
-
-    def begin(self) -> None:
-        """Give the gossip its variables, if it does not have them yet."""
-        variables = self._trainable_variables
-        if not all(self.gossip.trains(v) for v in variables):
-            _refuse_inside_another(self)
-            named = [(name_of(v), v) for v in variables]
-            self.gossip.begin(named, blocks_of, history_of(self, self.gossip.framework, variables))
-
-    def _average(self, grads: Sequence[Any], variables: Sequence[Any]) -> list[Any]:
-        """The gradients, averaged as the method wants them."""
-        return self.gossip.average(grads, variables, *self._rate())
-
-    def _exchange(self, rate: list[Any]) -> None:
-        """Run the round that is due after an update with this learning rate."""
-        loss, self._loss = self._loss, None
-        if not self.gossip.active:
-            return
-        if loss is not None:
-            loss = self.gossip.framework.average_number(loss, self.gossip.how)
-        self.gossip.exchange(*rate, *([] if loss is None else [loss]))
-
-    def _rate(self) -> list[Any]:
-        """The learning rate, if the method needs it; else nothing."""
-        needed = self.gossip.method.needs_rate or self.gossip.method.needs_loss
-        return [keras.ops.convert_to_tensor(self.learning_rate)] if needed else []
-
-    def _ready(self, variables: Any) -> list[Any]:
-        """The variables of an ``apply``, by default all; builds optimizer and gossip if needed.
-
-        Raises:
-            ValueError: Keras's own, for variables that the optimizer was not built for.
-        """
-        if variables is None:
-            if not self.built:
-                raise ValueError(
-                    "apply without variables: call optimizer.build(trainable_variables) first."
-                )
-            variables = self._trainable_variables
-        wanted: list[Any] = list(variables)
-        if not self.built:
-            with keras.name_scope(self.name, caller=self):
-                self.build(wanted)
-            self.built = True
-        self._check_variables_are_known(wanted)
-        self.begin()
-        return wanted
-
-    def _set(self, name: str, value: Any) -> None:
-        """Set an attribute that Keras does not track."""
-        object.__setattr__(self, name, value)
-
-
-class _Inner(_Distributed):
-    """An optimizer that updates variables itself."""
-
-    def _backend_apply_gradients(self, grads: Sequence[Any], variables: Sequence[Any]) -> None:
-        self._set("_updated", variables)
-        super()._backend_apply_gradients(grads, variables)
-        self._set("_updated", ())
-
-    def _clip_gradients(self, grads: Sequence[Any]) -> Any:
-        return super()._clip_gradients(self._average(grads, self._updated))
-
-    def _apply(self, grads: Sequence[Any], trainable_variables: Any) -> None:
-        variables = self._ready(trainable_variables)
-        super()._apply(*self.gossip.filled(grads, variables))
-
-    def _exchange(self, rate: list[Any]) -> None:
-        steps = self.gradient_accumulation_steps
-        if not steps:
-            super()._exchange(rate)
-            return
-        due = keras.ops.equal(self._iterations % steps, 0)
-        keras.ops.cond(due, partial(super()._exchange, rate), lambda: None)
-
-
-class _Outer(_Distributed):
-    """An optimizer that hands gradients to others, such as ``LossScaleOptimizer``."""
-
-    def _apply(self, grads: Sequence[Any], trainable_variables: Any) -> None:
-        variables = self._ready(trainable_variables)
-        grads, variables = self.gossip.filled(grads, variables)
-        super()._apply(average_existing(self._average, grads, variables), variables)
-
-
-def _refuse_inside_another(optimizer: Any) -> None:
-    """Raise if another optimizer hands gradients to this one."""
-    outer = holder_of(optimizer)
-    if outer is not None:
-        raise ConfigError(
-            f"a distributed {type(optimizer).__name__} is inside a {type(outer).__name__} "
-            "(model.compile puts it there where the model's policy is mixed_float16): it "
-            "would wait for ranks that skip the step. Distribute the outer one, "
-            "hvd.DistributedOptimizer(keras.optimizers.LossScaleOptimizer(optimizer)), or "
-            "set the policy by keras.config.set_dtype_policy before DistributedOptimizer."
-        )
-
-
-@cache
-def _distributed(base: type) -> type:
-    """The class of a distributed optimizer, under the name by which Keras saves the base."""
-    mixin = _Outer if issubclass(base, OUTER) else _Inner
-    members = {
-        "__module__": base.__module__,
-        "__qualname__": base.__qualname__,
-        "__doc__": base.__doc__,
-        "_original_class": base,
-        "apply": framework().untraced(mixin.apply),
-    }
-    return type(base.__name__, (mixin, base), members)
+    for one in nested(optimizer):
+        if not isinstance(one, Distributed):
+            continue
+        if hasattr(one, "gossip") and one.gossip.model.session is session.current():
+            which = "this optimizer" if one is optimizer else f"the inner {type(one).__name__}"
+            raise ConfigError(f"{which} is distributed already: wrap it once.")
+        for name in ("gossip", "_recipe"):
+            vars(one).pop(name, None)
+        object.__setattr__(one, "__class__", one._original_class)

@@ -1,7 +1,7 @@
 """Checks and warnings at methods of Keras itself, for models with a distributed optimizer.
 
-The first distributed optimizer wraps these methods, once in a process. Each wrapper calls the
-original method, and changes nothing for models with ordinary optimizers.
+``init`` wraps these methods, once in a process. Each wrapper calls the original method, and changes
+no result of a model with an ordinary optimizer.
 """
 
 from __future__ import annotations
@@ -15,7 +15,16 @@ import keras
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.tensorflow.keras.backend import MULTI
+from gossip_hvd.tensorflow.keras.backend import MULTI, framework
+from gossip_hvd.tensorflow.keras.copies import compiled_from, deep_copy, with_recipe
+from gossip_hvd.tensorflow.keras.distributed import Distributed, mark_held
+from gossip_hvd.tensorflow.keras.layers import (
+    follow_variables,
+    refuse_synchronized,
+    require_same_tables,
+)
+from gossip_hvd.tensorflow.keras.nesting import nested
+from gossip_hvd.tensorflow.keras.unaveraged import check_step
 
 OUTER = (keras.optimizers.LossScaleOptimizer, *MULTI)
 """Optimizers that hand gradients to others; gradients must be averaged before they get them."""
@@ -36,19 +45,21 @@ def watch() -> None:
     if hasattr(keras.Model.fit, "_gossip_hvd"):
         return
     for kind in OUTER:
-        _wrap(kind, "build", after=_mark_held)
+        _wrap(kind, "build", after=mark_held)
     for name in USES:
         _wrap(keras.Model, name, before=functools.partial(_notice, f"model.{name}"))
     _wrap(keras.Model, "fit", before=_before_fit)
     _wrap(keras.Model, "load_weights", after=_replaced)
     _wrap(keras.Model, "set_weights", after=_set)
     _wrap(keras.Model, "compile", after=_keep_outside_xla)
-
-
-def holder_of(optimizer: Any) -> Any:
-    """The optimizer that hands gradients to this one; None where there is none."""
-    held_by = getattr(optimizer, "_gossip_hvd_held_by", None)
-    return None if held_by is None else held_by()
+    _wrap(keras.Model, "train_on_batch", before=_before_batch)
+    _wrap(keras.Model, "compile_from_config", after=compiled_from)
+    keras.Model.get_compile_config = with_recipe(keras.Model.get_compile_config)
+    keras.Model.__deepcopy__ = deep_copy
+    _wrap(keras.optimizers.Optimizer, "apply", after=framework().untraced(check_step))
+    _wrap(keras.layers.Normalization, "finalize_state", after=follow_variables)
+    if keras.backend.backend() == "tensorflow":  # On PyTorch, Keras refuses it.
+        _wrap(keras.layers.BatchNormalization, "call", before=refuse_synchronized)
 
 
 def _nothing(self: Any, *args: Any, **kwargs: Any) -> None:
@@ -85,24 +96,24 @@ def _wrap(
     setattr(kind, name, method)
 
 
-def _mark_held(outer: Any, *args: Any, **kwargs: Any) -> None:
-    """Note in each inner optimizer which optimizer hands it gradients."""
-    for inner in getattr(outer, "optimizers", None) or [outer.inner_optimizer]:
-        # Keras would track what an ordinary assignment gives an optimizer.
-        object.__setattr__(inner, "_gossip_hvd_held_by", weakref.ref(outer))
-
-
 def _keep_outside_xla(model: Any, *args: Any, **kwargs: Any) -> None:
     """Set ``jit_compile`` to False unless the user has set it: XLA cannot compile an exchange."""
     chosen = kwargs.get("jit_compile", "auto") != "auto"
-    distributed = getattr(model.optimizer, "gossip", None) is not None
-    if distributed and not chosen and keras.backend.backend() == "tensorflow":
+    if _distributed_in(model) and not chosen and keras.backend.backend() == "tensorflow":
         model.jit_compile = False
+
+
+def _distributed_in(model: Any) -> Distributed | None:
+    """The model's distributed optimizer, which may be inside a wrapper; None if it has none."""
+    optimizer = getattr(model, "optimizer", None)
+    if optimizer is None or isinstance(optimizer, Distributed):
+        return optimizer
+    return next((one for one in nested(optimizer) if isinstance(one, Distributed)), None)
 
 
 def _gossip_of(model: Any) -> Any:
     """The gossip of a model's optimizer; None before the first step, and without gossip."""
-    gossip = getattr(getattr(model, "optimizer", None), "gossip", None)
+    gossip = getattr(_distributed_in(model), "gossip", None)
     return gossip if gossip is not None and gossip.begun else None
 
 
@@ -139,22 +150,37 @@ def _set(model: Any, *args: Any, **kwargs: Any) -> None:
         gossip.model.engine.restart()
 
 
-_traced: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
-"""For each model, the id of the gossip with which its training step was traced."""
+_traced: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
+"""For each model, the key of the gossip with which its training step was traced."""
+
+
+def _enter_job(model: Any) -> bool:
+    """Prepare a model to train with other ranks; False if it does not."""
+    optimizer = _distributed_in(model)
+    if optimizer is None or not (session.is_initialized() or hasattr(optimizer, "gossip")):
+        return False
+    optimizer.enter_job()
+    if _traced.get(model) != optimizer.gossip.model.key:
+        _traced[model] = optimizer.gossip.model.key
+        model.train_function = None  # It may be that of an ordinary optimizer, or of an ended job.
+    return True
+
+
+def _before_batch(model: Any, *args: Any, **kwargs: Any) -> None:
+    """Before the first ``train_on_batch``, do what ``fit`` does."""
+    if _enter_job(model) and _gossip_of(model) is None:
+        require_same_tables(model, "train_on_batch")
 
 
 def _before_fit(model: Any, *args: Any, **kwargs: Any) -> None:
-    """Refuse callbacks that do not work here, and trace the step again for a new gossip.
+    """Refuse layers that differ between ranks, and callbacks that do not work here.
 
     Raises:
         ConfigError: says what to use.
     """
-    gossip = getattr(getattr(model, "optimizer", None), "gossip", None)
-    if gossip is None:
+    if not _enter_job(model):
         return
-    if _traced.get(model) != id(gossip):
-        _traced[model] = id(gossip)
-        model.train_function = None  # It may be that of the optimizer before it was distributed.
+    require_same_tables(model, "fit")
     if session.current().world.size == 1:
         return
     given = kwargs.get("callbacks") or (args[5] if len(args) > 5 else ()) or ()

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import hashlib
 from typing import Any
 
+import keras
+
+from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.callbacks.contract import (
     Callback,
     built,
     optimizers_of,
     use_loaded_statistics,
 )
+from gossip_hvd.tensorflow.keras.layers import require_same_tables
+from gossip_hvd.tensorflow.keras.nesting import variables_of
 from gossip_hvd.tensorflow.variables import broadcast_variables
 
 
@@ -17,7 +23,10 @@ class BroadcastGlobalVariablesCallback(Callback):
     """Start training with the same model and optimizer on all ranks: those of one rank.
 
     Variables are overwritten when training begins. If only the first batch builds the model, this
-    happens after that batch.
+    happens after that batch. Vocabularies and other tables of layers are compared.
+
+    In a later ``fit`` it broadcasts again, unless all ranks go on with the weights that the last
+    one has left: a broadcast would then discard what the other nodes have learned.
 
     Args:
         root_rank: the rank, among all ranks, whose values are kept.
@@ -35,6 +44,7 @@ class BroadcastGlobalVariablesCallback(Callback):
         super().__init__()
         self.root_rank = root_rank
         self.broadcast_done = False
+        self._left_behind: bytes | None = None
         # A TensorFlow variable is iterable too, over its rows.
         single = hasattr(local_variables, "assign")
         self._local = [local_variables] if single else list(local_variables or ())
@@ -44,7 +54,10 @@ class BroadcastGlobalVariablesCallback(Callback):
         self._local.append(var)
 
     def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
-        """Broadcast, if the model is built."""
+        """Broadcast, if the model is built and does not just go on."""
+        goes_on = self._left_behind is not None and self._left_behind == _digest(self.model)
+        answers = session.current().world.allgather(bytes([goes_on]), type(self).__name__)
+        self.broadcast_done = all(b"".join(answers))
         if built(self.model):
             self._broadcast()
 
@@ -52,15 +65,28 @@ class BroadcastGlobalVariablesCallback(Callback):
         """Broadcast after the first batch, if that has built the model."""
         self._broadcast()
 
+    def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
+        """Remember the weights, to recognise them in a later ``fit``."""
+        self._left_behind = _digest(self.model)
+
     def _broadcast(self) -> None:
         if self.broadcast_done:
             return
+        require_same_tables(self.model, type(self).__name__)
         left_out = {id(v) for v in self._local} | {id(getattr(v, "value", v)) for v in self._local}
         optimizers = optimizers_of(self.model).values()
-        everything = [*self.model.variables, *(v for one in optimizers for v in one.variables)]
+        everything = [*self.model.variables, *(v for one in optimizers for v in variables_of(one))]
         chosen = {
             id(v): v for v in everything if id(v) not in left_out and id(v.value) not in left_out
         }
         broadcast_variables(chosen.values(), self.root_rank)
         use_loaded_statistics(self.model)
         self.broadcast_done = True
+
+
+def _digest(model: Any) -> bytes:
+    """A hash of a model's weights."""
+    digest = hashlib.sha256()
+    for weight in model.weights:
+        digest.update(keras.ops.convert_to_numpy(weight).tobytes())
+    return digest.digest()

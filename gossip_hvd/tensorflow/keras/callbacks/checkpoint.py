@@ -31,6 +31,8 @@ from gossip_hvd.tensorflow.keras.callbacks.contract import (
     optimizers_of,
     use_loaded_statistics,
 )
+from gossip_hvd.tensorflow.keras.distributed import Distributed
+from gossip_hvd.tensorflow.keras.nesting import nested, variables_of
 from gossip_hvd.tensorflow.keras.saved import FORMAT, from_saved
 
 log = logging.getLogger("gossip_hvd")
@@ -97,6 +99,11 @@ class GossipCheckpoint(Callback):
             raise ConfigError(
                 f"GossipCheckpoint saves model.optimizer, and this model also trains with "
                 f"{', '.join(others)}: save its state yourself, or train with one optimizer."
+            )
+        if any(isinstance(one, Distributed) for one in nested(self.model.optimizer)[1:]):
+            raise ConfigError(
+                "GossipCheckpoint saves the gossip of model.optimizer, and here an optimizer "
+                "inside it is the distributed one: use hvd.DistributedOptimizer(Wrapper(inner))."
             )
         begun = _has_trained(gossip_of(self.model))
         if self.resume and not begun and (path := self.restore()) is not None:
@@ -189,6 +196,8 @@ class GossipCheckpoint(Callback):
             CheckpointError: on every rank, if there are checkpoints but none is complete, or if the
                 newest complete one does not fit.
         """
+        if isinstance(self.model.optimizer, Distributed):  # A copy has no gossip yet.
+            self.model.optimizer.enter_job()
 
         def load(party: Party) -> tuple[Found, dict[str, Any], bool] | None:
             found = job.newest(party, self.directory)
@@ -208,7 +217,7 @@ class GossipCheckpoint(Callback):
         found, state, same = loaded
         gossip = gossip_of(self.model)
         if gossip is not None and state["gossip"] is not None:
-            self.model.optimizer.begin()
+            self.model.optimizer.begin(state["gossip"].get("layout") if same else None)
             if same:
                 gossip.load_state_dict(state["gossip"])
             else:
@@ -229,6 +238,8 @@ class GossipCheckpoint(Callback):
                 "model.build(shape) before fit."
             )
         variables = self._variables()
+        if len(values) == len({*map(id, [*self.model.variables, *self.model.optimizer.variables])}):
+            del variables[len(values) :]  # Older checkpoints lack the optimizer inside a wrapper.
         here = [(tuple(v.shape), v.dtype) for v in variables]
         if here != [(v.shape, v.dtype.name) for v in values]:
             raise CheckpointError(
@@ -242,7 +253,7 @@ class GossipCheckpoint(Callback):
 
     def _variables(self) -> list[Any]:
         """Every variable of model and optimizer once, in a fixed order."""
-        every = [*self.model.variables, *self.model.optimizer.variables]
+        every = [*self.model.variables, *variables_of(self.model.optimizer)]
         return list({id(v): v for v in every}.values())
 
     def _layers(self) -> dict[str, str]:

@@ -41,6 +41,9 @@ def use_loaded_statistics(model: Any) -> None:
     for layer in model._flatten_layers():
         if isinstance(layer, keras.layers.Normalization):
             layer.finalize_state()
+            model.test_function = model.predict_function = None  # Graphs hold the old constants.
+            if model.train_function is not None:
+                model.make_train_function(force=True)
 
 
 def gossip_of(model: Any) -> Any:

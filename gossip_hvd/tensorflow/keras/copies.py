@@ -1,0 +1,56 @@
+"""Copies of a model within a process keep its optimizer distributed.
+
+Keras copies a model by way of its config, which names the optimizer's original class. The recipe
+travels beside the config, and never into a file.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+import keras
+
+from gossip_hvd.tensorflow.keras.distributed import Recipe, distribute, plain_copy, recipe_of
+
+
+class _CompileConfig(dict[str, Any]):
+    """The result of ``get_compile_config`` for a model with a distributed optimizer."""
+
+    recipe: Recipe
+
+    def __reduce__(self) -> Any:
+        return dict, (dict(self),)
+
+
+def with_recipe(get_compile_config: Any) -> Any:
+    """Keras's method, with a result from which ``compiled_from`` can take the recipe."""
+
+    @functools.wraps(get_compile_config)
+    def method(model: Any) -> Any:
+        config = get_compile_config(model)
+        if config and (recipe := recipe_of(getattr(model, "optimizer", None))):
+            config = _CompileConfig(config)
+            config.recipe = recipe
+        return config
+
+    return method
+
+
+def compiled_from(model: Any, config: Any) -> None:
+    """Distribute the optimizer that ``compile_from_config`` has made, as for ``clone_model``."""
+    _pass_on(getattr(config, "recipe", None), model)
+
+
+def deep_copy(model: Any, memo: dict[int, Any]) -> Any:
+    """``__deepcopy__`` of a model."""
+    made = plain_copy(model, memo)
+    _pass_on(recipe_of(getattr(model, "optimizer", None)), made)
+    return made
+
+
+def _pass_on(recipe: Recipe | None, model: Any) -> None:
+    if recipe is not None and getattr(model, "optimizer", None) is not None:
+        distribute(model.optimizer, recipe)
+        if keras.backend.backend() == "tensorflow":
+            model.jit_compile = False

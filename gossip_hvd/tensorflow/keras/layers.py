@@ -1,0 +1,93 @@
+"""What layers hold beside their variables, and what they expect of other ranks."""
+
+from __future__ import annotations
+
+import hashlib
+import tempfile
+import weakref
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import keras
+import numpy as np
+
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.job import session
+from gossip_hvd.job.agreement import require_agreement
+from gossip_hvd.tensorflow.variables import RENEW
+
+CONSTANTS = {
+    "bin_boundaries": "bin boundaries",
+    "idf_weights_const": "idf weights",
+    "input_mean": "given mean",
+    "input_variance": "given variance",
+}
+"""Attributes in which Keras's preprocessing layers keep numbers, and their names in errors."""
+
+ADVICE = (
+    "No broadcast reaches what is not a variable. Adapt the layer to the same data on all ranks, "
+    "or make it from one rank's values: vocabulary=hvd.broadcast_object(layer.get_vocabulary())."
+)
+
+
+def require_same_tables(model: Any, what: str) -> None:
+    """Compare vocabularies and other state that is no variable; all ranks must call.
+
+    Raises:
+        ConfigError: on every rank; names the layer.
+    """
+    world = session.current().world
+    if world.size == 1:
+        return
+    facts = {
+        f"the {name} of layer {place} ({type(layer).__name__})": _summary(values)
+        for place, layer in enumerate(model._flatten_layers(include_self=False))
+        for name, values in _tables(layer)
+    }
+    if facts:
+        require_agreement(world, what, facts, ADVICE)
+
+
+def _tables(layer: Any) -> Iterator[tuple[str, list[Any]]]:
+    """Each table of a layer, with its name."""
+    if hasattr(layer, "get_vocabulary"):
+        yield "vocabulary", [str(word) for word in layer.get_vocabulary()]
+    elif hasattr(layer, "save_assets"):  # how a user's layer saves what is no variable
+        with tempfile.TemporaryDirectory() as folder:
+            layer.save_assets(folder)
+            files = sorted(path for path in Path(folder).rglob("*") if path.is_file())
+            yield "assets", [_digest(path.read_bytes()) for path in files]
+    if any(".preprocessing." in kind.__module__ for kind in type(layer).__mro__):
+        for attribute, name in CONSTANTS.items():
+            if (values := getattr(layer, attribute, None)) is not None:
+                yield name, np.ravel(keras.ops.convert_to_numpy(values)).tolist()
+
+
+def _summary(values: list[Any]) -> str:
+    return f"{len(values)} beginning with {values[:4]} (hash {_digest(repr(values).encode())})"
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()[:12]
+
+
+def follow_variables(normalization: Any) -> None:
+    """Let a ``Normalization`` make its constants again when its variables are made equal."""
+    if (variable := getattr(normalization, "adapt_mean", None)) is not None:
+        setattr(variable, RENEW, weakref.WeakMethod(normalization.finalize_state))
+
+
+def refuse_synchronized(layer: Any, inputs: Any, training: Any = None, mask: Any = None) -> None:
+    """Refuse to train a batch norm that expects the statistics of other ranks.
+
+    Raises:
+        ConfigError: says what to use.
+    """
+    wanted = layer.synchronized and training and layer.trainable
+    if wanted and session.is_initialized() and session.current().world.size > 1:
+        raise ConfigError(
+            f"{layer.name!r} has synchronized=True, which Keras honours under tf.distribute only: "
+            "each rank would use the statistics of its own batch. To accept that, set the layer's "
+            "synchronized to False. GroupNormalization does not depend on the batch."
+        )

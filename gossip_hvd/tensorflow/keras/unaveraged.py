@@ -1,0 +1,66 @@
+"""Warns of an optimizer that updates variables with gradients that nobody has averaged."""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+from gossip_hvd.adapter.registry import running
+from gossip_hvd.adapter.variables import VariablesGossip
+from gossip_hvd.job import session
+from gossip_hvd.tensorflow.keras.names import name_of
+from gossip_hvd.tensorflow.keras.overwriting import refuse_overwriting
+
+log = logging.getLogger("gossip_hvd")
+
+stepping: ContextVar[Any] = ContextVar("stepping", default=None)
+"""The optimizer that answers for the step that runs, or is traced; None outside of one."""
+
+_checked: weakref.WeakSet[Any] = weakref.WeakSet()
+
+
+@contextmanager
+def step_of(optimizer: Any) -> Iterator[None]:
+    """Count all updates meanwhile as a part of this optimizer's step."""
+    token = stepping.set(optimizer)
+    try:
+        yield
+    finally:
+        stepping.reset(token)
+
+
+def check_step(optimizer: Any, *args: Any, **kwargs: Any) -> None:
+    """After the first step of an ordinary optimizer, warn unless a distributed tape feeds it.
+
+    Raises:
+        ConfigError: if it overwrites what the tape has mixed.
+    """
+    if stepping.get() is not None or optimizer in _checked or not session.is_initialized():
+        return
+    _checked.add(optimizer)
+    current, variables = session.current(), optimizer._trainable_variables
+    tapes = [
+        gossip
+        for gossip in running()
+        if isinstance(gossip, VariablesGossip)
+        and gossip.model.session is current
+        and gossip.owner == "tape"
+        and any(map(gossip.trains, variables))
+    ]
+    with step_of(optimizer):
+        for gossip in tapes:
+            refuse_overwriting(optimizer, gossip)
+    if variables and not tapes and current.world.size > 1 and current.world.rank == 0:
+        log.warning(
+            "gossip_hvd: the %s that trains %r is not distributed: unless the program averages its "
+            "gradients itself, each of the %d ranks trains alone. Wrap the outermost optimizer in "
+            "hvd.DistributedOptimizer, also after pickle or another compile, and load models with "
+            "hvd.load_model.",
+            type(optimizer).__name__,
+            name_of(variables[0]),
+            current.world.size,
+        )

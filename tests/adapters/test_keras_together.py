@@ -1,0 +1,342 @@
+"""No rank trains alone, or another model than the others, without a word."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+import tempfile
+from pathlib import Path
+from types import SimpleNamespace
+
+import keras
+import numpy as np
+import pytest
+from keras_models import (
+    BOTH,
+    LAYERS,
+    backend,
+    compiled,
+    data,
+    differ,
+    lines,
+    network,
+    on,
+    sgd,
+    small,
+    values,
+)
+from rank import Rank
+from ranks import Job, on_ranks
+
+import gossip_hvd.keras as hvd
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.tensorflow.keras.names import blocks_of
+
+TWO_NODES = on(BOTH, [Job(2)])
+ONE_NODE = on(BOTH, [Job(2, "node", 2)])
+TENSOR = keras.ops.convert_to_tensor
+SGD = keras.optimizers.SGD
+
+
+class Wrapper(keras.optimizers.Optimizer):
+    """Hands each gradient to the ``update_step`` of another optimizer."""
+
+    def __init__(self, inner):
+        super().__init__(learning_rate=0.1)
+        self.inner = inner
+
+    def build(self, variables):
+        super().build(variables)
+        self.inner.build(variables)
+
+    def update_step(self, gradient, variable, learning_rate):
+        self.inner.update_step(gradient, variable, learning_rate)
+
+
+class ByApply(Wrapper):
+    def apply(self, grads, trainable_variables=None):
+        self.inner.apply(grads, trainable_variables)
+
+
+class ByPairs(Wrapper):
+    def apply_gradients(self, grads_and_vars):
+        self.inner.apply_gradients(grads_and_vars)
+
+
+class OnCopies(Wrapper):
+    def build(self, variables):
+        keras.optimizers.Optimizer.build(self, variables)
+        self.inner.build([self.add_variable_from_reference(v) for v in variables])
+
+
+@keras.saving.register_keras_serializable("tests")
+class Lookahead(keras.optimizers.Optimizer):
+    """After every step, goes half of the way from its slow weights to the fast ones."""
+
+    def build(self, variables):
+        super().build(variables)
+        self.slow = [self.add_variable_from_reference(v) for v in variables]
+        for slow, variable in zip(self.slow, variables, strict=True):
+            slow.assign(variable)
+
+    def update_step(self, gradient, variable, learning_rate):
+        slow = self.slow[self._get_variable_index(variable)]
+        slow.assign((slow + variable - learning_rate * gradient) / 2)
+        variable.assign(slow.value)
+
+
+class Master(Lookahead):
+    def update_step(self, gradient, variable, learning_rate):
+        master = self.slow[self._get_variable_index(variable)]
+        master.assign_sub(learning_rate * gradient)
+        variable.assign(master.value)
+
+
+def moved(me: Rank, optimizer, steps: int = 1) -> float:
+    """How far a weight falls whose gradient is 1 on rank 0 and 3 on rank 1."""
+    weight = keras.Variable(0.0)
+    optimizer.build([weight])
+    for _ in range(steps):
+        optimizer.apply_gradients([(TENSOR(1.0 + 2 * me.rank), weight)])
+    return -float(weight.numpy())
+
+
+def eager(optimizer):
+    """A model that needs no tracing."""
+    return compiled(optimizer, small(), run_eagerly=True)
+
+
+@on_ranks([*ONE_NODE, *TWO_NODES])
+def test_wrapping_optimizers_get_averaged_gradients(me: Rank) -> None:
+    with lines() as said:
+        for kind in (Wrapper, ByApply, ByPairs):
+            outer = hvd.DistributedOptimizer(kind(SGD(0.1)), method="allreduce")
+            assert moved(me, outer) == pytest.approx(0.2), kind
+        assert moved(me, ByApply(sgd(method="allreduce"))) == pytest.approx(0.2)
+    assert not said
+    with pytest.raises(ConfigError, match="distribute the outer one"):
+        moved(me, Wrapper(sgd()))
+    with pytest.raises(ConfigError, match="inner SGD is distributed already"):
+        hvd.DistributedOptimizer(ByApply(sgd()))
+    with pytest.raises(ConfigError, match="use apply"):
+        sgd().stateless_apply([], [], [])
+
+
+@on_ranks(TWO_NODES)
+def test_accumulation_costs_one_round_or_says_so(me: Rank) -> None:
+    options = {"method": "allreduce", "backward_passes_per_step": 3}
+    with lines() as said:
+        scaled = hvd.DistributedOptimizer(SGD(0.4, loss_scale_factor=4.0), **options)
+        assert moved(me, scaled, 7) == pytest.approx(1.2)
+        assert (scaled.gossip.round, said) == (2, [])
+        wrapped = hvd.DistributedOptimizer(ByApply(SGD(0.1)), **options)
+        assert moved(me, wrapped, 7) == pytest.approx(1.2)
+    assert sum("costs 3 averages and rounds" in line for line in said) == (me.rank == 0)
+
+
+@on_ranks(ONE_NODE)
+def test_copies_train_as_their_original(me: Rank) -> None:
+    optimizer = sgd(op=hvd.Sum)
+    assert moved(me, copy.deepcopy(optimizer)) == pytest.approx(0.4)
+    assert moved(me, optimizer.from_config(optimizer.get_config())) == pytest.approx(0.4)
+    again = hvd.DistributedOptimizer(optimizer.from_config(optimizer.get_config()))
+    assert moved(me, again) == pytest.approx(0.2)
+    for plain in (Lookahead(0.1), keras.optimizers.LossScaleOptimizer(SGD(0.1))):
+        model = eager(hvd.DistributedOptimizer(plain, seed=5))
+        if me.rank == 0:  # It needs no other rank.
+            copy.deepcopy(copy.deepcopy(model))
+        keras.utils.set_random_seed(1)  # A clone draws its weights.
+        for made in (keras.models.clone_model(model), copy.deepcopy(model)):
+            before = values(made)
+            made.train_on_batch(*data(me.rank))
+            assert made.optimizer.gossip.options.seed == 5
+            assert differ([before, values(made)])
+            assert not differ(me.gather(values(made)))
+
+
+@on_ranks(ONE_NODE)
+def test_an_ordinary_optimizer_is_named_once(me: Rank) -> None:
+    model = eager(optimizer := sgd())
+    model.train_on_batch(*data(me.rank))
+    assert type(pickle.loads(pickle.dumps(sgd()))) is type(SGD())
+    with tempfile.TemporaryDirectory() as folder:
+        model.save(f"{folder}/model.keras")
+        loaded = keras.saving.load_model(f"{folder}/model.keras")
+    for alone in (loaded, pickle.loads(pickle.dumps(model)), compiled("sgd", model)):
+        with lines() as said:
+            for _ in range(2):
+                alone.train_on_batch(*data(me.rank))
+        assert sum("is not distributed" in line for line in said) == (me.rank == 0)
+    assert optimizer.gossip.trains(model.weights[0])  # which was no excuse
+
+
+@on_ranks(TWO_NODES[:1])
+def test_a_tape_answers_for_an_ordinary_optimizer(me: Rank) -> None:
+    import tensorflow as tf
+
+    from gossip_hvd.tensorflow import DistributedGradientTape
+
+    weight = tf.Variable(1.0)
+    with tf.GradientTape() as tape:
+        loss = 2 * weight
+    gradients = DistributedGradientTape(tape).gradient(loss, [weight])
+    with lines() as said:
+        SGD().apply(gradients, [weight])
+    assert not said
+    with pytest.raises(ConfigError, match="Ftrl computes the weights"):
+        keras.optimizers.Ftrl().apply(gradients, [weight])
+
+
+@on_ranks(TWO_NODES)
+def test_optimizers_that_overwrite_mixed_weights_are_refused(me: Rank) -> None:
+    for plain in (Master(0.1), keras.optimizers.Ftrl(), OnCopies(SGD())):
+        with pytest.raises(ConfigError, match=f"{type(plain).__name__} computes the weights"):
+            moved(me, hvd.DistributedOptimizer(plain, timing="awc"))
+    for method in ("allreduce", "crossover"):  # Two nodes end each step with their mean.
+        optimizer = hvd.DistributedOptimizer(Master(0.1), method=method)
+        assert moved(me, optimizer, 3) == pytest.approx(0.6)
+
+
+@on_ranks(TWO_NODES)
+def test_copies_that_follow_the_weights_let_nodes_agree(me: Rank) -> None:
+    plain = [Lookahead(0.1), SGD(use_ema=True, ema_momentum=0.5, ema_overwrite_frequency=3)]
+    if hasattr(keras.optimizers, "ScheduleFreeAdamW"):
+        plain.append(keras.optimizers.ScheduleFreeAdamW())
+    for one in plain:
+        weight = keras.Variable(float(me.rank))
+        optimizer = hvd.DistributedOptimizer(one, timing="awc")
+        for _ in range(30):
+            optimizer.apply([TENSOR(0.0)], [weight])
+        assert float(weight.numpy()) == pytest.approx(0.5, abs=0.05), one
+
+
+@on_ranks(TWO_NODES)
+def test_constraints_hold_after_mixing(me: Rank) -> None:
+    for options in ({}, {"timing": "awc"}, {"method": "none"}):
+        row = keras.Variable(np.eye(2, dtype="float32")[me.rank])
+        row.constraint = keras.constraints.UnitNorm()
+        optimizer = sgd(**options)
+        for _ in range(2):
+            optimizer.apply([keras.ops.zeros(2)], [row])
+            assert np.linalg.norm(row.numpy()) == pytest.approx(1)
+        hvd.average_variables([row])
+        np.testing.assert_allclose(row.numpy(), 0.5**0.5, rtol=1e-6)
+
+
+class WithAssets(LAYERS.Identity):
+    def save_assets(self, folder):
+        Path(folder, "table").write_text(str(hvd.rank()))
+
+
+@on_ranks(ONE_NODE)
+def test_tables_that_differ_between_ranks_are_refused(me: Rank) -> None:
+    def fit(layer) -> None:
+        model = keras.Sequential([keras.Input((1,)), layer, LAYERS.Dense(1)])
+        model.compile(sgd(), "mse", run_eagerly=True)
+        model.fit(np.ones((2, 1)), np.ones((2, 1)), verbose=0)
+
+    layers = {
+        "bin boundaries": LAYERS.Discretization([float(me.rank)]),
+        "given mean": LAYERS.Normalization(mean=float(me.rank), variance=1.0),
+        "assets": WithAssets(),
+    }
+    if backend() == "tensorflow":
+        layers["vocabulary"] = LAYERS.IntegerLookup(vocabulary=[5, 6 + me.rank])
+        layers["idf weights"] = LAYERS.IntegerLookup(
+            vocabulary=[5], idf_weights=[1.0 + me.rank], output_mode="tf_idf"
+        )
+    for name, layer in layers.items():
+        with pytest.raises(ConfigError, match=f"the {name} of layer 1 .{type(layer).__name__}"):
+            fit(layer)
+    fit(LAYERS.Normalization(mean=2.0, variance=1.0))
+    with pytest.raises(ValueError, match="synchronized=True"):
+        LAYERS.BatchNormalization(synchronized=True)(np.ones((2, 1)), training=True)
+
+
+@on_ranks(ONE_NODE)
+def test_a_broadcast_of_variables_reaches_the_constants_of_a_layer(me: Rank) -> None:
+    layer = LAYERS.Normalization()
+    layer.adapt(np.array([[-1.0], [1.0]], "float32") + 5 * me.rank)
+    hvd.broadcast_variables(layer.variables, root_rank=1)
+    assert float(layer(np.array([[7.0]]))[0, 0]) == pytest.approx(2)
+
+
+@on_ranks(TWO_NODES)
+def test_a_broadcast_is_repeated_unless_training_goes_on(me: Rank) -> None:
+    apart = []
+    look = keras.callbacks.LambdaCallback(
+        on_train_begin=lambda logs: apart.append(differ(me.gather(values(look.model))))
+    )
+    callbacks = [hvd.callbacks.BroadcastGlobalVariablesCallback(0), look]
+    first, second = eager(sgd(method="none")), eager(sgd(method="none"))
+    for model, changed in ((first, True), (first, False), (first, True), (second, True)):
+        if changed and me.rank == 0:
+            model.set_weights([w + 1 for w in model.get_weights()])
+        model.fit(*data(me.rank), verbose=0, callbacks=callbacks)
+    assert apart == [False, True, False, False]
+
+
+@on_ranks(TWO_NODES)
+def test_a_model_of_an_ended_job_takes_part_only_if_it_trains_again(me: Rank) -> None:
+    model = compiled(sgd(timing="awc"), small())
+    model.train_on_batch(*data(me.rank))
+    hvd.shutdown()
+    with pytest.raises(ConfigError, match="not been initialised"):
+        model.train_on_batch(*data(me.rank))
+    hvd.init(node_size=2)
+    model.set_weights(model.get_weights())
+    mean = np.mean(me.gather(values(model)), axis=0)
+    hvd.average_variables(model.variables)
+    np.testing.assert_allclose(values(model), mean, atol=1e-6)
+    model.train_on_batch(*data(me.rank))
+    assert not differ(me.gather(values(model)))
+
+
+@on_ranks(TWO_NODES[:1])
+def test_commits_count_batches_across_executions_and_epochs(me: Rank) -> None:
+    model, commits = compiled(sgd(), small(), steps_per_execution=4), []
+    state = SimpleNamespace(commit=lambda: commits.append(int(model.optimizer.iterations.numpy())))
+    callbacks = [hvd.elastic.CommitStateCallback(state, batches_per_commit=6)]
+    model.fit(*data(me.rank, 10), batch_size=1, epochs=2, verbose=0, callbacks=callbacks)
+    assert commits == [8, 10, 14, 18, 20]  # for batches 6, 12 and 18, and after each epoch
+
+
+@on_ranks(TWO_NODES, bare=True)
+def test_another_keras_json_is_named(me: Rank) -> None:
+    keras.config.set_image_data_format(("channels_last", "channels_first")[me.rank])
+    try:
+        with pytest.raises(ConfigError, match=r"image_data_format \(keras.json\)"):
+            hvd.init(node_size=1)
+    finally:
+        keras.config.set_image_data_format("channels_last")
+
+
+@on_ranks(TWO_NODES)
+def test_a_checkpoint_keeps_its_segments_and_the_inner_optimizer(me: Rank) -> None:
+    def saving(folder: str, **options):
+        with keras.name_scope("task"), keras.name_scope("net"):
+            model = network()
+        optimizer = hvd.DistributedOptimizer(ByApply(SGD(0.1, momentum=0.9)), **options)
+        callback = hvd.callbacks.GossipCheckpoint(folder)
+        callback.set_model(compiled(optimizer, model, run_eagerly=True))
+        return callback
+
+    with tempfile.TemporaryDirectory() as own:
+        folder = me.gather(own)[0]
+        for segments, count in ((lambda name: "net", 1), ("blocks", 2)):  # earlier, and today
+            first, resumed = saving(folder, segments=segments), saving(folder)
+            first.model.train_on_batch(*data(me.rank))
+            first.save(0)
+            resumed.restore()
+            assert len(resumed.model.optimizer.gossip.layout.segments) == count
+            for one in (first, resumed):
+                one.model.train_on_batch(*data(me.rank))
+            np.testing.assert_array_equal(values(resumed.model), values(first.model))
+        me.settle()
+
+
+@pytest.mark.parametrize("prefix", ["", "net/", "task/net/", "stage_1/task/net/"])
+def test_a_common_prefix_does_not_count(prefix: str) -> None:
+    names = ["stem/kernel", "stem/bias", "block_1/dense/kernel", "head/kernel"]
+    blocks = blocks_of([prefix + name for name in names])
+    assert list(blocks.values()) == ["stem", "stem", "block_1", "head"]
