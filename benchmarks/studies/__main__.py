@@ -15,6 +15,7 @@ from collections import ChainMap
 from collections.abc import Mapping
 
 from benchmarks.studies import page
+from benchmarks.studies.accurate import ACCURATE, ACCURATE_BATCHES, ACCURATE_TEXT, OUTER
 from benchmarks.studies.contract import Study
 from benchmarks.studies.contraction import Contraction
 from benchmarks.studies.gossipgrad import GOSSIPGRAD
@@ -30,6 +31,10 @@ from benchmarks.studies.timings import TIMINGS
 from benchmarks.studies.transient import TRANSIENT
 
 STUDIES: Mapping[str, Study] = {
+    "accurate": ACCURATE,
+    "accurate_text": ACCURATE_TEXT,
+    "accurate_batches": ACCURATE_BATCHES,
+    "outer": OUTER,
     "contraction": Contraction(),
     "scaling": SCALING,
     "large_batches": LARGE_BATCHES,

@@ -34,7 +34,8 @@ only the studies on slow links and on lost nodes have real ranks. The task is sm
 usually Fashion-MNIST with pictures of 14 × 14 pixels, 60,000 for training and 10,000 for \
 tests. A verdict is about this task. For ResNet-50 on ImageNet it may be different.
 - With the same seed, all methods have the same data, the same order and the same first weights. \
-So methods are compared seed by seed, with ten seeds. The intervals use Student's t distribution. \
+So methods are compared seed by seed, with ten seeds unless a result names fewer. \
+The intervals use Student's t distribution. \
 They are not corrected for the number of claims: if the true difference is zero, one of twenty \
 intervals does not contain it.
 - Each method has its best learning rate, which was found with three other seeds, or ten in the \
@@ -42,6 +43,7 @@ studies with 64 nodes, by doubling and halving. The optimizer is SGD with moment
 falls to zero with a cosine, unless the study says otherwise.
 - The accuracy is that of the merged model, which is the mean of all nodes.
 - `python -m benchmarks.studies run NAME --at-once 2` makes the runs that a study still needs.
+- No study yet fine-tunes a pretrained model, or takes the recipe's seconds on real links.
 """
 
 
@@ -61,16 +63,13 @@ def text(studies: Mapping[str, Study], results: Mapping[str, Found]) -> str:
 
 
 def _summary(studies: Mapping[str, Study], findings: Mapping[str, Sequence[Finding]]) -> str:
-    """A table with one row for each claim, but only one for a study that has not run."""
-    rows: list[Sequence[str]] = [["study", "claim", "verdict"]]
+    """A table with one row for each study: how many of its claims have each verdict."""
+    verdicts = ("held", "refuted", "not resolved", "not run")
+    rows: list[Sequence[str]] = [["study", *verdicts]]
     for name, found in findings.items():
         title = studies[name].title
-        link = f"[{title}](#{_anchor(title)})"
-        if not _has_run(found):
-            rows.append([link, f"{len(found)} claims", "**not run**"])
-            continue
-        for place, finding in enumerate(found):
-            rows.append(["" if place else link, finding.claim, f"**{finding.verdict}**"])
+        counts = (sum(finding.verdict == verdict for finding in found) for verdict in verdicts)
+        rows.append([f"[{title}](#{_anchor(title)})", *(f"{count or ''}" for count in counts)])
     return markdown(rows)
 
 
