@@ -57,6 +57,7 @@ class Rank:
 
 
 COMPILING = {
+    "test_ddp_around_a_gossiped_model_is_told_once",
     "test_loops_with_the_compiler",
     "test_compiled_models_and_steps_train_as_plain_ones",
 }

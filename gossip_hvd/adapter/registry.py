@@ -73,6 +73,7 @@ def _close_all(current: Session) -> None:
     together = everywhere(current.world, SHUTDOWN, but_broken=True)
     current.watch.activity.left = False
     for adapter in running():
+        forget(adapter.model.number)  # It takes no part in a later job.
         if adapter.model.session is current:
             if adapter in together:
                 adapter.model.drain()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from itertools import takewhile
 
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.errors import ConfigError
@@ -58,8 +59,20 @@ def blocks_of(names: Sequence[str]) -> dict[str, str]:
     The block of a name is its part up to the first index: ``layer1.0`` for
     ``layer1.0.conv1.weight``, ``encoder.layers.3`` for ``encoder.layers.3.norm.bias``. Parameters
     before the first such block are the ``stem``, those after the last are the ``head``. In a model
-    without indices each direct child is a block.
+    without indices each direct child is a block. Modules that hold all parameters do not count, so
+    ``torch.compile``, ``DataParallel`` and ``self.net`` change no segment.
     """
+    holders = takewhile(_all_equal, zip(*(name.split(".")[:-1] for name in names), strict=False))
+    prefix = "".join(f"{parts[0]}." for parts in holders)
+    inner = blocks_of_whole_names([name.removeprefix(prefix) for name in names])
+    return {
+        prefix + name: block if block in ("stem", "head") else prefix + block
+        for name, block in inner.items()
+    }
+
+
+def blocks_of_whole_names(names: Sequence[str]) -> dict[str, str]:
+    """As ``blocks_of``, but a common prefix counts; older saved states have these segments."""
     found = {name: _indexed(name) for name in names}
     indexed = [i for i, name in enumerate(names) if found[name]]
     blocks = {}
@@ -99,6 +112,10 @@ def blocks_by(
     if missing:
         raise ConfigError(f"segments: {missing[0]!r} is in no segment; name every parameter once.")
     return blocks
+
+
+def _all_equal(parts: Sequence[str]) -> bool:
+    return len(set(parts)) == 1
 
 
 def _indexed(name: str) -> str:

@@ -13,6 +13,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+RETRAINING = "parameters that require gradients"
+"""Names the call in which ranks agree on other parameters to train."""
+
 
 @dataclass(frozen=True)
 class Waiter:
@@ -79,10 +82,16 @@ def sentence(cycle: Sequence[int], waiters: Mapping[int, Waiter]) -> str:
     """What is wrong, on which ranks, and what to do."""
     if not all(_is_model(waiters[rank].key) for rank in cycle):
         texts = "; ".join(waiters[rank].text for rank in cycle)
+        advice = (
+            "The ranks differ in parameters that they train: freeze, unfreeze and add the same "
+            "ones in the same step on all ranks. Let one rank decide, and hvd.broadcast_object it."
+            if RETRAINING in texts
+            else "All ranks must take the same steps and make the same calls in the same order: "
+            "look for a rank that has less data, or skips a step."
+        )
         return (
-            f"ranks wait for each other in different calls: {texts}. None of these "
-            "waits can end. All ranks must take the same steps and make the same calls in the "
-            "same order: look for a rank that has less data, or skips a step."
+            f"ranks wait for each other in different calls: {texts}. None of these waits can end. "
+            + advice
         )
     waits = [
         f"rank {rank} waits in the step of {_named(waiters[rank].key)} for rank {other}"

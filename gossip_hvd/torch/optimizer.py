@@ -42,6 +42,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     *,
     method: str | Method | None = None,
     segments: Segments = "blocks",
+    weight_copies: str | Iterable[str] | None = None,
     **options: Any,
 ) -> torch.optim.Optimizer:
     """Let an optimizer train together with those of all other ranks.
@@ -70,6 +71,9 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         segments: the parts of the model that each get a peer of their own: ``"blocks"`` (the
             model's own blocks), ``"one"``, a number of equal parts, a function that maps a
             parameter's name to that of its segment, or a dictionary of lists of names.
+        weight_copies: the keys of ``optimizer.state[parameter]`` that hold copies of the weights,
+            such as master weights; they are sent and mixed too. By default new optimizers of the
+            same class take some steps on a small matrix to find them; ``()`` says there are none.
         options: those of the method, such as ``peers`` and ``topology`` (see docs/methods.md), and
             those of ``gossip_hvd.adapter.options.EngineOptions``: ``timing`` is ``"atc"`` to
             exchange weights after the step, or ``"awc"`` to do it during the next forward and
@@ -114,7 +118,17 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         current.notices.uneven(current.cluster, chosen.name)
     offered = given_names or []
     with _collector_paused():
-        TorchGossip(current, optimizer, named, reduction, engine_options, chosen, segments, offered)
+        TorchGossip(
+            current,
+            optimizer,
+            named,
+            reduction,
+            engine_options,
+            chosen,
+            segments,
+            offered,
+            weight_copies,
+        )
     current.notices.begins(chosen.name, engine_options.timing, given("METHOD", method))
     return optimizer
 

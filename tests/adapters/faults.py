@@ -342,6 +342,16 @@ FAULTS: tuple[Fault, ...] = (
         ranks=3,
     ),
     Fault(
+        "a rank that freezes a layer alone",
+        "def freeze(layer, *_):\n"
+        "    mark()\n"
+        "    layer.weight.requires_grad_(False)\n"
+        f"train(60, 20, freeze, where='forward', {TWO_NODES})",
+        1,
+        r"OrderError: .*rank 1 now freezes 'weight'.* ranks differ in parameters that they train",
+        ranks=3,
+    ),
+    Fault(
         "a rank that calls an extra collective",
         "train(4000, 20, lambda: (mark(), hvd.allreduce(torch.ones(2), name='extra')))",
         1,

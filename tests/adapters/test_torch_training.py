@@ -367,8 +367,6 @@ def test_groups_of_gradients(me: Rank) -> None:
     model = mlp()
     with pytest.raises(ValueError, match="only appear once in groups"):
         wrapped(model, groups=[[model[0].weight], [model[0].weight]])
-    with pytest.raises(ValueError, match="does not have"):
-        wrapped(model, groups=[[first]])
 
 
 @on_ranks([Job(2, "node", 2), *TWO_BY_TWO])

@@ -17,6 +17,7 @@ from gossip_hvd.collectives.reductions import OF_A_NODE, reduction
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import Method
 from gossip_hvd.torch.operations.process_sets import is_world
+from gossip_hvd.torch.training.attachment import is_distributed
 from gossip_hvd.torch.training.bundles import Named
 
 
@@ -58,7 +59,7 @@ def require_sense(
             "DistributedOptimizer, and what it returns to "
             f"{type(optimizer).__name__}."
         )
-    if "gossip" in vars(optimizer):
+    if is_distributed(optimizer):
         raise ConfigError("this optimizer is distributed already: wrap it once.")
     try:
         reduction(horovod, op, OF_A_NODE, "the gradients of a node")
@@ -146,7 +147,7 @@ def _once(named: Iterable[Named]) -> list[Named]:
 
 
 def groups_of(named: Sequence[Named], num_groups: int, groups: Any) -> tuple[tuple[str, ...], ...]:
-    """Horovod's groups as names."""
+    """Horovod's groups as names; as there, without parameters that the optimizer does not have."""
     if groups is None:
         groups = num_groups
     if isinstance(groups, int):
@@ -155,12 +156,12 @@ def groups_of(named: Sequence[Named], num_groups: int, groups: Any) -> tuple[tup
         names = [name for name, p in named if p.requires_grad]
         cuts = [i * len(names) // groups for i in range(groups + 1)] if groups else []
         return tuple(tuple(names[a:b]) for a, b in itertools.pairwise(cuts) if b > a)
+    groups = [list(group) for group in groups]  # ``parameters()`` can be read only once.
     if not all(isinstance(p, torch.Tensor) for group in groups for p in group):
         raise ValueError("groups must consist of torch.Tensor.")
     names_by_id = {id(p): name for name, p in named}
-    if any(id(p) not in names_by_id for group in groups for p in group):
-        raise ValueError("groups contain a parameter that this optimizer does not have.")
-    named_groups = tuple(tuple(names_by_id[id(p)] for p in group) for group in groups)
+    own = (tuple(names_by_id[id(p)] for p in group if id(p) in names_by_id) for group in groups)
+    named_groups = tuple(group for group in own if group)
     flat = [name for group in named_groups for name in group]
     if len(flat) != len(set(flat)):
         raise ValueError("A parameter can only appear once in groups.")

@@ -7,6 +7,7 @@ gradients that other ranks do not.
 
 from __future__ import annotations
 
+import functools
 import inspect
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -19,7 +20,12 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 
 _retired: weakref.WeakKeyDictionary[torch.optim.Optimizer, Any] = weakref.WeakKeyDictionary()
-"""Optimizers that have lost all parameters to another, with the hook that refuses their steps."""
+"""Optimizers that are distributed no more, with the hook that refuses their steps."""
+
+_attached: weakref.WeakSet[Attachment] = weakref.WeakSet()
+
+TAKEN_OVER = "a later DistributedOptimizer has taken over all parameters of this optimizer"
+ENDED = "this optimizer was wrapped in a job that hvd.shutdown() has ended"
 
 
 class Attachment:
@@ -43,6 +49,7 @@ class Attachment:
     ) -> None:
         if (refusal := _retired.pop(optimizer, None)) is not None:
             refusal.remove()
+            vars(optimizer).pop("gossip", None)
         self._optimizer, self._hooks = weakref.ref(optimizer), hooks
         # Not the values: they hold what holds this.
         self._ours = {name: id(value) for name, value in attributes.items()}
@@ -54,9 +61,12 @@ class Attachment:
         # It must not hold the optimizer, which would then never be deleted.
         self._end = weakref.finalize(optimizer, _off, number, on_parameters)
         self._end.atexit = False
+        _attached.add(self)
+        session.current().closers.setdefault("optimizers", _remove_all)
 
-    def remove(self) -> None:
+    def remove(self, why: str = TAKEN_OVER) -> None:
         """Make the optimizer a plain one again, whose steps are refused until it is wrapped."""
+        _attached.discard(self)
         self._end()
         for hook in self._hooks:
             hook.remove()
@@ -64,12 +74,19 @@ class Attachment:
         if optimizer is None:
             return
         if optimizer not in _retired:
-            _retired[optimizer] = optimizer.register_step_pre_hook(_refuse)
+            _retired[optimizer] = optimizer.register_step_pre_hook(functools.partial(_refuse, why))
+        if why == ENDED:
+            del self._ours["gossip"]  # Programs read its counts in the end.
         for name, ours in self._ours.items():
             if id(vars(optimizer).get(name)) == ours:  # else somebody has replaced it since
                 delattr(optimizer, name)
                 if name in self._before:
                     setattr(optimizer, name, self._before[name])
+
+
+def is_distributed(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether it takes part in the running job."""
+    return "gossip" in vars(optimizer) and optimizer not in _retired
 
 
 def with_it(
@@ -102,10 +119,14 @@ def _off(number: int, on_parameters: Iterable[dict[int, Any]]) -> None:
             hooks.popitem()[1].remove()
 
 
-def _refuse(*_: Any) -> None:
+def _remove_all() -> None:
+    for attachment in list(_attached):
+        attachment.remove(ENDED)
+
+
+def _refuse(why: str, *_: Any) -> None:
     if session.is_initialized():
         raise ConfigError(
-            "a later DistributedOptimizer has taken over all parameters of this optimizer, so its "
-            "steps would neither average gradients nor gossip. Call DistributedOptimizer with it "
-            "again before it steps, or step the later one."
+            f"{why}, so its steps would neither average gradients nor gossip. Call "
+            "DistributedOptimizer with it again before it steps, or step a later one."
         )

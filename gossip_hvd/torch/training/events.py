@@ -16,6 +16,7 @@ from gossip_hvd.adapter.model import Callbacks, Model
 from gossip_hvd.adapter.registry import Adapter, everywhere, register, running
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.failures.deadlock import RETRAINING
 from gossip_hvd.failures.waits import Calls
 from gossip_hvd.job.session import current
 from gossip_hvd.torch.training.arguments import ReductionOptions
@@ -25,10 +26,13 @@ from gossip_hvd.torch.training.history import steps_of
 from gossip_hvd.torch.training.late_changes import refuse_late_changes
 from gossip_hvd.torch.training.loss import NodeLoss
 from gossip_hvd.torch.training.parameters import TrainedParameters, refuse_abandoned, refuse_unknown
+from gossip_hvd.torch.training.projections import Projections
 from gossip_hvd.torch.training.reduction import NodeReduction
 from gossip_hvd.torch.training.shadows import SKIPPED, STEPPED, UNUSED, Shadows
 from gossip_hvd.torch.training.steps import Closure, StepHooks
+from gossip_hvd.torch.training.surplus import Surplus
 from gossip_hvd.torch.training.weak import weakly
+from gossip_hvd.torch.training.weight_copies import WeightCopies
 
 
 class Training:
@@ -40,6 +44,7 @@ class Training:
         parameters: those that the optimizer trains.
         shadows: the ranks of this node that are out of data.
         reduction: averages gradients over the node.
+        projections: the user's functions that follow steps and mixing.
         loss: the mean of what the ranks of the node report.
     """
 
@@ -50,15 +55,18 @@ class Training:
         named: Sequence[Named],
         options: ReductionOptions,
         segments: Segments,
+        copies: WeightCopies,
     ) -> None:
         self.model, self.found = model, weakref.ref(optimizer)
-        self.parameters = TrainedParameters(model, optimizer, named, segments)
+        self.parameters = TrainedParameters(model, optimizer, named, segments, copies)
         layout = self.parameters.layout()  # It may be refused: then older optimizers lose nothing.
-        _take_over(self.parameters.names)
+        _take_over(self.parameters.names, "DistributedOptimizer")
         self.parameters.build(layout)
-        self.shadows = Shadows(model, self.parameters.names, self.found)
+        self.shadows = Shadows(model, self.parameters, self.found)
+        self.projections = Projections()
         session, key = model.session, model.key
         self._may_resume = model.method.phased and not (session.world.rank or model.engine.alone)
+        self._surplus = Surplus(self.parameters.names)
         self._skipping = False
         self._rates_before: list[float] = []  # learning rates when backward ended
         self._number = 0  # of the latest reduction, counted over all models
@@ -73,7 +81,7 @@ class Training:
             step_is_over=weakly(self._step_is_over),
             keeps_weights=weakly(self._keeps_weights),
             before_rounds=weakly(self._before_rounds),
-            after_rounds=weakly(self.parameters.remember),
+            after_rounds=weakly(self._after_rounds),
         )
         register(self)
 
@@ -83,18 +91,22 @@ class Training:
         """This rank's gradients are on their way to the node; before any wait."""
         model = self.model
         model.engine.seat.record.mark("reduce")
-        self._reductions.begun += 1
         self.shadows.skip(UNUSED)
-        if model.method.needs_loss:
-            self.loss.begin()
         if not model.delegated:  # Those steps are Horovod's to follow; not all ranks make them.
             self._number = model.session.operations.step(model.key)
+        # Before the wait for the node: a rank that trains other parameters sends other gradients.
+        self.parameters.rebuild()
+        self._reductions.begun += 1
+        if model.method.needs_loss and not self.parameters.resting:
+            self.loss.begin()
 
     def reduced(self) -> None:
         """The node has averaged its gradients."""
         model = self.model
-        self.parameters.rebuild()
+        if self.parameters.resting:
+            return
         if not model.delegated:
+            self._surplus.rounds += not model.engine.alone
             overdue = not self._steps.in_step() and model.engine.calendar.overdue
             self.shadows.find_leader(self._number, overdue)
         if model.method.needs_rate:
@@ -119,7 +131,8 @@ class Training:
         if rates:
             model.engine.learn(rates)
         self._rates_before = []
-        model.before_step()
+        if not self.parameters.resting:
+            model.before_step()
         if self._may_resume:
             self._notice_resume()
         return None if closure is None else self._synchronizing(closure)
@@ -128,6 +141,14 @@ class Training:
         """The optimizer has stepped."""
         self.reduction.used()
         self.shadows.agree_on(STEPPED)
+        if self.model.session.world.rank == 0:
+            self._surplus.stepped()
+        if not self.parameters.resting:
+            self.parameters.copies.require_named()
+        self._mix()
+
+    def _mix(self) -> None:
+        self.projections.due = not self.parameters.resting
         self.model.after_step()
         self.model.count_step()
 
@@ -147,11 +168,12 @@ class Training:
         shadows.following = True
         try:
             self.reduction.follow()
-            if shadows.led:
-                shadows.follow()
-            else:
+            if not shadows.led:
                 optimizer.step()
                 optimizer.zero_grad()
+            elif shadows.skip(UNUSED) == STEPPED:
+                self.reduction.used()
+                self._mix()
         finally:
             shadows.following = False
 
@@ -174,10 +196,15 @@ class Training:
     def _rates(self) -> list[float]:
         """The learning rate of every field."""
         groups = self._optimizer.param_groups
+        if any(group.get("lr") is None for group in groups):
+            raise ConfigError(
+                f"method {self.model.method.name!r} computes with the learning rate, and this "
+                f"{type(self._optimizer).__name__} has none (lr=None): give it one, or use a "
+                "method that needs none, such as 'crossover'."
+            )
         by_id = {id(p): float(group["lr"]) for group in groups for p in group["params"]}
         # Zero for one that the program has taken out of the groups: it is not trained.
-        by_name = {name: by_id.get(id(p), 0.0) for p, name in self.parameters.names.items()}
-        return [by_name[field.name] for field in self.model.engine.seat.layout.fields]
+        return [by_id.get(id(p), 0.0) for p in self.parameters.of_fields]
 
     def _hear_loss(self) -> None:
         engine, loss = self.model.engine, self.loss.mean()
@@ -222,6 +249,11 @@ class Training:
     def _before_rounds(self) -> None:
         self.shadows.agree_on(SKIPPED)
         self.parameters.notice_load()
+        self.projections.before_rounds(self.parameters.exchanged)
+
+    def _after_rounds(self) -> None:
+        self.projections.after_rounds(self.parameters.exchanged)
+        self.parameters.remember()
 
     # What the optimizer is given ---------------------------------------------------------------
 
@@ -267,7 +299,7 @@ class Training:
     def _adopt_last_group(self) -> None:
         given = self._optimizer.param_groups[-1]["params"]
         new = [p for p in given if p not in self.parameters.names]
-        _take_over(new)
+        _take_over(new, f"add_param_group, with more {RETRAINING}")
         self.reduction.add(self.parameters.add(new))
 
     def hand_over(self, ids: set[int], *, together: bool) -> None:
@@ -281,8 +313,7 @@ class Training:
             self.model.drain()
         self.reduction.drop(ids)
         self.parameters.drop(ids)
-        ended = self.model.session is not current()
-        if together and not ended and any(p.requires_grad for p in self.parameters.names):
+        if together and any(p.requires_grad for p in self.parameters.names):
             self.parameters.build(self.parameters.layout())
             return
         self._attachment.remove()
@@ -300,9 +331,9 @@ def trainings(adapters: Iterable[Adapter]) -> list[Training]:
     return [adapter for adapter in adapters if isinstance(adapter, Training)]
 
 
-def _take_over(parameters: Iterable[torch.Tensor]) -> None:
+def _take_over(parameters: Iterable[torch.Tensor], call: str) -> None:
     """Take parameters over from optimizers that were wrapped before; on all ranks at once."""
-    together = everywhere(current().world, "DistributedOptimizer")
+    together = everywhere(current().world, call)
     mine = set(map(id, parameters))
     for older in trainings(running()):
         if ids := mine.intersection(map(id, older.parameters.names)):

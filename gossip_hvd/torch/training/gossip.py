@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 import torch
+from torch.utils.hooks import RemovableHandle
 
 from gossip_hvd.adapter.gossip import Gossip, forward
 from gossip_hvd.adapter.model import Model
@@ -20,6 +21,7 @@ from gossip_hvd.methods import Method
 from gossip_hvd.torch.training.arguments import ReductionOptions, compared
 from gossip_hvd.torch.training.bundles import Named
 from gossip_hvd.torch.training.events import Training
+from gossip_hvd.torch.training.weight_copies import WeightCopies
 
 
 class TorchGossip(Gossip):
@@ -34,6 +36,7 @@ class TorchGossip(Gossip):
         method: how the nodes train together.
         segments: how to cut the model.
         offered: all names that the user gave, also of parameters that the optimizer may yet get.
+        weight_copies: see ``DistributedOptimizer``.
 
     Example:
         >>> model = torch.nn.Linear(2, 1)
@@ -52,12 +55,15 @@ class TorchGossip(Gossip):
         method: Method,
         segments: Segments,
         offered: Sequence[Named] = (),
+        weight_copies: str | Iterable[str] | None = None,
     ) -> None:
         kind = type(optimizer).__name__
         facts = {"optimizer": kind, **compared(named, reduction, segments)}
+        copies = WeightCopies(optimizer, method, weight_copies)
+        facts["weight_copies"] = copies.keys
         run_all_owed()
         self._model = Model(current, method.fitted(kind), options, facts)
-        self._training = Training(self._model, optimizer, named, reduction, segments)
+        self._training = Training(self._model, optimizer, named, reduction, segments, copies)
         self._training.parameters.offered = offered
         self._training.attach(self)
 
@@ -99,6 +105,26 @@ class TorchGossip(Gossip):
             >>> optimizer.step()
         """
         return self._training.reduction.paused()
+
+    def after_mixing(self, function: Callable[[], object]) -> RemovableHandle:
+        """Keep a constraint that a mean breaks, such as rows of length 1; on all ranks alike.
+
+        Args:
+            function: changes the weights in place. It is called without gradients at the end of
+                every step, and whenever ``drain`` or ``average_parameters`` has mixed them.
+
+        Returns:
+            A handle whose ``remove()`` ends the calls.
+
+        Example:
+            >>> rows = torch.nn.Embedding(5, 3).weight
+            >>> optimizer = hvd.DistributedOptimizer(torch.optim.SGD([rows], lr=0.1))
+            >>> handle = optimizer.gossip.after_mixing(lambda: rows.div_(rows.norm(2, 1, True)))
+            >>> optimizer.step()
+            >>> round(rows[0].norm().item(), 4)
+            1.0
+        """
+        return self._training.projections.add(function)
 
     def trains(self, parameter: torch.Tensor) -> bool:
         """Whether this parameter is gossiped.
@@ -157,6 +183,8 @@ class TorchGossip(Gossip):
             >>> optimizer.gossip.round
             0
         """
+        self._model.session.require_abort("gossip.load_state_dict")
+        self._training.parameters.cut_as(state.get("layout") if isinstance(state, Mapping) else "")
         super().load_state_dict(_arrays_as(_bytes_of, state))
 
     def _unflatten(self) -> None:

@@ -10,19 +10,33 @@ from typing import Any
 import torch
 
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.buffer.blocks import Segments, blocks_of, layout_of
+from gossip_hvd.buffer.blocks import (
+    BlockFinder,
+    Segments,
+    blocks_of,
+    blocks_of_whole_names,
+    layout_of,
+)
 from gossip_hvd.buffer.layout import Layout
+from gossip_hvd.engine.state import fingerprint
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.failures.deadlock import RETRAINING
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.torch.training.bundles import Named
 from gossip_hvd.torch.training.card import memory_for
 from gossip_hvd.torch.training.history import history_of
-from gossip_hvd.torch.training.memory import field_of, require_apart
+from gossip_hvd.torch.training.memory import COMPLEX, NAMES, field_of, require_apart
 from gossip_hvd.torch.training.shared_cards import require_own_cards
 from gossip_hvd.torch.training.weak import weakly
+from gossip_hvd.torch.training.weight_copies import MemoryWithCopies, WeightCopies, with_copies
 
 SAMPLED, VALUES = 4, 64
 """How many parameters show a load, from the first layer to the last, and how much of each."""
+
+NAMED = 6
+"""How many parameters an error names."""
+
+SAME_LAYERS = "Freeze and unfreeze the same ones on all ranks: hvd.broadcast_object your choice."
 
 
 class TrainedParameters:
@@ -33,6 +47,9 @@ class TrainedParameters:
         offered: all names that the user gave, also of parameters that the optimizer may yet get.
         known: ids of all parameters that it trains, and of those that another one has taken over.
         exchanged: those that required a gradient when the engine was built.
+        resting: whether there are none; then steps make no rounds.
+        copies: those that the optimizer keeps of them.
+        of_fields: for every field of the layout, the parameter that it holds or is a copy of.
         polling: by a parameter's id, the hook that moves the exchange, with ``progress="hooks"``.
         state_loaded: whether the program has loaded a state of the optimizer since ``notice_load``.
     """
@@ -45,8 +62,9 @@ class TrainedParameters:
         optimizer: torch.optim.Optimizer,
         named: Sequence[Named],
         segments: Segments,
+        copies: WeightCopies,
     ) -> None:
-        self._model, self._segments = model, segments
+        self._model, self._segments, self.copies = model, segments, copies
         self._history = functools.partial(history_of, weakref.ref(optimizer))
         self.names = {p: name for name, p in named}
         require_own_cards(model.session, self.names, world=model.delegated)
@@ -54,38 +72,80 @@ class TrainedParameters:
         self.polling: dict[int, Any] = {}
 
     def layout(self) -> Layout:
-        """Order and segments of the parameters that require gradients now."""
-        fields = [field_of(name, p) for p, name in self.names.items() if p.requires_grad]
+        """Order and segments of the parameters that require gradients now, and of their copies."""
+        return with_copies(self._cut(blocks_of), self.copies.of(self._laid_out()))
+
+    def _cut(self, finder: BlockFinder) -> Layout:
+        fields = [field_of(name, p) for name, p in self._laid_out().items()]
         if not fields:
-            raise ConfigError("no parameter of this optimizer requires a gradient.")
-        finder = None if fields[0].name.startswith("allreduce.noname") else blocks_of
-        return layout_of(fields, self._segments, finder)
+            raise ConfigError("no parameter of this optimizer can have a gradient.")
+        unnamed = fields[0].name.startswith("allreduce.noname")
+        return layout_of(fields, self._segments, None if unnamed else finder)
+
+    def _laid_out(self) -> dict[str, torch.Tensor]:
+        """Those that are trained; while none is, all that could be, since an engine needs some."""
+        trained = {name: p for p, name in self.names.items() if p.requires_grad}
+        return trained or {n: p for p, n in self.names.items() if p.dtype in (*NAMES, *COMPLEX)}
 
     def build(self, layout: Layout) -> None:
         """Make memory and engine for the parameters of a layout."""
-        model, by_name = self._model, {n: p for p, n in self.names.items() if p.requires_grad}
-        parameters = [by_name[field.name] for field in layout.fields]
+        model, by_name = self._model, self._laid_out()
+        names, copies = [field.name for field in layout.fields], self.copies.of(by_name)
+        tensors = [copies[n].tensor if n in copies else by_name[n] for n in names]
         if len(model.session.cluster.nodes) > 1 and model.method.name not in ("allreduce", "none"):
-            require_apart([field.name for field in layout.fields], parameters)
-        memory = memory_for(model.method, layout, parameters, model.slots, self._history)
-        model.build(layout, memory)
+            require_apart(names, tensors)
+        held = (layout, tensors, model.slots, self._history)
+        sent = [copies[n] for n in names if n in copies]
+        model.build(
+            layout, MemoryWithCopies(*held, sent) if sent else memory_for(model.method, *held)
+        )
         self._unfrozen = [p.requires_grad for p in self.names]
-        self.exchanged = set(parameters)
+        self._lacks_copies = len(sent) < len(copies)
+        self.of_fields = [copies[n].parameter if n in copies else by_name[n] for n in names]
+        parameters = [by_name[n] for n in names if n in by_name]
+        self.exchanged = {p for p in parameters if p.requires_grad}
+        self.resting = not self.exchanged
         places = {(len(parameters) - 1) * i // (SAMPLED - 1) for i in range(SAMPLED)}
         self._sampled, self.state_loaded = [parameters[i] for i in sorted(places)], False
         self.remember()
-        for p in parameters if model.options.progress == "hooks" else ():
+        for p in self.exchanged if model.options.progress == "hooks" else ():
             if id(p) not in self.polling:
                 self.polling[id(p)] = p.register_post_accumulate_grad_hook(weakly(self._poll))  # type: ignore[no-untyped-call]
 
     def rebuild(self) -> None:
         """Make the engine anew if parameters were added, frozen or unfrozen; on all ranks."""
-        if self._unfrozen == [p.requires_grad for p in self.names]:
+        if self._unfrozen == [p.requires_grad for p in self.names] and not self._lacks_copies:
             return
         self._model.drain()
         facts = {f"parameter {n!r}": p.requires_grad for p, n in self.names.items()}
-        require_agreement(self._model.session.world, "parameters that require gradients", facts)
+        require_agreement(self._model.session.world, self._changes(), facts, SAME_LAYERS)
         self.build(self.layout())
+
+    def _changes(self) -> str:
+        """What this rank has frozen and unfrozen, for the error if others have not."""
+        changed = [
+            f"{'trains' if p.requires_grad else 'freezes'} {name!r}"
+            for p, name in self.names.items()
+            if p.requires_grad != (p in self.exchanged)
+        ]
+        more = f" and {len(changed) - NAMED} more" if len(changed) > NAMED else ""
+        listed = ", ".join(changed[:NAMED]) or "trains the same"
+        return f"{RETRAINING} (rank {self._model.session.world.rank} now {listed}{more})"
+
+    def cut_as(self, saved: object) -> None:
+        """Take the layout with this fingerprint, if a version has cut this model so; on all ranks.
+
+        Older segments stay, so the run goes on as it would have. The optimizer's copies of the
+        weights are added by the next ``rebuild``.
+        """
+        model, found = self._model, None
+        if isinstance(saved, str) and saved != fingerprint(model.engine.seat.layout):
+            known = (self.layout(), self._cut(blocks_of_whole_names))
+            found = next((layout for layout in known if fingerprint(layout) == saved), None)
+        every = model.session.world.allgather(str(found and saved).encode(), "load_state_dict")
+        if found is not None and len(set(every)) == 1:
+            model.run(model.engine.discard())
+            self.build(found)
 
     def add(self, new: Sequence[torch.Tensor]) -> list[Named]:
         """Name more parameters; they are exchanged from the next ``rebuild`` on."""
@@ -93,6 +153,7 @@ class TrainedParameters:
         named = [(names.get(id(p), f"added.{i}"), p) for i, p in enumerate(new, len(self.names))]
         self.names.update((p, name) for name, p in named)
         self.known.update(map(id, new))
+        self.copies.find()
         return named
 
     def drop(self, ids: set[int]) -> None:

@@ -12,7 +12,7 @@ reduction before the others have confirmed that they know (see ``joining``).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -22,6 +22,7 @@ from gossip_hvd.methods.plan import MOMENTUM, VARIANCE
 from gossip_hvd.torch.operations.handles import begin
 from gossip_hvd.torch.operations.process_sets import node_process_set
 from gossip_hvd.torch.operations.state import broadcast_state
+from gossip_hvd.torch.training.parameters import TrainedParameters
 
 STEPPED, SKIPPED, UNUSED = range(3)
 """What became of a gradient: a step; a skipped step, whose round is run; nothing so far."""
@@ -32,7 +33,7 @@ class Shadows:
 
     Args:
         model: runs the rounds.
-        names: of the parameters that are trained now.
+        parameters: those that are trained.
         optimizer: gives its optimizer.
 
     Attributes:
@@ -46,10 +47,10 @@ class Shadows:
     def __init__(
         self,
         model: Model,
-        names: Mapping[torch.Tensor, str],
+        parameters: TrainedParameters,
         optimizer: Callable[[], torch.optim.Optimizer | None],
     ) -> None:
-        self._model, self._found, self._names = model, optimizer, names
+        self._model, self._found, self._parameters = model, optimizer, parameters
         self.following = self.overdue = self.pending = self.copying = False
         self.leader: int | None = None
 
@@ -86,7 +87,7 @@ class Shadows:
         busy = [rank for rank, gone in zip(ranks, joined, strict=True) if not gone]
         before, self.leader = self.leader, busy[0] if busy else None
         if self.leader is not None:
-            rates = [float(group.get("lr", 0.0)) for group in self._optimizer().param_groups]
+            rates = [float(group.get("lr") or 0.0) for group in self._optimizer().param_groups]
             first, *rates = self._told([float(overdue), *rates])
             self.overdue = bool(first)
             self._set_rates(rates)
@@ -111,7 +112,7 @@ class Shadows:
             if self.following:
                 self._model.before_step()
             self.equalize(self.leader, node_process_set())
-            if {MOMENTUM, VARIANCE} & {*self._model.slots}:
+            if {MOMENTUM, VARIANCE} & {*self._model.slots} or self._parameters.copies.keys:
                 self._take_state(self.leader)
         return what
 
@@ -124,12 +125,6 @@ class Shadows:
         if heard == SKIPPED and self._model.run_overdue(surely_skipped=True):
             self._model.count_step()
         return heard
-
-    def follow(self) -> None:
-        """Do what the leader does after a reduction."""
-        if self.skip(UNUSED) == STEPPED:
-            self._model.after_step()
-            self._model.count_step()
 
     def part(self, last: int) -> None:
         """All ranks have joined: take the state of the last one of this node, and copy no more."""
@@ -149,7 +144,7 @@ class Shadows:
         key = self._model.key
         begun = [
             begin("broadcast", [p], f"{key}.{name}", members, inplace=True, root=root)
-            for p, name in self._names.items()
+            for p, name in self._parameters.names.items()
         ]
         for handle in begun:
             handle.synchronize()
@@ -182,5 +177,5 @@ class Shadows:
         for group, rate in zip(self._optimizer().param_groups, rates, strict=True):
             if isinstance(group.get("lr"), torch.Tensor):
                 group["lr"].fill_(rate)
-            elif "lr" in group:
+            elif group.get("lr") is not None:
                 group["lr"] = rate

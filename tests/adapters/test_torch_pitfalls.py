@@ -1,0 +1,254 @@
+"""Programs that are right with all-reduce, and need care where nodes mix their weights."""
+
+from __future__ import annotations
+
+import tempfile
+from typing import Any
+from unittest import mock
+
+import pytest
+import torch
+from academic import assert_nodes_equal, vector
+from rank import Rank
+from ranks import Job, on_ranks
+from test_torch_notices import logged
+from torch import nn
+from torch.nn.utils import prune
+
+import gossip_hvd.torch as hvd
+from gossip_hvd.buffer.blocks import blocks_of, blocks_of_whole_names
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.torch import averaging
+from gossip_hvd.torch.training import parameters
+
+JOBS = [Job(2), Job(3, "node", 2)]
+
+
+def layers() -> Any:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 3))
+
+
+def wrapped(model: nn.Module, **options: Any) -> Any:
+    sgd = torch.optim.SGD(model.parameters(), lr=0.1)
+    return hvd.DistributedOptimizer(sgd, model.named_parameters(), **options)
+
+
+def backward(model: nn.Module) -> None:
+    x = torch.randn(4, generator=torch.Generator().manual_seed(hvd.rank()))
+    nn.functional.cross_entropy(model(x), torch.tensor(hvd.rank() % 2)).backward()
+
+
+def train(model: nn.Module, *optimizers: Any, steps: int = 3, passes: int = 1) -> None:
+    for _ in range(steps):
+        model.zero_grad()
+        for _ in range(passes):
+            backward(model)
+        for optimizer in optimizers:
+            optimizer.step()
+
+
+def count(lines: list[tuple[str, str]], text: str) -> int:
+    return sum(text in line for _, line in lines)
+
+
+# The mean of two valid values --------------------------------------------------------------------
+
+
+@on_ranks(JOBS)
+def test_rows_keep_their_length_after_every_kind_of_mixing(me: Rank) -> None:
+    for options in ({}, {"timing": "awc"}, {"method": "allreduce"}):
+        model = layers()
+        optimizer, rows = wrapped(model, **options), model[1].weight
+        handle = optimizer.gossip.after_mixing(lambda w=rows: w.div_(w.norm(2, 1, True)))
+        for mix in (lambda: None, optimizer.gossip.drain, optimizer.gossip.average_parameters):
+            train(model, optimizer)
+            mix()
+            torch.testing.assert_close(rows.norm(2, 1), torch.ones(3))
+        written = rows._version
+        for _ in range(2):
+            backward(model)
+        assert rows._version == written
+        train(model, optimizer, steps=1 + me.rank)
+        hvd.join()
+        torch.testing.assert_close(rows.norm(2, 1), torch.ones(3))
+        handle.remove()
+        train(model, optimizer)
+        assert not torch.allclose(rows.norm(2, 1), torch.ones(3))
+
+
+@on_ranks([Job(2)])
+def test_different_pruning_masks_are_not_averaged(me: Rank) -> None:
+    model = layers()
+    prune.custom_from_mask(model[0], "weight", torch.eye(4).roll(me.rank, 0))
+    train(model, wrapped(model))
+    for buffers in (False, True):
+        with pytest.raises(ConfigError, match=r"differ in the mask '0\.weight_mask'"):
+            hvd.average_parameters(model, buffers=buffers)
+    hvd.broadcast_parameters(model.named_buffers(), root_rank=0)
+    hvd.average_parameters(model, buffers=True)
+    assert torch.equal(model[0].weight_mask, torch.eye(4))
+
+
+@on_ranks(JOBS)
+def test_a_bias_of_minus_infinity_stays_on_every_wire(me: Rank) -> None:
+    for timing in ("atc", "awc"):
+        for wire in (None, "bfloat16", "float16", "int8", "int4"):
+            model = layers()
+            model[1].bias.data[2] = -torch.inf
+            optimizer = wrapped(model, timing=timing, wire_dtype=wire, nan_policy="ignore")
+            train(model, optimizer)
+            backward(model)
+            optimizer.zero_grad()  # This round runs on a copy, and the weights change meanwhile.
+            model[1].bias.data[0] += 1
+            train(model, optimizer, steps=1)
+            assert optimizer.gossip.consensus_distance() < 1
+            hvd.average_parameters(model)
+            assert model[1].bias[2] == -torch.inf, (timing, wire)
+            assert vector(model)[:-1].isfinite().all(), (timing, wire)
+
+
+# More work than was meant ------------------------------------------------------------------------
+
+
+@on_ranks([Job(2)])
+def test_frozen_weights_are_sent_only_if_they_differ(me: Rank) -> None:
+    model = layers()
+    model[0].requires_grad_(False).bias.fill_(me.rank)
+    train(model, optimizer := wrapped(model))
+    spy = mock.patch.object(averaging, "_average", wraps=averaging._average)
+    with spy as sent, logged() as lines:
+        hvd.average_parameters(model)
+    assert optimizer.gossip.consensus_distance() == 0
+    assert sent.call_count == 1
+    assert model[0].bias.tolist() == [0.5] * 4
+    assert count(lines, "are not sent") == (me.rank == 0)
+
+
+@on_ranks([Job(2)])
+def test_several_rounds_in_every_step_are_told_once(me: Rank) -> None:
+    for declared, passes, told in ((1, [2] * 7, 1), (2, [2] * 4, 0), (1, [4, 1, 2, 2, 1, 2], 0)):
+        model = layers()
+        optimizer = wrapped(model, backward_passes_per_step=declared)
+        with logged() as lines:
+            for number in passes:
+                train(model, optimizer, steps=1, passes=number)
+        assert count(lines, "backward_passes_per_step=2") == told * (me.rank == 0)
+
+
+@pytest.mark.slow
+@on_ranks([Job(2)])
+def test_ddp_around_a_gossiped_model_is_told_once(me: Rank) -> None:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        mock.patch.dict("os.environ", GLOO_SOCKET_IFNAME="lo"),
+        mock.patch("sys.excepthook"),  # PyTorch replaces it.
+    ):
+        store = f"file://{me.gather(folder)[0]}/store"
+        torch.distributed.init_process_group("gloo", store, rank=me.rank, world_size=2)
+        model, other = layers(), layers()
+        optimizer, both = wrapped(model), nn.parallel.DistributedDataParallel(model)
+        with logged() as lines:
+            train(other, wrapped(other))
+            train(both, optimizer)
+        del both
+        torch.distributed.destroy_process_group()
+        me.settle()
+    assert count(lines, "'0.weight' lies in a DistributedDataParallel") == (me.rank == 0)
+
+
+# Optimizers --------------------------------------------------------------------------------------
+
+
+class WithoutRate(torch.optim.Optimizer):
+    def __init__(self, params: Any) -> None:
+        super().__init__(params, {"lr": None})
+
+    def step(self, closure: Any = None) -> None:
+        for p in self.param_groups[0]["params"]:
+            p.data -= 0.1 * p.grad
+
+
+@on_ranks(JOBS)
+def test_an_optimizer_needs_no_learning_rate_unless_the_method_does(me: Rank) -> None:
+    model = layers()
+    optimizer = hvd.DistributedOptimizer(WithoutRate(model.parameters()))
+    train(model, optimizer, steps=1 + me.rank)
+    hvd.join()
+    assert_nodes_equal(me, model)
+    assert optimizer.param_groups[0]["lr"] is None
+    optimizer = hvd.DistributedOptimizer(WithoutRate(model.parameters()), method="slowmo")
+    with pytest.raises(ConfigError, match=r"'slowmo'.*lr=None"):
+        train(model, optimizer)
+
+
+@on_ranks(JOBS)
+def test_an_optimizer_rests_while_all_its_parameters_are_frozen(me: Rank) -> None:
+    methods = ({"method": name} for name in ("sgp", "slowmo", "allreduce"))
+    for options in ({"timing": "awc", "progress": "hooks"}, *methods):
+        model = layers()
+        model[0].requires_grad_(False)
+        encoder, head = wrapped(model[0], **options), wrapped(model[1], **options)
+        for trained in (False, True, False, True):
+            model[0].requires_grad_(trained)
+            before, rounds = vector(model[0]).clone(), encoder.gossip.round
+            train(model, encoder, head, steps=1)
+            if me.rank:
+                encoder.step()
+            hvd.join()
+            assert torch.equal(vector(model[0]), before) != trained, options
+            assert encoder.gossip.round == rounds + 2 * trained
+            assert_nodes_equal(me, model)
+
+
+@on_ranks(JOBS)
+def test_groups_may_name_a_backbone_that_is_not_trained(me: Rank) -> None:
+    model, plain = layers(), layers()
+    train(model, wrapped(model[1], groups=[model.parameters(), [plain[0].bias]]))
+    train(plain, wrapped(plain[1]))
+    torch.testing.assert_close(vector(model), vector(plain))
+
+
+@on_ranks([Job(2)], bare=True)
+def test_an_optimizer_of_an_ended_job_takes_part_only_if_wrapped_again(me: Rank) -> None:
+    hvd.init(node_size=2)
+    model, other = layers(), layers()
+    train(model, old := wrapped(model))
+    hvd.shutdown()
+    assert old.gossip.bytes_sent == 0
+    hvd.init(node_size=1)
+    if me.rank:
+        backward(model)
+    train(other, new := wrapped(other), steps=1 + me.rank)
+    hvd.join()
+    assert new.gossip.round == 2
+    with pytest.raises(ConfigError, match=r"job that hvd\.shutdown\(\) has ended"):
+        old.step()
+    train(model, hvd.DistributedOptimizer(old))
+    assert old.gossip.round == 3
+
+
+# Names -------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("prefix", ["_orig_mod.", "module.net.", "0.", "nets.0."])
+@pytest.mark.parametrize("model", ["a.w a.b c.w", "w b", "in.w h.0.w h.0.b h.1.w n.w out.w"])
+def test_a_common_prefix_changes_no_block(prefix: str, model: str) -> None:
+    inside = blocks_of([prefix + name for name in model.split()]).values()
+    assert [block.removeprefix(prefix) for block in inside] == [*blocks_of(model.split()).values()]
+
+
+@on_ranks([Job(2), Job(3)])
+def test_a_state_with_the_older_segments_goes_on_bit_by_bit(me: Rank) -> None:
+    old, new = (nn.Sequential() for _ in range(2))
+    old.net, new.net = nn.Linear(4, 3), nn.Linear(4, 3)
+    with mock.patch.object(parameters, "blocks_of", blocks_of_whole_names):
+        first = wrapped(old, timing="awc")
+    second = wrapped(new, timing="awc")
+    assert [len(one.gossip.layout.segments) for one in (first, second)] == [1, 2]
+    train(old, first)
+    new.load_state_dict(old.state_dict())
+    second.gossip.load_state_dict(first.gossip.state_dict())
+    train(old, first)
+    train(new, second)
+    assert torch.equal(vector(old), vector(new))
