@@ -25,7 +25,7 @@ from gossip_hvd.checkpoint.content import Content, Tensor
 from gossip_hvd.checkpoint.folder import name_of
 from gossip_hvd.checkpoint.job import Party, newest, save, state_of
 from gossip_hvd.checkpoint.manifest import Manifest
-from gossip_hvd.checkpoint.tensors import Kind
+from gossip_hvd.checkpoint.tensors import TensorKind
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.trees import flatten, unflatten
@@ -56,7 +56,9 @@ def content(number: int) -> Callable[[], Content]:
     tree, named = flatten(arrays, (np.ndarray,))
     kinds = {np.dtype(np.float32): "F32", np.dtype(np.int64): "I64"}
     made = [
-        Tensor(Kind(kinds[n.tensor.dtype], n.tensor.shape), n.tensor.reshape(-1).view(np.uint8))
+        Tensor(
+            TensorKind(kinds[n.tensor.dtype], n.tensor.shape), n.tensor.reshape(-1).view(np.uint8)
+        )
         for n in named
     ]
     return lambda: Content(tree, [n.name for n in named], made)

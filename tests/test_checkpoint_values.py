@@ -27,7 +27,9 @@ DTYPES = {"BOOL": "bool", "I8": "int8", "I64": "int64", "F64": "float64", "C128"
 NAMES = {dtype: name for name, dtype in DTYPES.items()}
 ARRAYS = Format(
     (np.ndarray,),
-    lambda a, _: Tensor(tensors.Kind(NAMES[a.dtype.name], a.shape), a.reshape(-1).view(np.uint8)),
+    lambda a, _: Tensor(
+        tensors.TensorKind(NAMES[a.dtype.name], a.shape), a.reshape(-1).view(np.uint8)
+    ),
     lambda t: t.data.view(DTYPES[t.kind.dtype]).reshape(t.kind.shape),
 )
 

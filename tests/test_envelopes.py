@@ -22,7 +22,7 @@ from gossip_hvd.collectives.encoding import (
     encode,
 )
 from gossip_hvd.collectives.inline import is_small, nbytes, packed
-from gossip_hvd.collectives.joining import Follow, Joined, Report
+from gossip_hvd.collectives.joining import Follow, Joined, StepReport
 from gossip_hvd.collectives.request import KINDS, OPS, Request, Response
 from gossip_hvd.errors import ProtocolError
 
@@ -66,12 +66,12 @@ def requests(draw: st.DrawFn) -> Request:
 
 
 keys = st.lists(names, max_size=3).map(tuple)
-reports = st.builds(Report, numbers, keys, numbers, numbers)
+reports = st.builds(StepReport, numbers, keys, numbers, numbers)
 notices = st.builds(Joined, numbers, numbers) | st.builds(Follow, names)
 
 
 @given(st.lists(requests() | reports, max_size=4))
-def test_requests_are_read_as_they_were_written(written: list[Request | Report]) -> None:
+def test_requests_are_read_as_they_were_written(written: list[Request | StepReport]) -> None:
     read = decode_requests(SENDER, encode(written))
     assert read == written
     assert [*map(type, read)] == [*map(type, written)]
@@ -149,7 +149,7 @@ messages = (
 )
 
 
-def as_sent_by(one: Request | Report, rank: int) -> Request | Report:
+def as_sent_by(one: Request | StepReport, rank: int) -> Request | StepReport:
     """The same request from another rank. Only the root of a broadcast sends values."""
     if isinstance(one, Request) and one.kind == "broadcast" and rank == one.root and is_small(one):
         return one._replace(values=bytes(sum(nbytes(one))))

@@ -17,7 +17,7 @@ from gossip_hvd.collectives.encoding import (
 )
 from gossip_hvd.collectives.executor import Executor
 from gossip_hvd.collectives.inline import deliver, is_small, nbytes, packed
-from gossip_hvd.collectives.joining import Follow, Joined, Report, Steps
+from gossip_hvd.collectives.joining import Follow, Joined, StepCounter, StepReport
 from gossip_hvd.collectives.request import OPS, Request, Response
 
 
@@ -160,7 +160,7 @@ def followed(coordinator: Coordinator, rank: int) -> list[str]:
 
 
 def test_a_rank_that_has_joined_follows_every_step_of_the_others() -> None:
-    steps = [Steps() for _ in range(3)]
+    steps = [StepCounter() for _ in range(3)]
     coordinator = Coordinator(3, limit=10)
     for rank, count in enumerate((2, 3, 3)):
         for i in range(count):
@@ -188,7 +188,7 @@ def test_a_rank_that_has_joined_follows_every_step_of_the_others() -> None:
 
 
 def test_a_report_of_an_earlier_join_does_not_confirm_a_later_one() -> None:
-    steps = [Steps() for _ in range(2)]
+    steps = [StepCounter() for _ in range(2)]
     coordinator = Coordinator(2, limit=10)
     coordinator.announce(0, [steps[0].report(), JOIN], 0)
     late = steps[1].confirm(Joined(0, 0))
@@ -199,7 +199,7 @@ def test_a_report_of_an_earlier_join_does_not_confirm_a_later_one() -> None:
     coordinator.announce(1, [late], 0)
     coordinator.announce(0, [steps[0].report(), JOIN], 0)
     steps[1].add("d")
-    coordinator.announce(1, [Report(1, ("d",), 0, 1)], 0)
+    coordinator.announce(1, [StepReport(1, ("d",), 0, 1)], 0)
     assert followed(coordinator, 0) == [], (
         "rank 0 must not follow before rank 1 knows that it has joined"
     )

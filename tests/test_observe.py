@@ -21,7 +21,7 @@ from gossip_hvd.methods import Crossover, GossipPGA, Method
 from gossip_hvd.methods.plan import Round, Stage
 from gossip_hvd.observe.account import Account
 from gossip_hvd.observe.clocks import Bounds
-from gossip_hvd.observe.consensus import Samples
+from gossip_hvd.observe.consensus import WeightSamples
 from gossip_hvd.observe.entries import facts_of_round, facts_of_step
 from gossip_hvd.observe.lines import Lines, RunError, path_of, read_lines
 from gossip_hvd.observe.observation import Wanted
@@ -266,7 +266,7 @@ def test_the_consensus_distance_is_estimated_from_a_sample(
     nodes = simulation.nodes().astype(np.float64)
     exact = np.sqrt(np.square(nodes - nodes.mean(axis=0)).sum(axis=1).mean())
     board = Switchboard(4)
-    samples = [Samples(board.wire(e.seat.rank), e.seat, 1) for e in simulation.engines]
+    samples = [WeightSamples(board.wire(e.seat.rank), e.seat, 1) for e in simulation.engines]
     for one in samples:
         one.take(1, 50)
     found = [estimate for _ in range(100) for one in samples for estimate in one.poll()]

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from gossip_hvd.cli import main
 from gossip_hvd.failures.events import Event, Recorder
 from gossip_hvd.failures.memberships import Change, read_changes, write_change
-from gossip_hvd.failures.postmortem import Report, as_json, as_text, examine
+from gossip_hvd.failures.postmortem import Postmortem, as_json, as_text, examine
 from gossip_hvd.failures.record import (
     Record,
     RecordError,
@@ -335,4 +335,4 @@ def test_a_postmortem_without_records_says_that_the_job_continued(tmp_path: Path
 def test_any_line_is_a_change_or_is_left_out(tmp_path: Path, line: str) -> None:
     (tmp_path / "members00000.jsonl").write_text(line, errors="replace")
     for change in read_changes(tmp_path):
-        as_text(Report(-1, "", "", {}, (), (), (change,)))
+        as_text(Postmortem(-1, "", "", {}, (), (), (change,)))

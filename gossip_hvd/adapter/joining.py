@@ -163,6 +163,7 @@ class Joining:
                 raise NoJobError(membership.failure)
             connected, others = lasting.connector.connect(), membership.others
             oldest = min(others.ranks, default=-1)
+            # Ask the oldest rank for the state; again, if it is lost.
             if first and oldest != asked and oldest in lasting.links.peers:
                 lasting.states.send(oldest, b"")
                 asked = oldest
@@ -172,6 +173,7 @@ class Joining:
                     lasting.states.send(sibling, data)
                 commit = self._take_over(self._serializer.load(data))
                 has_state = True
+            # Ready to be voted in, once connected and loaded.
             membership.prepare(others.number if connected and has_state else -1, commit)
             yield Facts(
                 f"rank {self._me} waits to join at a commit of rank {oldest}: do the others call "

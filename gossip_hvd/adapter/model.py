@@ -234,6 +234,7 @@ class Model:
                 "Restore a checkpoint in a new job, or end this one."
             ) from self._broken
         steps = self.session.across_losses(steps)
+        # Wait: first for an operation that was interrupted.
         number = self.engine.number
         since = time.monotonic() if self._first else 0.0
         before, self._unfinished = self._unfinished, None
@@ -242,6 +243,7 @@ class Model:
             if operation is not None:
                 self._drive(operation)
         self._record.mark("leave", number=self.engine.number)
+        # Tell observers and the user what has run.
         if self.session.observation is not None:
             self.session.observation.ran(self.engine)
         # "allreduce" keeps replicas equal, and with "none" the user wants them to differ.

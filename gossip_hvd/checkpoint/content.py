@@ -17,7 +17,7 @@ from gossip_hvd import plain
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.checkpoint import tensors
 from gossip_hvd.checkpoint.folder import Reader
-from gossip_hvd.checkpoint.tensors import Header, Kind
+from gossip_hvd.checkpoint.tensors import Header, TensorKind
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.kinds import COMMON, Kinds
 from gossip_hvd.trees import tensors_in, unflatten
@@ -35,7 +35,7 @@ class Tensor:
         data: the bytes of its values.
     """
 
-    kind: Kind
+    kind: TensorKind
     data: Bytes
 
 
@@ -66,7 +66,7 @@ class Content:
             self,
             tree={"json": len(self.tensors)},
             names=[*self.names, "tree.json"],
-            tensors=[*self.tensors, Tensor(Kind("U8", text.shape), text)],
+            tensors=[*self.tensors, Tensor(TensorKind("U8", text.shape), text)],
         )
 
     def require_in(self, reader: Reader, place: int) -> None:
@@ -83,14 +83,14 @@ class Content:
 
 def lay_out(ranks: Sequence[tuple[str, list[Any]]]) -> tuple[Header, list[dict[int, str]]]:
     """The header of a node's file, and the name of every tensor that each rank writes into it."""
-    kinds: dict[str, Kind] = {}
-    known: dict[tuple[str, Kind], str] = {}
+    kinds: dict[str, TensorKind] = {}
+    known: dict[tuple[str, TensorKind], str] = {}
     places: list[dict[int, str]] = []
     texts = {}
     for place, (tree, listed) in enumerate(ranks):
         used, own = [], {}
         for i, (name, dtype, shape, digest) in enumerate(listed):
-            kind = Kind(dtype, tuple(shape))
+            kind = TensorKind(dtype, tuple(shape))
             file_name = known.get((digest, kind)) if digest else None
             if file_name is None:
                 file_name = name if place == 0 else f"rank{place}/{name}"

@@ -11,7 +11,7 @@ import numpy as np
 
 from gossip_hvd.checkpoint.content import Tensor
 from gossip_hvd.checkpoint.format import Format
-from gossip_hvd.checkpoint.tensors import Kind
+from gossip_hvd.checkpoint.tensors import TensorKind
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.trees import unflatten
 
@@ -71,7 +71,7 @@ class StateSerializer:
         earlier, self._large = iter(self._large), []
         tensors = []
         for shape, dtype in header["tensors"]:
-            kind = Kind(dtype, tuple(shape))
+            kind = TensorKind(dtype, tuple(shape))
             if kind.nbytes >= LARGE and not header["whole"]:
                 tensor = next(earlier)
             else:

@@ -37,7 +37,7 @@ PAIRS = "complex128:"
 
 
 @dataclass(frozen=True)
-class Kind:
+class TensorKind:
     """A tensor's dtype and shape.
 
     Attributes:
@@ -63,7 +63,7 @@ class Place:
         start: offset of its first byte in the file.
     """
 
-    kind: Kind
+    kind: TensorKind
     start: int
 
 
@@ -84,7 +84,7 @@ class Header:
     nbytes: int
 
 
-def lay_out(kinds: Iterable[tuple[str, Kind]], texts: Mapping[str, str]) -> Header:
+def lay_out(kinds: Iterable[tuple[str, TensorKind]], texts: Mapping[str, str]) -> Header:
     """Make the header of a file that has these tensors one after the other, without gaps.
 
     Raises:
@@ -156,7 +156,7 @@ def parse(data: bytes, nbytes: int) -> Header:
     for name, entry in entries.items():
         kind = _kind(entry)
         if PAIRS + name in texts:
-            kind = Kind("C128", kind.shape[:-1])
+            kind = TensorKind("C128", kind.shape[:-1])
         offsets = [end - len(data), end - len(data) + kind.nbytes]
         if entry["data_offsets"] != offsets:
             raise CheckpointError(f"the header's tensors leave gaps or overlap, at {name[:80]!r}.")
@@ -167,7 +167,7 @@ def parse(data: bytes, nbytes: int) -> Header:
     return Header(texts, places, data, nbytes)
 
 
-def _kind(entry: Any) -> Kind:
+def _kind(entry: Any) -> TensorKind:
     if not isinstance(entry, dict) or set(entry) != {"dtype", "shape", "data_offsets"}:
         raise CheckpointError("the header has an entry that is not a tensor.")
     dtype, shape = entry["dtype"], entry["shape"]
@@ -176,7 +176,7 @@ def _kind(entry: Any) -> Kind:
     short = isinstance(shape, list) and len(shape) <= MOST_DIMENSIONS
     if not short or not all(type(n) is int and 0 <= n < 1 << 48 for n in shape):
         raise CheckpointError("the header has a tensor without a valid shape.")
-    return Kind(dtype, tuple(shape))
+    return TensorKind(dtype, tuple(shape))
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

@@ -10,7 +10,7 @@ from collections import deque
 
 from gossip_hvd.collectives.coordinator import Coordinator
 from gossip_hvd.collectives.encoding import decode_requests, decode_responses, encode
-from gossip_hvd.collectives.joining import Notice, Report
+from gossip_hvd.collectives.joining import Notice, StepReport
 from gossip_hvd.collectives.request import Request, Response
 from gossip_hvd.failures import output
 from gossip_hvd.failures.watch import Watch
@@ -31,7 +31,7 @@ class Channel:
     """
 
     def __init__(self, world: World, watch: Watch) -> None:
-        self.new: deque[Request | Report] = deque()
+        self.new: deque[Request | StepReport] = deque()
         self.coordinator: Coordinator | None = None
         self._watch, self._looked = watch, -1.0
         self._post: Post = world.post()

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from gossip_hvd.collectives.inline import answered
-from gossip_hvd.collectives.joining import Joining, Notice, Report
+from gossip_hvd.collectives.joining import JoinedRanks, Notice, StepReport
 from gossip_hvd.collectives.request import Request, Response, agreed
 
 SHUT_DOWN = (
@@ -63,7 +63,7 @@ class Coordinator:
         self.warnings: list[str] = []
         self._limit, self._warn, self._known = limit, warn, known
         self._waiting: dict[Key, _Waiting] = {}
-        self._joining = Joining(size)
+        self._joining = JoinedRanks(size)
         self._gone: set[int] = set()
         self._failed: dict[tuple[int, Key], str] = {}
         self._next_set = 1
@@ -74,7 +74,7 @@ class Coordinator:
         """Whether no operation waits for ranks."""
         return not self._waiting
 
-    def announce(self, rank: int, requests: Sequence[Request | Report], now: float) -> None:
+    def announce(self, rank: int, requests: Sequence[Request | StepReport], now: float) -> None:
         """Add the requests and reports of ``rank``.
 
         Args:
@@ -83,7 +83,7 @@ class Coordinator:
             now: seconds on any clock.
         """
         for request in requests:
-            if isinstance(request, Report):
+            if isinstance(request, StepReport):
                 self._joining.add(rank, request)
                 self._lead()
             elif request.kind == "join":

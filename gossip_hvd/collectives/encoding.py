@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, TypeVar, get_args, get_type_hints
 
 from gossip_hvd import plain
 from gossip_hvd.collectives.inline import is_small, nbytes
-from gossip_hvd.collectives.joining import Follow, Joined, Notice, Report
+from gossip_hvd.collectives.joining import Follow, Joined, Notice, StepReport
 from gossip_hvd.collectives.request import KINDS, OPS, Request, Response
 from gossip_hvd.errors import ProtocolError
 
@@ -41,7 +41,7 @@ APART = ("name", "order", "values")
 T = TypeVar("T")
 
 
-def encode(items: Sequence[Request | Report | Response | Notice]) -> bytes:
+def encode(items: Sequence[Request | StepReport | Response | Notice]) -> bytes:
     """One message with all these items."""
     heads, bodies, texts = [COUNT.pack(len(items))], [], []
     for one in items:
@@ -53,7 +53,7 @@ def encode(items: Sequence[Request | Report | Response | Notice]) -> bytes:
     return b"".join([*heads, *bodies, _text(tuple(texts))])
 
 
-def decode_requests(sender: int, data: bytes) -> list[Request | Report]:
+def decode_requests(sender: int, data: bytes) -> list[Request | StepReport]:
     """The requests and reports in a message to rank 0.
 
     Args:
@@ -63,7 +63,7 @@ def decode_requests(sender: int, data: bytes) -> list[Request | Report]:
     Raises:
         ProtocolError: for anything that ``encode`` cannot have made; names the sender.
     """
-    found: list[Request | Report] = []
+    found: list[Request | StepReport] = []
     for (one, size), _, name, values in _items(sender, data, _requests):
         if isinstance(one, Request):
             # In a broadcast only the root has values.
@@ -87,7 +87,9 @@ def decode_responses(sender: int, data: bytes) -> list[Response | Notice]:
     return found
 
 
-def _parts(one: Request | Report | Response | Notice) -> tuple[int, str, bytes, tuple[Any, ...]]:
+def _parts(
+    one: Request | StepReport | Response | Notice,
+) -> tuple[int, str, bytes, tuple[Any, ...]]:
     """Order, name and values of an item, and the rest, which is often the same."""
     if isinstance(one, Request):
         return 0, one.name, one.values, (one.kind, *one[2:-1])
@@ -144,12 +146,12 @@ def _wrong_size(request: Request, values: bytes, size: int) -> str:
 
 
 @lru_cache(maxsize=256)
-def _requests(text: bytes) -> tuple[tuple[Request | Report, int], ...]:
+def _requests(text: bytes) -> tuple[tuple[Request | StepReport, int], ...]:
     """The items of a message to rank 0 without names and values, and the size of their values."""
-    found: list[tuple[Request | Report, int]] = []
+    found: list[tuple[Request | StepReport, int]] = []
     for item in map(plain.items, plain.items(plain.parsed(text))):
-        if item[:1] == ["Report"]:
-            found.append((Report(**_fields(Report, item[1:])), 0))
+        if item[:1] == ["StepReport"]:
+            found.append((StepReport(**_fields(StepReport, item[1:])), 0))
         else:
             request = _request(item)
             if request.kind == "alltoall" and len(request.shapes) != 1:

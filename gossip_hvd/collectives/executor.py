@@ -116,6 +116,7 @@ class Executor:
         taken = [
             _taken(response.request, asked) for response, asked in zip(batch, mine, strict=True)
         ]
+        # One all-reduce for each dtype, in the same order on all ranks.
         dtypes = {values.dtype for _, outputs in taken for values in outputs}
         for dtype in sorted(dtypes, key=str):
             pairs = [
@@ -128,6 +129,7 @@ class Executor:
                 source, values = pairs[0]
             else:
                 source = values = np.concatenate([source for source, _ in pairs])
+            # Scale the output, so that the input stays as it is.
             if request.prescale != 1.0:
                 if source is not values:
                     np.copyto(values, source)
@@ -135,6 +137,7 @@ class Executor:
                 scale(values, request.prescale)
             group.allreduce(values, request.op, source)
             scale(values, request.postscale, group.size if request.op == "average" else 1)
+            # Each tensor gets its part of the fused buffer.
             if len(pairs) > 1:
                 start = 0
                 for _, target in pairs:

@@ -3,8 +3,8 @@
 A step is one completed reduction of gradients. Every rank counts its steps and remembers which
 optimizer made each; while no rank has joined, that is all. When a rank joins, rank 0 tells the
 others (``Joined``). They answer with the steps that they have made, and from then on report every
-new step (``Report``). Rank 0 lets each rank that has joined repeat, in order, every step that some
-rank has begun (``Follow``). So all ranks make equally many steps, whatever the method.
+new step (``StepReport``). Rank 0 lets each rank that has joined repeat, in order, every step that
+some rank has begun (``Follow``). So all ranks make equally many steps, whatever the method.
 
 A joined rank follows only after all ranks that still have data have confirmed that it has joined.
 So a rank that completes a step together with one that follows knows that it does.
@@ -22,7 +22,7 @@ TAIL = 256
 """Steps that a rank remembers: how far it may be behind when it joins."""
 
 
-class Report(NamedTuple):
+class StepReport(NamedTuple):
     """The latest steps of a rank, for rank 0.
 
     Attributes:
@@ -55,7 +55,7 @@ Notice = Joined | Follow
 """What rank 0 tells a rank, apart from responses to operations."""
 
 
-class Steps:
+class StepCounter:
     """The steps of one rank; may be used from several threads.
 
     Attributes:
@@ -74,20 +74,20 @@ class Steps:
         self._lock = threading.Lock()
         self._tail: deque[str] = deque(maxlen=TAIL)
 
-    def add(self, optimizer: str) -> Report:
+    def add(self, optimizer: str) -> StepReport:
         """Count one more step, by the optimizer with this key; returns the report of it."""
         with self._lock:
             self.count += 1
             self._tail.append(optimizer)
-            return Report(self.count, (optimizer,), len(self.joined), self.phase)
+            return StepReport(self.count, (optimizer,), len(self.joined), self.phase)
 
-    def report(self) -> Report:
+    def report(self) -> StepReport:
         """All steps that are remembered."""
         with self._lock:
             tail = tuple(self._tail)
-            return Report(self.count - len(tail) + 1, tail, len(self.joined), self.phase)
+            return StepReport(self.count - len(tail) + 1, tail, len(self.joined), self.phase)
 
-    def confirm(self, notice: Joined) -> Report:
+    def confirm(self, notice: Joined) -> StepReport:
         """Note that some rank has joined; returns the report that confirms it."""
         self.reporting = True  # First, so that no step falls between this report and the next.
         with self._lock:
@@ -102,7 +102,7 @@ class Steps:
             self.phase += 1
 
 
-class Joining:
+class JoinedRanks:
     """Which ranks have joined, and which steps there are; on rank 0.
 
     Args:
@@ -132,7 +132,7 @@ class Joining:
         notice = Joined(rank, self._last.setdefault(rank, 0))
         return [(other, notice) for other in self._busy()]
 
-    def add(self, rank: int, report: Report) -> None:
+    def add(self, rank: int, report: StepReport) -> None:
         """Add a rank's report."""
         if report.phase != self._phase:
             return  # It was sent before the last rank joined.

@@ -12,7 +12,7 @@ from typing import Any
 
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.collectives.handle import Handle
-from gossip_hvd.collectives.joining import Report, Steps
+from gossip_hvd.collectives.joining import StepCounter, StepReport
 from gossip_hvd.collectives.request import Request, request_for
 from gossip_hvd.failures.children import refuse_in_child
 from gossip_hvd.failures.waits import Facts, waiting
@@ -26,7 +26,7 @@ class NamedOperations(ABC):
         sets: world ranks of every process set, by number.
     """
 
-    def __init__(self, rank: int, sets: dict[int, tuple[int, ...]], steps: Steps) -> None:
+    def __init__(self, rank: int, sets: dict[int, tuple[int, ...]], steps: StepCounter) -> None:
         self.rank, self.sets, self._steps = rank, sets, steps
 
     def submit(
@@ -110,7 +110,7 @@ class NamedOperations(ABC):
         """Let the other ranks know of a request."""
 
     @abstractmethod
-    def _report(self, reports: Sequence[Report]) -> None:
+    def _report(self, reports: Sequence[StepReport]) -> None:
         """Let the ranks that are out of data know of steps."""
 
     @abstractmethod

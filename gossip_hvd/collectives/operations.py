@@ -40,7 +40,7 @@ from gossip_hvd.collectives.coordinator import SHUT_DOWN
 from gossip_hvd.collectives.executor import Asked, Executor
 from gossip_hvd.collectives.handle import Handle
 from gossip_hvd.collectives.inline import is_small, packed
-from gossip_hvd.collectives.joining import Joined, Notice, Report, Steps
+from gossip_hvd.collectives.joining import Joined, Notice, StepCounter, StepReport
 from gossip_hvd.collectives.named import NamedOperations
 from gossip_hvd.collectives.request import Request, Response
 from gossip_hvd.errors import OperationError
@@ -82,7 +82,7 @@ class Operations(NamedOperations):
 
     def __init__(self, world: World, watch: Watch) -> None:
         self._executor, self._channel = Executor(world), Channel(world, watch)
-        super().__init__(world.rank, self._executor.sets, Steps())
+        super().__init__(world.rank, self._executor.sets, StepCounter())
         self._watch, self._pacing = watch, Pacing()
         self._leaving: Handle | None = None
         self._numbers: defaultdict[tuple[str, int], Iterator[int]] = defaultdict(itertools.count)
@@ -132,7 +132,7 @@ class Operations(NamedOperations):
         self._epoch += 1
         self._numbers.clear()
 
-    def _report(self, reports: Sequence[Report]) -> None:
+    def _report(self, reports: Sequence[StepReport]) -> None:
         self._channel.new.extend(reports)
         self._work.set()
 

@@ -16,7 +16,7 @@ from gossip_hvd.info.check import ENVIRONMENT
 from gossip_hvd.job.bare import bare_job, launched
 from gossip_hvd.launching.attended import Attended
 from gossip_hvd.launching.variables import for_one_machine
-from gossip_hvd.measure.bench import Asked, Report, measure
+from gossip_hvd.measure.bench import BenchOptions, BenchResults, measure
 from gossip_hvd.measure.team import Team
 from gossip_hvd.plain import as_json
 from gossip_hvd.settings import PREFIX, refuse_unknown, setting
@@ -95,11 +95,11 @@ def _unwritable(file: Path | None) -> str:
     return "" if file is None or file == PRINT else refusal(file)
 
 
-def _asked(given: argparse.Namespace) -> Asked:
+def _asked(given: argparse.Namespace) -> BenchOptions:
     """What to measure."""
     compute = None if given.compute_ms is None else given.compute_ms / 1e3
     nbytes = None if given.model_mb is None else max(4, round(given.model_mb * 1e6))
-    return Asked(nbytes, compute, given.steps)
+    return BenchOptions(nbytes, compute, given.steps)
 
 
 def _launch(given: argparse.Namespace) -> int:
@@ -127,7 +127,7 @@ def _progress(line: str) -> None:
     print(line, file=sys.stderr, flush=True)  # stdout may be JSON
 
 
-def _tell(report: Report, file: Path | None) -> None:
+def _tell(report: BenchResults, file: Path | None) -> None:
     if file == PRINT:
         print(as_json(report.plain(), indent=2), flush=True)
         return
@@ -139,7 +139,7 @@ def _tell(report: Report, file: Path | None) -> None:
         console().print(f"Busy: {sentence}", style="bold red")
 
 
-def _print_links(report: Report) -> None:
+def _print_links(report: BenchResults) -> None:
     links, cluster = report.links, report.cluster
     nodes = min(cluster.nodes, MOST)
     show(
@@ -172,7 +172,7 @@ MOST = 16
 """Nodes in the table of links; more do not fit into a line."""
 
 
-def _print_steps(report: Report) -> None:
+def _print_steps(report: BenchResults) -> None:
     compute, out = report.job.compute, console()
     if report.steps:
         show(

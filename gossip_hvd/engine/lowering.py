@@ -41,6 +41,7 @@ class Lowered:
             state.sources.append((transfer, peer))
         for _, state, peer in self._ends(seat, stage, stage.sends):
             state.destinations.append(peer)
+        # Bytes to receive into, and for a copy of each cell that cannot be sent in place.
         self.incoming: dict[Key, int] = {}
         self.outgoing: dict[Key, int] = {}
         for state in self.slots:

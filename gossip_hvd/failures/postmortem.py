@@ -26,7 +26,7 @@ NAMED = 6
 
 
 @dataclass(frozen=True)
-class Report:
+class Postmortem:
     """What happened.
 
     Attributes:
@@ -48,7 +48,7 @@ class Report:
     changes: tuple[Change, ...] = ()
 
 
-def examine(folder: Path) -> Report:
+def examine(folder: Path) -> Postmortem:
     """Read all records of a folder.
 
     Raises:
@@ -78,12 +78,12 @@ def examine(folder: Path) -> Report:
     others = {rank: record for rank, record in records.items() if rank not in lost}
     if not others:
         sentence = f"The job continued without {len(lost)} lost rank{'s' * (len(lost) != 1)}."
-        return Report(-1, "", sentence, records, (), tuple(refused), changes)
+        return Postmortem(-1, "", sentence, records, (), tuple(refused), changes)
     size = next(iter(others.values())).size
     missing = () if changes else tuple(rank for rank in range(size) if rank not in records)
     first, reason = _first(others, missing)
     sentence = _sentence(first, reason, others)
-    return Report(first, reason, sentence, records, missing, tuple(refused), changes)
+    return Postmortem(first, reason, sentence, records, missing, tuple(refused), changes)
 
 
 def awaited(records: dict[int, Record]) -> dict[int, list[int]]:
@@ -146,7 +146,7 @@ def _place(wait: Any) -> str:
     return f" (round {wait.round}, segment {wait.segment!r})" if wait.round >= 0 else ""
 
 
-def as_text(report: Report) -> str:
+def as_text(report: Postmortem) -> str:
     """The sentence, what happened to lost ranks, a table of records, and what was not read."""
     heads = ("rank", "host", "node", "did", "last transfer", "waited", "for", "round", "was at")
     rows = [heads, *(_row(record) for _, record in sorted(report.records.items()))]
@@ -161,7 +161,7 @@ def as_text(report: Report) -> str:
     return "\n".join([report.sentence, *_history(report), *table, *refused])
 
 
-def _history(report: Report) -> list[str]:
+def _history(report: Postmortem) -> list[str]:
     """A line for each change of the ranks that took part, and one for each lost rank."""
     lines = [""] * bool(report.changes)
     for change in report.changes:
@@ -188,7 +188,7 @@ def _row(record: Record) -> tuple[str, ...]:
     )
 
 
-def as_json(report: Report) -> str:
+def as_json(report: Postmortem) -> str:
     """The same for programs, without the events."""
     ranks = [
         {key: value for key, value in asdict(record).items() if key != "events"}

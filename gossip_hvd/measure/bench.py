@@ -12,7 +12,7 @@ from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.costs import Advice, Job, Measured, Prediction, Speeds, Study, advise
 from gossip_hvd.measure.busy import Usage, busy_since
 from gossip_hvd.measure.findings import findings
-from gossip_hvd.measure.links import Links, measure_links
+from gossip_hvd.measure.links import LinkSpeeds, measure_links
 from gossip_hvd.measure.processors import sharing
 from gossip_hvd.measure.steps import measure_step
 from gossip_hvd.measure.team import Team
@@ -42,7 +42,7 @@ MAIN = (
 
 
 @dataclass(frozen=True)
-class Asked:
+class BenchOptions:
     """What to measure.
 
     Attributes:
@@ -61,7 +61,7 @@ class Asked:
 
 
 @dataclass(frozen=True)
-class Report:
+class BenchResults:
     """Everything that was found.
 
     Attributes:
@@ -79,7 +79,7 @@ class Report:
     cluster: Measured
     names: Sequence[str]
     one_host: bool
-    links: Links
+    links: LinkSpeeds
     slow: Sequence[str]
     job: Job
     steps: Sequence[tuple[Prediction, float]]
@@ -121,7 +121,9 @@ class Report:
         return self.job.layout.nbytes / self.cluster.speeds.bandwidth
 
 
-def measure(team: Team, asked: Asked, tell: Callable[[str], None] = lambda _: None) -> Report:
+def measure(
+    team: Team, asked: BenchOptions, tell: Callable[[str], None] = lambda _: None
+) -> BenchResults:
     """Measure the cluster; every rank calls it and has the same result.
 
     Args:
@@ -154,7 +156,7 @@ def measure(team: Team, asked: Asked, tell: Callable[[str], None] = lambda _: No
     cluster = Measured(nodes, ranks, speeds)
     slow = findings(links.rates, names) if hosts > 1 else []  # memory is no network
     advice, busy = _advice(predictions, steps), busy_since(before, team)
-    return Report(cluster, names, hosts == 1, links, slow, job, steps, advice, busy)
+    return BenchResults(cluster, names, hosts == 1, links, slow, job, steps, advice, busy)
 
 
 def _predicted(choice: Choice, job: Job, speeds: Speeds) -> Prediction:

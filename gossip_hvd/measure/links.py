@@ -30,7 +30,7 @@ ALONE = 8
 
 
 @dataclass(frozen=True)
-class Links:
+class LinkSpeeds:
     """What was measured.
 
     Attributes:
@@ -59,7 +59,7 @@ class Links:
         return float(np.nanmedian(self.latencies))
 
 
-def measure_links(team: Team) -> Links:
+def measure_links(team: Team) -> LinkSpeeds:
     """Measure all links; every rank calls it and has the same result."""
     nodes = len(team.cluster.nodes)
     rates, latencies = np.zeros((nodes, nodes)), np.zeros((nodes, nodes))
@@ -75,7 +75,7 @@ def measure_links(team: Team) -> Links:
     team.world.reduce(latencies, "SUM", "the latencies of links")
     for table in (rates, latencies):
         table[table == 0] = np.nan
-    return Links(rates, latencies, _alone(team, rounds[0], rates), _inside(team))
+    return LinkSpeeds(rates, latencies, _alone(team, rounds[0], rates), _inside(team))
 
 
 def _latency(team: Team, peer: int | None) -> float:

@@ -45,7 +45,7 @@ class Contribution:
 
 
 @dataclass(eq=False)
-class Pending:
+class Submitted:
     """An operation that this rank has submitted, and whose result is not there yet.
 
     Attributes:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from gossip_hvd.collectives.joining import TAIL, Joined, Report, Steps
+from gossip_hvd.collectives.joining import TAIL, Joined, StepCounter, StepReport
 from gossip_hvd.collectives.request import Request
 
 
@@ -28,7 +28,7 @@ class Following:
     """
 
     def __init__(self) -> None:
-        self.steps = Steps()
+        self.steps = StepCounter()
         self._known: dict[int, str] = {}  # by number of the step, the key of its optimizer
         self._queued = 0  # the last step that this rank has made or is told to repeat
         self._answered: set[int] = set()
@@ -38,15 +38,15 @@ class Following:
         self._queued = self.steps.count
         return self._queued
 
-    def hear(self, rank: int, last: int) -> list[Report]:
+    def hear(self, rank: int, last: int) -> list[StepReport]:
         """Another rank is out of data after its step ``last``; returns the answer to it."""
         self.steps.confirm(Joined(rank, last))
         return self.all_known()
 
-    def add(self, sender: int, reports: Iterable[Report | Request]) -> None:
+    def add(self, sender: int, reports: Iterable[StepReport | Request]) -> None:
         """Add steps of another rank, which knows that this one is out of data."""
         for report in reports:
-            if isinstance(report, Report) and report.phase == self.steps.phase:
+            if isinstance(report, StepReport) and report.phase == self.steps.phase:
                 self._answered.add(sender)
                 self._known.update(enumerate(report.optimizers, report.first))
 
@@ -62,10 +62,10 @@ class Following:
             self._queued += 1
             self.steps.to_follow.put(key)
 
-    def all_known(self) -> list[Report]:
+    def all_known(self) -> list[StepReport]:
         """All steps that this rank knows, for others that are out of data."""
         phase = self.steps.phase
-        heard = [Report(number, (key,), 0, phase) for number, key in self._known.items()]
+        heard = [StepReport(number, (key,), 0, phase) for number, key in self._known.items()]
         return [self.steps.report(), *heard]
 
     def finish(self) -> str:

@@ -32,11 +32,11 @@ from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.collectives.encoding import decode_requests, encode
 from gossip_hvd.collectives.handle import Handle
 from gossip_hvd.collectives.inline import packed
-from gossip_hvd.collectives.joining import Report
+from gossip_hvd.collectives.joining import StepReport
 from gossip_hvd.collectives.named import NamedOperations
 from gossip_hvd.collectives.request import Request, Response, agreed
 from gossip_hvd.errors import ConfigError, NodeLostError, OperationError
-from gossip_hvd.membership.contributions import JOIN, Contribution, Contributions, Key, Pending
+from gossip_hvd.membership.contributions import JOIN, Contribution, Contributions, Key, Submitted
 from gossip_hvd.membership.following import Following
 from gossip_hvd.membership.results import results_of, values_of_joined
 from gossip_hvd.membership.service import Membership
@@ -83,7 +83,7 @@ class LastingOperations(NamedOperations):
         self._serials = itertools.count(1)
         self.numbers: defaultdict[str, int] = defaultdict(int)
         self._contributions = Contributions()
-        self._pending: dict[Key, Pending] = {}
+        self._pending: dict[Key, Submitted] = {}
         self._delivered: deque[tuple[int, dict[int, int]]] = deque(maxlen=REMEMBERED)
         self._state_lock = threading.RLock()
 
@@ -122,7 +122,7 @@ class LastingOperations(NamedOperations):
                 )
             handle = Handle(request, self._me, tuple, self._help)
             now = self._membership.clock()
-            pending = Pending(next(self._serials), handle, outputs, now)
+            pending = Submitted(next(self._serials), handle, outputs, now)
             self._pending[key] = pending
             only_receives = kind == "broadcast" and request.root != self._me
             values = b"" if only_receives else b"".join(array.tobytes() for array in inputs)
@@ -270,6 +270,7 @@ class LastingOperations(NamedOperations):
         if key == JOIN:
             self._all_have_joined(pending.handle, taken)
             return
+        # All ranks judge the same requests, so all fail or none does.
         requests, ranks = {rank: one.request for rank, one in taken.items()}, view.order
         response = agreed(requests, ranks)
         roots = {request.root for request in requests.values()} - view.ranks
@@ -279,6 +280,7 @@ class LastingOperations(NamedOperations):
         if response.error:
             pending.handle.fail(OperationError(response.error))
             return
+        # A rank that is out of data counts with values that change nothing.
         absent = values_of_joined(response.request) if response.joined else b""
         values = {rank: taken[rank].values if rank in taken else absent for rank in ranks}
         results = results_of(response, values, self._me)
@@ -302,7 +304,7 @@ class LastingOperations(NamedOperations):
         if self._me in joined:
             self._following.lead(self._view.ranks - joined)
 
-    def _report(self, reports: Sequence[Report]) -> None:
+    def _report(self, reports: Sequence[StepReport]) -> None:
         message = HEADER.pack(STEPS, 0, 0, 0) + encode(reports)
         with self._state_lock:
             self._send(self._contributions.joined.keys() & self._view.ranks, message)

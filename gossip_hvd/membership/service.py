@@ -323,6 +323,7 @@ class Membership:
             for i in reversed(done):
                 del self._handles[i], self._transfers[i]
             for sender, buffer in complete:
+                # A send is complete: nothing to read.
                 if buffer is None:
                     continue
                 message = decode(buffer)
@@ -335,6 +336,7 @@ class Membership:
                         self._left.add(sender)
                 elif message.kind == Kind.PREPARE and message.ballot > self._voter.promised:
                     self._next_ballot = now + self._delay_of_ballot()
+                # The ballot hears every message.
                 self._apply(receive(self._voter, sender, message, known), known)
 
     def _apply(self, reaction: tuple[Voter, Outgoing], known: Known) -> None:

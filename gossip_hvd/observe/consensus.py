@@ -71,7 +71,7 @@ _lost: list[_Sample] = []
 """Samples that nobody waits for any more, and to whose memory MPI may still write."""
 
 
-class Samples:
+class WeightSamples:
     """One model's samples on one rank; only the first rank of a node sends.
 
     Args:

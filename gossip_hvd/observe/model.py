@@ -8,7 +8,7 @@ from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.failures.events import Recorder
 from gossip_hvd.observe.account import Account, RoundTaken, StepTaken
-from gossip_hvd.observe.consensus import TAGS, Estimate, Samples
+from gossip_hvd.observe.consensus import TAGS, Estimate, WeightSamples
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.sockets import SocketWire
 
@@ -45,7 +45,7 @@ class ObservedModel:
         # Models have the same key on all ranks, which ends in a number.
         self._tag = 1 + TAGS * int("0" + record.key.rpartition(".")[2])
         self._seat: Seat | None = None
-        self._samples: Samples | None = None
+        self._samples: WeightSamples | None = None
         self._taken = self.number = 0
         self.facts: dict[str, Any] = {}
 
@@ -78,7 +78,7 @@ class ObservedModel:
             self._samples.finish(0.0)  # Nodes have come or gone.
             self._samples = None
         if not engine.alone:
-            self._samples = Samples(self._wire or _second(seat.wire), seat, self._tag)
+            self._samples = WeightSamples(self._wire or _second(seat.wire), seat, self._tag)
         self.facts = {
             "method": str(engine.method),
             "timing": engine.timing,

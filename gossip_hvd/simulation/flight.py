@@ -16,7 +16,7 @@ from gossip_hvd.methods.plan import Round
 from gossip_hvd.simulation.exchange import Exchange, Posted, Turn
 
 
-class Flight:
+class VectorFlight:
     """One round of all nodes.
 
     Args:

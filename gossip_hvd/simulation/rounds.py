@@ -15,7 +15,7 @@ from gossip_hvd.methods.plan import WEIGHTS, Round, damped, exact_mean
 from gossip_hvd.methods.staleness import LONGEST, damping
 from gossip_hvd.simulation.clock import Clock
 from gossip_hvd.simulation.exchange import Turn
-from gossip_hvd.simulation.flight import Flight
+from gossip_hvd.simulation.flight import VectorFlight
 from gossip_hvd.simulation.mean import Mean, is_mean
 from gossip_hvd.simulation.table import Table
 from gossip_hvd.simulation.together import Together
@@ -25,7 +25,7 @@ from gossip_hvd.topology.nodes import Cluster
 T = TypeVar("T")
 
 
-class Rounds:
+class VectorRounds:
     """The rounds of one method on all nodes, which take their steps together.
 
     Args:
@@ -66,7 +66,7 @@ class Rounds:
         self.sent = np.zeros(nodes, np.int64)
         self.losses: Sequence[float] | None = None
         self.calendar, self._timing = Calendar.of(method, staleness), timing
-        self._flying: list[Flight] = []
+        self._flying: list[VectorFlight] = []
         self._segments = layout.segment_grid(cluster.node_sizes)
         self._parts = layout.part_grid(nodes, cluster.node_sizes)
         self._rounding = Rounding(wire_dtype, self._segments.cells, nodes, seed)
@@ -120,7 +120,9 @@ class Rounds:
             self._finish(self._mean(method, first, contexts))
         else:
             plans = [first, *map(self._plan, range(1, len(self.states)))]
-            flight = Flight(self._new_turn(method, contexts), plans, self._segments, late=late)
+            flight = VectorFlight(
+                self._new_turn(method, contexts), plans, self._segments, late=late
+            )
             self._sent(flight, late=late)
             self._flying.append(flight) if late else self._finish(flight)
         self.calendar = self.calendar.done(order)
@@ -134,7 +136,7 @@ class Rounds:
         self._sent(mean)
         return mean
 
-    def _sent(self, posted: Flight | Mean, *, late: bool = False) -> None:
+    def _sent(self, posted: VectorFlight | Mean, *, late: bool = False) -> None:
         """Count bytes and time; a round that is not late is waited for at once."""
         self.sent += posted.sent
         if self.clock is not None:
@@ -152,7 +154,7 @@ class Rounds:
                 self.clock.merged(flight.turn.number)
             self._finish(flight)
 
-    def _finish(self, done: Flight | Mean) -> None:
+    def _finish(self, done: VectorFlight | Mean) -> None:
         """Pass the notes to the method."""
         self.states = shared(
             self.method.finish(state, plan, note, done.heard(node))

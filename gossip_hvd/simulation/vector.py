@@ -12,7 +12,7 @@ from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import GRADIENTS, MOMENTUM, WEIGHTS
 from gossip_hvd.simulation.clock import Clock
-from gossip_hvd.simulation.rounds import Rounds
+from gossip_hvd.simulation.rounds import VectorRounds
 from gossip_hvd.simulation.table import Table
 from gossip_hvd.topology.nodes import Cluster
 
@@ -73,7 +73,7 @@ class VectorSimulation:
         nodes = len(cluster.nodes)
         self.method, self.layout = method, layout
         self._table = Table(layout, nodes, method, (WEIGHTS, *slots))
-        self.rounds = Rounds(
+        self.rounds = VectorRounds(
             self._table,
             method,
             cluster,

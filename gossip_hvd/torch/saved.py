@@ -6,7 +6,7 @@ import torch
 
 from gossip_hvd.checkpoint.content import Tensor
 from gossip_hvd.checkpoint.format import Format
-from gossip_hvd.checkpoint.tensors import Kind
+from gossip_hvd.checkpoint.tensors import TensorKind
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.torch.operations.values import KINDS, TENSORS, on_the_host
 
@@ -48,7 +48,7 @@ def to_saved(tensor: torch.Tensor, name: str) -> Tensor:
     if tensor.dtype not in NAMES:
         raise CheckpointError(f"{name} is a {tensor.type()}, which cannot be saved.")
     data = plain.reshape(-1).view(torch.uint8).numpy()
-    return Tensor(Kind(NAMES[tensor.dtype], tuple(tensor.shape)), data)
+    return Tensor(TensorKind(NAMES[tensor.dtype], tuple(tensor.shape)), data)
 
 
 @torch.inference_mode(False)

@@ -7,7 +7,7 @@ import numpy as np
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.checkpoint.content import Tensor
 from gossip_hvd.checkpoint.format import Format
-from gossip_hvd.checkpoint.tensors import Kind
+from gossip_hvd.checkpoint.tensors import TensorKind
 from gossip_hvd.errors import CheckpointError
 
 DTYPES = {
@@ -37,7 +37,9 @@ def to_saved(array: Array, name: str) -> Tensor:
     if array.dtype.name not in NAMES:
         raise CheckpointError(f"{name} is an array of {array.dtype}, which cannot be saved.")
     plain = np.require(array, requirements="C")
-    return Tensor(Kind(NAMES[array.dtype.name], array.shape), plain.reshape(-1).view(np.uint8))
+    return Tensor(
+        TensorKind(NAMES[array.dtype.name], array.shape), plain.reshape(-1).view(np.uint8)
+    )
 
 
 def from_saved(tensor: Tensor) -> Array:

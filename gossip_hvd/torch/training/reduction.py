@@ -17,9 +17,9 @@ from gossip_hvd.failures.waits import Facts
 from gossip_hvd.torch.operations.handles import watched
 from gossip_hvd.torch.training import cuda, sparse
 from gossip_hvd.torch.training.arguments import ReductionOptions
+from gossip_hvd.torch.training.averaged import AveragedGradients, Weighing
 from gossip_hvd.torch.training.bundles import Bundle, Launched, Named, bundles_of, gradients_of
 from gossip_hvd.torch.training.outermost import at_end_of_backward
-from gossip_hvd.torch.training.settled import Settled, Weighing
 from gossip_hvd.torch.training.weak import weakly
 
 NATIVE = {torch.float16, torch.float32, torch.float64}
@@ -79,7 +79,7 @@ class NodeReduction:
         }
         self._siblings = siblings
         self._reduced: dict[int, torch.Tensor] = {}
-        self._settled = Settled(scale)
+        self._averaged = AveragedGradients(scale)
         self._complete = False  # whether what is in ``grad`` has been reduced
         self.passes = options.backward_passes_per_step
         self._prefix = prefix
@@ -114,14 +114,14 @@ class NodeReduction:
                 hook = parameter.register_post_accumulate_grad_hook(weakly(self._on_gradient))  # type: ignore[no-untyped-call]
                 self.hooked[id(parameter)] = hook
                 if self._scale != 1.0:
-                    weighing = Weighing(parameter, self._scale, self._settled.weighed)
+                    weighing = Weighing(parameter, self._scale, self._averaged.weighed)
                     self.weighing[id(parameter)] = weighing
         self._unhooked = [p for p in self._unhooked if id(p) not in self.hooked]
 
     def drop(self, ids: set[int]) -> None:
         """Leave these parameters alone from now on."""
         self._forget()
-        self._settled.drop(ids)
+        self._averaged.drop(ids)
         for bundle in self._bundles:
             bundle.members = [(n, p) for n, p in bundle.members if id(p) not in ids]
         self._bundles = [bundle for bundle in self._bundles if bundle.members]
@@ -150,7 +150,7 @@ class NodeReduction:
             return
         if 0 < self._done_passes < self.passes or not self._complete:
             self._reduce()
-        elif again and self._settled.any:
+        elif again and self._averaged.any:
             self._average_replaced()
 
     @contextmanager
@@ -166,7 +166,7 @@ class NodeReduction:
     def used(self, *, cleared: bool = False) -> None:
         """The optimizer has stepped or cleared its gradients: the next ones are new."""
         self._reduced.clear()
-        self._settled.clear() if cleared else self._settled.stepped()
+        self._averaged.clear() if cleared else self._averaged.stepped()
         self._complete = False
 
     def follow(self) -> None:
@@ -207,7 +207,7 @@ class NodeReduction:
         if self._done_passes >= self.passes:
             self._reduce()
         else:
-            self._settled.grown = self._complete and self._process_set is not None
+            self._averaged.grown = self._complete and self._process_set is not None
 
     def _reduce(self) -> None:
         """Reduce every gradient, those under way included, and wait."""
@@ -233,8 +233,8 @@ class NodeReduction:
         further round: other nodes count what ``_reduce`` does.
         """
         members = [p for bundle in self._bundles for _, p in bundle.members]
-        replaced = self.options.op == hvd.Average and self._settled.replaced(members)
-        if not (replaced or self._settled.grown):
+        replaced = self.options.op == hvd.Average and self._averaged.replaced(members)
+        if not (replaced or self._averaged.grown):
             return
         dropped = [p for p in members if p.grad is None]
         self._launch_rest(but=set())
@@ -335,7 +335,7 @@ class NodeReduction:
         key, gradient = id(parameter), parameter.grad
         if gradient is None:
             gradient = parameter.grad = self._zeros(parameter)
-            self._settled.absent.add(key)
+            self._averaged.absent.add(key)
         elif not (gradient.is_sparse or gradient.is_contiguous()) and 0 in gradient.stride():
             # Such as ``autograd.grad`` of a sum: one number for many, which cannot be changed.
             gradient = parameter.grad = gradient.contiguous()
@@ -346,10 +346,10 @@ class NodeReduction:
                 "DistributedOptimizer to accumulate several passes, and clear gradients by "
                 "optimizer.zero_grad()."
             )
-        if not self._settled.is_weighed(key, gradient):
+        if not self._averaged.is_weighed(key, gradient):
             with torch.no_grad():
                 gradient.mul_(self._scale)
-            self._settled.weighed.add(key)
+            self._averaged.weighed.add(key)
         if gradient.is_sparse:
             self._sparse[key] = gradient.sparse_dim()
         if gradient.is_sparse and self.options.sparse_as_dense:
@@ -380,7 +380,7 @@ class NodeReduction:
             if self.options.op == hvd.Sum:
                 self._reduced[id(parameter)] = gradient
             if self._process_set is not None or self._scale != 1.0:
-                self._settled.leave(id(parameter), gradient)
+                self._averaged.leave(id(parameter), gradient)
 
     def _zeros(self, parameter: torch.Tensor) -> torch.Tensor:
         """A gradient of zero, of the kind that the others have."""

@@ -18,7 +18,7 @@ import torch
 Closure = Callable[[], Any]
 
 
-class Listener(Protocol):
+class StepListener(Protocol):
     """Whom a step is told to."""
 
     def before_step(self, closure: Closure | None) -> Closure | None:
@@ -42,7 +42,7 @@ class StepHooks:
         listener: is told, as long as somebody keeps it.
     """
 
-    def __init__(self, optimizer: torch.optim.Optimizer, listener: Listener) -> None:
+    def __init__(self, optimizer: torch.optim.Optimizer, listener: StepListener) -> None:
         self._told = weakref.ref(listener)  # the optimizer keeps it
         self._steps: list[tuple[int, int]] = []  # thread and frame of each, the outermost first
         self.handles = []
@@ -56,7 +56,7 @@ class StepHooks:
         return bool(self._steps)
 
     @property
-    def _listener(self) -> Listener:
+    def _listener(self) -> StepListener:
         listener = self._told()
         assert listener is not None, "the optimizer keeps it"
         return listener

@@ -14,7 +14,7 @@ import torch
 from gossip_hvd.torch.training import sparse
 
 
-class Settled:
+class AveragedGradients:
     """What reductions have left in ``grad``, by the id of its parameter.
 
     Args:
