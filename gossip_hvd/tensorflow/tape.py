@@ -206,7 +206,7 @@ def _gossip_of(variables: list[Any], make: Any, asked: dict[str, str]) -> Variab
         ConfigError: if a later tape has other arguments.
     """
     keys = tuple(map(TensorFlow().key, variables))
-    for key in [k for k, (one, _) in _gossips.items() if one.session is not session.current()]:
+    for key in [k for k, (g, _) in _gossips.items() if g.model.session is not session.current()]:
         del _gossips[key]
     if keys not in _gossips:
         gossip = make()
