@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import copy
 import gc
+import re
 import weakref
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -244,3 +246,21 @@ def test_lbfgs_is_refused_where_its_evaluations_would_gossip(me: Rank) -> None:
         if me.job.scope == "node":
             with pytest.raises(hvd.ConfigError, match="'allreduce' with LBFGS"):
                 searched(mlp(), method="allreduce")
+
+
+@on_ranks([Job(2)])
+def test_the_front_shows_what_the_manual_lists_and_old_names_work(me: Rank) -> None:
+    model = mlp()
+    optimizer = wrapped(model, sgd(model), timing="awc")
+    steps(me, model, optimizer, 0)
+    gossip = optimizer.gossip
+    page = (Path(__file__).parents[2] / "docs" / "methods.md").read_text()
+    section = page.partition("## optimizer.gossip")[2].partition("\n## ")[0]
+    listed = re.findall(r"`(\w+)", " ".join(re.findall(r"(?m)^\|[^|]*", section)))
+    assert {name for name in dir(gossip) if not name.startswith("_")} == set(listed)
+    assert not [name for name in dir(type(gossip)) if not hasattr(gossip, name)]
+    assert not gossip.pay()
+    assert gossip.engine.in_flight
+    with pytest.warns(DeprecationWarning, match="no longer needed"):
+        gossip.unflatten()
+    assert not gossip.engine.in_flight
