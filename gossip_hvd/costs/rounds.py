@@ -15,7 +15,7 @@ from gossip_hvd.methods.plan import Round
 LATE = math.lcm(*range(1, 19), 50, 64)
 """A round in which first phases are over, and the usual periods begin anew."""
 
-LONGEST = 64
+LONGEST = 100
 """The longest period, in rounds, that is looked for."""
 
 REPORTED = Context(rate=0.1, loss=1.0)

@@ -14,6 +14,7 @@ from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method, method_of
+from gossip_hvd.methods.recipes import take_recipe
 from gossip_hvd.settings import given, setting
 from gossip_hvd.torch.compiler import keep_compiler_out
 from gossip_hvd.torch.training.arguments import (
@@ -78,7 +79,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
             those of ``gossip_hvd.adapter.options.EngineOptions``: ``timing`` is ``"atc"`` to
             exchange weights after the step, or ``"awc"`` to do it during the next forward and
             backward pass; ``wire_dtype="bfloat16"`` halves what is sent; ``seed`` decides all
-            random choices.
+            random choices. ``recipe="accurate"`` chooses method and wire.
 
     Returns:
         The same optimizer.
@@ -110,6 +111,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         sparse_as_dense,
         groups_of(named, num_groups, groups),
     )
+    method = take_recipe(method, options)
     engine_options = EngineOptions.take(options)
     chosen = method_of(setting("METHOD", method), EngineOptions.names(), **options)
     refuse_searches(optimizer, chosen, current.scope, len(current.cluster.nodes))

@@ -15,6 +15,7 @@ from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method, method_of
+from gossip_hvd.methods.recipes import take_recipe
 from gossip_hvd.settings import given, setting
 from gossip_hvd.tensorflow.keras.arguments import (
     accumulate,
@@ -81,6 +82,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
             segments to lists of paths.
         options: options of the exchange (``seed``, ``timing``, ``staleness``, ``wire_dtype``, …)
             and of the method (``peers``, ``topology``, …).
+            ``recipe="accurate"`` chooses method and wire.
 
     Returns:
         The same optimizer, which now has the attribute ``gossip``. Under the policy
@@ -116,6 +118,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         average_passes=average_aggregated_gradients,
         process_set=process_set,
     )
+    method = take_recipe(method, options)
     engine = EngineOptions.take(options)
     chosen = fitted(
         method_of(setting("METHOD", method), EngineOptions.names(), **options), optimizer
