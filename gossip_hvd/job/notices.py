@@ -10,6 +10,20 @@ from gossip_hvd.topology.nodes import Cluster
 log = logging.getLogger("gossip_hvd")
 
 
+def one_node(ranks: int) -> str:
+    """What a job of one node is told, with what to type."""
+    if ranks == 1:
+        return (
+            "one rank: there is nobody to gossip with. To try gossip on this machine: "
+            "GOSSIP_HVD_NODE_SIZE=1 horovodrun -np 4 python your_script.py"
+        )
+    return (
+        f"one node of {ranks} ranks: they average their gradients as with Horovod, and there is "
+        "nobody to gossip with. To make each rank a node, put GOSSIP_HVD_NODE_SIZE=1 before your "
+        "command, or call hvd.init(node_size=1)."
+    )
+
+
 class Notices:
     """Remembers whether the nodes' replicas differ, and warns if the program ignores it.
 
