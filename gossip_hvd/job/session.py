@@ -24,7 +24,7 @@ from gossip_hvd.job.environment import refuse_other_launchers
 from gossip_hvd.job.guard import end_if_uncaught, guarded
 from gossip_hvd.job.horovod import start_horovod
 from gossip_hvd.job.lasting_session import lasting_session
-from gossip_hvd.job.notices import Notices
+from gossip_hvd.job.notices import Notices, one_node
 from gossip_hvd.job.versions import BENEATH, versions
 from gossip_hvd.job.workers import hand_down, inherited, refuse_in_worker
 from gossip_hvd.observe.observation import Wanted
@@ -303,9 +303,7 @@ def _connected(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]) -> 
     )
     node_comm = world.split(cluster.node_of(world.rank))
     if len(cluster.nodes) == 1 and world.rank == 0:
-        log.warning(
-            "gossip_hvd: one node of %d rank(s): there is nobody to gossip with.", world.size
-        )
+        log.warning("gossip_hvd: %s", one_node(world.size))
     watch.activity.node = cluster.node_of(world.rank)
     operations = Operations(world, watch)
     notices = Notices(world.rank, len(cluster.nodes))
