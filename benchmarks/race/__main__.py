@@ -56,7 +56,7 @@ def main(words: Sequence[str] | None = None) -> int:
         asked.steps,
         asked.stragglers,
     )
-    race = Race(json.loads(json.dumps(asdict(bench))), _about())
+    race = Race(json.loads(json.dumps(asdict(bench))), about("race"))
     if asked.go_on:
         earlier = Race.saved(json.loads((RESULTS / f"{asked.save}.json").read_text()))
         if earlier.bench != race.bench:
@@ -128,12 +128,13 @@ def _saved(race: Race, stem: str, console: Console) -> Iterator[None]:
             console.print(f"saved {RESULTS / stem}.json and .png", highlight=False)
 
 
-def _about() -> dict[str, str]:
+def about(benchmark: str) -> dict[str, str]:
+    """Where, when and by which command results were measured."""
     git = ["git", "-C", str(ROOT), "describe", "--always", "--dirty", "--abbrev=12"]
     commit = subprocess.run(git, capture_output=True, text=True, check=False).stdout.strip()
     return {
         "commit": commit or "unknown",
-        "command": "python -m benchmarks.race " + " ".join(sys.argv[1:]),
+        "command": f"python -m benchmarks.{benchmark} " + " ".join(sys.argv[1:]),
         "date": time.strftime("%Y-%m-%d %H:%M"),
         "machine": f"{platform.machine()}, {os.cpu_count()} cores, Linux {platform.release()}",
         "python": platform.python_version(),

@@ -5,10 +5,8 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, field
 
-from gossip_hvd.transport.mpi import TUNING
-
-# gossip_hvd changes some settings of Open MPI. Horovod runs once with and once without them.
-TUNED = {name: value for name, value in TUNING.items() if "btl_tcp" in name}
+TUNED = {"OMPI_MCA_btl_tcp_flags": "9", "OMPI_MCA_btl_tcp_sndbuf": "65536"}
+"""Settings of Open MPI that make Horovod faster on slow links; it runs with and without them."""
 
 
 @dataclass(frozen=True)
@@ -156,7 +154,7 @@ CONTENDERS = {
             "ddp-powersgd", "… PowerSGD hook, rank 1", "ddp", ("--hook", "powersgd"), wire="4-bit"
         ),
         Contender("horovod", "Horovod", "horovod_world"),
-        Contender("horovod-tuned", "Horovod, our MPI settings", "horovod_world", env=TUNED),
+        Contender("horovod-tuned", "Horovod, MPI tuned", "horovod_world", env=TUNED),
         Contender(
             "horovod-fp16",
             "Horovod fp16",
@@ -166,7 +164,7 @@ CONTENDERS = {
         ),
         Contender(
             "horovod-fp16-tuned",
-            "Horovod fp16, our MPI settings",
+            "Horovod fp16, MPI tuned",
             "horovod_world",
             ("--compression", "fp16"),
             env=TUNED,

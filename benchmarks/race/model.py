@@ -61,17 +61,18 @@ class _Layer(torch.nn.Module):
 
 
 class SleepingModel(torch.nn.Module):
-    """Eight equal layers that sleep instead of computing.
+    """Equal layers that sleep instead of computing.
 
     Args:
         nbytes: size of all parameters, in float32.
         compute: seconds of sleep in one step.
+        count: of the layers.
     """
 
-    def __init__(self, nbytes: int, compute: float) -> None:
+    def __init__(self, nbytes: int, compute: float, count: int = LAYERS) -> None:
         super().__init__()
-        size, share = nbytes // 4 // LAYERS, compute / LAYERS
-        layers = [_Layer(size, share / 3, share * 2 / 3) for _ in range(LAYERS)]
+        size, share = nbytes // 4 // count, compute / count
+        layers = [_Layer(size, share / 3, share * 2 / 3) for _ in range(count)]
         self.layers = torch.nn.Sequential(*layers)
 
     def forward(self, x: torch.Tensor) -> Any:

@@ -231,8 +231,8 @@ class Testbed:
         """Switch on the link of a host again."""
         _ip("-n", self._require(host), "link", "set", LINK, "up")
 
-    def rate(self, host: str, rate: str) -> None:
-        """Set the rate of a host's link, in both directions."""
+    def rate(self, host: str, rate: str | None) -> None:
+        """Set the rate of a host's link, in both directions; None for no limit."""
         self._require(host)
         _shape(host, LINK, rate)
         _shape(self._switch, self._port(host), rate)
@@ -275,7 +275,11 @@ class Testbed:
             _shape(switch, port, self._rate)
 
 
-def _shape(space: str, link: str, rate: str) -> None:
+def _shape(space: str, link: str, rate: str | None) -> None:
+    if rate is None:
+        if "tbf" in _tc(space, "qdisc", "show", "dev", link):
+            _tc(space, "qdisc", "del", "dev", link, "root")
+        return
     _tc(
         *(space, "qdisc", "replace", "dev", link, "root", "tbf", "rate", rate),
         *("burst", str(BURST), "limit", str(QUEUE)),

@@ -1,0 +1,1 @@
+"""The time of a step against the rate of the link: gossip_hvd, Horovod, DDP and the limit."""

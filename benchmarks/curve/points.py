@@ -1,0 +1,78 @@
+"""What is measured: who trains, at which rate, with how much computation, on which model."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+PAYLOAD = 1448 / 1514
+"""The part of a full Ethernet frame that is TCP's data."""
+
+
+@dataclass(frozen=True)
+class Runner:
+    """A library with its options: one line of the curve.
+
+    Attributes:
+        title: for the picture.
+        library: see ``benchmarks.race.programs.curve``.
+        options: of its optimizer.
+        bits: of each value on the wire.
+    """
+
+    title: str
+    library: str = "gossip"
+    options: dict[str, Any] = field(default_factory=dict)
+    bits: float = 32
+
+    @property
+    def waits(self) -> bool:
+        """Whether it exchanges after the computation, not during it."""
+        return self.library == "gossip" and self.options.get("timing", "atc") == "atc"
+
+
+def _narrow(timing: str, bits: int) -> Runner:
+    options = {"timing": timing, "wire_dtype": f"int{bits}"}
+    return Runner(f"gossip_hvd, {timing.upper()}, {bits} bits", options=options, bits=bits + 1 / 8)
+
+
+RUNNERS = {
+    "alone": Runner("one rank alone", "alone", bits=0),
+    "horovod": Runner("Horovod", "horovod"),
+    "horovod-fp16": Runner("Horovod, fp16", "horovod", {"compression": "fp16"}, 16),
+    "ddp": Runner("PyTorch DDP", "ddp"),
+    "atc": Runner("gossip_hvd, default (ATC)"),
+    "awc": Runner("gossip_hvd, AWC", options={"timing": "awc"}),
+    "awc-one-peer": Runner("… one peer", options={"timing": "awc", "method": "gossip"}),
+    "awc-16": Runner("… 16 bits", options={"timing": "awc", "wire_dtype": "bfloat16"}, bits=16),
+    **{f"{when}-{bits}": _narrow(when, bits) for when in ("atc", "awc") for bits in (8, 6, 4)},
+}
+
+
+@dataclass(frozen=True)
+class Point:
+    """A link and a job.
+
+    Attributes:
+        megabits: a second, of each host's link; 0 for no limit.
+        compute: seconds of sleep in a step.
+        nbytes: of the model.
+        layers: its tensors.
+    """
+
+    megabits: int
+    compute: float
+    nbytes: int
+    layers: int
+
+    def wire(self, bits: float) -> float:
+        """Seconds in which the link carries the model once."""
+        return self.nbytes / 4 * bits / PAYLOAD / (self.megabits * 1e6) if self.megabits else 0.0
+
+    def run(self, runner: Runner, seconds: float) -> dict[str, Any]:
+        """What the ranks need to know, to measure for about so many seconds."""
+        step = max(self.compute + self.nbytes / 5e8, self.wire(runner.bits), 0.01)
+        steps = max(2, round(seconds / step))
+        # The first round of a narrow wire travels in full.
+        warm_up = 3 if step < 0.5 or runner.bits < 16 else 1
+        return {**asdict(self), "options": runner.options, "steps": steps, "warm_up": warm_up}
