@@ -69,6 +69,7 @@ class Narrow:
         self._distances, self._exchange, self._record = seat.distances, exchange, seat.record
         self._seed, self._number, self._turn = seed, number, turn
         self._again: dict[tuple[SlotState, int], Again] = {}
+        self._last: dict[tuple[SlotState, int], tuple[Array, Array]] = {}
         self._found: dict[SlotState, list[Array]] = {}
         self._steps: dict[SlotState, Array] = {}
         self._unwritten: dict[SlotState, tuple[Array, Bytes]] = {}
@@ -126,8 +127,7 @@ class Narrow:
             self._steps[state] = coarsest([own, *(data for _, data in state.received)], size)
         for i, (_, peer) in enumerate(state.sources):
             transfer, data = state.received[i]
-            values = np.empty(size, np.float32)
-            distances = read(width_of(state), data, mine, self._offset(state), values)
+            values, distances = self._last.pop((state, peer), None) or self._values(state, data)
             again = self._again.pop((state, peer), None)
             if again is not None:
                 values[again.where] = again.data.view(np.float32)
@@ -146,9 +146,16 @@ class Narrow:
         if found := self._found.pop(state):
             self._distances.learn(state.slot, state.cell.place, found, width_of(state).margin)
 
+    def _values(self, state: SlotState, data: Bytes) -> tuple[Array, Array]:
+        """The values of a message, and how far each row is from this rank's."""
+        values = np.empty(state.cell.size, np.float32)
+        return values, read(width_of(state), data, self.sent(state), self._offset(state), values)
+
     def _try(self, state: SlotState, peer: int, data: Bytes) -> bool:
         """Answer which rows cannot be read, and await them; True if there are none."""
-        unread = np.isinf(read(width_of(state), data, self.sent(state), self._offset(state)))
+        values, distances = self._values(state, data)
+        self._last = {(state, peer): (values, distances)}  # Usually it is mixed next.
+        unread = np.isinf(distances)
         if unread.any():
             where = values_of(unread, state.cell.size)
             room = np.empty(4 * np.count_nonzero(where), np.uint8)
