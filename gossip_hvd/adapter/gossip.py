@@ -139,7 +139,7 @@ class Gossip:
         assert saved is not None
         facts = {"the saved round": saved.round, "an exchange in flight": saved.posted is not None}
         try:
-            require_agreement(world, what, facts)
+            require_agreement(world, what, {**facts, "the choice of auto": f"{saved.chosen}"})
         except ConfigError as error:
             raise CheckpointError(str(error)) from None
         # The exchange in flight belongs to the old weights, not to those that were loaded.

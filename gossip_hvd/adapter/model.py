@@ -17,6 +17,7 @@ from gossip_hvd.adapter.first_rounds import FirstRounds
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Memory
+from gossip_hvd.engine.choice import AUTO, Choice
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import Operation, Steps, ThreadProgress, drive
 from gossip_hvd.engine.seat import Seat
@@ -80,12 +81,13 @@ class Model:
     def __init__(
         self, current: Session, method: Method, options: EngineOptions, facts: Mapping[str, object]
     ) -> None:
-        options = options.over(current.hosts)
         self.session, self.method, self.options = current, method, options
         self.number, self.skipped = next(_counter), 0
         self.key = f"gossip_hvd.{self.number}"
         everything = {"method": method, "engine options": options, **facts}
         require_agreement(current.world, "DistributedOptimizer", everything)
+        if AUTO in (asked := Choice(options.timing, options.wire_dtype)):
+            current.require_abort(f"{asked}")
         self._new_engine = current.add_model(method, options.nan_policy)
         self._unfinished: Operation | None = None
         self._broken: BaseException | None = None
@@ -116,7 +118,7 @@ class Model:
         if before is not None:
             current.require_abort("a change of the parameters that are trained")
             before.close()
-        late = self.options.timing == "awc" and not current.stays_alone
+        late = self.options.timing != "atc" and not current.stays_alone
         progress = ThreadProgress() if late and self.options.progress != "hooks" else None
         self.engine = self._engine(layout, memory, progress)
         if progress is not None:
@@ -136,7 +138,7 @@ class Model:
                 layout,
                 wire,
                 memory,
-                wire_dtype=chosen.wire_dtype,
+                wire_dtype=None if chosen.wire_dtype == AUTO else chosen.wire_dtype,
                 largest=chosen.largest,
                 asking=chosen.traffic(),
                 sending=chosen.traffic(),
@@ -144,8 +146,10 @@ class Model:
                 record=self._record,
             )
 
-        timing = {"timing": chosen.timing, "staleness": chosen.staleness, "progress": progress}
-        return self._new_engine(seat, memory, seed=chosen.seed, **timing)
+        asked = Choice(chosen.timing, chosen.wire_dtype)
+        return self._new_engine(
+            seat, memory, asked, seed=chosen.seed, staleness=chosen.staleness, progress=progress
+        )
 
     # The events of a step, in their order ------------------------------------------------------
 

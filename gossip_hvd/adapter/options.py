@@ -7,6 +7,7 @@ from typing import Any
 
 from gossip_hvd.buffer.layout import require_aligned
 from gossip_hvd.buffer.residues import WIDTHS
+from gossip_hvd.engine.choice import AUTO
 from gossip_hvd.engine.finite import NAN_POLICIES
 from gossip_hvd.engine.widths import NARROW
 from gossip_hvd.errors import ConfigError, unknown
@@ -14,10 +15,10 @@ from gossip_hvd.methods.staleness import LONGEST
 from gossip_hvd.settings import setting
 from gossip_hvd.transport.traffic import Traffic
 
-TIMINGS = ("atc", "awc")
+TIMINGS = ("atc", "awc", AUTO)
 PROGRESS = ("auto", "thread", "hooks")
 FEWEST_ASKS = 4
-CHUNK, CHUNK_ON_HOST = 1 << 18, 1 << 22
+PIECE, CELL = 1 << 18, 1 << 22
 WIRE_DTYPES = (None, "bfloat16", "float16", *WIDTHS)
 
 
@@ -28,7 +29,8 @@ class EngineOptions:
     Attributes:
         seed: seed of all random choices.
         timing: ``"atc"`` exchanges after the local step; ``"awc"`` exchanges during the next
-            forward and backward, and merges at their end.
+            forward and backward, and merges at their end. With ``"auto"``, here or as
+            ``wire_dtype``, the job measures its first rounds and chooses (see ``engine.choice``).
         staleness: with ``"awc"``, how many rounds late an exchange may be merged; nodes then mix
             more slowly (see ``staleness.py``).
         wire_dtype: ``"int8"``, ``"int6"`` or ``"int4"`` sends each weight in so many bits, relative
@@ -74,8 +76,9 @@ class EngineOptions:
         made = cls(**taken)
         if made.timing not in TIMINGS:
             raise unknown("timing", made.timing, TIMINGS)
-        if made.wire_dtype not in (*WIRE_DTYPES, *NARROW):
-            raise unknown("wire_dtype", made.wire_dtype, [*filter(None, WIRE_DTYPES), "int4+int8"])
+        if made.wire_dtype not in (*WIRE_DTYPES, *NARROW, AUTO):
+            known = [*filter(None, WIRE_DTYPES), "int4+int8", AUTO]
+            raise unknown("wire_dtype", made.wire_dtype, known)
         if made.nan_policy not in NAN_POLICIES:
             raise unknown("nan_policy", made.nan_policy, NAN_POLICIES)
         if made.progress not in PROGRESS:
@@ -91,18 +94,18 @@ class EngineOptions:
         return made
 
     def over(self, hosts: int) -> EngineOptions:
-        """The same options: they no longer depend on the number of hosts."""
+        """The same options: none depends on the number of hosts; for older programs."""
         return self
 
     @property
     def largest(self) -> int:
         """Bytes of the largest message."""
-        return CHUNK_ON_HOST if self.chunk_bytes is None else self.chunk_bytes
+        return CELL if self.chunk_bytes is None else self.chunk_bytes
 
     def traffic(self) -> Traffic:
         """The limit of what one rank sends, or receives, at the same time."""
         if self.asks is None:
-            piece = min(CHUNK, self.largest)
+            piece = min(PIECE, self.largest)
             return Traffic(FEWEST_ASKS * piece, piece, adapts=True)
-        piece = self.chunk_bytes or CHUNK
+        piece = self.chunk_bytes or PIECE
         return Traffic(self.asks * piece, piece)

@@ -29,6 +29,8 @@ from gossip_hvd.engine.checking import (
     require_same,
     take,
 )
+from gossip_hvd.engine.choice import Choice
+from gossip_hvd.engine.choosing import ChoosingEngine, choice_of
 from gossip_hvd.engine.earlier import history_of, is_first, posted_of
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.lowering import Lowered, Posted
@@ -62,6 +64,7 @@ class Saved:
         deferred: by slot, the values before and after the rounds that ran outside of a step; the
             next step takes them over.
         history: by slot, what the optimizer's buffers must hold, if the optimizer has not saved it.
+        chosen: what ``"auto"`` had chosen; None if nothing.
     """
 
     round: int
@@ -75,6 +78,7 @@ class Saved:
     posted: Posted | None
     deferred: dict[str, tuple[Bytes, Bytes]]
     history: dict[str, Bytes]
+    chosen: Choice | None
 
 
 def plain_state(engine: Engine) -> dict[str, Any]:
@@ -93,6 +97,7 @@ def plain_state(engine: Engine) -> dict[str, Any]:
         "rank": seat.rank,
         "layout": fingerprint(seat.layout),
         "round": engine.number,
+        **({"chosen": chosen._asdict()} if (chosen := choice_of(engine)) else {}),
         "state": asdict(engine.state),
         "mass": engine.method.mass(engine.state, engine.number),
         "begun": engine.calendar.begun,
@@ -121,6 +126,8 @@ def plain_state(engine: Engine) -> dict[str, Any]:
 
 def set_state(engine: Engine, saved: Saved) -> None:
     """Continue a drained engine from a saved state; all ranks must call."""
+    if isinstance(engine, ChoosingEngine):
+        engine.use(saved.chosen)
     values = engine.seat.values
     engine.calendar = engine.calendar.at(saved.round, begun=saved.begun)
     engine.state = saved.state
@@ -197,6 +204,8 @@ def checked(plain: Any, engine: Engine) -> Saved:
         raise CheckpointError(
             f"a saved state of version {version}; this gossip_hvd reads versions 1 to {VERSION}."
         )
+    if isinstance(engine, ChoosingEngine):
+        engine = engine.as_saved(plain)
     seat, method = engine.seat, engine.method
     nodes = [list(ranks) for ranks in seat.cluster.nodes]
     expected = {
@@ -228,6 +237,7 @@ def checked(plain: Any, engine: Engine) -> Saved:
         _posted(plain, engine, number, state),
         _deferred(plain, engine),
         history_of(replicas) if is_first(plain) else {},
+        choice_of(engine),
     )
 
 

@@ -11,6 +11,8 @@ from typing import Any, ClassVar, Protocol, TypeVar
 
 from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.collectives.named import NamedOperations
+from gossip_hvd.engine.choice import AUTO, Choice
+from gossip_hvd.engine.choosing import ChoosingEngine
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.seat import Seat
@@ -163,25 +165,25 @@ class Session:
         return len(self.cluster.nodes) == 1
 
     @property
-    def hosts(self) -> int:
-        """The number of machines, for the size of messages."""
-        return len(set(self.world.hosts))
-
-    @property
     def earliest_round(self) -> int:
         """The earliest round to which a model can go back."""
         return 0
 
     def add_model(self, method: Method, nan_policy: str) -> Callable[..., Engine]:
-        """Returns what makes a model's engines of a ``Seating``, memory and options; all call."""
+        """Returns what makes a model's engines of seating, memory, choice, options; all call."""
         # The communicator of a model that all ranks have deleted is used again.
         mine = json.dumps(sorted(self.wires)).encode()
         taken = set[int]().union(*map(json.loads, self.world.allgather(mine, "wire")))
         place = next(number for number in range(len(taken) + 1) if number not in taken)
         wire = self.wires[place] = self.world.wire(place)
-        return lambda seat, memory, **options: Engine(
-            seat(self.cluster, self.world.rank, wire, memory), method, **options
-        )
+
+        def make(seating: Seating, memory: Memory, asked: Choice, **options: Any) -> Engine:
+            seat = seating(self.cluster, self.world.rank, wire, memory)
+            if AUTO in asked:
+                return ChoosingEngine(seat, method, asked, self.notices.tells, **options)
+            return Engine(seat, method, timing=asked.timing, **options)
+
+        return make
 
     def across_losses(self, steps: Steps) -> Steps:
         """An operation of an engine as this job runs it."""

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from gossip_hvd.buffer.memory import Bytes, Memory
+from gossip_hvd.engine.choice import Choice
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.seat import Seat
@@ -50,11 +51,6 @@ class LastingSession(Session):
         return False
 
     @property
-    def hosts(self) -> int:
-        """A node that has yet to join the others knows its own host only."""
-        return max(2, super().hosts)
-
-    @property
     def earliest_round(self) -> int:
         """None that has begun, since the ranks agree on a view by the number of a round."""
         return self.engine.reductions if self.engine else 0
@@ -64,12 +60,14 @@ class LastingSession(Session):
         job = self.job
         job.add_model(method, nan_policy)
 
-        def make(seat: Seating, memory: Memory, **options: Any) -> Engine:
+        def make(seat: Seating, memory: Memory, asked: Choice, **options: Any) -> Engine:
             def take(view: View, memory: Memory) -> Seat:
                 job.operations.show(view)
                 return seat(view.cluster, job.links.rank, job.new_wire(view), memory)
 
-            self.engine = LastingEngine(job.membership, take, memory, method, **options)
+            self.engine = LastingEngine(
+                job.membership, take, memory, method, timing=asked.timing, **options
+            )
             return self.engine
 
         return make

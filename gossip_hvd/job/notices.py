@@ -65,17 +65,19 @@ class Notices:
         )
 
     def describes(self, sentence: str) -> None:
-        """Tell how the first rounds of the first model went, also if logging is not configured.
+        """Tell how the first rounds of the first model went."""
+        if not self._described:
+            self._described = True
+            self.tells(sentence)
+
+    def tells(self, sentence: str) -> None:
+        """Print a line on rank 0, also if logging is not configured.
 
         Python shows only warnings then, so the line goes to stderr, unless the logger
         ``gossip_hvd`` has a higher level.
-
-        Args:
-            sentence: the line.
         """
-        if self._described or self._rank:
+        if self._rank:
             return
-        self._described = True
         if log.hasHandlers():
             log.info("gossip_hvd: %s", sentence)
         elif log.level <= logging.INFO:

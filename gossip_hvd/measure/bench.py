@@ -143,13 +143,13 @@ def measure(
     nbytes = asked.nbytes or min(LARGEST, round(speeds.bandwidth * TRANSFER))
     compute = nbytes / speeds.bandwidth if asked.compute is None else asked.compute
     hosts = len(set(team.world.hosts))
-    largest = EngineOptions().over(hosts).largest
+    largest = EngineOptions().largest
     job = Job.of(nodes, ranks, nbytes, compute, asked.segments, largest=largest)
     predictions = [_predicted(choice, job, speeds) for choice in asked.choices]
     steps: list[tuple[Prediction, float]] = []
     for choice, found in zip(asked.choices if asked.steps else (), predictions, strict=False):
         tell(f"[{len(steps) + 2}/{parts}] steps of {', '.join(filter(None, choice))}")
-        options = EngineOptions(timing=choice.timing, wire_dtype=choice.wire_dtype).over(hosts)
+        options = EngineOptions(timing=choice.timing, wire_dtype=choice.wire_dtype)
         method = method_of(choice.method)
         seconds = measure_step(team, method, job.layout, compute, options, asked.steps)
         steps.append((found, seconds))

@@ -51,8 +51,10 @@ class ObservedModel:
 
     def news(self, engine: Engine) -> News:
         """What has ended; call it when the program's thread has run rounds."""
-        if self._seat is not engine.seat:
+        if self._seat is None or self._seat.values is not engine.seat.values:
             self._meet(engine)
+        # "auto" changes these two.
+        self.facts |= {"timing": engine.timing, "wire_dtype": engine.seat.wire_dtype}
         self.number = engine.number
         estimates: list[Estimate] = []
         if self._samples is not None:
@@ -81,9 +83,7 @@ class ObservedModel:
             self._samples = WeightSamples(self._wire or _second(seat.wire), seat, self._tag)
         self.facts = {
             "method": str(engine.method),
-            "timing": engine.timing,
             "staleness": engine.staleness,
-            "wire_dtype": seat.wire_dtype,
             "segments": {segment.name: segment.nbytes for segment in seat.layout.segments},
         }
 

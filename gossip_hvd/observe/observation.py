@@ -199,9 +199,9 @@ class Observation:
             self._nodes = engine.seat.cluster.nodes
             self._latest[NODES] = len(self._nodes)
             self._write("nodes", number=engine.number, nodes=self._nodes)
-        begins = not model.facts
+        known = dict(model.facts)
         news = model.news(engine)
-        if begins:
+        if model.facts != known:
             self._write("model", key=key, **model.facts)
         if news.steps:
             self._number = news.steps[-1].number

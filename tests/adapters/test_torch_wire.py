@@ -1,4 +1,4 @@
-"""MPI messages with a wrong length, and tags that are too large, are refused."""
+"""The wire over MPI: wrong lengths and tags are refused, and a job may choose its width."""
 
 from __future__ import annotations
 
@@ -6,9 +6,12 @@ import time
 
 import numpy as np
 import pytest
+import torch
 from rank import Rank
 from ranks import Job, on_ranks
 
+import gossip_hvd.torch as hvd
+from gossip_hvd.engine import choosing
 from gossip_hvd.errors import ConfigError, PeerLostError
 from gossip_hvd.job import session
 from gossip_hvd.transport.mpi import MpiWire
@@ -60,4 +63,33 @@ def test_a_tag_that_mpi_cannot_hold_is_refused(rank: Rank) -> None:
     wire._largest_tag = 1000
     with pytest.raises(ConfigError, match="tags end at 1000, and the model needs tag 1001"):
         wire.send(1 - rank.rank, 1001, np.zeros(1, np.uint8))
+    rank.settle()
+
+
+@on_ranks([Job(2)])
+def test_auto_changes_timing_and_wire_and_a_saved_state_keeps_them(rank: Rank) -> None:
+    def made():
+        weight = torch.nn.Parameter(torch.zeros(1 << 17))
+        options = {"timing": "auto", "wire_dtype": "auto"}
+        return weight, hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1.0), **options)
+
+    def train(weight, optimizer, steps):
+        for _ in range(steps):
+            optimizer.zero_grad()
+            (weight.sum() * rank.rank).backward()
+            optimizer.step()
+
+    (first, old), (second, new) = made(), made()
+    with pytest.MonkeyPatch.context() as patch:  # as if the link were very slow
+        patch.setattr(choosing, "choose", lambda choices, times: (choices[-1], f"{times}"))
+        train(first, old, choosing.TRIAL + 2)
+    saved = old.gossip.state_dict()
+    assert saved["chosen"] == {"timing": "awc", "wire_dtype": "int4"}
+    second.data.copy_(first)
+    new.gossip.load_state_dict(saved)
+    for weight, optimizer in ((first, old), (second, new)):
+        train(weight, optimizer, 2)
+        optimizer.gossip.drain()
+    assert torch.equal(first, second)
+    torch.testing.assert_close(hvd.allreduce(first.detach()), torch.full_like(first, -6.0))
     rank.settle()
