@@ -57,6 +57,7 @@ GOSSIP = (
     "drain",
     "load_state_dict",
     "no_sync",
+    "after_mixing",
     "report_loss",
     "state_dict",
 )

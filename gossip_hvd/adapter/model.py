@@ -21,7 +21,7 @@ from gossip_hvd.engine.choice import AUTO, Choice
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import Operation, Steps, ThreadProgress, drive
 from gossip_hvd.engine.seat import Seat
-from gossip_hvd.errors import BrokenOffError
+from gossip_hvd.errors import BrokenOffError, ConfigError
 from gossip_hvd.failures.events import Recorder
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Session
@@ -65,6 +65,7 @@ class Model:
     Attributes:
         engine: runs the rounds; it exists from ``build`` on.
         adapter: its callbacks, if it has any.
+        ended: whether its job has been shut down.
         number: counts the models of this process.
         skipped: rounds that have run without a step since the last step.
         key: prefix of operations' names; equal on all ranks, and different for every model.
@@ -76,6 +77,7 @@ class Model:
 
     engine: Engine
     adapter = Callbacks()
+    ended = False
     merging = "hvd.average_parameters(model)"
 
     def __init__(
@@ -209,7 +211,8 @@ class Model:
 
     def drain(self) -> None:
         """Run all rounds that are owed, and merge those in flight; all ranks must call."""
-        self.run(self.engine.drain())
+        if not self.ended:
+            self.run(self.engine.drain())
 
     def meet_new_nodes(self) -> None:
         """Begin to train with nodes that have just joined; all ranks must call, at a commit."""
@@ -229,7 +232,13 @@ class Model:
 
         Raises:
             BrokenOffError: if an earlier round has failed half-way.
+            ConfigError: if the job has ended.
         """
+        if self.ended and not self.engine.alone:
+            raise ConfigError(
+                "this optimizer was wrapped in a job that hvd.shutdown() has ended, so it reaches "
+                "no other node: call DistributedOptimizer again after hvd.init()."
+            )
         self.adapter.before_rounds()
         if self._broken is not None:
             raise BrokenOffError(

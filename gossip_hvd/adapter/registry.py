@@ -78,4 +78,5 @@ def _close_all(current: Session) -> None:
             if adapter in together:
                 adapter.model.drain()
             adapter.model.engine.close()
+            adapter.model.ended = True
     stop_all()

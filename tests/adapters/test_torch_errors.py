@@ -213,11 +213,8 @@ def test_arguments_that_horovod_refuses_are_refused(me: Rank) -> None:
 
 @on_ranks([Job(2)])
 def test_parameters_that_cannot_be_averaged_are_named(me: Rank) -> None:
-    model = mlp()
-    for p in model.parameters():
-        p.requires_grad_(False)
-    with pytest.raises(hvd.ConfigError, match="no parameter of this optimizer requires"):
-        hvd.DistributedOptimizer(sgd(model), model.named_parameters())
+    with pytest.raises(hvd.ConfigError, match="no parameter of this optimizer can have"):
+        hvd.DistributedOptimizer(torch.optim.SGD([torch.arange(3)], lr=0.1))
     model = torch.nn.Module()
     model.tiny = torch.nn.Parameter(torch.zeros(4, dtype=torch.float8_e4m3fn))
     with pytest.raises(hvd.ConfigError, match=r"'tiny' is torch\.float8_e4m3fn"):

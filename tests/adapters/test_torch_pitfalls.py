@@ -226,6 +226,15 @@ def test_an_optimizer_of_an_ended_job_takes_part_only_if_wrapped_again(me: Rank)
         old.step()
     train(model, hvd.DistributedOptimizer(old))
     assert old.gossip.round == 3
+    first = hvd.add_process_set([0])
+    hvd.shutdown()
+    hvd.init(node_size=1)
+    hvd.add_process_set([1])
+    with pytest.raises(ValueError, match="has not been registered"):
+        hvd.allreduce(torch.ones(1), process_set=first)
+    old.gossip.drain()
+    with pytest.raises(ConfigError, match="has ended"):
+        old.gossip.average_parameters()
 
 
 # Names -------------------------------------------------------------------------------------------

@@ -5,6 +5,7 @@ In scope ``world`` they are Horovod's, in scope ``node`` this library's.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -160,6 +161,9 @@ def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
         process_set.process_set_id = int(handle.wait()[0][0])
     except OperationError as error:
         raise ValueError(str(error)) from error
+    # In a later job its number would be that of another set.
+    unregister = functools.partial(setattr, process_set, "process_set_id", None)
+    current.closers[f"process set {ranks}"] = unregister
     return process_set
 
 

@@ -77,22 +77,22 @@ def _run(
     Returns:
         The weights at every look, and the keys of those copies of them that steps have changed.
     """
-    generator = torch.Generator().manual_seed(0)
+    generator = np.random.default_rng(0)
 
     def drawn() -> torch.Tensor:
-        return torch.randn(SHAPE, generator=generator, device="cpu").to(toy.device, toy.dtype)
+        return torch.from_numpy(generator.standard_normal(SHAPE)).to(toy.device, toy.dtype)
 
     def backward() -> torch.Tensor:
         weights.grad = drawn()
         return torch.ones(())
 
     def train(steps: int) -> None:
-        closure = inspect.signature(twin.step).parameters.get("closure")
-        arguments: Any = (backward,) if closure and closure.default is closure.empty else ()
+        takes_closure = "closure" in inspect.signature(twin.step).parameters
+        arguments: dict[str, Any] = {"closure": backward} if takes_closure else {}
         with torch.enable_grad():
             for _ in range(steps):
                 backward()
-                twin.step(*arguments)
+                twin.step(**arguments)
         if not weights.isfinite().all():
             raise ArithmeticError("the weights are not finite")
 
