@@ -11,7 +11,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import signal
 import statistics
 import subprocess
 import sys
@@ -33,6 +32,8 @@ from rich.progress import (
 )
 from rich.table import Table
 
+from gossip_hvd.launching.attended import Attended
+
 EXAMPLE = Path(__file__).with_name(sys.argv[1] if sys.argv[1:] else "torch_digits.py")
 RANKS = 4
 SEEDS = (0, 1, 2)
@@ -42,7 +43,6 @@ METHODS = ("allreduce", "crossover")
 LEAST_ACCURACY = 0.97
 LARGEST_LOSS = 0.01
 SECONDS_A_RUN = 600.0
-SECONDS_TO_END = 10.0
 
 # There may be more ranks than cores: a rank uses one thread and yields its core while it waits.
 ENVIRONMENT = {
@@ -131,7 +131,7 @@ def advance(progress: Progress, task: TaskID) -> None:
 
 
 def launch(arguments: list[str], epoch_done: Callable[[], None]) -> None:
-    """Run the example under horovodrun, in a process group that ends with this program.
+    """Run the example under horovodrun; its ranks end with this program.
 
     Raises:
         DemoError: the example failed or took too long; the text ends with its last output.
@@ -140,45 +140,23 @@ def launch(arguments: list[str], epoch_done: Callable[[], None]) -> None:
     command = [f"{programs / 'horovodrun'}", "-np", f"{RANKS}", sys.executable, f"{EXAMPLE}"]
     environment = {**os.environ, **ENVIRONMENT}
     environment["PATH"] = f"{programs}{os.pathsep}{environment.get('PATH', '')}"
-    process = subprocess.Popen(
-        [*command, *arguments],
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        env=environment,
-        start_new_session=True,
-    )
+    output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     lines = []
     deadline = time.monotonic() + SECONDS_A_RUN
-    timer = threading.Timer(SECONDS_A_RUN, end, [process])
-    timer.start()
-    try:
-        for line in process.stdout:
-            lines.append(line)
-            if re.search(r"epoch +\d+ of", line):
-                epoch_done()
-        code = process.wait()
-    finally:
-        timer.cancel()
-        end(process)
+    with Attended([*command, *arguments], environment, **output) as job:
+        timer = threading.Timer(SECONDS_A_RUN, job.end)
+        timer.start()
+        try:
+            for line in job.process.stdout:
+                lines.append(line.decode(errors="replace"))
+                if re.search(r"epoch +\d+ of", lines[-1]):
+                    epoch_done()
+            code = job.process.wait()
+        finally:
+            timer.cancel()
     if code != 0:
         why = "took too long" if time.monotonic() > deadline else f"ended with {code}"
         raise DemoError(f"{' '.join([*command, *arguments])} {why}:\n{''.join(lines[-60:])}")
-
-
-def end(process: subprocess.Popen) -> None:
-    """End a process group if it still runs: the launcher, which then ends its ranks."""
-    for word in (signal.SIGTERM, signal.SIGKILL):
-        deadline = time.monotonic() + SECONDS_TO_END
-        while time.monotonic() < deadline:
-            process.poll()
-            try:
-                os.killpg(process.pid, word)
-            except ProcessLookupError:
-                return
-            word = 0  # send the signal once, then only check whether the group still exists
-            time.sleep(0.1)
 
 
 def summary(found: dict[tuple[str, int], list[dict]]) -> str:
@@ -195,8 +173,8 @@ def summary(found: dict[tuple[str, int], list[dict]]) -> str:
     return (
         f"On {RANKS} nodes gossip read {gossip['merged_accuracy']:.1%} of the digits right and "
         f"all-reduce {exact['merged_accuracy']:.1%}; gossip sent {compared('bytes_per_node')} "
-        f"bytes and took {compared('seconds')} seconds. Bytes cost little time inside one machine: "
-        f"it is on slow links that they count."
+        f"bytes and took {compared('seconds')} seconds. Seconds on one machine say little: "
+        f"fewer bytes save time where links are slow."
     )
 
 
