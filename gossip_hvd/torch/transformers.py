@@ -120,6 +120,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate the merged model; all ranks must call this."""
         self._merge()
+        # The trainer would subtract the first evaluation's broadcast from every later one's time.
+        vars(self).pop("model_preparation_time", None)
         return super().evaluation_loop(*args, **kwargs)
 
     def store_flos(self) -> None:

@@ -72,6 +72,8 @@ def learns_and_resumes_as_one_process() -> None:
         losses.append(loss.item())
 
     trainer = trainer_of("plain")
+    assert "eval_model_preparation_time" in trainer.evaluate()
+    assert "eval_model_preparation_time" not in trainer.evaluate()
     assert trainer.train().training_loss == pytest.approx(sum(losses) / STEPS, rel=1e-5)
     assert trainer.state.log_history[0]["loss"] == pytest.approx(sum(losses[:2]) / 2, rel=1e-4)
     assert trainer.state.total_flos == STEPS * trainer.floating_point_ops({"input_ids": TOKENS})
