@@ -36,6 +36,9 @@ LAUNCHERS = {
     "python": [],
 }
 
+HIDDEN = ("matplotlib", "pandas", "scipy", "sklearn", "transformers")
+"""Packages that launched programs do not see; ``lean/sitecustomize.py`` says why."""
+
 QUIET = {
     "OMPI_ALLOW_RUN_AS_ROOT": "1",
     "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
@@ -44,14 +47,15 @@ QUIET = {
     "TF_CPP_MIN_LOG_LEVEL": "3",
     "TF_ENABLE_ONEDNN_OPTS": "1",
     "GOSSIP_HVD_STALL_TIMEOUT": "120",
-    "GOSSIP_TESTS_HIDDEN": "matplotlib pandas scipy sklearn",  # See ``lean/sitecustomize.py``.
+    "GOSSIP_TESTS_HIDDEN": " ".join(HIDDEN),
     # Some containers set this to 1. Then `print` writes a line in parts, and ranks' lines mix.
     "PYTHONUNBUFFERED": "",
 }
 
 
-WITH_ALL_PACKAGES = {"GOSSIP_TESTS_HIDDEN": ""}
-"""The environment of programs that use these packages. Lightning's metrics import all of them."""
+def with_packages(*names: str) -> dict[str, str]:
+    """The environment of a program that uses some of the hidden packages."""
+    return {"GOSSIP_TESTS_HIDDEN": " ".join(name for name in HIDDEN if name not in names)}
 
 
 @dataclass(frozen=True)

@@ -19,6 +19,7 @@ import numpy as np
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from repeats import repeats
 
 from gossip_hvd.checkpoint import folder, job, manifest, tensors
 from gossip_hvd.checkpoint.content import Content, Tensor
@@ -393,7 +394,7 @@ json_values: Any = st.recursive(
 )
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=repeats(300), deadline=None)
 @given(
     st.binary(max_size=200)
     | with_changes(WHOLE.text())
@@ -458,7 +459,9 @@ def with_header(entries: Any) -> bytes:
 
 
 @settings(
-    max_examples=500, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
+    max_examples=repeats(500),
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture],
 )
 @given(
     st.binary(max_size=100)

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from repeats import repeats
 
 from gossip_hvd.buffer.mixing import dtype_of
 from gossip_hvd.collectives.coordinator import Coordinator
@@ -156,7 +157,7 @@ def as_sent_by(one: Request | StepReport, rank: int) -> Request | StepReport:
     return one
 
 
-@settings(max_examples=1000)
+@settings(max_examples=repeats(1000))
 @given(messages)
 def test_any_bytes_are_requests_for_the_coordinator_or_are_refused(
     data: bytes,
@@ -176,7 +177,7 @@ def test_any_bytes_are_requests_for_the_coordinator_or_are_refused(
         assert decode_responses(0, encode(responses)) == responses
 
 
-@settings(max_examples=1000)
+@settings(max_examples=repeats(1000))
 @given(messages | requests().map(lambda one: encode([Response(one, values=one.values)])))
 def test_any_bytes_are_responses_or_are_refused(data: bytes) -> None:
     try:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -11,7 +13,7 @@ import sysconfig
 from pathlib import Path
 
 import pytest
-from launch import SLOWER
+from launch import SLOWER, launch
 
 pytestmark = pytest.mark.slow
 
@@ -74,13 +76,12 @@ def still_running(session: int) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("example", "measure", "further"),
+    ("example", "measure", "further", "ranks"),
     [
-        ("torch_digits.py", "accuracy", ()),
-        ("torch_text.py", "bits_per_byte", ("--kilobytes", "12")),
+        ("torch_digits.py", "accuracy", (), 1),  # The next test runs it on two ranks.
+        ("torch_text.py", "bits_per_byte", ("--kilobytes", "12"), 2),
     ],
 )
-@pytest.mark.parametrize("ranks", [1, 2])
 def test_an_example_trains_and_prints_its_results(
     example: str, measure: str, further: tuple[str, ...], ranks: int, tmp_path: Path
 ) -> None:
@@ -114,3 +115,19 @@ def test_the_digits_example_learns_under_awc_in_scope_world(tmp_path: Path) -> N
     assert line["merged_accuracy"] > 0.9
     assert line["replicas_accuracy"] > 0.9
     assert line["consensus_distance"] > 0
+
+
+def test_the_script_of_the_readme_gossips_and_learns(tmp_path: Path) -> None:
+    readme = (EXAMPLES.parent / "README.md").read_text(encoding="utf-8")
+    (script,) = re.findall(r"^```python\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)
+    (command,) = re.findall(r"^horovodrun -np \d+ python \S+", readme, re.MULTILINE)
+    launcher, _, ranks, _, name = shlex.split(command)
+    assert len(script.splitlines()) <= 30
+    (tmp_path / name).write_text(script, encoding="utf-8")
+
+    done = launch(tmp_path / name, int(ranks), launcher=launcher, limit=120)
+
+    assert (done.code, done.left) == (0, ()), done.text
+    distances = [float(one) for one in re.findall(r"distance ([\d.]+)", done.out)]
+    assert min(distances) > 0
+    assert float(re.findall(r"accuracy ([\d.]+)%", done.out)[0]) > 90, done.out

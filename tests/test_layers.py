@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -64,16 +65,21 @@ class Import:
     typing_only: bool
 
 
+@cache
+def nodes_of(path: Path) -> list[ast.AST]:
+    """All nodes of a file's syntax tree, the module first."""
+    return list(ast.walk(ast.parse((PACKAGE / path).read_text())))
+
+
 def imports(path: Path) -> Iterator[Import]:
-    tree = ast.parse((PACKAGE / path).read_text())
     for_types = {
         id(inner)
-        for node in ast.walk(tree)
+        for node in nodes_of(path)
         if isinstance(node, ast.If) and "TYPE_CHECKING" in ast.unparse(node.test)
         for statement in node.body
         for inner in ast.walk(statement)
     }
-    for node in ast.walk(tree):
+    for node in nodes_of(path):
         if not isinstance(node, ast.Import | ast.ImportFrom | ast.Call):
             continue
         found: list[str] = []
@@ -171,7 +177,7 @@ def test_external_libraries_are_imported_in_one_place(path: Path) -> None:
 @pytest.mark.parametrize("path", FILES, ids=str)
 def test_files_begin_with_a_sentence_and_are_short(path: Path) -> None:
     text = (PACKAGE / path).read_text()
-    doc = ast.get_docstring(ast.parse(text))
+    doc = ast.get_docstring(nodes_of(path)[0])
     assert doc, "the module needs a docstring whose first sentence says what it is for"
     assert doc.splitlines()[0].endswith((".", "?")), "the first line must be a complete sentence"
     assert len(text.splitlines()) < 400
@@ -229,7 +235,7 @@ def test_only_operations_on_objects_use_pickle(path: Path) -> None:
         assert one.module.split(".")[0] not in ("pickle", "marshal", "shelve", "dill", "joblib")
         if one.module == "cloudpickle":
             assert path.name == "functions.py"
-    for node in ast.walk(ast.parse((PACKAGE / path).read_text())):
+    for node in nodes_of(path):
         if isinstance(node, ast.Call):
             assert ast.unparse(node.func) not in LOADERS, f"gossip_hvd/{path}:{node.lineno}"
         if isinstance(node, ast.Attribute) and node.attr in PICKLING:

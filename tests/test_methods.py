@@ -79,7 +79,10 @@ from gossip_hvd.topology import (
 from gossip_hvd.topology.nodes import Cluster
 
 cases = pytest.mark.parametrize(("name", "timing"), CASES)
-each = pytest.mark.parametrize(("name", "timing", "n"), TABLE)
+each = pytest.mark.parametrize(
+    ("name", "timing", "n"),
+    [pytest.param(*row, marks=pytest.mark.slow if row[2] > 3 else ()) for row in TABLE],
+)
 
 
 def test_every_registered_method_has_a_row() -> None:
@@ -309,6 +312,7 @@ def test_a_fixed_graph_contracts_by_its_second_singular_value(name: str | Topolo
 
 
 @pytest.mark.parametrize("peers", ["uniform", "shift"])
+@pytest.mark.slow
 def test_crossovers_expected_contraction(peers: str) -> None:
     n, segments, rounds = 8, 64, 12
     layout = Layout.equal([Field("p", "float64", segments * 8, 8)], segments)
@@ -418,6 +422,7 @@ def test_sgp_conserves_mass_under_awc(topology: Any, staleness: int) -> None:
     assert (masses(sim) > 0).all()
 
 
+@pytest.mark.slow
 def test_sgp_masses_stay_exact_for_a_thousand_rounds() -> None:
     n = 7
     method = SGP("random_push")
@@ -435,6 +440,7 @@ def test_sgp_masses_stay_exact_for_a_thousand_rounds() -> None:
 @pytest.mark.parametrize("method", [Gossip(), Crossover(), Ceca(), SGP(UNEVEN), GossipGraD()])
 @pytest.mark.parametrize("timing", ["atc", "awc"])
 @pytest.mark.parametrize("wire", ["bfloat16", "int4"])
+@pytest.mark.slow
 def test_a_rounded_wire_keeps_the_mean(method: Method, timing: str, wire: str) -> None:
     n, row = 5, Row(method, dense(reference.Dense))
     start = np.random.default_rng(2).normal(size=(n, COLUMNS))
@@ -448,6 +454,7 @@ def test_a_rounded_wire_keeps_the_mean(method: Method, timing: str, wire: str) -
     assert sim.nodes().std(axis=0).max() < 0.1
 
 
+@pytest.mark.slow
 def test_gradient_gossip_drifts_and_weight_gossip_does_not() -> None:
     apart = {}
     for payload in ("gradients", "weights"):
@@ -464,6 +471,7 @@ def test_gradient_gossip_drifts_and_weight_gossip_does_not() -> None:
     assert apart["weights"] < 2
 
 
+@pytest.mark.slow
 def test_decentlam_removes_the_bias_of_momentum() -> None:
     """If nodes have different curvatures, local momentum ends further from the optimum."""
     n, random = 8, np.random.default_rng(9)

@@ -9,6 +9,7 @@ import re
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from repeats import repeats
 
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.errors import ConfigError, GossipError, unknown
@@ -106,7 +107,7 @@ texts = (
 )
 
 
-@settings(max_examples=1000)
+@settings(max_examples=repeats(1000))
 @given(st.sampled_from(sorted(VARIABLES)), texts)
 def test_any_text_is_valid_or_an_error_that_names_the_variable(name: str, text: str) -> None:
     try:

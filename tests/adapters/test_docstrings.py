@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from documented import documented
-from launch import WITH_ALL_PACKAGES, launch
+from launch import launch, with_packages
 
 pytestmark = pytest.mark.slow
 
@@ -28,7 +28,7 @@ def test_nothing_is_missing(adapter: str) -> None:
 @pytest.mark.parametrize("adapter", ADAPTERS)
 def test_every_example_runs(adapter: str) -> None:
     program = Path(__file__).parent.parent / "documented.py"
-    environ = {"KERAS_BACKEND": "tensorflow", **WITH_ALL_PACKAGES}
+    environ = {"KERAS_BACKEND": "tensorflow", **with_packages("matplotlib")}
     outcome = launch(program, 1, adapter, launcher="python", limit=200, environ=environ)
     assert outcome.code == 0, outcome.text
     failed = json.loads(outcome.out.splitlines()[-1])

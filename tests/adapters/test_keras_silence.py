@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from launch import ROOT, WITH_ALL_PACKAGES, launch
+from launch import ROOT, launch, with_packages
 
 pytestmark = pytest.mark.slow
 
@@ -18,7 +18,7 @@ PROGRAM = ROOT / "examples" / "migrate" / "keras_silence.py"
     ],
 )
 def test_only_one_of_them_averages(module: str, said: str) -> None:
-    environ = {"KERAS_BACKEND": "tensorflow", **WITH_ALL_PACKAGES}
+    environ = {"KERAS_BACKEND": "tensorflow", **with_packages("scipy", "sklearn", "pandas")}
     outcome = launch(PROGRAM, 2, module, limit=120.0, environ=environ)
 
     assert outcome.code == 0, outcome.text

@@ -6,7 +6,7 @@ import importlib.util
 from pathlib import Path
 
 import pytest
-from launch import WITH_ALL_PACKAGES, launch
+from launch import launch, with_packages
 
 pytestmark = pytest.mark.slow
 
@@ -22,7 +22,7 @@ def test_the_real_package_trains(package: str, scope: str, ranks: int, node_size
         ranks,
         f"{node_size}",
         limit=120,
-        environ={"GOSSIP_HVD_SCOPE": scope, **WITH_ALL_PACKAGES},
+        environ={"GOSSIP_HVD_SCOPE": scope},
     )
     assert done.code == 0, done.text
     assert "all passed" in done.out
@@ -36,7 +36,7 @@ def test_lightnings_guides(package: str) -> None:
     few = ("automatic_optimization", "manual_optimization_of_two_networks")
     uses = few if package == "pytorch_lightning" else ()
     program = Path(__file__).with_name("lightning_uses.py")
-    done = launch(program, 2, package, *uses, limit=300, environ=WITH_ALL_PACKAGES)
+    done = launch(program, 2, package, *uses, limit=300)
     assert done.code == 0, done.text
     assert "all passed" in done.out
 
@@ -44,9 +44,7 @@ def test_lightnings_guides(package: str) -> None:
 def test_accelerates_guides() -> None:
     if importlib.util.find_spec("accelerate") is None:
         pytest.skip("accelerate is not installed")
-    done = launch(
-        Path(__file__).with_name("accelerate_uses.py"), 2, limit=240, environ=WITH_ALL_PACKAGES
-    )
+    done = launch(Path(__file__).with_name("accelerate_uses.py"), 2, limit=240)
     assert done.code == 0, done.text
     assert "all passed" in done.out
 
@@ -55,7 +53,8 @@ def test_hugging_faces_trainer(tmp_path: Path) -> None:
     if importlib.util.find_spec("transformers") is None:
         pytest.skip("transformers is not installed")
     program = Path(__file__).with_name("transformers_job.py")
-    done = launch(program, 2, f"{tmp_path}", limit=120, environ={"GOSSIP_HVD_NODE_SIZE": "1"})
+    environ = {"GOSSIP_HVD_NODE_SIZE": "1", **with_packages("transformers")}
+    done = launch(program, 2, f"{tmp_path}", limit=120, environ=environ)
     assert done.code == 0, done.text
     assert done.out.count("all passed") == 2
 
@@ -114,6 +113,6 @@ print("all passed")
 def test_lightnings_sync_batchnorm_uses_the_ranks_of_a_node() -> None:
     if importlib.util.find_spec("lightning") is None:
         pytest.skip("lightning is not installed")
-    done = launch(SYNCED, 2, limit=120, environ=WITH_ALL_PACKAGES)
+    done = launch(SYNCED, 2, limit=120)
     assert done.code == 0, done.text
     assert done.out.count("all passed") == 2

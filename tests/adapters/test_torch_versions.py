@@ -11,7 +11,7 @@ from launch import Outcome, launch
 pytestmark = pytest.mark.slow
 
 PROGRAM = """
-import os
+import os, quick_torch
 import {adapter} as hvd
 import {package}
 if os.environ["OMPI_COMM_WORLD_RANK"] == "1":

@@ -1,17 +1,39 @@
 """Makes the programs that tests launch faster. Python imports this module at its start.
 
-It hides packages that Keras and TensorFlow import if they are installed, and do without otherwise:
-this saves more than a second of processor time.
+It hides packages that Keras, TensorFlow and Lightning import if they are installed, and do without
+otherwise: this saves seconds of processor time.
 
 Python's garbage collector runs less often. TensorFlow creates so many objects while it traces a
-graph that the collector took a sixth of the time.
+graph that the collector took a sixth of the time. And it leaves out what was imported before MPI:
+a framework's million objects, which it would visit several times at the program's end.
 """
 
 import gc
+import importlib.metadata
 import os
 import sys
 
-for _name in os.environ.get("GOSSIP_TESTS_HIDDEN", "").split():
+HIDDEN = os.environ.get("GOSSIP_TESTS_HIDDEN", "").split()
+_installed = importlib.metadata.distribution
+
+
+def _distribution(distribution_name: str) -> importlib.metadata.Distribution:
+    """Lightning's metrics ask for a package's version, and import it if it has one."""
+    if distribution_name in HIDDEN:
+        raise importlib.metadata.PackageNotFoundError(distribution_name)
+    return _installed(distribution_name)
+
+
+def _keep_imports(phase: str, _: object) -> None:
+    if "mpi4py.MPI" in sys.modules:
+        gc.callbacks.remove(_keep_imports)  # A KeyboardInterrupt that fell in here would be lost.
+    elif phase == "start":
+        gc.freeze()
+
+
+for _name in HIDDEN:
     sys.modules.setdefault(_name, None)  # type: ignore[arg-type]
+importlib.metadata.distribution = _distribution
 
 gc.set_threshold(50_000, 20, 20)
+gc.callbacks.append(_keep_imports)
