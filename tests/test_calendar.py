@@ -102,7 +102,7 @@ def partner(engine: Engine) -> Iterator[Any]:
             engine.before_step()
             yield from engine.after_step()
         elif event == "replace":
-            engine.restart()
+            engine.replaced()
         else:
             yield from getattr(engine, event)()
 
@@ -128,7 +128,7 @@ def orders(case: str) -> list[str]:
             program.after_step()
             program.count_step()
         elif event == "replace":
-            first.restart()
+            first.replaced()
         elif event != "skip":
             program.run(getattr(first, event)())
         lines.append(f"{event}: {', '.join(log)}")

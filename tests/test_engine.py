@@ -680,7 +680,7 @@ def test_replaced_weights_are_not_mixed_with_an_older_exchange(restarted: int) -
     sim.fill(new)
     for engine in sim.engines:
         if engine.seat.node < restarted:
-            engine.restart()
+            engine.replaced()
     sim.step()
     assert sim.nodes()[:restarted].tobytes() == new[:restarted].tobytes()
     sim.drain()

@@ -213,4 +213,4 @@ forward(Gossip, "_model.", "session", "engine", "key", "merging", "broken", "del
 forward(Gossip, "_model.", "build", "reduced", "run_owed", "break_off", meet="meet_new_nodes")
 forward(Gossip, "_model.", stepping="before_step", stepped="after_step", completed="count_step")
 forward(Gossip, "_model.", pay="run_overdue", payments="skipped")
-forward(Gossip, "_model.engine.", "learn", "poll", replaced="restart", stop="close")
+forward(Gossip, "_model.engine.", "learn", "poll", "replaced", stop="close")

@@ -22,7 +22,7 @@ from gossip_hvd.engine.reports import reported
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.engine.vote import Vote
 from gossip_hvd.failures.waits import Subject
-from gossip_hvd.methods.contract import Context, Method, State
+from gossip_hvd.methods.contract import Method, State
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS, Round, damped, exact_mean
 from gossip_hvd.methods.staleness import damping
 
@@ -142,7 +142,7 @@ class Engine:
         """Run every round that is owed, even if staleness allows to wait: peers may need it."""
         yield from self._carry_out(self.calendar.due(awaited=True))
 
-    def restart(self) -> None:
+    def replaced(self) -> None:
         """The program has replaced the weights: forget what belongs to the old ones."""
         for order in self.calendar.orders("replaced"):
             self._do(order)
@@ -169,7 +169,7 @@ class Engine:
                 flight.ignored = True
             self.state = self.method.levelled(self.state)
         elif order.action in self.method.hooks and not self.alone:
-            self._context()
+            reported(self.method, self._values.rates, self.loss)  # Raises if one is missing.
             hooks.call(order.action, self.seat, self.method, self.state, order.number)
 
     def poll(self) -> None:
@@ -217,7 +217,7 @@ class Engine:
         if self.owed:
             self.defer()
         yield from self.run_owed()
-        self.restart()
+        self.replaced()
         yield from self._bring_in(self._flying)
 
     def together(self, operation: Callable[[], Steps]) -> Steps:
@@ -290,7 +290,7 @@ class Engine:
             if ahead.own_note.size:  # the next plan may depend on notes
                 yield from self._merge(ahead)
         # The method plans; a round that runs at once needs all older ones in the weights.
-        context = self._context()
+        context = reported(self.method, self._values.rates, self.loss)
         self.state = self.method.observe(self.state, order.number, context)
         plan = self._plan(order.number)
         self.calendar = self.calendar.done(order)
@@ -299,7 +299,7 @@ class Engine:
             yield from self._bring_in(self._flying)
             if ahead is not None:
                 yield from self._merge(ahead)
-                yield from self._settle(ahead)
+                yield from self._await_siblings(ahead)
                 ahead = None
         # The round is sent.
         written = self.method.writes if ahead is None else ()
@@ -326,7 +326,7 @@ class Engine:
             yield from self._merge(ahead, following)
         self._leave(following)
         if ahead is not None:
-            yield from self._settle(ahead)
+            yield from self._await_siblings(ahead)
 
     def _plan(self, number: int) -> Round:
         plan = self.method.plan(self.state, number, self.seat.node)
@@ -351,7 +351,7 @@ class Engine:
         """Merge these flights, the oldest first."""
         for flight in tuple(flights):
             yield from self._merge(self._land(flight))
-            yield from self._settle(flight)
+            yield from self._await_siblings(flight)
 
     def _arrived(self) -> Generator[Subject, None, list[Flight]]:
         """The flights that have arrived on all ranks of the node."""
@@ -380,7 +380,7 @@ class Engine:
             following.follow()
         self._finish(flight)
 
-    def _settle(self, merged: Flight) -> Steps:
+    def _await_siblings(self, merged: Flight) -> Steps:
         """Wait until the ranks of the node have each other's shares."""
         while not merged.poll():
             self.poll()
@@ -392,9 +392,6 @@ class Engine:
         if not (flight.finished or flight.ignored):
             flight.finished = True
             self.state = self.method.finish(self.state, flight.round, flight.own_note, flight.notes)
-
-    def _context(self) -> Context:
-        return reported(self.method, self._values.rates, self.loss, self.timing)
 
     def _next_sequence(self) -> int:
         self._sequence += 1

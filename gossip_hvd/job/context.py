@@ -105,11 +105,6 @@ class Session:
     constant_size: ClassVar[bool] = True
 
     @property
-    def lasting(self) -> object:
-        """The job of a ``LastingSession``; None for any other."""
-        return getattr(self, "job", None)
-
-    @property
     def node(self) -> int:
         """This rank's node."""
         return self.cluster.node_of(self.world.rank)

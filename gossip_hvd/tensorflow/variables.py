@@ -208,7 +208,7 @@ def finish_exchanges(variables: Sequence[Any] = ()) -> None:
     for gossip in everywhere(session.current().world, "finish exchanges"):
         if isinstance(gossip, VariablesGossip) and gossip.begun:
             if gossip.trains_only(variables):
-                gossip.model.engine.restart()
+                gossip.model.engine.replaced()
             gossip.drain()
 
 

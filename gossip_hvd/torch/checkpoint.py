@@ -165,8 +165,7 @@ def restore(
     gossips = _gossips(optimizers)
     for gossip in gossips.values():
         gossip.drain()
-    # If nodes may be lost, no one of them can rely on an exchange that was in flight.
-    merge = merge or session.current().lasting is not None
+    merge = merge or not session.current().restores_exchanges
 
     def load(party: Party) -> tuple[Party, Found, Any, bool] | None:
         found = job.newest(party, located(directory))

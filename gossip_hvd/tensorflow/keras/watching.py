@@ -131,7 +131,7 @@ def _replaced(model: Any, *args: Any, **kwargs: Any) -> None:
     """The program has set other weights: what is in flight belongs to the old ones."""
     gossip = _gossip_of(model)
     if gossip is not None:
-        gossip.model.engine.restart()
+        gossip.model.engine.replaced()
 
 
 ADJUSTING = 100
@@ -147,7 +147,7 @@ def _set(model: Any, *args: Any, **kwargs: Any) -> None:
         return
     before, _set_at[gossip] = _set_at.get(gossip), gossip.round
     if before is None or gossip.round - before > ADJUSTING:
-        gossip.model.engine.restart()
+        gossip.model.engine.replaced()
 
 
 _traced: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()

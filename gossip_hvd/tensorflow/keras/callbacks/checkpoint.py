@@ -23,7 +23,6 @@ from gossip_hvd.checkpoint.merge import Merge
 from gossip_hvd.checkpoint.together import with_all_ranks
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.membership.engine import LastingEngine
 from gossip_hvd.tensorflow.keras.callbacks.contract import (
     Callback,
     built,
@@ -203,8 +202,7 @@ class GossipCheckpoint(Callback):
             found = job.newest(party, self.directory)
             if found is None:
                 return None
-            # If nodes may be lost, no one of them can rely on an exchange that was in flight.
-            same = session.current().lasting is None and found.fits(party.cluster)
+            same = session.current().restores_exchanges and found.fits(party.cluster)
             state = party.together(
                 RESTORE, lambda: _state(party, found) if same else _mean(found, self._layers())
             )
@@ -264,8 +262,7 @@ class GossipCheckpoint(Callback):
 
 def _has_trained(gossip: Any) -> bool:
     """Whether ``fit`` begins again in a running job, because a node has joined."""
-    engine = gossip.engine if gossip is not None and gossip.begun else None
-    return isinstance(engine, LastingEngine) and engine.reductions > 0
+    return gossip is not None and session.current().earliest_round > 0
 
 
 def _state(party: Party, found: Found) -> dict[str, Any]:
