@@ -121,7 +121,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         """Evaluate the merged model; all ranks must call this."""
         self._merge()
         # The trainer would subtract the first evaluation's broadcast from every later one's time.
-        vars(self).pop("model_preparation_time", None)
+        self.__dict__.pop("model_preparation_time", None)
         return super().evaluation_loop(*args, **kwargs)
 
     def store_flos(self) -> None:
