@@ -601,3 +601,21 @@ def test_settings_without_a_meaning_are_refused_by_name(me: Rank) -> None:
         wrap().register_local_var(keras.Variable(0.0))
     with pytest.raises(ConfigError, match="wrap it once"):
         hvd.DistributedOptimizer(wrap())
+
+
+@on_ranks(on(BOTH, [Job(2)]))
+def test_the_recipe_is_allreduce_at_first_and_then_stays_near_it(me: Rank) -> None:
+    def path(**options: str) -> np.ndarray:
+        variable, seen = keras.Variable(np.zeros(8, np.float32)), []
+        optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(0.01, momentum=0.9), **options)
+        for _ in range(50):
+            optimizer.apply([keras.ops.ones(8) * (1.0 + me.rank)], [variable])
+            seen.append(variable.numpy().copy())
+        optimizer.gossip.drain()
+        return np.array(seen)
+
+    exact, found = path(method="allreduce"), path(recipe="accurate", timing="awc")
+    np.testing.assert_allclose(found[:25], exact[:25], rtol=1e-5)
+    np.testing.assert_allclose(np.mean(me.gather(found), axis=0), exact, rtol=1e-5)
+    # A node's own last step is 0.05 from the mean step; pull leaves 0.1 / 0.28 of it.
+    assert 0.005 < np.abs(found[-1] - exact[-1]).max() < 0.03

@@ -149,3 +149,25 @@ def test_every_method_trains_as_in_the_simulator(me: Rank) -> None:
                     atol=1e-12,
                     err_msg=f"{name}, {timing}, step {t}, node {node}",
                 )
+
+
+@on_ranks([Job(2), Job(2, "world")])
+def test_the_recipe_is_allreduce_at_first_and_then_stays_near_it(me: Rank) -> None:
+    def path(dtype: torch.dtype = torch.float32, **options: str) -> Any:
+        weight, seen = torch.nn.Parameter(torch.zeros(8, dtype=dtype)), []
+        optimizer = torch.optim.SGD([weight], 0.01, momentum=0.9)
+        hvd.DistributedOptimizer(optimizer, [("weight", weight)], **options)
+        for _ in range(50):
+            optimizer.zero_grad()
+            ((1.0 + me.rank) * weight).sum().backward()
+            optimizer.step()
+            seen.append(weight.tolist())
+        optimizer.gossip.drain()
+        return np.array(seen)
+
+    exact, found = path(method="allreduce"), path(recipe="accurate", timing="awc")
+    np.testing.assert_allclose(found[:25], exact[:25], rtol=1e-5)
+    np.testing.assert_allclose(np.mean(me.gather(found), axis=0), exact, rtol=1e-5)
+    # A node's own last step is 0.05 from the mean step; pull leaves 0.1 / 0.28 of it.
+    assert 0.005 < np.abs(found[-1] - exact[-1]).max() < 0.03
+    np.testing.assert_allclose(path(torch.bfloat16, recipe="accurate"), exact, rtol=0.1)
