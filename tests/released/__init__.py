@@ -1,0 +1,37 @@
+"""What each release has offered and stored. Its own code wrote these files; they never change.
+
+    NAME.json      the names, arguments, variables and flags that it was the first to offer
+    NAME.tar.xz    checkpoints with the weights one step later, records, an observed run, `bench`
+
+To add a release, add its name to ``RELEASES`` and run in ``tests``:
+
+    python -m released NAME CHECKOUT
+"""
+
+from __future__ import annotations
+
+import json
+import tarfile
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+HERE = Path(__file__).parent
+
+RELEASES = ("fc6f948", "893e9b9", "4a0bcfa")
+"""The oldest first."""
+
+
+def offered_by(release: str) -> dict[str, list[str]]:
+    """What a release has added to the surface; see ``surface``."""
+    return dict(json.loads((HERE / f"{release}.json").read_text()))
+
+
+@contextmanager
+def stored_by(release: str) -> Iterator[Path]:
+    """A temporary folder with the files of a release."""
+    with tempfile.TemporaryDirectory() as folder, tarfile.open(HERE / f"{release}.tar.xz") as files:
+        files.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+        files.extractall(folder)
+        yield Path(folder)
