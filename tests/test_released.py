@@ -97,7 +97,7 @@ def test_observed_runs_and_measured_clusters_are_read(
     plan = "plan --model-mb 1 --compute-ms 1 --method none --measured"
     with stored_by(release) as folder:
         assert main(["report", f"{folder}/observed", "--output", f"{folder}"]) == 0
-        assert "slowmo" in (folder / "report.html").read_text()
+        assert "SlowMo" in (folder / "report.html").read_text()
         assert record.paths_in(folder / "observed") == []
         assert main([*plan.split(), f"{folder}/bench.json"]) == 0
         assert "2 nodes of 1 rank" in capsys.readouterr().out
