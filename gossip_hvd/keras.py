@@ -5,8 +5,6 @@ from typing import Any
 import gossip_hvd.tensorflow.keras as _adapter
 from gossip_hvd.tensorflow.keras import *  # noqa: F403
 
-__all__ = _adapter.__all__
-
 
 def __getattr__(name: str) -> Any:
-    return getattr(_adapter, name)
+    return getattr(_adapter, name)  # also ``__all__``

@@ -1,157 +1,79 @@
 """The names of ``gossip_hvd.tensorflow``: Horovod's, and what gossip adds to them."""
 
-from __future__ import annotations
-
-from types import FunctionType
+# ruff: noqa: F403, I001
+import inspect
+import typing
 
 import tensorflow as tf
+import horovod.tensorflow
 from horovod.tensorflow import (
-    Adasum,
-    Average,
-    Compression,
-    Max,
-    Min,
-    ProcessSet,
-    Product,
-    Sum,
-    ccl_built,
-    cuda_built,
-    ddl_built,
-    global_process_set,
-    gloo_built,
-    gloo_enabled,
-    mpi_built,
-    mpi_enabled,
-    mpi_threads_supported,
-    nccl_built,
-    rocm_built,
-    start_timeline,
-    stop_timeline,
+    ProcessSet as ProcessSet,
+    global_process_set as global_process_set,
+    start_timeline as start_timeline,
+    stop_timeline as stop_timeline,
 )
 
-from gossip_hvd.adapter.observing import observe
-from gossip_hvd.errors import ConfigError, GossipError, PeerLostError, StallError
-from gossip_hvd.job.ranks import (
-    cross_rank,
-    cross_size,
-    local_rank,
-    local_size,
-    node,
-    node_rank,
-    node_size,
-    nodes,
-    rank,
-    size,
-)
-from gossip_hvd.tensorflow.basics import init, is_initialized, node_process_set, shutdown
+from gossip_hvd.adapter import exports
+from gossip_hvd.adapter.common_names import *
+from gossip_hvd.tensorflow.basics import init as init, node_process_set as node_process_set
 from gossip_hvd.tensorflow.functions import (
-    allgather_object,
-    barrier,
-    broadcast_object,
-    broadcast_object_fn,
-    join,
+    allgather_object as allgather_object,
+    barrier as barrier,
+    broadcast_object as broadcast_object,
+    broadcast_object_fn as broadcast_object_fn,
+    join as join,
 )
-from gossip_hvd.tensorflow.keras import elastic
-from gossip_hvd.tensorflow.operations.allgather import allgather, grouped_allgather
-from gossip_hvd.tensorflow.operations.allreduce import allreduce, grouped_allreduce
-from gossip_hvd.tensorflow.operations.alltoall import alltoall
-from gossip_hvd.tensorflow.operations.broadcast import broadcast, broadcast_, broadcast_variables
-from gossip_hvd.tensorflow.operations.reducescatter import grouped_reducescatter, reducescatter
-from gossip_hvd.tensorflow.optimizer import DistributedOptimizer
-from gossip_hvd.tensorflow.process_sets import add_process_set, remove_process_set
+from gossip_hvd.tensorflow.keras import elastic as elastic
+from gossip_hvd.tensorflow.operations.allgather import (
+    allgather as allgather,
+    grouped_allgather as grouped_allgather,
+)
+from gossip_hvd.tensorflow.operations.allreduce import (
+    allreduce as allreduce,
+    grouped_allreduce as grouped_allreduce,
+)
+from gossip_hvd.tensorflow.operations.alltoall import alltoall as alltoall
+from gossip_hvd.tensorflow.operations.broadcast import (
+    broadcast as broadcast,
+    broadcast_ as broadcast_,
+    broadcast_variables as broadcast_variables,
+)
+from gossip_hvd.tensorflow.operations.reducescatter import (
+    grouped_reducescatter as grouped_reducescatter,
+    reducescatter as reducescatter,
+)
+from gossip_hvd.tensorflow.optimizer import DistributedOptimizer as DistributedOptimizer
+from gossip_hvd.tensorflow.process_sets import (
+    add_process_set as add_process_set,
+    remove_process_set as remove_process_set,
+)
 from gossip_hvd.tensorflow.rank_ops import (
-    is_homogeneous,
-    local_rank_op,
-    local_size_op,
-    process_set_included_op,
-    rank_op,
-    size_op,
+    is_homogeneous as is_homogeneous,
+    local_rank_op as local_rank_op,
+    local_size_op as local_size_op,
+    process_set_included_op as process_set_included_op,
+    rank_op as rank_op,
+    size_op as size_op,
 )
 from gossip_hvd.tensorflow.refused import (
-    BroadcastGlobalVariablesHook,
-    PartialDistributedGradientTape,
-    SyncBatchNormalization,
-    broadcast_global_variables,
+    BroadcastGlobalVariablesHook as BroadcastGlobalVariablesHook,
+    PartialDistributedGradientTape as PartialDistributedGradientTape,
+    SyncBatchNormalization as SyncBatchNormalization,
+    broadcast_global_variables as broadcast_global_variables,
 )
-from gossip_hvd.tensorflow.tape import DistributedGradientTape
-from gossip_hvd.tensorflow.variables import average_variables, gossip_of
+from gossip_hvd.tensorflow.tape import DistributedGradientTape as DistributedGradientTape
+from gossip_hvd.tensorflow.variables import (
+    average_variables as average_variables,
+    gossip_of as gossip_of,
+)
 
-__all__ = [
-    "Adasum",
-    "Average",
-    "BroadcastGlobalVariablesHook",
-    "Compression",
-    "ConfigError",
-    "DistributedGradientTape",
-    "DistributedOptimizer",
-    "GossipError",
-    "Max",
-    "Min",
-    "PartialDistributedGradientTape",
-    "PeerLostError",
-    "ProcessSet",
-    "Product",
-    "StallError",
-    "Sum",
-    "SyncBatchNormalization",
-    "add_process_set",
-    "allgather",
-    "allgather_object",
-    "allreduce",
-    "alltoall",
-    "average_variables",
-    "barrier",
-    "broadcast",
-    "broadcast_",
-    "broadcast_global_variables",
-    "broadcast_object",
-    "broadcast_object_fn",
-    "broadcast_variables",
-    "ccl_built",
-    "cross_rank",
-    "cross_size",
-    "cuda_built",
-    "ddl_built",
-    "elastic",
-    "global_process_set",
-    "gloo_built",
-    "gloo_enabled",
-    "gossip_of",
-    "grouped_allgather",
-    "grouped_allreduce",
-    "grouped_reducescatter",
-    "init",
-    "is_homogeneous",
-    "is_initialized",
-    "join",
-    "local_rank",
-    "local_rank_op",
-    "local_size",
-    "local_size_op",
-    "mpi_built",
-    "mpi_enabled",
-    "mpi_threads_supported",
-    "nccl_built",
-    "node",
-    "node_process_set",
-    "node_rank",
-    "node_size",
-    "nodes",
-    "observe",
-    "process_set_included_op",
-    "rank",
-    "rank_op",
-    "reducescatter",
-    "remove_process_set",
-    "rocm_built",
-    "shutdown",
-    "size",
-    "size_op",
-    "start_timeline",
-    "stop_timeline",
-]
+if typing.TYPE_CHECKING:
+    from gossip_hvd.adapter.horovods_names import *
+
+globals().update(exports.of_horovod(horovod.tensorflow))
+exports.publish(globals(), "elastic")
 
 # A tf.function may call any of these functions. AutoGraph must not rewrite their code.
-for _name in __all__:
-    if isinstance(_function := globals()[_name], FunctionType):
-        globals()[_name] = tf.autograph.experimental.do_not_convert(_function)
+for _name, _value in list(globals().items()):
+    if inspect.isfunction(_value):
+        globals()[_name] = tf.autograph.experimental.do_not_convert(_value)

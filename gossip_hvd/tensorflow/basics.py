@@ -1,4 +1,4 @@
-"""``init`` and ``shutdown`` with Horovod for TensorFlow."""
+"""``init`` with Horovod for TensorFlow."""
 
 from __future__ import annotations
 
@@ -54,10 +54,6 @@ def init(
     )
     if keras.backend.backend() == "tensorflow":
         watch()
-
-
-shutdown = session.shutdown
-is_initialized = session.is_initialized
 
 
 def node_process_set() -> Any:

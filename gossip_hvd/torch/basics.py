@@ -1,4 +1,4 @@
-"""``init`` and ``shutdown``, and the numbers of ranks and nodes."""
+"""``init`` with Horovod for PyTorch."""
 
 from __future__ import annotations
 
@@ -7,35 +7,7 @@ from typing import Any
 import horovod.torch as horovod
 
 from gossip_hvd.job import session
-from gossip_hvd.job.ranks import (
-    cross_rank,
-    cross_size,
-    local_rank,
-    local_size,
-    node,
-    node_rank,
-    node_size,
-    nodes,
-    rank,
-    size,
-)
 from gossip_hvd.torch.operations.process_sets import global_process_set, register
-
-__all__ = [
-    "cross_rank",
-    "cross_size",
-    "init",
-    "is_initialized",
-    "local_rank",
-    "local_size",
-    "node",
-    "node_rank",
-    "node_size",
-    "nodes",
-    "rank",
-    "shutdown",
-    "size",
-]
 
 
 def init(
@@ -87,7 +59,3 @@ def init(
     global_process_set.ranks = list(range(current.world.size))
     if is_first and current.scope == "node":
         register(process_sets)
-
-
-shutdown = session.shutdown
-is_initialized = session.is_initialized

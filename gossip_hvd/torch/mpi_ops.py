@@ -1,139 +1,67 @@
 """The names of ``horovod.torch.mpi_ops``, for scripts that import them from there."""
 
-from horovod.torch.mpi_ops import (
-    Adasum,
-    Average,
-    Compression,
-    HorovodInternalError,
-    Max,
-    Min,
-    Product,
-    Sum,
-    ccl_built,
-    cuda_built,
-    ddl_built,
-    gloo_built,
-    gloo_enabled,
-    mpi_built,
-    mpi_enabled,
-    mpi_threads_supported,
-    nccl_built,
-    rocm_built,
-)
+# ruff: noqa: F403, I001
+import typing
 
-from gossip_hvd.torch.basics import (
-    cross_rank,
-    cross_size,
-    init,
-    is_initialized,
-    local_rank,
-    local_size,
-    rank,
-    shutdown,
-    size,
-)
+import horovod.torch
+from horovod.torch import HorovodInternalError as HorovodInternalError
+
+from gossip_hvd.adapter import exports
+from gossip_hvd.adapter.common_names import *
+from gossip_hvd.torch.basics import init as init
 from gossip_hvd.torch.operations.allgather import (
-    allgather,
-    allgather_async,
-    grouped_allgather,
-    grouped_allgather_async,
+    allgather as allgather,
+    allgather_async as allgather_async,
+    grouped_allgather as grouped_allgather,
+    grouped_allgather_async as grouped_allgather_async,
 )
 from gossip_hvd.torch.operations.allreduce import (
-    allreduce,
-    allreduce_,
-    allreduce_async,
-    allreduce_async_,
+    allreduce as allreduce,
+    allreduce_ as allreduce_,
+    allreduce_async as allreduce_async,
+    allreduce_async_ as allreduce_async_,
 )
-from gossip_hvd.torch.operations.alltoall import alltoall, alltoall_async
-from gossip_hvd.torch.operations.barrier import barrier
+from gossip_hvd.torch.operations.alltoall import (
+    alltoall as alltoall,
+    alltoall_async as alltoall_async,
+)
+from gossip_hvd.torch.operations.barrier import barrier as barrier
 from gossip_hvd.torch.operations.broadcast import (
-    broadcast,
-    broadcast_,
-    broadcast_async,
-    broadcast_async_,
+    broadcast as broadcast,
+    broadcast_ as broadcast_,
+    broadcast_async as broadcast_async,
+    broadcast_async_ as broadcast_async_,
 )
 from gossip_hvd.torch.operations.grouped_allreduce import (
-    grouped_allreduce,
-    grouped_allreduce_,
-    grouped_allreduce_async,
-    grouped_allreduce_async_,
+    grouped_allreduce as grouped_allreduce,
+    grouped_allreduce_ as grouped_allreduce_,
+    grouped_allreduce_async as grouped_allreduce_async,
+    grouped_allreduce_async_ as grouped_allreduce_async_,
 )
-from gossip_hvd.torch.operations.handles import poll, synchronize
+from gossip_hvd.torch.operations.handles import poll as poll, synchronize as synchronize
 from gossip_hvd.torch.operations.process_sets import (
-    ProcessSet,
-    add_process_set,
-    global_process_set,
-    remove_process_set,
+    ProcessSet as ProcessSet,
+    add_process_set as add_process_set,
+    global_process_set as global_process_set,
+    remove_process_set as remove_process_set,
 )
 from gossip_hvd.torch.operations.reducescatter import (
-    grouped_reducescatter,
-    grouped_reducescatter_async,
-    reducescatter,
-    reducescatter_async,
+    grouped_reducescatter as grouped_reducescatter,
+    grouped_reducescatter_async as grouped_reducescatter_async,
+    reducescatter as reducescatter,
+    reducescatter_async as reducescatter_async,
 )
-from gossip_hvd.torch.operations.sparse_allreduce import sparse_allreduce_async
-from gossip_hvd.torch.timeline import start_timeline, stop_timeline
-from gossip_hvd.torch.training.join import join
+from gossip_hvd.torch.operations.sparse_allreduce import (
+    sparse_allreduce_async as sparse_allreduce_async,
+)
+from gossip_hvd.torch.timeline import (
+    start_timeline as start_timeline,
+    stop_timeline as stop_timeline,
+)
+from gossip_hvd.torch.training.join import join as join
 
-__all__ = [
-    "Adasum",
-    "Average",
-    "Compression",
-    "HorovodInternalError",
-    "Max",
-    "Min",
-    "ProcessSet",
-    "Product",
-    "Sum",
-    "add_process_set",
-    "allgather",
-    "allgather_async",
-    "allreduce",
-    "allreduce_",
-    "allreduce_async",
-    "allreduce_async_",
-    "alltoall",
-    "alltoall_async",
-    "barrier",
-    "broadcast",
-    "broadcast_",
-    "broadcast_async",
-    "broadcast_async_",
-    "ccl_built",
-    "cross_rank",
-    "cross_size",
-    "cuda_built",
-    "ddl_built",
-    "global_process_set",
-    "gloo_built",
-    "gloo_enabled",
-    "grouped_allgather",
-    "grouped_allgather_async",
-    "grouped_allreduce",
-    "grouped_allreduce_",
-    "grouped_allreduce_async",
-    "grouped_allreduce_async_",
-    "grouped_reducescatter",
-    "grouped_reducescatter_async",
-    "init",
-    "is_initialized",
-    "join",
-    "local_rank",
-    "local_size",
-    "mpi_built",
-    "mpi_enabled",
-    "mpi_threads_supported",
-    "nccl_built",
-    "poll",
-    "rank",
-    "reducescatter",
-    "reducescatter_async",
-    "remove_process_set",
-    "rocm_built",
-    "shutdown",
-    "size",
-    "sparse_allreduce_async",
-    "start_timeline",
-    "stop_timeline",
-    "synchronize",
-]
+if typing.TYPE_CHECKING:
+    from gossip_hvd.adapter.horovods_names import *
+
+globals().update(exports.of_horovod(horovod.torch))
+exports.publish(globals())

@@ -3,116 +3,60 @@
 It uses the backend of Keras, TensorFlow or PyTorch. ``gossip_hvd.keras`` has the same names.
 """
 
-from __future__ import annotations
+# ruff: noqa: F403, I001
+import typing
 
-from typing import Any
-
-from gossip_hvd.adapter.observing import observe
-from gossip_hvd.errors import ConfigError, GossipError, PeerLostError, StallError
-from gossip_hvd.job.ranks import (
-    cross_rank,
-    cross_size,
-    local_rank,
-    local_size,
-    node,
-    node_rank,
-    node_size,
-    nodes,
-    rank,
-    size,
-)
-from gossip_hvd.job.session import is_initialized, shutdown
+from gossip_hvd.adapter import exports
+from gossip_hvd.adapter.common_names import *
 from gossip_hvd.tensorflow.functions import (
-    allgather_object,
-    barrier,
-    broadcast_object,
-    join,
+    allgather_object as allgather_object,
+    barrier as barrier,
+    broadcast_object as broadcast_object,
+    join as join,
 )
-from gossip_hvd.tensorflow.keras import callbacks, elastic
-from gossip_hvd.tensorflow.keras.backend import framework
-from gossip_hvd.tensorflow.keras.basics import init, node_process_set
-from gossip_hvd.tensorflow.keras.loading import load_model
-from gossip_hvd.tensorflow.keras.optimizer import DistributedOptimizer
-from gossip_hvd.tensorflow.keras.recalibration import recalibrate_batch_norm
-from gossip_hvd.tensorflow.keras.values import allgather, allreduce, broadcast, reducescatter
-from gossip_hvd.tensorflow.process_sets import add_process_set, remove_process_set
+from gossip_hvd.tensorflow.keras import backend, callbacks as callbacks, elastic as elastic
+from gossip_hvd.tensorflow.keras.basics import init as init, node_process_set as node_process_set
+from gossip_hvd.tensorflow.keras.loading import load_model as load_model
+from gossip_hvd.tensorflow.keras.optimizer import DistributedOptimizer as DistributedOptimizer
+from gossip_hvd.tensorflow.keras.recalibration import (
+    recalibrate_batch_norm as recalibrate_batch_norm,
+)
+from gossip_hvd.tensorflow.keras.values import (
+    allgather as allgather,
+    allreduce as allreduce,
+    broadcast as broadcast,
+    reducescatter as reducescatter,
+)
+from gossip_hvd.tensorflow.process_sets import (
+    add_process_set as add_process_set,
+    remove_process_set as remove_process_set,
+)
 from gossip_hvd.tensorflow.refused import (
-    PartialDistributedOptimizer,
-    broadcast_global_variables,
+    PartialDistributedOptimizer as PartialDistributedOptimizer,
+    broadcast_global_variables as broadcast_global_variables,
 )
-from gossip_hvd.tensorflow.variables import average_variables, broadcast_variables, gossip_of
+from gossip_hvd.tensorflow.variables import (
+    average_variables as average_variables,
+    broadcast_variables as broadcast_variables,
+    gossip_of as gossip_of,
+)
+
+if typing.TYPE_CHECKING:
+    from gossip_hvd.adapter.horovods_names import *
 
 HOROVODS = (
-    "Adasum",
-    "Average",
-    "Compression",
-    "Max",
-    "Min",
+    *exports.HOROVODS,
     "ProcessSet",
-    "Product",
-    "Sum",
-    "ccl_built",
-    "cuda_built",
-    "ddl_built",
     "global_process_set",
-    "gloo_built",
-    "gloo_enabled",
-    "mpi_built",
-    "mpi_enabled",
-    "mpi_threads_supported",
-    "nccl_built",
-    "rocm_built",
     "start_timeline",
     "stop_timeline",
 )
 """Names that are looked up in Horovod for the backend of Keras."""
 
+exports.publish(globals(), "callbacks", "elastic", *HOROVODS)
 
-def __getattr__(name: str) -> Any:
+
+def __getattr__(name: str) -> typing.Any:
     if name in HOROVODS:
-        return getattr(framework().hvd, name)
+        return getattr(backend.framework().hvd, name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-
-__all__ = [
-    *HOROVODS,
-    "ConfigError",
-    "DistributedOptimizer",
-    "GossipError",
-    "PartialDistributedOptimizer",
-    "PeerLostError",
-    "StallError",
-    "add_process_set",
-    "allgather",
-    "allgather_object",
-    "allreduce",
-    "average_variables",
-    "barrier",
-    "broadcast",
-    "broadcast_global_variables",
-    "broadcast_object",
-    "broadcast_variables",
-    "callbacks",
-    "cross_rank",
-    "cross_size",
-    "elastic",
-    "gossip_of",
-    "init",
-    "is_initialized",
-    "join",
-    "load_model",
-    "local_rank",
-    "local_size",
-    "node",
-    "node_process_set",
-    "node_rank",
-    "node_size",
-    "nodes",
-    "observe",
-    "rank",
-    "recalibrate_batch_norm",
-    "reducescatter",
-    "remove_process_set",
-    "shutdown",
-    "size",
-]

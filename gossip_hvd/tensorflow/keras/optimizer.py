@@ -148,5 +148,5 @@ def _make_ordinary(optimizer: Any) -> None:
             which = "this optimizer" if one is optimizer else f"the inner {type(one).__name__}"
             raise ConfigError(f"{which} is distributed already: wrap it once.")
         for name in ("gossip", "_recipe"):
-            vars(one).pop(name, None)
+            one.__dict__.pop(name, None)
         object.__setattr__(one, "__class__", one._original_class)

@@ -1,0 +1,23 @@
+"""The public names that are the same objects in every adapter."""
+
+# ruff: noqa: I001
+from gossip_hvd.adapter.observing import observe as observe
+from gossip_hvd.errors import (
+    ConfigError as ConfigError,
+    GossipError as GossipError,
+    PeerLostError as PeerLostError,
+    StallError as StallError,
+)
+from gossip_hvd.job.ranks import (
+    cross_rank as cross_rank,
+    cross_size as cross_size,
+    local_rank as local_rank,
+    local_size as local_size,
+    node as node,
+    node_rank as node_rank,
+    node_size as node_size,
+    nodes as nodes,
+    rank as rank,
+    size as size,
+)
+from gossip_hvd.job.session import is_initialized as is_initialized, shutdown as shutdown
