@@ -169,7 +169,7 @@ class Engine:
                 flight.ignored = True
             self.state = self.method.levelled(self.state)
         elif order.action in self.method.hooks and not self.alone:
-            reported(self.method, self._values.rates, self.loss)  # Raises if one is missing.
+            reported(self.method, self._values.rates, self.loss, self.timing)  # Raises if missing.
             hooks.call(order.action, self.seat, self.method, self.state, order.number)
 
     def poll(self) -> None:
@@ -290,7 +290,7 @@ class Engine:
             if ahead.own_note.size:  # the next plan may depend on notes
                 yield from self._merge(ahead)
         # The method plans; a round that runs at once needs all older ones in the weights.
-        context = reported(self.method, self._values.rates, self.loss)
+        context = reported(self.method, self._values.rates, self.loss, self.timing)
         self.state = self.method.observe(self.state, order.number, context)
         plan = self._plan(order.number)
         self.calendar = self.calendar.done(order)
