@@ -2,8 +2,7 @@
 
 ``"accurate"`` is for those who want all-reduce's result. Each part answers one cause of the gap:
 
-- The first rounds are all-reduce. Gradients and curvature are largest then, and what nodes lose by
-  being apart there is not made up later. This is most of the price of AWC.
+- The first rounds are all-reduce. What nodes lose by being apart then is not made up later.
 - Three peers in 4 bits keep nodes much nearer than one peer in 16, with about as many bytes.
 - Pull keeps each node's momentum from carrying it away.
 
