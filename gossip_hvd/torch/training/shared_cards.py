@@ -23,13 +23,13 @@ def require_own_cards(current: Session, parameters: Iterable[torch.Tensor], *, w
     Raises:
         ConfigError: on every rank; names two ranks and their card.
     """
-    groups = (tuple(range(current.world.size)),) if world else current.cluster.nodes
-    if all(len(ranks) == 1 for ranks in groups):
+    if not world and max(current.cluster.node_sizes) == 1:
         return
     devices = dict.fromkeys(parameter.device for parameter in parameters)
     mine = "\n".join(map(cuda.name_of, devices)) if horovod.nccl_built() else ""
-    every = current.world.allgather(mine.encode(), "comparing the GPUs of DistributedOptimizer")
-    for ranks in groups:
+    what = "comparing the GPUs of DistributedOptimizer"
+    every = current.with_same_ranks(lambda ranks: ranks.allgather(mine.encode(), what))
+    for ranks in (tuple(range(len(every))),) if world else current.cluster.nodes:
         users: dict[tuple[int, str], int] = {}
         for rank in ranks:
             # A model on several cards is averaged card by card.
