@@ -9,7 +9,7 @@ complex number, for example, becomes ``{"complex": {"list": [1.0, 2.0]}}``.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -33,6 +33,10 @@ HINTS = {
 """What to do about some values that cannot be saved."""
 
 
+Changed = Callable[[str], None]
+"""Gets a sentence about a container that is saved as a plain dictionary, list or tuple."""
+
+
 @dataclass(frozen=True)
 class Named:
     """A tensor and its place in the state, such as ``"optimizer/state/0"``."""
@@ -42,7 +46,11 @@ class Named:
 
 
 def flatten(
-    value: Any, tensors: Collection[type], where: str = "", kinds: Kinds = COMMON
+    value: Any,
+    tensors: Collection[type],
+    where: str = "",
+    kinds: Kinds = COMMON,
+    changed: Changed | None = None,
 ) -> tuple[Any, list[Named]]:
     """Convert nested state to JSON's types and a list of its tensors.
 
@@ -52,6 +60,7 @@ def flatten(
         tensors: the types that are tensors.
         where: the name of the whole state, for errors.
         kinds: how to convert all other types.
+        changed: if given, a container that cannot keep its type is no error.
 
     Returns:
         The state with ``{"tensor": i}`` in place of tensor i, and the tensors.
@@ -59,15 +68,15 @@ def flatten(
     Raises:
         CheckpointError: names the place of the first value that cannot be converted.
     """
-    walk = _Walk(tensors, kinds)
+    walk = _Walk(tensors, kinds, changed)
     return walk.simplified(value, where, 0), walk.found
 
 
 class _Walk:
     """Converts one state, and collects its tensors."""
 
-    def __init__(self, tensors: Collection[type], kinds: Kinds) -> None:
-        self._tensors, self._kinds = tensors, kinds
+    def __init__(self, tensors: Collection[type], kinds: Kinds, changed: Changed | None) -> None:
+        self._tensors, self._kinds, self._changed = tensors, kinds, changed
         self.found: list[Named] = []
 
     def simplified(self, item: Any, place: str, depth: int, hashed: bool = False) -> Any:
@@ -99,13 +108,23 @@ class _Walk:
         found = type(item)
         kind = next((one for one in self._kinds if one.fits(found)), None)
         if kind is None:
-            raise _refused(place, found)
+            return self.simplified(self._plain(item, place, _refused(place, found)), place, depth)
         try:
             simpler = kind.down(item)
         except ValueError as error:
-            where = place or "the state"
-            raise CheckpointError(f"{where} is a {found.__name__}, {error}.") from None
+            refusal = CheckpointError(f"{place or 'the state'} is a {found.__name__}, {error}.")
+            return self.simplified(self._plain(item, place, refusal), place, depth)
         return {kind.name: self.simplified(simpler, place, depth + 1, hashed or kind.hashed)}
+
+    def _plain(self, item: Any, place: str, refusal: CheckpointError) -> Any:
+        """A container's items in a plain one; raises ``refusal`` if that is not allowed."""
+        if self._changed is None or not isinstance(item, Mapping | list | tuple):
+            raise refusal from None
+        kind: type = (
+            dict if isinstance(item, Mapping) else list if isinstance(item, list) else tuple
+        )
+        self._changed(f"{place} is a {type(item).__name__}, and comes back as a {kind.__name__}.")
+        return kind(item)
 
 
 def unflatten(tree: Any, count: int, tensor: Callable[[int], Any], kinds: Kinds = COMMON) -> Any:

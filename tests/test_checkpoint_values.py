@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import UserDict, namedtuple
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -79,6 +80,17 @@ def test_what_could_not_be_restored_is_refused_and_the_older_checkpoint_stays(
         saved(tmp_path, [np.zeros(1)] * 50)
     assert folder.numbers(tmp_path) == [0]
     assert restored(tmp_path) == "older"
+
+
+def test_a_container_that_cannot_keep_its_type_comes_back_plain_with_a_word(tmp_path: Path) -> None:
+    said: list[str] = []
+    state = UserDict(a=namedtuple("Local", "x y")(1, 2))
+    save(PARTY, tmp_path, lambda: ARRAYS.content(state, "extra", said.append), 1)
+    assert repr(restored(tmp_path)) == "{'a': (1, 2)}"
+    assert said == [
+        "extra is a UserDict, and comes back as a dict.",
+        "extra/a is a Local, and comes back as a tuple.",
+    ]
 
 
 def test_a_header_that_was_written_too_long_is_read(

@@ -8,7 +8,7 @@ from typing import Any
 
 from gossip_hvd.checkpoint.content import Content, Tensor
 from gossip_hvd.kinds import COMMON, Kinds
-from gossip_hvd.trees import flatten
+from gossip_hvd.trees import Changed, flatten
 
 
 @dataclass(frozen=True)
@@ -27,16 +27,17 @@ class Format:
     from_saved: Callable[[Tensor], Any]
     kinds: Kinds = COMMON
 
-    def content(self, state: Any, where: str = "") -> Content:
+    def content(self, state: Any, where: str = "", changed: Changed | None = None) -> Content:
         """Convert nested state to a tree and its tensors.
 
         Args:
             state: of a program.
             where: the name of the state, for errors.
+            changed: see ``trees.flatten``.
 
         Raises:
             CheckpointError: names the place of the first value that cannot be saved.
         """
-        tree, named = flatten(state, self.tensors, where, self.kinds)
+        tree, named = flatten(state, self.tensors, where, self.kinds, changed)
         tensors = [self.to_saved(one.tensor, one.name) for one in named]
         return Content(tree, [one.name for one in named], tensors, self.from_saved, self.kinds)

@@ -66,7 +66,7 @@ def mean_of(first: Tensor, weighted: Iterable[tuple[float, Tensor]]) -> Mean:
             mean += weight * values
             equal = equal and np.array_equal(one.data, first.data)
             binary = binary and bool(((values == 0) | (values == 1)).all())
-            masks = binary and (masks or 0 < np.count_nonzero(values) < values.size)
+            masks = binary and (masks or bool(values.any() and not values.all()))
             unit = unit and _has_unit_rows(values, 1e-2 if dtype.itemsize == 2 else 1e-5)
     if equal:
         return Mean(first)

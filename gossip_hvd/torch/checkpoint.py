@@ -14,6 +14,7 @@ import logging
 import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -118,7 +119,11 @@ def save_checkpoint(
             "random": _generators(),
             "extra": extra,
         }
-        return FORMAT.content(state)
+        changes: list[str] = []
+        found = FORMAT.content(state, changed=changes.append)
+        if changes:
+            _warn_once(changes[0] + " Other containers lose their types too." * (len(changes) > 1))
+        return found
 
     path = with_all_ranks(lambda party: job.save(party, located(directory), content, keep))
     if session.current().world.rank == 0:
@@ -196,6 +201,11 @@ def restore(
         party.together(RESTORE, lambda: _set_generators(state["random"]))
     _log_restored(party, found, merged)
     return Restored(found.path, state["extra"], merged, rounds)
+
+
+@cache
+def _warn_once(sentence: str) -> None:
+    log.warning("gossip_hvd: save_checkpoint: %s", sentence)
 
 
 def _log_restored(party: Party, found: Found, merged: bool) -> None:
