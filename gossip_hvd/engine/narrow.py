@@ -127,7 +127,8 @@ class Narrow:
             self._steps[state] = coarsest([own, *(data for _, data in state.received)], size)
         for i, (_, peer) in enumerate(state.sources):
             transfer, data = state.received[i]
-            values, distances = self._last.pop((state, peer), None) or self._values(state, data)
+            known = self._last.pop((state, peer), None)
+            values, distances = self._values(state, data) if known is None else known
             again = self._again.pop((state, peer), None)
             if again is not None:
                 values[again.where] = again.data.view(np.float32)
