@@ -1,4 +1,4 @@
-"""A merge that also copies for the next round leaves the bits of one that does not."""
+"""A merge that is prepared, or also copies for the next round, leaves the bits of a plain one."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from test_engine import UNEVEN, until_arrived
 
 from gossip_hvd.buffer import loops
 from gossip_hvd.buffer.layout import Field, Layout
-from gossip_hvd.methods import Crossover
+from gossip_hvd.methods import AveragedMomentum, Crossover, GossipGraD, GossipPGA, Method
+from gossip_hvd.methods.plan import MOMENTUM, VARIANCE, WEIGHTS
 from gossip_hvd.simulate import Simulation
 
 LAYOUT = Layout.blocks([Field(name, "float32", 20_000, 4, name) for name in "abc"])
@@ -36,3 +37,29 @@ def test_the_bits_are_those_of_numpy(
     assert "add_twice" in names
     monkeypatch.setattr(loops, "_library", lambda: None)
     assert compiled == trained(wire_dtype, stream)
+
+
+class Positive(Crossover):
+    def apply(self, state, arrival, slots):
+        super().apply(state, arrival, slots)
+        np.maximum(slots[WEIGHTS], 0, out=slots[WEIGHTS])
+
+
+@pytest.mark.parametrize("early", [False, True])
+@pytest.mark.parametrize(
+    ("method", "slot"),
+    [
+        (GossipGraD(optimizer="Adam"), VARIANCE),
+        (AveragedMomentum("crossover", optimizer="Adam"), VARIANCE),
+        (GossipPGA(Positive(), period=9), WEIGHTS),
+    ],
+)
+def test_a_bound_holds_whenever_the_message_arrives(method: Method, slot: str, early: bool) -> None:
+    made = Simulation.of_vector(2, method, timing="awc", slots=(MOMENTUM, VARIANCE))
+    made.fill([[8], [0]], slot)
+    made.step()
+    if early:
+        made.run([until_arrived(engine) for engine in made.engines])
+    made.fill([[1], [1]], slot)
+    made.drain()
+    assert made.nodes(slot)[:, 0].tolist() == [0, 5]

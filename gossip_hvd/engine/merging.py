@@ -2,7 +2,8 @@
 
 Only the last addition needs the present x. If a cell arrives while the program computes, the sum,
 its *change*, is computed at once, and the optimizer's step only adds it. A method may do something
-else with what arrives, so this holds for rounds that are X ← W X (``Method.linear``).
+else with what arrives, so this holds for rounds that are X ← W X (``Method.linear``), and not for
+Adam's variance, which the method keeps from falling below zero.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from gossip_hvd.engine.finite import Arrived, finite, healthy, policy_of, refusa
 from gossip_hvd.engine.narrow import Narrow
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.methods.contract import Arrival, Method, State
-from gossip_hvd.methods.plan import Round, Stage
+from gossip_hvd.methods.plan import VARIANCE, Round, Stage
 
 
 class Merging:
@@ -56,7 +57,7 @@ class Merging:
 
     def prepare(self, cell: SlotState) -> None:
         """Compute the change of a cell whose messages are complete."""
-        if cell.room is None or cell.copy is None:
+        if cell.room is None or cell.copy is None or cell.slot == VARIANCE:
             return
         arrived = self._arrived(cell, cell.copy)
         values = [found for _, found in arrived]

@@ -62,7 +62,12 @@ class Over(Delegating):
 
     @property
     def needs(self) -> Needs:
-        return self.inner.needs
+        return self._inner_needs
+
+    @cached_property
+    def _inner_needs(self) -> Needs:
+        """A base that mixes in its own way is not linear, whatever needs it has inherited."""
+        return replace(self.inner.needs, linear=self.inner.linear)
 
     def delegate(self, number: int) -> tuple[Method, int]:
         return self.inner, number
