@@ -9,7 +9,7 @@ from test_engine import UNEVEN, all_ranks_equal, descend, descended, simulation,
 from gossip_hvd.engine.choice import Choice, Times, choose, possible
 from gossip_hvd.engine.choosing import TRIAL, ChoosingEngine
 from gossip_hvd.engine.state import checked, plain_state, set_state
-from gossip_hvd.methods import LocalSGD
+from gossip_hvd.methods import LocalSGD, Schedule
 
 BOTH = Choice("auto", "auto")
 
@@ -93,3 +93,8 @@ def test_exact_means_leave_nothing_to_choose():
     made, said = job(3.0, method=LocalSGD(period=2))
     assert {one.chosen for one in train(made, 2 * TRIAL + 1).engines} == {None}
     assert not said
+
+
+def test_a_warm_up_without_mixing_does_not_make_exchanges_seem_rare():
+    made, _ = job(0.2, Choice("auto", None), Schedule({0: "none", TRIAL - 1: "crossover"}))
+    assert {one.chosen for one in train(made, TRIAL + 1).engines} == {("awc", None)}

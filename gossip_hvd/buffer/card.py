@@ -53,4 +53,4 @@ class Card(ABC):
 
     @abstractmethod
     def finish(self) -> None:
-        """Wait until all fetches and changes are complete."""
+        """Wait until the program's work, and all fetches and changes, are complete."""

@@ -89,7 +89,10 @@ class ChoosingEngine(Engine):
         if self.chosen is not None:
             yield from super()._run(order)
             return
-        begin, nbytes = self._clock(), self._mixed_bytes(order.number)
+        nbytes = self._mixed_bytes(order.number)
+        if nbytes and (card := self._values.card) is not None:
+            card.finish()  # The host is ahead of it, and would take its work for a slow link.
+        begin = self._clock()
         yield from super()._run(order)
         self._computed.append(begin - self._ended)
         self._ended = self._clock()
@@ -107,7 +110,9 @@ class ChoosingEngine(Engine):
         if not self._exchanges:
             return Times(compute, 0.0, 0.0, 0.0, 0.0)
         waited, nbytes = map(median, zip(*self._exchanges, strict=True))
-        part = len(self._exchanges) / len(self._computed)
+        # After a warm-up more rounds mix than so far.
+        coming = sum(self._mixed_bytes(self.number + i) > 0 for i in range(len(self._computed)))
+        part = max(len(self._exchanges), coming) / len(self._computed)
         # A wait for a late peer is not the link's fault, and under AWC a wait shows a part only.
         link = nbytes / max(self.seat.asking.link.rate, 1.0)
         exchange = min(link, waited if self.timing == "atc" else waited + compute)

@@ -17,6 +17,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from gossip_hvd.buffer.layout import Cell, Layout
 from gossip_hvd.buffer.mixing import dtype_of
+from gossip_hvd.engine.choice import Choice
+from gossip_hvd.engine.choosing import ChoosingEngine
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.on_card import suits_a_card
 from gossip_hvd.engine.seat import Seat
@@ -151,6 +153,27 @@ def test_bad_values_are_named(value: float, error: Any, words: str, timing: str)
     nodes.slots[2][WEIGHTS][1][7] = value
     with pytest.raises(error, match=words):
         nodes.train(1)
+
+
+@pytest.mark.parametrize(("timing", "wire"), [("awc", None), ("atc", "bfloat16")])
+def test_an_infinity_that_all_nodes_have_stays(timing: str, wire: str | None) -> None:
+    with a_card() as device:
+        nodes = Nodes(device, Crossover(), timing, wire_dtype=wire, nan_policy="ignore")
+    for slots in nodes.slots:
+        slots[WEIGHTS][0][0] = -torch.inf
+    assert nodes.train(2)[:, 0].isneginf().all()
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="only the stand-in's work can move a clock")
+def test_auto_counts_queued_work_as_computation() -> None:
+    with a_card() as device:
+        nodes = Nodes(device, Crossover(), "atc", node_size=1)
+    seat, seconds = nodes.sim.engines[0].seat, []
+    engine = ChoosingEngine(seat, Crossover(), Choice("auto", "auto"), print, lambda: sum(seconds))
+    nodes.sim.engines[0] = engine
+    seat.values.card._streams.here(lambda: seconds.append(1.0))
+    nodes.train(1)
+    assert engine._measured()[:2] == (1.0, 0.0)
 
 
 class Allocations(TorchDispatchMode):

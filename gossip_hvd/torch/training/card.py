@@ -163,6 +163,7 @@ class CardMemory(TorchMemory, Card):
 
     def finish(self) -> None:
         """See ``Card.finish``."""
+        self._streams.follow()
         self._streams.aside(lambda: None)()
 
     def _difference(
@@ -171,9 +172,11 @@ class CardMemory(TorchMemory, Card):
         """``Σⱼ wⱼ (rⱼ − own)`` for some elements of a cell."""
         total: torch.Tensor | None = None
         for weight, values in terms:
-            term = self._to_card(values[where]).to(wide).sub_(own).mul_(weight)
+            term = self._to_card(values[where]).to(wide)
+            equal = term == own  # Equal infinities do not differ.
+            term.sub_(own).masked_fill_(equal, 0).mul_(weight)
             total = term if total is None else total.add_(term)
-            del term  # before the next one is made
+            del term, equal  # before the next ones are made
         assert total is not None
         return total
 
