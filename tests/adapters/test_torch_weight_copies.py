@@ -59,6 +59,22 @@ class Noisy(OneByOne):
         state["never read"] = p.sub_(step + 1e-6 * torch.randn_like(p)).clone()
 
 
+class Shrinking(OneByOne):
+    def update(self, p: Any, state: Any, step: Any) -> None:
+        p.copy_(torch.nn.functional.softshrink(p - step, 1e-3))
+
+
+class Decaying(OneByOne):
+    def update(self, p: Any, state: Any, step: Any) -> None:
+        p.mul_(0.995).sub_(step)
+
+
+class Clipping(OneByOne):
+    def update(self, p: Any, state: Any, step: Any) -> None:
+        state["momentum"] = 0.9 * state.get("momentum", 0) + step
+        p.sub_(state["momentum"]).clamp_(-0.01, 0.01)
+
+
 class VectorsOnly(Masters):
     def update(self, p: Any, state: Any, step: Any) -> None:
         assert p.dim() == 1
@@ -131,6 +147,13 @@ def test_weights_from_values_that_cannot_be_mixed_are_refused(me: Rank) -> None:
         p, optimizer = made(kind, method="allreduce")
         train(p, optimizer, me.rank)
         torch.testing.assert_close(p, torch.full((64,), 0.85))
+
+
+@on_ranks([Job(2)])
+def test_an_optimizer_may_clip_or_shrink_the_weights_that_it_finds(me: Rank) -> None:
+    for kind in (Shrinking, Decaying, Clipping):
+        _, optimizer = made(kind)
+        assert [field.name for field in optimizer.gossip.layout.fields] == ["p"]
 
 
 @on_ranks([Job(2)])

@@ -64,15 +64,23 @@ def copies_to_mix(optimizer: Optimizer, toy: Toy) -> tuple[str, ...] | None:
         for moved in ((), copies):
             other, _ = _run(optimizer, toy, moved)
             left = [float((a - b).norm()) for a, b in zip(plain, other, strict=True)]
-            if not (left[-1] < GONE * left[0] or all(b < FADING * a for a, b in pairwise(left))):
+            if left[-1] < GONE * left[0]:
+                continue
+            if not all(b < FADING * a for a, b in pairwise(left)):
                 return moved
+            # Clipping and shrinking let a move fade too, but they remember no earlier weights.
+            rejoined, _ = _run(optimizer, toy, None, rejoin=plain[0])
+            if rejoined[-1].equal(plain[-1]):
+                return ()
     return None
 
 
 def _run(
-    optimizer: Optimizer, toy: Toy, moved: Sequence[str] | None
+    optimizer: Optimizer, toy: Toy, moved: Sequence[str] | None, rejoin: torch.Tensor | None = None
 ) -> tuple[list[torch.Tensor], tuple[str, ...]]:
     """Train the toy; unless ``moved`` is None, move it once, together with these keys of the state.
+
+    With ``rejoin`` it starts elsewhere, and gets these weights at the time of the move.
 
     Returns:
         The weights at every look, and the keys of those copies of them that steps have changed.
@@ -97,7 +105,7 @@ def _run(
             raise ArithmeticError("the weights are not finite")
 
     # The zeros show even steps that are too small for 16 bits.
-    weights = torch.nn.Parameter(drawn().triu() / 16)
+    weights = torch.nn.Parameter(drawn().triu() / (16 if rejoin is None else -16))
     twin = _twin(optimizer, weights, dict(toy.switches))
     getattr(twin, "train", lambda: None)()  # Schedule-free optimizers step in this mode only.
     train(1)
@@ -106,6 +114,8 @@ def _run(
     if moved is not None:
         for tensor in (weights, *(twin.state[weights][key].view(SHAPE) for key in moved)):
             tensor.lerp_(tensor.roll(1, 0), 0.5)
+    if rejoin is not None:
+        weights.copy_(rejoin)
     seen = [weights.clone()]
     for _ in range(LOOKS):
         train(STEPS)
