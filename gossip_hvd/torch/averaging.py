@@ -61,7 +61,7 @@ def average_parameters(model: torch.nn.Module, *, buffers: bool = False) -> None
 def _require_equal_masks(tensors: Mapping[str, torch.Tensor], shapes: set[torch.Size]) -> None:
     """Refuse masks that differ: tensors of zeros and ones that have the shape of a parameter."""
     every = _gathered(
-        {n: _digest(t) for n, t in tensors.items() if t.shape in shapes and _is_mask(t)}
+        {n: _digest(t) for n, t in tensors.items() if t.shape in shapes and _is_mask(n, t)}
     )
     for rank, masks in enumerate(every):
         if differing := masks.items() ^ every[0].items():
@@ -73,7 +73,9 @@ def _require_equal_masks(tensors: Mapping[str, torch.Tensor], shapes: set[torch.
             )
 
 
-def _is_mask(tensor: torch.Tensor) -> bool:
+def _is_mask(name: str, tensor: torch.Tensor) -> bool:
+    if tensor.dim() < 2 and "mask" not in name.lower():
+        return False  # Flags or counts, one for each class say, have the shape of a bias.
     if tensor.layout != torch.strided or tensor.is_quantized or tensor.is_meta:
         return False
     ones = int((tensor == 1).count_nonzero())

@@ -86,6 +86,7 @@ def test_different_pruning_masks_are_not_averaged(me: Rank) -> None:
         with pytest.raises(ConfigError, match=r"differ in the mask '0\.weight_mask'"):
             hvd.average_parameters(model, buffers=buffers)
     hvd.broadcast_parameters(model.named_buffers(), root_rank=0)
+    model.register_buffer("classes_seen", torch.arange(4) == me.rank)  # This is no mask.
     hvd.average_parameters(model, buffers=True)
     assert torch.equal(model[0].weight_mask, torch.eye(4))
 
