@@ -249,6 +249,12 @@ def test_tables_that_differ_between_ranks_are_refused(me: Rank) -> None:
         with pytest.raises(ConfigError, match=f"the {name} of layer 1 .{type(layer).__name__}"):
             fit(layer)
     fit(LAYERS.Normalization(mean=2.0, variance=1.0))
+    own = LAYERS.Identity()
+    own.get_vocabulary = lambda: {"a": me.rank, "b": 1 - me.rank}
+    with pytest.raises(ConfigError, match="the vocabulary of layer 1"):
+        fit(own)
+    own.get_vocabulary = lambda: {"a": 0, "b": 1} if me.rank else {"b": 1, "a": 0}
+    fit(own)
     with pytest.raises(ValueError, match="synchronized=True"):
         LAYERS.BatchNormalization(synchronized=True)(np.ones((2, 1)), training=True)
 

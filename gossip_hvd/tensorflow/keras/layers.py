@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import tempfile
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -52,7 +52,7 @@ def require_same_tables(model: Any, what: str) -> None:
 def _tables(layer: Any) -> Iterator[tuple[str, list[Any]]]:
     """Each table of a layer, with its name."""
     if hasattr(layer, "get_vocabulary"):
-        yield "vocabulary", [str(word) for word in layer.get_vocabulary()]
+        yield "vocabulary", _words(layer.get_vocabulary())
     elif hasattr(layer, "save_assets"):  # how a user's layer saves what is no variable
         with tempfile.TemporaryDirectory() as folder:
             layer.save_assets(folder)
@@ -62,6 +62,13 @@ def _tables(layer: Any) -> Iterator[tuple[str, list[Any]]]:
         for attribute, name in CONSTANTS.items():
             if (values := getattr(layer, attribute, None)) is not None:
                 yield name, np.ravel(keras.ops.convert_to_numpy(values)).tolist()
+
+
+def _words(vocabulary: Any) -> list[str]:
+    """In a list a word's place is its number; a mapping gives the numbers, in any order."""
+    if isinstance(vocabulary, Mapping):
+        return sorted(f"{word}: {number}" for word, number in vocabulary.items())
+    return [str(word) for word in vocabulary]
 
 
 def _summary(values: list[Any]) -> str:
