@@ -12,6 +12,7 @@ from gossip_hvd.adapter.framework import ABSENT, DENSE, Action, NodeAverage
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
+from gossip_hvd.torch.operations.handles import countable
 from gossip_hvd.torch.training.memory import TorchMemory, field_of
 from gossip_hvd.torch.training.reduction import NATIVE
 
@@ -137,7 +138,7 @@ def _reduce(gradients: Sequence[torch.Tensor], how: NodeAverage) -> list[torch.T
     average = how.op == horovod.Average
     packed, contexts = zip(*(how.compression.compress(g) for g in wide), strict=True)
     reduced = horovod.grouped_allreduce(
-        [tensor.contiguous() for tensor in packed],
+        [countable(g, "a gradient of shape", g.shape).contiguous() for g in packed],
         op=how.op,
         prescale_factor=1.0 / how.predivide if average else 1.0,
         postscale_factor=how.predivide if average else 1.0,

@@ -465,6 +465,21 @@ def test_more_than_mpi_counts_is_sent_in_pieces_or_refused(me: Rank) -> None:
     assert torch.equal(optimizer.state[weight]["momentum_buffer"], expected)
 
 
+@on_ranks([Job(2, "node", 2)])
+def test_a_gradient_of_more_than_mpi_counts_is_refused_by_name(me: Rank) -> None:
+    table = torch.nn.Parameter(torch.zeros(3000))
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([table], lr=1.0), [("table", table)])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(handles, "MOST", 3000)
+        (table * me.rank).sum().backward()
+        optimizer.step()
+        assert torch.equal(table, torch.full([3000], -0.5))
+        optimizer.zero_grad()
+        patch.setattr(handles, "MOST", 2999)
+        with pytest.raises(ValueError, match="gradient of 'table': the tensor has 3000 elements"):
+            table.sum().backward()
+
+
 @on_ranks([Job(2)])
 def test_a_worker_without_a_fork_knows_its_rank_and_cannot_communicate(me: Rank) -> None:
     with ProcessPoolExecutor(1, get_context(("forkserver", "spawn")[me.rank])) as worker:

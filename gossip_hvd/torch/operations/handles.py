@@ -210,6 +210,16 @@ def _deliver(tensor: torch.Tensor, result: torch.Tensor, inplace: bool) -> torch
     return tensor
 
 
+def countable(tensor: torch.Tensor, kind: str, name: object) -> torch.Tensor:
+    """The tensor, if MPI can count its elements; otherwise an error with its kind and name."""
+    if tensor.numel() > MOST and tensor.is_cpu:
+        raise RefusedError(
+            f"{kind} {name!r}: the tensor has {tensor.numel()} elements, and Horovod's MPI "
+            f"counts to {MOST}. Divide it into parts."
+        )
+    return tensor
+
+
 def _start_horovod(
     kind: str,
     sources: list[torch.Tensor],
@@ -221,11 +231,7 @@ def _start_horovod(
 ) -> Any:
     """Start an operation of Horovod's; returns its handle."""
     for source in sources:
-        if source.numel() > MOST and source.is_cpu:
-            raise RefusedError(
-                f"{kind} {name!r}: the tensor has {source.numel()} elements, and Horovod's MPI "
-                f"counts to {MOST}. Send it in parts."
-            )
+        countable(source, kind, name)
     function = getattr(horovod, f"{'grouped_' * grouped}{kind}_async{'_' * inplace}")
     arguments: dict[str, Any] = {"name": name, "process_set": set_of_horovod}
     if kind in ("allreduce", "reducescatter"):

@@ -14,7 +14,7 @@ import torch
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Facts
-from gossip_hvd.torch.operations.handles import watched
+from gossip_hvd.torch.operations.handles import countable, watched
 from gossip_hvd.torch.training import cuda, sparse
 from gossip_hvd.torch.training.arguments import ReductionOptions
 from gossip_hvd.torch.training.averaged import AveragedGradients, Weighing
@@ -328,7 +328,7 @@ class NodeReduction:
         if tensor.dtype not in NATIVE:  # Horovod has no bfloat16
             tensor = tensor.float()
         compressed, context = self.options.compression.compress(tensor)
-        return compressed.contiguous(), context
+        return countable(compressed, "the gradient of", name).contiguous(), context
 
     def _gradient(self, name: str, parameter: torch.Tensor) -> torch.Tensor:
         """The gradient, weighed, and sparse where those of the node are."""
