@@ -121,7 +121,10 @@ def test_directories_that_differ_by_accident_are_refused(
     assert compared(names, used=True) == "", "a job that has saved there must go on"
 
 
-@pytest.mark.parametrize("paths", [("/run7/node00", "/run7/node01"), ("/ash/run", "/elm/run")])
+@pytest.mark.parametrize(
+    "paths",
+    [("/run7/node00", "/run7/node01"), ("/ash/run", "/elm/run"), ("/flash/ash", "/flash/elm")],
+)
 def test_a_node_may_have_a_directory_of_its_own_but_a_rank_may_not(paths: Sequence[str]) -> None:
     assert "each node must name its own again" in compared(paths)
     with pytest.raises(CheckpointError, match="Give all ranks one absolute path"):

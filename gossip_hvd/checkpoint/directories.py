@@ -101,7 +101,14 @@ def _named_by_node(directories: Sequence[Directory], leaders: Sequence[int]) -> 
 
     rows = [NUMBER.split(one.path) for one in directories]
     by_number = len(set(map(len, rows))) == 1 and all(map(fits, zip(*rows, strict=True)))
-    return by_number or len({one.path.replace(one.host, "") for one in directories}) == 1
+    return by_number or all(_named_by_host(directories[0], one) for one in directories)
+
+
+def _named_by_host(first: Directory, other: Directory) -> bool:
+    """Whether two paths differ only in their hosts, whose names may be in what they share too."""
+    either = f"(?:{re.escape(first.host)}|{re.escape(other.host)})"
+    pattern = either.join(map(re.escape, first.path.split(first.host)))
+    return re.fullmatch(pattern, other.path) is not None
 
 
 def _refused(difference: str) -> CheckpointError:
