@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from operator import attrgetter
+from dataclasses import replace
 from typing import Any
 
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.adapter.rounds import Rounds
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.engine.consensus import copy_of_weights, mean_over_nodes, squared_distance
 from gossip_hvd.engine.progress import Steps
@@ -18,17 +19,7 @@ from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import WEIGHTS
 
 
-class _OldName(property):
-    """A member that has moved: it still works, and ``dir(optimizer.gossip)`` does not show it."""
-
-
-def forward(front: type, path: str, *same: str, **renamed: str) -> None:
-    """Let names that a front had in earlier versions lead to the members at this path of it."""
-    for old, new in (*zip(same, same, strict=True), *renamed.items()):
-        setattr(front, old, _OldName(attrgetter(path + new)))
-
-
-class Gossip:
+class Gossip(Rounds):
     """The gossip of one model on this rank: ``optimizer.gossip``.
 
     Its methods are for the time between two training steps. All ranks must call them together,
@@ -36,10 +27,6 @@ class Gossip:
     """
 
     _model: Model
-
-    def __dir__(self) -> list[str]:
-        kind = type(self)
-        return [n for n in super().__dir__() if not isinstance(getattr(kind, n, None), _OldName)]
 
     @property
     def method(self) -> Method:
@@ -142,6 +129,8 @@ class Gossip:
             require_agreement(world, what, {**facts, "the choice of auto": f"{saved.chosen}"})
         except ConfigError as error:
             raise CheckpointError(str(error)) from None
+        if len(set(world.allgather(f"{saved.cell}".encode(), what))) > 1:
+            saved = replace(saved, cell=None)  # Some share is too small to show its old cells.
         # The exchange in flight belongs to the old weights, not to those that were loaded.
         self._model.run(self._model.engine.discard())
         set_state(self._model.engine, saved)
@@ -207,10 +196,3 @@ class Gossip:
         square = squared_distance(model.engine, mean[WEIGHTS])
         total = model.session.world.sum([square], "consensus_distance")[0]
         return float((total / len(model.session.cluster.nodes)) ** 0.5)
-
-
-forward(Gossip, "_model.", "session", "engine", "key", "merging", "broken", "delegated", "slots")
-forward(Gossip, "_model.", "build", "reduced", "run_owed", "break_off", meet="meet_new_nodes")
-forward(Gossip, "_model.", stepping="before_step", stepped="after_step", completed="count_step")
-forward(Gossip, "_model.", pay="run_overdue", payments="skipped")
-forward(Gossip, "_model.engine.", "learn", "poll", "replaced", stop="close")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import time
 from collections.abc import Callable, Generator, Mapping
-from dataclasses import replace
 from statistics import median
 from typing import Any
 
@@ -14,7 +13,6 @@ import numpy as np
 from gossip_hvd.engine.calendar import Order
 from gossip_hvd.engine.choice import AUTO, Choice, Times, choose, possible
 from gossip_hvd.engine.engine import Engine
-from gossip_hvd.engine.lane import Lane
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.errors import CheckpointError
@@ -58,9 +56,7 @@ class ChoosingEngine(Engine):
         """Go on with this choice, or measure anew; all ranks must call, with nothing in flight."""
         self.chosen = chosen
         self.timing, wire_dtype = chosen or self._choices[0]
-        if wire_dtype != (before := self.seat).wire_dtype:
-            self.seat = replace(before, memory=before.values.memory, wire_dtype=wire_dtype)
-            self.seat.values, self.seat.lanes = before.values, [Lane() for _ in before.lanes]
+        self.seat = self.seat.recut(wire_dtype=wire_dtype)
         self._trial, self._ended = TRIAL, self._clock()
         self._computed: list[float] = []
         self._exchanges: list[tuple[float, int]] = []

@@ -24,6 +24,7 @@ import numpy as np
 from gossip_hvd.buffer.layout import Grid, Layout, owner, require_aligned
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.buffer.residues import WIDTHS
 from gossip_hvd.engine.cells import SlotState, largest_cell
 from gossip_hvd.engine.lowering import Posted, cut
 from gossip_hvd.engine.seat import Seat
@@ -59,31 +60,31 @@ def posted_of(
     Raises:
         CheckpointError: if the values are not those of this round.
     """
-    values, found = entry.get("values"), []
-    for grid in _grids(seat, entry.get("chunk_bytes"), first=first):
+    values, found = entry.get("values"), {}
+    for cell, grid in _grids(seat, entry.get("chunk_bytes"), first=first).items():
         states = _states(seat, round_, grid)
         sizes = [state.cell.copied for state in states]
         if isinstance(values, np.ndarray) and (values.dtype, values.shape) == (BYTE, (sum(sizes),)):
             for state, part in zip(states, cut(values, sizes), strict=True):
                 state.outgoing = part
-            found.append(states)
+            found[cell] = states
     if not found:
         raise CheckpointError("the saved in_flight['values'] do not fit the model.")
-    nearest = min(found, key=lambda states: _distance(seat, states))
-    return Posted.of(note, nearest)
+    cell = min(found, key=lambda cell: _distance(seat, found[cell]))
+    return replace(Posted.of(note, found[cell]), cell=cell if seat.wire_dtype in WIDTHS else None)
 
 
-def _grids(seat: Seat, largest: Any, *, first: bool) -> list[Grid]:
-    """The cells that a state may have had, if its largest message had so many bytes."""
+def _grids(seat: Seat, largest: Any, *, first: bool) -> dict[int, Grid]:
+    """The cells that a state may have had, by their limit, if its messages had this one."""
     layout, sizes, wire = seat.layout, seat.cluster.node_sizes, seat.wire_dtype
     try:
         require_aligned("chunk_bytes", largest)
     except (ConfigError, TypeError) as error:
         raise CheckpointError(f"the saved in_flight is damaged: {error}") from None
     if first:
-        return [_with_runs(layout).segment_grid(sizes, largest)]
+        return {largest: _with_runs(layout).segment_grid(sizes, largest)}
     larger = min((largest_cell(largest, f.dtype, wire) for f in layout.fields), default=largest)
-    return [layout.segment_grid(sizes, cell) for cell in dict.fromkeys((largest, larger))]
+    return {cell: layout.segment_grid(sizes, cell) for cell in (largest, larger)}
 
 
 def _with_runs(layout: Layout) -> Layout:

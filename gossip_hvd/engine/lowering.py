@@ -109,12 +109,14 @@ class Posted:
         values: by slot, the values that its peers get.
         cells: the first address of each cell.
         written: the messages of a narrow wire, end to end.
+        cell: the limit by which an earlier release had cut the cells of a narrow wire, or None.
     """
 
     note: Array
     values: dict[str, Bytes]
     cells: tuple[int, ...] = ()
     written: Bytes = field(default_factory=lambda: np.empty(0, np.uint8))
+    cell: int | None = None
 
     @classmethod
     def of(cls, note: Array, sent: Iterable[SlotState]) -> Posted:

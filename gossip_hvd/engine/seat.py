@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import InitVar, dataclass, field
+from dataclasses import InitVar, dataclass, field, replace
+from typing import Any
 
 from gossip_hvd.buffer.layout import LARGEST_MESSAGE, Cell, Grid, Layout, owner
 from gossip_hvd.buffer.memory import Memory
@@ -36,6 +37,7 @@ class Seat:
         sending: limits what it sends at once of what others have requested.
         nan_policy: one of ``finite.NAN_POLICIES``.
         record: the last events.
+        cell: bytes in memory of the largest cell, if a resumed job had smaller ones; else None.
         node: this rank's node.
         index: its place in the node.
         ranks: the number of ranks in the node.
@@ -57,6 +59,7 @@ class Seat:
     sending: Traffic = field(default_factory=Traffic)
     nan_policy: str = "raise"
     record: Recorder = field(default_factory=Recorder)
+    cell: int | None = None
 
     def __post_init__(self, memory: Memory) -> None:
         sizes = self.cluster.node_sizes
@@ -74,7 +77,7 @@ class Seat:
             default=self.largest,
         )
         self._grids = {
-            "segments": self.layout.segment_grid(sizes, cell),
+            "segments": self.layout.segment_grid(sizes, min(cell, self.cell or cell)),
             "parts": self.layout.part_grid(len(sizes), sizes),
         }
         self._owners = {
@@ -88,6 +91,14 @@ class Seat:
         units = range(len(self.layout.segments))
         cells = (cell for unit in units for cell in self.cells("segments", unit))
         self.distances = Distances(cells, narrow_slots(self.wire_dtype))
+
+    def recut(self, **changes: Any) -> Seat:
+        """This seat with another ``wire_dtype`` or ``cell``; nothing may be in flight."""
+        if all(getattr(self, name) == value for name, value in changes.items()):
+            return self
+        seat = replace(self, memory=self.values.memory, **changes)
+        seat.values, seat.lanes = self.values, [Lane() for _ in self.lanes]
+        return seat
 
     def grid(self, name: str) -> Grid:
         """The cells of ``"segments"`` or ``"parts"``."""

@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import Layout
+from gossip_hvd.buffer.layout import ALIGN, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.checking import (
     LARGEST,
@@ -59,12 +59,13 @@ class Saved:
         rates: last reported.
         arrays: this rank's share of the method's own arrays, by name; empty if another rank's.
         replicas: the method's arrays that are whole on every rank; empty if another rank's.
-        distances: what ``Distances.rows`` held; infinite where that is not known.
+        distances: what ``Distances.rows`` held; empty if that is not known.
         posted: what the exchange in flight had sent; None if there was none.
         deferred: by slot, the values before and after the rounds that ran outside of a step; the
             next step takes them over.
         history: by slot, what the optimizer's buffers must hold, if the optimizer has not saved it.
         chosen: what ``"auto"`` had chosen; None if nothing.
+        cell: see ``Seat``; a narrow wire rounds cell by cell, so a job goes on with its own.
     """
 
     round: int
@@ -79,6 +80,7 @@ class Saved:
     deferred: dict[str, tuple[Bytes, Bytes]]
     history: dict[str, Bytes]
     chosen: Choice | None
+    cell: int | None
 
 
 def plain_state(engine: Engine) -> dict[str, Any]:
@@ -97,6 +99,7 @@ def plain_state(engine: Engine) -> dict[str, Any]:
         "rank": seat.rank,
         "layout": fingerprint(seat.layout),
         "round": engine.number,
+        **({"cell": seat.cell} if seat.cell else {}),
         **({"chosen": chosen._asdict()} if (chosen := choice_of(engine)) else {}),
         "state": asdict(engine.state),
         "mass": engine.method.mass(engine.state, engine.number),
@@ -128,6 +131,7 @@ def set_state(engine: Engine, saved: Saved) -> None:
     """Continue a drained engine from a saved state; all ranks must call."""
     if isinstance(engine, ChoosingEngine):
         engine.use(saved.chosen)
+    engine.seat = engine.seat.recut(cell=saved.cell)
     values = engine.seat.values
     engine.calendar = engine.calendar.at(saved.round, begun=saved.begun)
     engine.state = saved.state
@@ -139,7 +143,9 @@ def set_state(engine: Engine, saved: Saved) -> None:
         values.memory.load([slot])
         values.memory.write(slot, 0, history.nbytes, history)
         values.memory.save([slot])
-    np.copyto(engine.seat.distances.rows, saved.distances.view(np.float32))
+    # With another wire or other cells the distances are unknown again, as in the first round.
+    rows, known = engine.seat.distances.rows, saved.distances
+    rows[...] = known.view(np.float32) if known.nbytes == rows.nbytes else np.inf
     if saved.deferred:
         engine.defer()
         deferred = engine.deferred
@@ -225,6 +231,7 @@ def checked(plain: Any, engine: Engine) -> Saved:
     _require_state(engine.state, state, "state")
     begun = take(plain, "begun", bool)
     replicas = _arrays(plain, "replicas", seat.values.replicas) if own else {}
+    posted = _posted(plain, engine, number, state)
     return Saved(
         number,
         restored(engine.state, state),
@@ -233,11 +240,12 @@ def checked(plain: Any, engine: Engine) -> Saved:
         _rates(plain, len(seat.layout.fields)),
         _arrays(plain, "arrays", seat.values.arrays) if own else {},
         replicas,
-        _distances(plain if own else {}, engine),
-        _posted(plain, engine, number, state),
+        _distances(plain if own else {}),
+        posted,
         _deferred(plain, engine),
         history_of(replicas) if is_first(plain) else {},
         choice_of(engine),
+        _cell(plain) or (posted.cell if posted else None),
     )
 
 
@@ -287,16 +295,18 @@ def _arrays(plain: Mapping[str, Any], key: str, mine: Mapping[str, Bytes]) -> di
     return {n: as_bytes(theirs[n], mine[n].nbytes, f"{key}[{n!r}]") for n in mine}
 
 
-def _distances(plain: Mapping[str, Any], engine: Engine) -> Bytes:
-    """The entry ``distances``, which states of earlier versions lack.
+def _distances(plain: Mapping[str, Any]) -> Bytes:
+    """The entry ``distances``, which states of earlier versions lack."""
+    found = plain.get("distances", np.empty(0, np.uint8))
+    return as_bytes(found, getattr(found, "nbytes", 0), "distances")
 
-    With another wire or other cells the distances are unknown again, as in the first round.
-    """
-    unknown = np.full_like(engine.seat.distances.rows, np.inf).view(np.uint8)
-    found = plain.get("distances", unknown)
-    if isinstance(found, np.ndarray) and found.nbytes != unknown.nbytes:
-        return unknown
-    return as_bytes(found, unknown.nbytes, "distances")
+
+def _cell(plain: Mapping[str, Any]) -> int | None:
+    """The entry ``cell``, of a job that an earlier release has begun."""
+    cell: int | None = take(plain, "cell", int) if "cell" in plain else None
+    if cell is not None and (cell <= 0 or cell % ALIGN):
+        raise CheckpointError(f"the saved cell is {cell}.")
+    return cell
 
 
 def _posted(

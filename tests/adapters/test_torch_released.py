@@ -38,3 +38,15 @@ def test_a_merge_says_if_the_momentum_had_another_meaning(me: Rank) -> None:
             hvd.restore(case, model=run.model, optimizer=run.optimizer, merge=True)
         said = "outside of the optimizer" in str(warning.call_args_list)
         assert said == (release == RELEASES[0] and me.rank == 0)
+
+
+@on_ranks([Job(2)])
+def test_a_narrow_wire_goes_on_with_its_old_cells_also_after_the_next_save(me: Rank) -> None:
+    first, second = Training("int8"), Training("int8")
+    with stored_by("893e9b9") as folder:
+        hvd.restore(folder / "torch/int8", model=first.model, optimizer=first.optimizer)
+    second.optimizer.gossip.load_state_dict(first.optimizer.gossip.state_dict())
+    for gossip in (first.optimizer.gossip, second.optimizer.gossip):
+        gossip.drain()
+        cells = gossip.engine.seat.grid("segments").cells
+        assert max(cell.nbytes for cell in cells) == gossip.options.chunk_bytes

@@ -11,10 +11,11 @@ import numpy as np
 import torch
 from torch.utils.hooks import RemovableHandle
 
-from gossip_hvd.adapter.gossip import Gossip, forward
+from gossip_hvd.adapter.gossip import Gossip
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.registry import run_all_owed
+from gossip_hvd.adapter.rounds import forward
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods import Method
@@ -24,7 +25,16 @@ from gossip_hvd.torch.training.events import Training
 from gossip_hvd.torch.training.weight_copies import WeightCopies
 
 
-class TorchGossip(Gossip):
+class Trained(Gossip):
+    """The old names by which reductions and steps reached the gossip, for older programs."""
+
+
+forward(Trained, "", events="_training", shadows="_training.shadows", unflatten="_unflatten")
+forward(Trained, "_training.parameters.", "names", "known", "offered", "rebuild")
+forward(Trained, "_training.parameters.", lies_in="lie_in")
+
+
+class TorchGossip(Trained):
     """The gossip of one PyTorch optimizer; reached as ``optimizer.gossip``.
 
     Args:
@@ -195,11 +205,6 @@ class TorchGossip(Gossip):
             stacklevel=2,
         )
         self.drain()
-
-
-forward(TorchGossip, "", events="_training", shadows="_training.shadows", unflatten="_unflatten")
-forward(TorchGossip, "_training.parameters.", "names", "known", "offered", "rebuild")
-forward(TorchGossip, "_training.parameters.", lies_in="lie_in")
 
 
 def _arrays_as(convert: Callable[[Any], Any], value: Any) -> Any:
