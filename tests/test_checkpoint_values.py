@@ -195,7 +195,11 @@ def test_histories_are_averaged_by_their_keys_whatever_their_order(
 
 @pytest.mark.parametrize(
     ("why", "values"),
-    [("masks", [0.0, 1.0]), ("values of dtype BOOL", [True, False]), ("rows of", [0.6, 0.8])],
+    [
+        ("masks", [0.0, 1.0]),
+        ("values of dtype BOOL", [True, False]),
+        ("rows of", [[0.6, 0.8], [0.8, 0.6]]),
+    ],
 )
 def test_a_layer_without_a_valid_mean_is_that_of_rank_0_and_the_others_are_averaged(
     why: str, values: list[Any], tmp_path: Path, caplog: pytest.LogCaptureFixture

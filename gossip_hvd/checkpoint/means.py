@@ -27,6 +27,9 @@ FLOATING = {
 COUNTERS = ("I32", "U32", "I64", "U64")
 """A single number of such a dtype counts steps or batches; any node's will do."""
 
+DIRECTION = "a vector of length 1"
+"""Such as ``u`` of a spectral norm. The rest of its layer has a valid mean without it."""
+
 
 @dataclass(frozen=True)
 class Mean:
@@ -71,7 +74,8 @@ def mean_of(first: Tensor, weighted: Iterable[tuple[float, Tensor]]) -> Mean:
     if equal:
         return Mean(first)
     tensor = Tensor(kind, mean.reshape(-1).astype(dtype).view(np.uint8))
-    return Mean(tensor, True, "masks" if masks else "rows of length 1" if unit else "")
+    rows = DIRECTION if kind.shape[-1:] == (mean.size,) else "rows of length 1"
+    return Mean(tensor, True, "masks" if masks else rows if unit else "")
 
 
 def _has_unit_rows(values: Array, tolerance: float) -> bool:

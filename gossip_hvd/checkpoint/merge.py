@@ -7,7 +7,8 @@ bits. Numbers and integer tensors are those of the first rank. In a node of L ra
 weight 1/L.
 
 Some values have no valid mean (``means``), and others mean something only together with them, as a
-scale with its codes. So such a layer, or such an optimizer, is the first rank's as a whole.
+scale with its codes. So such a layer, or such an optimizer, is the first rank's as a whole. A
+single vector of length 1 is the first rank's too, but the rest of its layer is averaged.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import Any
 from gossip_hvd.checkpoint.content import Tensor, parts, read
 from gossip_hvd.checkpoint.folder import Reader
 from gossip_hvd.checkpoint.job import Found
-from gossip_hvd.checkpoint.means import Mean, mean_of
+from gossip_hvd.checkpoint.means import DIRECTION, Mean, mean_of
 from gossip_hvd.engine.earlier import history_of, is_first
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.kinds import COMMON, Kinds
@@ -102,7 +103,10 @@ class Merge:
         means = self._means(where, masses)
         layers: dict[str, dict[Keys, Mean]] = {}
         for keys, mean in means.items():
-            layers.setdefault(layer_of(keys[0]), {})[keys] = mean
+            name = layer_of(keys[0])
+            if mean.invalid == DIRECTION:
+                name = f"the directions in {name or 'the model itself'}"
+            layers.setdefault(name, {})[keys] = mean
         for name, its in layers.items():
             if (why := _invalid(its)) and any(mean.averaged for mean in its.values()):
                 self._unmerged.append(f"{name or 'the model itself'} ({why})")

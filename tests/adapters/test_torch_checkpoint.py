@@ -304,3 +304,19 @@ def test_a_merge_keeps_a_pruned_layer_whole_and_averages_the_rest_and_adam(me: R
     for name, value in values().items():
         expected = first[name] if name.startswith("0.") else (first[name] + second[name]) / 2
         assert torch.allclose(value.float(), expected), name
+
+
+@on_ranks([Job(2)])
+def test_a_merge_averages_the_weights_under_a_spectral_norm(me: Rank) -> None:
+    torch.manual_seed(me.rank)
+    norms = (torch.nn.utils.spectral_norm, torch.nn.utils.parametrizations.spectral_norm)
+    model = torch.nn.Sequential(*(norm(torch.nn.Linear(3, 3)) for norm in norms))
+    both = {"model": model, "optimizer": torch.optim.SGD(model.parameters(), lr=0.1)}
+    first, second = me.gather(copy.deepcopy(model.state_dict()))
+    with directory(me) as path:
+        hvd.save_checkpoint(path, **both)
+        hvd.restore(path, merge=True, **both)
+    for name, value in model.named_parameters():
+        assert torch.allclose(value, (first[name] + second[name]) / 2), name
+    for name, value in model.named_buffers():
+        assert torch.equal(value, first[name]), name
