@@ -163,7 +163,9 @@ class Gossip(Rounds):
     def average_parameters(self) -> None:
         """Replace the weights on all nodes by their mean, with equal bits; all ranks must call.
 
-        Every node has the same weight in the mean, whatever its number of ranks.
+        Every node has the same weight in the mean, whatever its number of ranks. An optimizer does
+        not know its module, so pruning masks are not compared: PyTorch's
+        ``hvd.average_parameters(model)`` does that.
 
         Example:
             >>> def merge(optimizer):  # on all ranks, before an evaluation

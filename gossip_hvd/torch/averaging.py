@@ -18,7 +18,9 @@ from gossip_hvd.torch.training.events import trainings
 log = logging.getLogger("gossip_hvd")
 
 
-def average_parameters(model: torch.nn.Module, *, buffers: bool = False) -> None:
+def average_parameters(
+    model: torch.nn.Module, *, buffers: bool = False, check_masks: bool = True
+) -> None:
     """Replace a model's weights by their exact mean, in place; all ranks must call this.
 
     Afterwards the weights are equal on all ranks, bit by bit. If a distributed optimizer trains the
@@ -29,6 +31,8 @@ def average_parameters(model: torch.nn.Module, *, buffers: bool = False) -> None
         model: the model; its parameters must have the same shapes on all ranks.
         buffers: whether to average floating-point buffers too. For the statistics of batch norm
             ``recalibrate_batch_norm`` is better.
+        check_masks: whether to compare pruning masks; the same on all ranks. Set it to False if
+            a tensor of zeros and ones has the shape of a weight, but is no mask.
 
     Raises:
         ConfigError: on every rank, before weights change, if ranks have different pruning masks.
@@ -45,7 +49,8 @@ def average_parameters(model: torch.nn.Module, *, buffers: bool = False) -> None
     rest: dict[str, torch.Tensor] = {
         n: p for n, p in model.named_parameters() if p not in exchanged
     }
-    _require_equal_masks({**rest, **dict(model.named_buffers())}, {p.shape for p in parameters})
+    if check_masks:
+        _require_equal_masks({**rest, **dict(model.named_buffers())}, {p.shape for p in parameters})
     for training in trainers:
         training.model.run(training.model.engine.average())
     rest.update(model.named_buffers() if buffers else ())
@@ -69,7 +74,8 @@ def _require_equal_masks(tensors: Mapping[str, torch.Tensor], shapes: set[torch.
                 f"average_parameters: rank {rank} and rank 0 differ in the mask "
                 f"{min(differing)[0]!r}, and the mean of models that were pruned differently is "
                 "no pruned model. Call hvd.average_parameters(model) before you prune, or take one "
-                "rank's masks: hvd.broadcast_parameters(model.named_buffers(), root_rank=0)."
+                "rank's masks: hvd.broadcast_parameters(model.named_buffers(), root_rank=0). "
+                "If it is no mask, pass check_masks=False."
             )
 
 

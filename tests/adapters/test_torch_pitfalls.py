@@ -89,6 +89,12 @@ def test_different_pruning_masks_are_not_averaged(me: Rank) -> None:
     model.register_buffer("classes_seen", torch.arange(4) == me.rank)  # This is no mask.
     hvd.average_parameters(model, buffers=True)
     assert torch.equal(model[0].weight_mask, torch.eye(4))
+    model.register_buffer("neighbours", torch.eye(4).roll(me.rank, 0))  # Nor is this.
+    with pytest.raises(ConfigError, match="check_masks=False"):
+        hvd.average_parameters(model)
+    model[1].bias.data.fill_(me.rank)
+    hvd.average_parameters(model, check_masks=False)
+    assert model[1].bias.eq(0.5).all()
 
 
 @on_ranks(JOBS)
