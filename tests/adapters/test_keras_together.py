@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import copy
+import functools
+import gzip
 import pickle
 import tempfile
 from pathlib import Path
@@ -211,6 +213,20 @@ def test_copies_that_follow_the_weights_let_nodes_agree(me: Rank) -> None:
 
 
 @on_ranks(TWO_NODES)
+def test_a_schedule_free_copy_that_drifts_is_named(me: Rank) -> None:
+    if not hasattr(keras.optimizers, "ScheduleFreeAdamW"):
+        return
+    for method, drifts in (("gossip", True), ("allreduce", False)):
+        weight, plain = keras.Variable(0.0), keras.optimizers.ScheduleFreeAdamW(0.1)
+        with lines() as said:
+            optimizer = hvd.DistributedOptimizer(plain, method=method)
+            for _ in range(10):
+                optimizer.apply([TENSOR(me.rank - 0.5)], [weight])
+        assert (np.ptp(me.gather(optimizer._momentums[0].numpy())) > 0.5) == drifts
+        assert sum("copies drift apart" in line for line in said) == (drifts and me.rank == 0)
+
+
+@on_ranks(TWO_NODES)
 def test_constraints_hold_after_mixing(me: Rank) -> None:
     for options in ({}, {"timing": "awc"}, {"method": "none"}):
         row = keras.Variable(np.eye(2, dtype="float32")[me.rank])
@@ -225,7 +241,7 @@ def test_constraints_hold_after_mixing(me: Rank) -> None:
 
 class WithAssets(LAYERS.Identity):
     def save_assets(self, folder):
-        Path(folder, "table").write_text(str(hvd.rank()))
+        Path(folder, "table").write_bytes(gzip.compress(b"equal", mtime=hvd.rank()))
 
 
 @on_ranks(ONE_NODE)
@@ -238,7 +254,6 @@ def test_tables_that_differ_between_ranks_are_refused(me: Rank) -> None:
     layers = {
         "bin boundaries": LAYERS.Discretization([float(me.rank)]),
         "given mean": LAYERS.Normalization(mean=float(me.rank), variance=1.0),
-        "assets": WithAssets(),
     }
     if backend() == "tensorflow":
         layers["vocabulary"] = LAYERS.IntegerLookup(vocabulary=[5, 6 + me.rank])
@@ -249,6 +264,10 @@ def test_tables_that_differ_between_ranks_are_refused(me: Rank) -> None:
         with pytest.raises(ConfigError, match=f"the {name} of layer 1 .{type(layer).__name__}"):
             fit(layer)
     fit(LAYERS.Normalization(mean=2.0, variance=1.0))
+    with lines() as said:
+        for layer in [WithAssets()] * 2:
+            fit(layer)
+    assert sum("assets of layer 1 (WithAssets) differ" in line for line in said) == (me.rank == 0)
     own = LAYERS.Identity()
     own.get_vocabulary = lambda: {"a": me.rank, "b": 1 - me.rank}
     with pytest.raises(ConfigError, match="the vocabulary of layer 1"):
@@ -269,17 +288,40 @@ def test_a_broadcast_of_variables_reaches_the_constants_of_a_layer(me: Rank) -> 
 
 @on_ranks(TWO_NODES)
 def test_a_broadcast_is_repeated_unless_training_goes_on(me: Rank) -> None:
-    apart = []
+    apart, warned = [], []
     look = keras.callbacks.LambdaCallback(
         on_train_begin=lambda logs: apart.append(differ(me.gather(values(look.model))))
     )
     callbacks = [hvd.callbacks.BroadcastGlobalVariablesCallback(0), look]
     first, second = eager(sgd(method="none")), eager(sgd(method="none"))
-    for model, changed in ((first, True), (first, False), (first, True), (second, True)):
+    for model, changed in ((first, True), (first, False), *[(first, True)] * 2, (second, True)):
         if changed and me.rank == 0:
             model.set_weights([w + 1 for w in model.get_weights()])
-        model.fit(*data(me.rank), verbose=0, callbacks=callbacks)
-    assert apart == [False, True, False, False]
+        with lines() as said:
+            model.fit(*data(me.rank), verbose=0, callbacks=callbacks)
+        warned.append(any("discards the other nodes' replicas" in line for line in said))
+    assert apart == [False, True, False, False, False]
+    assert warned == [False, False, me.rank == 0, False, False]
+
+
+@on_ranks(TWO_NODES)
+def test_a_train_function_of_the_user_is_kept(me: Rank) -> None:
+    model, calls = eager(sgd()), []
+    model.make_train_function()
+    original = model.train_function
+
+    @functools.wraps(original)
+    def own(batches):
+        calls.append(1)
+        return original(batches)
+
+    model.train_function = own
+    for again in (False, True):
+        with lines() as said:
+            model.fit(*data(me.rank, 2), verbose=0)
+        assert len(calls) == 1 + again
+        assert any("train_function is kept" in line for line in said) == (again and me.rank == 0)
+        model.optimizer = sgd()
 
 
 @on_ranks(TWO_NODES)

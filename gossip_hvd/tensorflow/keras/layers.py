@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 import tempfile
 import weakref
 from collections.abc import Iterator, Mapping
@@ -17,6 +18,8 @@ from gossip_hvd.job import session
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.tensorflow.variables import RENEW
 
+log = logging.getLogger("gossip_hvd")
+
 CONSTANTS = {
     "bin_boundaries": "bin boundaries",
     "idf_weights_const": "idf weights",
@@ -30,6 +33,9 @@ ADVICE = (
     "or make it from one rank's values: vocabulary=hvd.broadcast_object(layer.get_vocabulary())."
 )
 
+_warned: weakref.WeakSet[Any] = weakref.WeakSet()
+"""Layers whose assets were named in a warning."""
+
 
 def require_same_tables(model: Any, what: str) -> None:
     """Compare vocabularies and other state that is no variable; all ranks must call.
@@ -40,24 +46,43 @@ def require_same_tables(model: Any, what: str) -> None:
     world = session.current().world
     if world.size == 1:
         return
+    layers = list(enumerate(model._flatten_layers(include_self=False)))
     facts = {
         f"the {name} of layer {place} ({type(layer).__name__})": _summary(values)
-        for place, layer in enumerate(model._flatten_layers(include_self=False))
+        for place, layer in layers
         for name, values in _tables(layer)
     }
     if facts:
         require_agreement(world, what, facts, ADVICE)
+    for place, layer in layers:
+        if hasattr(layer, "save_assets") and not hasattr(layer, "get_vocabulary"):
+            _compare_assets(layer, place, what)
+
+
+def _compare_assets(layer: Any, place: int, what: str) -> None:
+    """Warn if a layer saves other files on other ranks; equal layers may, so it is no error."""
+    with tempfile.TemporaryDirectory() as folder:
+        layer.save_assets(folder)
+        files = sorted(path for path in Path(folder).rglob("*") if path.is_file())
+        digests = "".join(_digest(path.read_bytes()) for path in files)
+    world = session.current().world
+    every = world.allgather(digests.encode(), f"comparing assets for {what}")
+    if len(set(every)) > 1 and world.rank == 0 and layer not in _warned:
+        _warned.add(layer)
+        log.warning(
+            "gossip_hvd: %s: the assets of layer %d (%s) differ between ranks. That is harmless if "
+            "save_assets only adds a timestamp or the like, as gzip does. Otherwise the ranks "
+            "train different models: make the layer from the same values on all ranks.",
+            what,
+            place,
+            type(layer).__name__,
+        )
 
 
 def _tables(layer: Any) -> Iterator[tuple[str, list[Any]]]:
     """Each table of a layer, with its name."""
     if hasattr(layer, "get_vocabulary"):
         yield "vocabulary", _words(layer.get_vocabulary())
-    elif hasattr(layer, "save_assets"):  # how a user's layer saves what is no variable
-        with tempfile.TemporaryDirectory() as folder:
-            layer.save_assets(folder)
-            files = sorted(path for path in Path(folder).rglob("*") if path.is_file())
-            yield "assets", [_digest(path.read_bytes()) for path in files]
     if any(".preprocessing." in kind.__module__ for kind in type(layer).__mro__):
         for attribute, name in CONSTANTS.items():
             if (values := getattr(layer, attribute, None)) is not None:

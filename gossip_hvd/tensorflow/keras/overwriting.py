@@ -7,6 +7,8 @@ schedule-free optimizers hold copies too, but they go on from the mixed weight.
 
 from __future__ import annotations
 
+import logging
+import weakref
 from typing import Any
 
 import keras
@@ -17,8 +19,13 @@ from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.nesting import nested
 
+log = logging.getLogger("gossip_hvd")
+
 KEPT = 0.01
 """A step that keeps a smaller part of a change to a weight overwrites the weight."""
+
+_warned: weakref.WeakSet[Any] = weakref.WeakSet()
+"""Optimizers whose drifting copy was named in a warning."""
 
 
 def refuse_overwriting(optimizer: Any, gossip: Any) -> None:
@@ -38,6 +45,21 @@ def refuse_overwriting(optimizer: Any, gossip: Any) -> None:
                 "optimizer that adds to the weights. Under the policies mixed_float16 and "
                 "mixed_bfloat16 Keras needs no master weights."
             )
+        _warn_of_drift(one, gossip)
+
+
+def _warn_of_drift(optimizer: Any, gossip: Any) -> None:
+    """Warn once of ``ScheduleFreeAdamW``: it goes on from mixed weights, but its copy does not."""
+    drifts = isinstance(optimizer, getattr(keras.optimizers, "ScheduleFreeAdamW", ()))
+    silent = gossip.model.session.world.rank or optimizer in _warned
+    if drifts and not silent:
+        _warned.add(optimizer)
+        log.warning(
+            "gossip_hvd: ScheduleFreeAdamW keeps a copy of the weights that %r does not mix. If "
+            "the nodes' data differ, the copies drift apart, and the replicas come no closer than "
+            "with Adam at a constant rate. Use AdamW with a falling rate, or method='allreduce'.",
+            gossip.method.name,
+        )
 
 
 def _needs_its_weights_kept(gossip: Any) -> bool:

@@ -24,6 +24,7 @@ from gossip_hvd.tensorflow.keras.layers import (
     require_same_tables,
 )
 from gossip_hvd.tensorflow.keras.nesting import nested
+from gossip_hvd.tensorflow.keras.train_function import forget_train_function
 from gossip_hvd.tensorflow.keras.unaveraged import check_step
 
 OUTER = (keras.optimizers.LossScaleOptimizer, *MULTI)
@@ -151,18 +152,19 @@ def _set(model: Any, *args: Any, **kwargs: Any) -> None:
 
 
 _traced: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
-"""For each model, the key of the gossip with which its training step was traced."""
+"""For each model, the key of the gossip with which its training step was traced; empty if none."""
 
 
 def _enter_job(model: Any) -> bool:
     """Prepare a model to train with other ranks; False if it does not."""
     optimizer = _distributed_in(model)
     if optimizer is None or not (session.is_initialized() or hasattr(optimizer, "gossip")):
+        _traced[model] = ""
         return False
     optimizer.enter_job()
     if _traced.get(model) != optimizer.gossip.model.key:
+        forget_train_function(model, "the optimizer or the job" if model in _traced else "")
         _traced[model] = optimizer.gossip.model.key
-        model.train_function = None  # It may be that of an ordinary optimizer, or of an ended job.
     return True
 
 

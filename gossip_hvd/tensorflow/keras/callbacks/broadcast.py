@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 from typing import Any
 
 import keras
@@ -11,12 +12,15 @@ from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.callbacks.contract import (
     Callback,
     built,
+    gossip_of,
     optimizers_of,
     use_loaded_statistics,
 )
 from gossip_hvd.tensorflow.keras.layers import require_same_tables
 from gossip_hvd.tensorflow.keras.nesting import variables_of
 from gossip_hvd.tensorflow.variables import broadcast_variables
+
+log = logging.getLogger("gossip_hvd")
 
 
 class BroadcastGlobalVariablesCallback(Callback):
@@ -26,7 +30,8 @@ class BroadcastGlobalVariablesCallback(Callback):
     happens after that batch. Vocabularies and other tables of layers are compared.
 
     In a later ``fit`` it broadcasts again, unless all ranks go on with the weights that the last
-    one has left: a broadcast would then discard what the other nodes have learned.
+    one has left: a broadcast would then discard what the other nodes have learned. If it does
+    discard replicas that were not merged, it warns once.
 
     Args:
         root_rank: the rank, among all ranks, whose values are kept.
@@ -45,6 +50,8 @@ class BroadcastGlobalVariablesCallback(Callback):
         self.root_rank = root_rank
         self.broadcast_done = False
         self._left_behind: bytes | None = None
+        self._last_gossip: Any = None
+        self._warned = False
         # A TensorFlow variable is iterable too, over its rows.
         single = hasattr(local_variables, "assign")
         self._local = [local_variables] if single else list(local_variables or ())
@@ -58,6 +65,8 @@ class BroadcastGlobalVariablesCallback(Callback):
         goes_on = self._left_behind is not None and self._left_behind == _digest(self.model)
         answers = session.current().world.allgather(bytes([goes_on]), type(self).__name__)
         self.broadcast_done = all(b"".join(answers))
+        if not self.broadcast_done:
+            self._warn_of_lost_replicas()
         if built(self.model):
             self._broadcast()
 
@@ -68,6 +77,22 @@ class BroadcastGlobalVariablesCallback(Callback):
     def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
         """Remember the weights, to recognise them in a later ``fit``."""
         self._left_behind = _digest(self.model)
+        self._last_gossip = gossip_of(self.model)
+
+    def _warn_of_lost_replicas(self) -> None:
+        gossip = self._last_gossip
+        if self._warned or gossip is None or session.current().world.rank:
+            return
+        if gossip.trains_only(self.model.weights) and not gossip.merged:
+            self._warned = True
+            log.warning(
+                "gossip_hvd: the weights have changed since the last fit, so %s broadcasts those "
+                "of rank %d again. That discards the other nodes' replicas, which were not merged. "
+                "To keep what they have learned, give fit hvd.callbacks.GossipCallback(), or leave "
+                "the broadcast out of later fits.",
+                type(self).__name__,
+                self.root_rank,
+            )
 
     def _broadcast(self) -> None:
         if self.broadcast_done:

@@ -7,6 +7,8 @@ from typing import Any
 
 import keras
 
+from gossip_hvd.tensorflow.keras.train_function import forget_train_function
+
 log = logging.getLogger("gossip_hvd")
 
 
@@ -43,7 +45,8 @@ def use_loaded_statistics(model: Any) -> None:
             layer.finalize_state()
             model.test_function = model.predict_function = None  # Graphs hold the old constants.
             if model.train_function is not None:
-                model.make_train_function(force=True)
+                forget_train_function(model, f"the layer {layer.name!r}")
+                model.make_train_function()
 
 
 def gossip_of(model: Any) -> Any:
