@@ -22,7 +22,7 @@ import numpy as np
 
 from gossip_hvd.errors import PlanError
 from gossip_hvd.failures.events import Recorder
-from gossip_hvd.transport import Wire
+from gossip_hvd.transport import Wire, buffers
 from gossip_hvd.transport.flows import REST, Flows, Piece
 from gossip_hvd.transport.flows import Message as Message
 from gossip_hvd.transport.traffic import Traffic
@@ -88,6 +88,8 @@ class Exchange:
         self._pending: list[tuple[str, Piece]] = []
         coming, going = list(sources), list(destinations if gated else ())
         turn = flight, stage
+        if asking is not None and asking.limited:
+            buffers.fit(asking.link)
         self._unrequested = Flows(turn, len(coming), asking or Traffic())
         self._unsent = Flows(turn, len(going), sending or Traffic())
         self._expected = Counter(going)

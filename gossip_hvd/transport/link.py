@@ -12,7 +12,7 @@ little by little.
 
 from __future__ import annotations
 
-QUEUE = 0.025
+QUEUE = 0.05
 """Seconds for which bytes may wait in queues; much longer than the time between two polls."""
 
 LONGEST_TRIP = 0.5

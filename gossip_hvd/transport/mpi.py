@@ -1,6 +1,6 @@
 """MPI: how it is started and ended, a wire over its point-to-point, and messages of any length.
 
-No other module imports mpi4py. Two settings of Open MPI are changed, unless the user has set them
+No other module imports mpi4py. Three settings of Open MPI are changed, unless the user has set them
 (see ``TUNING``).
 """
 
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import ConfigError, PeerLostError
 from gossip_hvd.failures.children import in_child, refuse_in_child
+from gossip_hvd.transport.buffers import FIRST
 from gossip_hvd.transport.pump import Pump
 
 if TYPE_CHECKING:
@@ -29,6 +30,8 @@ log = logging.getLogger("gossip_hvd")
 TUNING = {
     # No PUT: its control messages queue behind bulk data of the other direction.
     "OMPI_MCA_btl_tcp_flags": "9",
+    # Urgent messages cannot overtake what a socket holds; ``buffers`` fits this to the link.
+    "OMPI_MCA_btl_tcp_sndbuf": f"{FIRST}",
     # Waiting ranks yield their core, since several ranks often share one.
     "OMPI_MCA_mpi_yield_when_idle": "1",
 }

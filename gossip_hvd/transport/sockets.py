@@ -27,12 +27,10 @@ import numpy as np
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import PeerLostError
 from gossip_hvd.failures.children import off_in_children
+from gossip_hvd.transport.buffers import FIRST
 
 HEADER = struct.Struct("<qqq")
 """Channel, tag, and size of the data."""
-
-UNSENT = 1 << 19
-"""Bytes that may wait unsent in a socket; few, since an urgent message waits for all of them."""
 
 PROCESS_ENDED = (errno.ECONNRESET, errno.EPIPE)
 """Errors after which the other process has certainly ended; others may come from the network."""
@@ -142,7 +140,7 @@ class Links:
         """Add a connection to one more rank."""
         connection.setblocking(False)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, FIRST)
         with self._lock:
             self._connections[peer] = _Connection(connection)
             self._selector.register(connection, selectors.EVENT_READ, peer)

@@ -21,10 +21,10 @@ from gossip_hvd.transport.link import Link
 LATE = 0.05
 """Seconds without a message after which a flight's peers are taken to be late."""
 
-PIECES = 4
+PIECES = 8
 """Messages that fill a link's window: while some travel, the next ones are requested."""
 
-FEWEST, MOST = 2, 16
+FEWEST, MOST = 2, 32
 """Messages in flight of the peer with the smallest part, and the most that this gives all peers.
 
 With one for each peer, whatever its part, transfers of larger parts end late, and others wait.
@@ -65,6 +65,11 @@ class Traffic:
         self._moved_at: dict[Turn, float] = {}
         # One thread may finish a flight while another moves the next.
         self._lock = threading.Lock()
+
+    @property
+    def limited(self) -> bool:
+        """False where bytes take no time, as in a simulation."""
+        return self._limit is not None
 
     def follow(self, receiving: Traffic) -> None:
         """Use the other direction's measurement: a send is complete before it has travelled."""
