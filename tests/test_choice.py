@@ -35,6 +35,11 @@ def test_the_smallest_change_that_hides_the_exchange_is_chosen(asked, exchange, 
     assert choose(possible(asked, ("atc", "awc")), times)[0] == expected
 
 
+def test_a_small_model_on_a_fast_link_keeps_its_width():
+    times = Times(0.002, 0.005, 1.0, 1e4, 32)
+    assert choose(possible(Choice("atc", "auto"), ("atc",)), times)[0] == ("atc", None)
+
+
 def test_only_timings_of_the_method_are_possible():
     assert {choice.timing for choice in possible(BOTH, ("atc",))} == {"atc"}
 

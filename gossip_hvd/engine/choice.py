@@ -19,8 +19,11 @@ AUTO = "auto"
 TOLERANCE = 1.05
 """A step may take so many times as long as the shortest, for the sake of exactness."""
 
-NARROWING = 4e8
+NARROWING = 1e8
 """Values a second that a core writes to a narrow wire, reads from it and mixes."""
+
+BRIEF = 0.015
+"""Seconds of an exchange that fewer bits do not shorten: its messages cost more than its bytes."""
 
 
 class Choice(NamedTuple):
@@ -65,7 +68,7 @@ class Times(NamedTuple):
         seconds = self.exchange
         if choice.wire_dtype and choice.wire_dtype != measured.wire_dtype:
             narrow = seconds * WIDTHS[choice.wire_dtype].bits / self.bits
-            seconds = max(narrow, self.values / NARROWING)
+            seconds = max(narrow, self.values / NARROWING, BRIEF)
         hidden = self.compute if choice.timing == "awc" else 0.0
         return self.compute + self.part * max(0.0, seconds - hidden)
 
