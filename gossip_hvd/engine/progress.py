@@ -128,7 +128,7 @@ class ThreadProgress:
     def _run(self) -> None:
         while not self._closed:
             self._work.wait()
-            polled = time.monotonic()
+            used = time.thread_time()
             with self._polling:
                 self._poll()
                 if self._retired:
@@ -137,7 +137,7 @@ class ThreadProgress:
                     if not self._flights:
                         return
             # It always sleeps, so that the program gets the lock.
-            time.sleep(max(pause(self._since, polled, time.monotonic()), SHORTEST_PAUSE))
+            time.sleep(max(_pause(self._since, used), SHORTEST_PAUSE))
 
     def _poll(self) -> None:
         """Poll every flight once."""
@@ -195,26 +195,25 @@ def drive(steps: Steps) -> None:
         StallError: names rank, round, segment and peer of the first message that is missing.
     """
     last = -1
-    since = polled = time.monotonic()
+    since, used = time.monotonic(), time.thread_time()
     with waiting(NOTHING) as wait:
         for subject in steps:
             wait.subject = subject
             before, last = last, subject.moved()
             if last == before:
                 wait.check()
-                if (seconds := pause(since, polled, time.monotonic())) >= SHORTEST_PAUSE:
+                if (seconds := _pause(since, used)) >= SHORTEST_PAUSE:
                     time.sleep(seconds)
                 else:
                     os.sched_yield()
-            polled = time.monotonic()
+            used = time.thread_time()
 
 
-def pause(since: float, polled: float, now: float) -> float:
+def _pause(since: float, used: float) -> float:
     """Seconds until the next poll of a wait; none after a long poll, which has moved many bytes.
 
     Args:
         since: when the wait began.
-        polled: when its last poll began.
-        now: when this poll ended.
+        used: this thread's processor time before its last poll; a wait for a core is no work.
     """
-    return min(PRECISION * (now - since), LONGEST_PAUSE) - (now - polled)
+    return min(PRECISION * (time.monotonic() - since), LONGEST_PAUSE) - (time.thread_time() - used)
