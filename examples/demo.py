@@ -76,7 +76,7 @@ def main() -> int:
     console.print(
         f"{RANKS} ranks learn to read handwritten digits, {EPOCHS} epochs, "
         f"seeds {', '.join(map(str, SEEDS))}."
-        " With PyTorch this takes about two minutes on two cores."
+        " With PyTorch this takes about three minutes on two cores."
     )
     try:
         found = run_all(console)
