@@ -100,7 +100,9 @@ def test_predicted_bytes_messages_and_memory_equal_the_engines(name: str) -> Non
 
 
 def test_narrow_values_take_fewer_bytes_and_8_more_for_each_row() -> None:
-    assert {wire: wire_bytes(4 * 512, "float32", 4, wire) for wire in BITS} == {
+    found = {wire: wire_bytes(4 * 512, "float32", 4, wire) for wire in BITS}
+    assert all(nbytes == found[wire.partition("+")[0]] for wire, nbytes in found.items())
+    assert {wire: nbytes for wire, nbytes in found.items() if "+" not in wire} == {
         "bfloat16": 1024,
         "float16": 1024,
         "int8": 520,

@@ -55,6 +55,7 @@ def test_the_wheel_requires_the_promised_packages_and_not_horovod(wheel: Path) -
     lines = zipfile.ZipFile(wheel).read(about).decode().splitlines()
     needs = [line for line in lines if line.startswith("Requires-Dist") and "extra" not in line]
     assert sorted(line.split()[1].partition("<")[0].partition(">")[0] for line in needs) == [
+        "matplotlib",
         "ml_dtypes",
         "mpi4py",
         "numpy",
