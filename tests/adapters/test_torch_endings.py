@@ -151,8 +151,7 @@ for step in range(2):
     optimizer.step()
 """
     outcome = ends(body, 4, environ={**STALL, "GOSSIP_HVD_STALL_WARNING": "2"})
-    assert "rank 3 (node 1) waits for ranks [2] to average the gradient of" in outcome.err
-    assert "'0.weight'" in outcome.err
+    assert "parameters that require gradients (rank 3 now trains '0.weight')" in outcome.err
 
 
 def test_mpi_without_threads_is_refused() -> None:
