@@ -92,7 +92,7 @@ def _run(
 
     def backward() -> torch.Tensor:
         weights.grad = drawn()
-        return torch.ones(())
+        return torch.ones((), device=toy.device)
 
     def train(steps: int) -> None:
         takes_closure = "closure" in inspect.signature(twin.step).parameters
