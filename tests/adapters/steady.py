@@ -17,7 +17,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from launch import Outcome, launch
 
 PROGRAM = """
-import gc, os, sys, threading
+import gc, os, sys, threading, time
 import quick_torch, torch
 import gossip_hvd.torch as hvd
 from gossip_hvd.transport import mpi
@@ -36,7 +36,8 @@ def resources():
     return {
         "communicators": number,
         "memory": pages * 4096,
-        "files": len(os.listdir("/proc/self/fd")),
+        # Another thread may have a file open for a moment.
+        "files": min(time.sleep(0.02) or len(os.listdir("/proc/self/fd")) for _ in range(5)),
         "threads": threading.active_count(),
         "all threads": len(os.listdir("/proc/self/task")),
     }
