@@ -80,7 +80,7 @@ def _require_equal_masks(tensors: Mapping[str, torch.Tensor], shapes: set[torch.
 
 
 def _is_mask(name: str, tensor: torch.Tensor) -> bool:
-    if tensor.dim() < 2 and "mask" not in name.lower():
+    if tensor.dim() < 2 and not name.endswith("_mask"):  # as PyTorch names them
         return False  # Flags or counts, one for each class say, have the shape of a bias.
     if tensor.layout != torch.strided or tensor.is_quantized or tensor.is_meta:
         return False
