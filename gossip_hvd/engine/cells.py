@@ -76,6 +76,12 @@ class CellState:
         values = copy[: self.seen].view(self.dtype)
         return values, copy[self.copied - self.nbytes : self.copied]
 
+    def unscaled(self, message: Bytes) -> Array:
+        """The values in a message of a rounded mean; what overflows does so on all nodes."""
+        assert self.scaled is not None
+        with np.errstate(over="ignore"):
+            return self.scaled.read(message).astype(self.own, copy=False)
+
 
 def on_wire(place: Cell, slot: str, wire_dtype: str | None) -> CellState:
     """One slot of the cell as it travels; a wire of 16 bits rounds float32 and float64 only."""

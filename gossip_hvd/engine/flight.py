@@ -16,7 +16,6 @@ import numpy as np
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.scaled import key_of
-from gossip_hvd.engine import rounded_mean
 from gossip_hvd.engine.cells import Key, SlotMessage, SlotState
 from gossip_hvd.engine.finite import too_large
 from gossip_hvd.engine.gather import Gather
@@ -240,6 +239,7 @@ class Flight:
         self._early = self.late and self.method.linear and stage.rule == "mix"
         self._ours = Lowered(seat, stage, late=self.late, early=self._early)
         self._waiting = dict(self._ours.cells)
+        # Notes travel first: the merge of a cell needs those of its senders.
         rooms = rooms_for_notes(stage, self.own_note)
         tag = tag_of("note", self.sequence, self._stage)
         self.notes |= rooms
@@ -259,6 +259,7 @@ class Flight:
         )
         self._exchange.receive(notes_in)
         self._exchange.send(notes_out)
+        # What will write, read and mix the cells, once they are admitted.
         turn = self.sequence, self._stage
         self._narrow = Narrow(seat, self._exchange, self.state.seed, self.round.number, turn)
         self._merging = merging_for(seat, self.lane)(
@@ -274,6 +275,8 @@ class Flight:
             late=self.late,
             instead=instead if stage.rule == "mix" and not self._merging.plain else None,
             before=self._again.by_cell(self._ours.slots) if self._again is not None else {},
+            key=key_of(self.state.seed, self.round.number, seat.node) if stage.bits else 0,
+            final=self._last,
         )
 
     def _admit_all(self) -> None:
@@ -324,10 +327,6 @@ class Flight:
         """The message to send: in place if nothing changes it meanwhile, otherwise a copy."""
         if isinstance(self._merging, OnCard) and self._merging.fetches(again=bool(self._again)):
             return self._merging.put_out(state, self.lane, late=self.late)
-        if state.cell.scaled:
-            values, arena = self.seat.values, self.lane.outgoing
-            key = key_of(self.state.seed, self.round.number, self.seat.node)
-            return rounded_mean.put(state, values, arena, key, result=self._last)
         try:
             return self._outbox.put(state, copied=state.key in self._copied)
         except FloatingPointError:

@@ -15,7 +15,6 @@ import numpy as np
 
 from gossip_hvd.buffer import loops
 from gossip_hvd.buffer.mixing import Array, add, combine, difference, in_one_pass
-from gossip_hvd.engine import rounded_mean
 from gossip_hvd.engine.cells import SlotState
 from gossip_hvd.engine.finite import Arrived, finite, healthy, policy_of, refusal
 from gossip_hvd.engine.narrow import Narrow
@@ -126,15 +125,20 @@ class Merging:
     def _slots(self) -> tuple[str, ...]:
         return self._round.slots
 
-    def _arrived(self, cell: SlotState, sent: Array) -> Arrived:
-        """The values that may be mixed."""
+    def _read(self, cell: SlotState) -> Arrived:
+        """The values in a cell's messages, however they were written."""
         if cell.cell.width:
             self._narrow.read(cell)
         elif cell.cell.scaled:
-            cell.received = [(t, rounded_mean.read(cell.cell, data)) for t, data in cell.received]
-        if policy_of(self._seat.nan_policy, cell.slot) == "skip":
-            return healthy(self._where, self._stage, sent, cell.received)
+            cell.received = [(t, cell.cell.unscaled(data)) for t, data in cell.received]
         return cell.received
+
+    def _arrived(self, cell: SlotState, sent: Array) -> Arrived:
+        """The values that may be mixed."""
+        arrived = self._read(cell) if cell.cell.rounded else cell.received
+        if policy_of(self._seat.nan_policy, cell.slot) == "skip":
+            return healthy(self._where, self._stage, sent, arrived)
+        return arrived
 
     def _arrival(self, cell: SlotState, sent: Array, arrived: Arrived) -> Arrival:
         return Arrival(

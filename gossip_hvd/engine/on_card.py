@@ -17,8 +17,6 @@ import numpy as np
 
 from gossip_hvd.buffer.card import Card, Peak, Terms
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine import rounded_mean
 from gossip_hvd.engine.cells import Key, SlotState
 from gossip_hvd.engine.finite import Arrived, policy_of, refusal, too_large
 from gossip_hvd.engine.lane import Lane
@@ -81,18 +79,14 @@ class OnCard(Merging):
         cell.fetched()
         place = cell.cell.place
         if self._stage.rule == "copy" and is_plain(self._method):
-            values = self._copied(cell).view(np.uint8)
-            self._seat.values.memory.write(cell.slot, place.start, place.stop, values)
+            ((_, mean),) = self._read(cell)
+            self._seat.values.memory.write(cell.slot, place.start, place.stop, mean.view(np.uint8))
         elif not self._mixes(cell):
             super().merge(cell)
         else:
             (self._add if cell.room is not None else self._mix)(cell)
             if cell.cell.width:
                 self._narrow.learn(cell)
-
-    def _copied(self, cell: SlotState) -> Array:
-        ((_, data),) = cell.received
-        return rounded_mean.read(cell.cell, data) if cell.cell.scaled else data
 
     def _mix(self, cell: SlotState) -> None:
         arrived = cell.received if cell.copy is None else self._arrived(cell, cell.copy)

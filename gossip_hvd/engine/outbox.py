@@ -9,6 +9,7 @@ import numpy as np
 
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.buffer.scaled import Scaled
 from gossip_hvd.engine.cells import Key, SlotState
 from gossip_hvd.engine.lane import Arena
 from gossip_hvd.engine.narrow import Narrow
@@ -27,6 +28,8 @@ class Outbox:
         late: whether the program changes the values before they are merged.
         instead: the method's ``message`` for a slot and unit; None if it always sends the values.
         before: what a stopped job had sent of each cell, and its message if that is known.
+        key: of the random numbers with which this node rounds its part in a mean.
+        final: whether the stage is the round's last, in which a mean sends its results.
     """
 
     values: Values
@@ -35,6 +38,8 @@ class Outbox:
     late: bool
     instead: Callable[[str, int, Slots], Array | None] | None
     before: Mapping[Key, tuple[Bytes, Bytes | None]]
+    key: int
+    final: bool
 
     def put(self, state: SlotState, *, copied: bool) -> Bytes:
         """The message of a cell; ``copied`` if the last merge has left its values in the arena.
@@ -43,6 +48,8 @@ class Outbox:
             FloatingPointError: if the wire would round a finite value to infinity.
         """
         cell, place, memory = state.cell, state.cell.place, self.values.memory
+        if cell.scaled:
+            return self._in_bits(state, cell.scaled)
         other = self._other(state)
         lying = None if copied else memory.stretch(state.slot, place.start, place.stop)
         # From where the values lie; then their merge must wait until they are sent.
@@ -61,13 +68,23 @@ class Outbox:
         if other is not None:
             _round(other, out=copy)
         elif cell.dtype != cell.own:
-            _round(self.values.of(state.slot, place)[0], out=copy)
+            _round(self.values.of(state.slot, place), out=copy)
         elif cell.width and lying is not None and not self.late and self.instead is None:
             source = lying.view(cell.own)  # They stay until a narrow wire has been written.
         elif not copied:
             memory.read(state.slot, place.start, place.stop, outgoing[: cell.seen])
         if cell.width:
             self.narrow.take(state, source, message)
+        return message
+
+    def _in_bits(self, state: SlotState, scaled: Scaled) -> Bytes:
+        """A message of a rounded mean. The sender of a result takes what all others read."""
+        cell, place = state.cell, state.cell.place
+        message = self.arena[state.key][: cell.nbytes]
+        scaled.write(self.values.of(state.slot, place), self.key, place.start, message)
+        if self.final:
+            result = cell.unscaled(message).view(np.uint8)
+            self.values.memory.write(state.slot, place.start, place.stop, result)
         return message
 
     def _other(self, state: SlotState) -> Array | None:

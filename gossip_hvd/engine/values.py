@@ -63,19 +63,24 @@ class Values:
         """Whether a cell is one piece of memory, which can be sent and mixed where it lies."""
         return self.memory.stretch(slot, cell.start, cell.stop) is not None
 
-    def of(self, slot: str, cell: Cell) -> tuple[Array, bool]:
-        """One slot of a cell, and whether these values are a copy of several pieces of memory."""
-        found, gathered = self._bytes(slot, cell.start, cell.stop)
-        return found.view(dtype_of(cell.dtype)), gathered
-
-    def unpadded(self, slot: str, cell: Cell) -> tuple[Array, bool]:
-        """As ``of``, but without the padding behind a field, if only that would need a copy."""
+    def of(self, slot: str, cell: Cell) -> Array:
+        """One slot of a cell, to be read: a copy if it lies in several pieces of memory."""
         found = self.memory.stretch(slot, cell.start, cell.stop)
         if found is None:
-            last = bisect_left(self._layout.offsets, cell.stop) - 1
-            end = self._layout.offsets[last] + self._layout.fields[last].nbytes
-            found = self.memory.stretch(slot, cell.start, min(end, cell.stop))
-        return self.of(slot, cell) if found is None else (found.view(dtype_of(cell.dtype)), False)
+            found = self._copy(slot, cell.start, cell.stop)
+        return found.view(dtype_of(cell.dtype))
+
+    def unpadded(self, slot: str, cell: Cell) -> tuple[Array, bool]:
+        """As ``of``, and whether it is a copy. Padding is left out if only it would need one."""
+        start, stop, layout = cell.start, cell.stop, self._layout
+        found = self.memory.stretch(slot, start, stop)
+        if found is None:
+            last = bisect_left(layout.offsets, stop) - 1
+            if (begin := layout.offsets[last]) <= start:  # the cell's only field
+                end = begin + layout.fields[last].nbytes
+                found = self.memory.stretch(slot, start, min(end, stop))
+        values = self._copy(slot, start, stop) if found is None else found
+        return values.view(dtype_of(cell.dtype)), found is None
 
     @contextmanager
     def opened(self, cell: Cell, writes: Iterable[str] = ()) -> Iterator[Views]:
@@ -108,20 +113,18 @@ class Values:
     def _gathered(self, start: int, stop: int, dtype: str) -> Views:
         kind, views = dtype_of(dtype), Views(start, stop)
         for slot in self.memory.slots:
-            found, gathered = self._bytes(slot, start, stop)
-            if gathered:
+            if (found := self.memory.stretch(slot, start, stop)) is None:
+                found = self._copy(slot, start, stop)
                 views.gathered.append(slot)
             views[slot] = found.view(kind)
         if self.rates is not None:
             views[RATE] = self._rates(start, stop, kind)
         return views
 
-    def _bytes(self, slot: str, start: int, stop: int) -> tuple[Bytes, bool]:
-        if (found := self.memory.stretch(slot, start, stop)) is not None:
-            return found, False
+    def _copy(self, slot: str, start: int, stop: int) -> Bytes:
         found = np.empty(stop - start, np.uint8)
         self.memory.read(slot, start, stop, found)
-        return found, True
+        return found
 
     def _scatter(self, views: Views, writes: Iterable[str]) -> None:
         for slot in views.gathered:

@@ -15,7 +15,8 @@ import numpy as np
 from gossip_hvd.buffer.layout import Cell, CellGrid
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.scaled import Scaled, key_of
-from gossip_hvd.methods.contract import Arrival, Method
+from gossip_hvd.engine.merging import is_plain
+from gossip_hvd.methods.contract import Arrival
 from gossip_hvd.methods.plan import Round
 from gossip_hvd.simulation.exchange import Turn
 from gossip_hvd.simulation.table import Rows
@@ -142,7 +143,7 @@ class Mean:
         """Every node takes the parts of all others, several at once if the method allows it."""
         table = self.turn.table
         found = table[slot][self._owners, np.arange(len(self._owners))]
-        if type(self.turn.method).apply is Method.apply:
+        if is_plain(self.turn.method):
             table[slot][...] = found
             return
         for node in range(len(self.turn.states)):
