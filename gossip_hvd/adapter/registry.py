@@ -8,13 +8,12 @@ the models that still exist on all of them.
 from __future__ import annotations
 
 import functools
-import json
 import weakref
 from typing import Protocol
 
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.engine.progress import stop_all
-from gossip_hvd.job.agreement import Gatherer
+from gossip_hvd.job.agreement import Gatherer, gather_values
 from gossip_hvd.job.context import Session
 from gossip_hvd.transport.world import SHUTDOWN
 
@@ -61,8 +60,7 @@ def everywhere(ranks: Gatherer, what: str, *, but_broken: bool = False) -> list[
     """
     run_all_owed()
     mine = {n: one for n, one in _running.items() if not (but_broken and one.model.broken)}
-    texts = ranks.allgather(json.dumps(sorted(mine)).encode(), what)
-    common = set(mine).intersection(*map(json.loads, texts))
+    common = set(mine).intersection(*gather_values(ranks, sorted(mine), what))
     return [mine[number] for number in sorted(common)]
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
-import json
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -12,7 +10,7 @@ from gossip_hvd.adapter.names import alike, comparable
 from gossip_hvd.buffer.blocks import with_copies
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.job.agreement import require_agreement
+from gossip_hvd.job.agreement import gather_if_different, require_agreement
 from gossip_hvd.transport.world import World
 
 ORDER = (
@@ -46,10 +44,7 @@ def require_same_variables(
     require_agreement(
         world, what, {**facts, "the number of variables": len(names), **shapes}, ORDER
     )
-    mine = json.dumps(comparable(names)).encode()
-    if len(set(world.allgather(hashlib.sha256(mine).digest(), f"comparing names: {what}"))) == 1:
-        return
-    every = [json.loads(text) for text in world.allgather(mine, f"names: {what}")]
+    every = gather_if_different(world, comparable(names), f"names: {what}")
     for rank, theirs in enumerate(every):
         for i, (here, there) in enumerate(zip(every[0], theirs, strict=True)):
             if not alike(here, there):

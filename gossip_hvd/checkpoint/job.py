@@ -10,7 +10,6 @@ checkpoints are deleted only when every rank has read its state from the new one
 
 from __future__ import annotations
 
-import hashlib
 import json
 import logging
 from collections.abc import Callable
@@ -20,14 +19,18 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.checkpoint import folder
 from gossip_hvd.checkpoint.content import Content, Tensor, lay_out, parts, read
 from gossip_hvd.checkpoint.directories import Directory, compare
 from gossip_hvd.checkpoint.folder import Draft, Reader
 from gossip_hvd.checkpoint.manifest import File, Manifest
 from gossip_hvd.errors import CheckpointError
-from gossip_hvd.job.agreement import Gatherer, require_success
+from gossip_hvd.job.agreement import (
+    Gatherer,
+    digest,
+    gather_values,
+    require_success,
+)
 from gossip_hvd.kinds import COMMON, Kinds
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.trees import unflatten
@@ -139,7 +142,7 @@ def _gathered(party: Party, mine: Content) -> list[tuple[str, list[Any]]]:
     """For each rank of this node: its tree as JSON, and its tensors' names, kinds and digests."""
     alone = len(party.cluster.nodes[party.node]) == 1
     tensors = [
-        [name, t.kind.dtype, t.kind.shape, "" if alone else _digest(t.data)]
+        [name, t.kind.dtype, t.kind.shape, "" if alone else digest([t.data.data])]
         for name, t in zip(mine.names, mine.tensors, strict=True)
     ]
     # Two messages: the trees are large, and stay text.
@@ -148,14 +151,9 @@ def _gathered(party: Party, mine: Content) -> list[tuple[str, list[Any]]]:
     return [(tree.decode(), json.loads(one)) for tree, one in zip(trees, lists, strict=True)]
 
 
-def _digest(data: Bytes) -> str:
-    return hashlib.blake2b(data.data, digest_size=16).hexdigest()
-
-
 def _next_number(party: Party, mine: Directory) -> int:
     """The number of the new checkpoint, after a check that the ranks' directories fit together."""
-    texts = party.world.allgather(json.dumps(mine).encode(), SAVE)
-    every = [Directory(*json.loads(text)) for text in texts]
+    every = [Directory(*one) for one in gather_values(party.world, mine, SAVE)]
     if (warning := compare(every, party.cluster)) and party.world.rank == 0:
         log.warning("gossip_hvd: %s", warning)
     return 1 + max(one.last for one in every)
@@ -176,9 +174,9 @@ def _files(party: Party, found: tuple[File, list[int]] | None) -> tuple[tuple[Fi
     if found is not None:
         file, finished = found
         mine = [file.nbytes, file.sha256, finished]
-    every = [json.loads(t) for t in party.world.allgather(json.dumps(mine).encode(), SAVE)]
+    every = gather_values(party.world, mine, SAVE)
     firsts = [every[ranks[0]] for ranks in party.cluster.nodes]
-    files = tuple(File(nbytes, digest) for nbytes, digest, _ in firsts)
+    files = tuple(File(nbytes, sha256) for nbytes, sha256, _ in firsts)
     return files, set.intersection(*(set(finished) for _, _, finished in firsts))
 
 
@@ -222,8 +220,8 @@ def newest(party: Party, directory: Path) -> Found | None:
         CheckpointError: if there are checkpoints but none is complete; gives a reason for each.
     """
     mine = party.together(RESTORE, lambda: folder.numbers(directory))
-    every = party.world.allgather(json.dumps(mine).encode(), RESTORE)
-    candidates = sorted({n for text in every for n in json.loads(text)}, reverse=True)
+    every = gather_values(party.world, mine, RESTORE)
+    candidates = sorted({n for numbers in every for n in numbers}, reverse=True)
     refused: list[str] = []
     for number in candidates:
         why = _verdict(party, directory, number)
@@ -248,8 +246,7 @@ def _verdict(party: Party, directory: Path, number: int) -> str:
             seen = _examined(party, directory, number)
         except CheckpointError as error:
             failure = str(error)
-    mine = json.dumps([seen, failure]).encode()
-    every = [json.loads(text) for text in party.world.allgather(mine, RESTORE)]
+    every = gather_values(party.world, [seen, failure], RESTORE)
     for node, ranks in enumerate(party.cluster.nodes):
         if every[ranks[0]][1]:
             return f"on node {node}, {every[ranks[0]][1]}"
@@ -266,7 +263,7 @@ def _examined(party: Party, directory: Path, number: int) -> str:
     # A job with other nodes reads all files, so its nodes divide them among themselves.
     for node in [party.node] if same else range(party.node, len(whole.nodes), nodes):
         folder.verify(directory, whole, node)
-    return hashlib.sha256(whole.text()).hexdigest()
+    return digest([whole.text()])
 
 
 def state_of(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 import socket
 import subprocess
@@ -11,6 +10,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from gossip_hvd.costs.units import counted
+from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport.world import World
 
@@ -36,7 +36,7 @@ def gpus() -> list[str]:
 def nodes_of(world: World, cluster: Cluster) -> list[dict[str, Any]]:
     """Each node's host, ranks and GPUs; all ranks must call it."""
     own = {"host": socket.gethostname(), "gpus": gpus() if world.local_rank == 0 else []}
-    told = [json.loads(text) for text in world.allgather(json.dumps(own).encode(), "info")]
+    told = gather_values(world, own, "info")
     # The first rank of each host has looked for its GPUs.
     first = {host: told[rank] for rank, host in reversed(list(enumerate(world.hosts)))}
     return [{**first[world.hosts[ranks[0]]], "ranks": list(ranks)} for ranks in cluster.nodes]

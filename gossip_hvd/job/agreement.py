@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping
-from typing import Protocol
+from collections.abc import Iterable, Mapping
+from typing import Any, Protocol
 
 from gossip_hvd.errors import CheckpointError, ConfigError
 
@@ -17,6 +17,25 @@ class Gatherer(Protocol):
 
     def allgather(self, data: bytes, what: str) -> list[bytes]:
         """The ``data`` of every rank, by rank; all must call."""
+
+
+def digest(pieces: Iterable[bytes | memoryview]) -> str:
+    """A hash by which ranks compare bytes without sending them."""
+    whole = hashlib.sha256()
+    for piece in pieces:
+        whole.update(piece)
+    return whole.hexdigest()[:32]
+
+
+def gather_values(ranks: Gatherer, mine: object, what: str) -> list[Any]:
+    """A value of every rank, as JSON carries it; all must call."""
+    return [json.loads(text) for text in ranks.allgather(json.dumps(mine).encode(), what)]
+
+
+def gather_if_different(ranks: Gatherer, mine: object, what: str) -> list[Any]:
+    """As ``gather_values``, but none if all are equal; then only their digests travel."""
+    digests = ranks.allgather(digest([json.dumps(mine).encode()]).encode(), f"comparing {what}")
+    return gather_values(ranks, mine, what) if len(set(digests)) > 1 else []
 
 
 ADVICE = "Give every rank the same settings and packages."
@@ -36,11 +55,8 @@ def require_agreement(
     Raises:
         ConfigError: names the first rank that differs from rank 0, the fact, and both values.
     """
-    mine = json.dumps({key: str(value) for key, value in facts.items()}).encode()
-    digests = ranks.allgather(hashlib.sha256(mine).digest(), f"comparing settings of {what}")
-    if len(set(digests)) == 1:
-        return
-    every = [json.loads(text) for text in ranks.allgather(mine, f"settings of {what}")]
+    mine = {key: str(value) for key, value in facts.items()}
+    every = gather_if_different(ranks, mine, f"settings of {what}")
     for rank, theirs in enumerate(every):
         for field in {**every[0], **theirs}:
             here, there = every[0].get(field, "(absent)"), theirs.get(field, "(absent)")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -21,7 +20,12 @@ from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.failures.sigterm import Terminator
 from gossip_hvd.failures.waits import Calls, Facts
 from gossip_hvd.failures.watch import Watch
-from gossip_hvd.job.agreement import Gatherer, require_agreement, require_success
+from gossip_hvd.job.agreement import (
+    Gatherer,
+    gather_values,
+    require_agreement,
+    require_success,
+)
 from gossip_hvd.job.commits import Commits, ProgramState
 from gossip_hvd.job.notices import Notices
 from gossip_hvd.job.shuffle import RingShuffle
@@ -166,8 +170,7 @@ class Session:
     def add_model(self, method: Method, asked: Choice, nan_policy: str) -> Callable[..., Engine]:
         """Returns what makes a model's engines of seating, memory and options; all call."""
         # The communicator of a model that all ranks have deleted is used again.
-        mine = json.dumps(sorted(self.wires)).encode()
-        taken = set[int]().union(*map(json.loads, self.world.allgather(mine, "wire")))
+        taken = set[int]().union(*gather_values(self.world, sorted(self.wires), "wire"))
         place = next(number for number in range(len(taken) + 1) if number not in taken)
         wire = self.wires[place] = self.world.wire(place)
 

@@ -10,7 +10,6 @@ Cost: memory for a second copy of the shard, and one small operation of all rank
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from typing import Any
 
@@ -19,6 +18,7 @@ from numpy.typing import NDArray
 
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.lasting import LastingJob
 from gossip_hvd.job.shuffle import RingShuffle
 from gossip_hvd.membership.view import View
@@ -109,8 +109,8 @@ class LastingShuffle(RingShuffle):
             view, job = self._job.membership.view, self._job
             mine = {"samples": self.samples, "batch_size": self.batch, "seed": self.seed}
             state = [view.number, not self._in_flight, self.epoch, job.shuffles]
-            every = self._world.allgather(json.dumps([mine, *state]).encode(), "sample shuffle")
-            facts, views, complete, epochs, shuffles = zip(*map(json.loads, every), strict=True)
+            every = gather_values(self._world, [mine, *state], "sample shuffle")
+            facts, views, complete, epochs, shuffles = zip(*every, strict=True)
             if mine != facts[0]:
                 raise ConfigError(
                     f"RingShuffledDataset: this node has {mine}, and the others have {facts[0]}. "

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import socket
 import time
@@ -10,6 +9,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.measure.team import Team
 
 BUSY = 0.2
@@ -44,8 +44,8 @@ class Usage(NamedTuple):
 def busy_since(before: Usage, team: Team) -> list[str]:
     """A sentence for each machine that was busy since then; every rank calls it."""
     mine = [socket.gethostname(), *(b - a for a, b in zip(before, Usage.now(), strict=True))]
-    every = team.world.allgather(json.dumps(mine).encode(), "the load of hosts")
-    return busy((host, Usage(*seconds)) for host, *seconds in map(json.loads, every))
+    every = gather_values(team.world, mine, "the load of hosts")
+    return busy((host, Usage(*seconds)) for host, *seconds in every)
 
 
 def busy(ranks: Iterable[tuple[str, Usage]]) -> list[str]:

@@ -10,7 +10,7 @@ from gossip_hvd.adapter.registry import everywhere
 from gossip_hvd.job import session
 from gossip_hvd.torch.operations.tensors import array_of, overwrite
 from gossip_hvd.torch.training.events import trainings
-from gossip_hvd.torch.training.masks import digest, gathered, require_equal_masks
+from gossip_hvd.torch.training.masks import digests_of_ranks, require_equal_masks
 
 log = logging.getLogger("gossip_hvd")
 
@@ -64,7 +64,7 @@ def average_parameters(
 
 def _different(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
     """Those whose bits are not the same on all ranks; all must call."""
-    every = gathered({str(i): digest(tensor) for i, tensor in enumerate(tensors)})
+    every = digests_of_ranks({str(i): tensor for i, tensor in enumerate(tensors)})
     found = [t for i, t in enumerate(tensors) if len({one.get(str(i)) for one in every}) > 1]
     if len(found) < len(tensors) and session.current().world.rank == 0:
         log.info(

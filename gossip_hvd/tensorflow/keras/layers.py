@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import tempfile
 import weakref
@@ -15,7 +14,7 @@ import numpy as np
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.job.agreement import require_agreement
+from gossip_hvd.job.agreement import digest, require_agreement
 from gossip_hvd.tensorflow.variables import RENEW
 
 log = logging.getLogger("gossip_hvd")
@@ -64,7 +63,7 @@ def _compare_assets(layer: Any, place: int, what: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         layer.save_assets(folder)
         files = sorted(path for path in Path(folder).rglob("*") if path.is_file())
-        digests = "".join(_digest(path.read_bytes()) for path in files)
+        digests = "".join(digest([path.read_bytes()])[:12] for path in files)
     world = session.current().world
     every = world.allgather(digests.encode(), f"comparing assets for {what}")
     if len(set(every)) > 1 and world.rank == 0 and layer not in _warned:
@@ -97,11 +96,9 @@ def _words(vocabulary: Any) -> list[str]:
 
 
 def _summary(values: list[Any]) -> str:
-    return f"{len(values)} beginning with {values[:4]} (hash {_digest(repr(values).encode())})"
-
-
-def _digest(data: bytes) -> str:
-    return hashlib.sha256(data).hexdigest()[:12]
+    return (
+        f"{len(values)} beginning with {values[:4]} (hash {digest([repr(values).encode()])[:12]})"
+    )
 
 
 def follow_variables(normalization: Any) -> None:

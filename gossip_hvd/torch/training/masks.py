@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import gc
-import hashlib
-import json
 import weakref
 from collections.abc import Mapping
 
@@ -12,6 +10,7 @@ import torch
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
+from gossip_hvd.job.agreement import digest, gather_values
 from gossip_hvd.torch.training.gradients import Names
 
 
@@ -43,8 +42,8 @@ class Owners:
 
 def require_equal_masks(tensors: Mapping[str, torch.Tensor], shapes: set[torch.Size]) -> None:
     """Refuse masks that differ: tensors of zeros and ones that have the shape of a parameter."""
-    every = gathered(
-        {n: digest(t) for n, t in tensors.items() if t.shape in shapes and _is_mask(n, t)}
+    every = digests_of_ranks(
+        {n: t for n, t in tensors.items() if t.shape in shapes and _is_mask(n, t)}
     )
     for rank, masks in enumerate(every):
         if differing := masks.items() ^ every[0].items():
@@ -66,14 +65,12 @@ def _is_mask(name: str, tensor: torch.Tensor) -> bool:
     return 0 < ones < tensor.numel() and ones == int((tensor != 0).count_nonzero())
 
 
-def digest(tensor: torch.Tensor) -> str:
-    """A hash of its bits."""
+def digests_of_ranks(tensors: Mapping[str, torch.Tensor]) -> list[dict[str, str]]:
+    """Every rank's hashes of its tensors, by name; all must call."""
+    mine = {name: digest([_bits(tensor)]) for name, tensor in tensors.items()}
+    return gather_values(session.current().world, mine, "average_parameters")
+
+
+def _bits(tensor: torch.Tensor) -> memoryview:
     values = tensor.detach().cpu().resolve_conj().contiguous()
-    flat = values.as_strided((values.numel(),), (1,))
-    return hashlib.sha256(flat.view(torch.uint8).numpy().data).hexdigest()[:32]
-
-
-def gathered(digests: Mapping[str, str]) -> list[dict[str, str]]:
-    """Those of every rank; all must call."""
-    texts = session.current().world.allgather(json.dumps(digests).encode(), "average_parameters")
-    return [json.loads(text) for text in texts]
+    return values.as_strided((values.numel(),), (1,)).view(torch.uint8).numpy().data

@@ -6,7 +6,6 @@ two steps leave them short. An optimizer that restores them does so before every
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,6 +14,7 @@ from typing import NamedTuple
 import torch
 
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.torch.training.gradients import Names
 from gossip_hvd.transport.world import World
 
@@ -90,8 +90,8 @@ class UnitRows:
     def kept(self, names: Names, world: World) -> Iterator[None]:
         """Around an average: what has length 1 on all ranks has it afterwards; all must call."""
         found = _find(names)
-        texts = world.allgather(json.dumps([*map(str, found)]).encode(), "average_parameters")
-        common = set.intersection(*(set(json.loads(text)) for text in texts))
+        every = gather_values(world, [*map(str, found)], "average_parameters")
+        common = set.intersection(*map(set, every))
         yield
         for rows in found:
             if str(rows) in common and rows.are_short():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import weakref
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 import keras
 
 from gossip_hvd.job import session
+from gossip_hvd.job.agreement import digest
 from gossip_hvd.tensorflow.keras.callbacks.contract import (
     Callback,
     built,
@@ -65,8 +65,8 @@ class BroadcastGlobalVariablesCallback(Callback):
     def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
         """Broadcast, if the model is built and does not just go on."""
         trained = self.model in _trained or _unmerged(self.model)
-        digest = _digest(self.model) if trained or self._left_behind else b""
-        mine = bytes([digest == self._left_behind]) + digest
+        now = _hash_of_weights(self.model) if trained or self._left_behind else b""
+        mine = bytes([now == self._left_behind]) + now
         answers = session.current().world.allgather(mine, type(self).__name__)
         self.broadcast_done = all(answer[0] for answer in answers)
         if trained and not self.broadcast_done and len({answer[1:] for answer in answers}) > 1:
@@ -80,7 +80,7 @@ class BroadcastGlobalVariablesCallback(Callback):
 
     def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
         """Remember the weights, to recognise them in a later ``fit``."""
-        self._left_behind = _digest(self.model)
+        self._left_behind = _hash_of_weights(self.model)
         if _unmerged(self.model):
             _trained.add(self.model)
 
@@ -116,9 +116,5 @@ def _unmerged(model: Any) -> bool:
     return any(gossip is not None and not gossip.merged for gossip in gossips)
 
 
-def _digest(model: Any) -> bytes:
-    """A hash of a model's weights."""
-    digest = hashlib.sha256()
-    for weight in model.weights:
-        digest.update(keras.ops.convert_to_numpy(weight).tobytes())
-    return digest.digest()
+def _hash_of_weights(model: Any) -> bytes:
+    return digest(keras.ops.convert_to_numpy(w).tobytes() for w in model.weights).encode()
