@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import functools
 import weakref
+from collections.abc import Mapping
 from typing import Protocol
 
 from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.engine.progress import stop_all
-from gossip_hvd.job.agreement import Gatherer, gather_values
+from gossip_hvd.job.agreement import Gatherer, gather_values, require_agreement
 from gossip_hvd.job.context import Session
+from gossip_hvd.methods import Method
 from gossip_hvd.transport.world import SHUTDOWN
 
 
@@ -25,6 +28,16 @@ class Adapter(Protocol):
 
 
 _running: weakref.WeakValueDictionary[int, Adapter] = weakref.WeakValueDictionary()
+
+
+def agreed_model(
+    current: Session, method: Method, options: EngineOptions, facts: Mapping[str, object]
+) -> Model:
+    """A new model, if all ranks have the same method, options and other facts; all must call."""
+    run_all_owed()
+    facts = {"method": method, "engine options": options, **facts}
+    require_agreement(current.world, "DistributedOptimizer", facts)
+    return Model(current, method, options)
 
 
 def register(adapter: Adapter) -> None:

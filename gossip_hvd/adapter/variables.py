@@ -11,24 +11,32 @@ import re
 import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from gossip_hvd.adapter.constraints import constrain
 from gossip_hvd.adapter.framework import ABSENT, Framework, NodeAverage
-from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.names import comparable
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.adapter.registry import Adapter, everywhere, register, run_all_owed
+from gossip_hvd.adapter.registry import Adapter, agreed_model, everywhere, register
 from gossip_hvd.adapter.same_variables import agreed_layout
 from gossip_hvd.buffer.blocks import BlockFinder, Segments, layout_of
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.allreduce import ALLREDUCES
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
+
+
+@dataclass(frozen=True)
+class Wrapping:
+    """The checked arguments of an optimizer and its copies, or of the tapes of some variables."""
+
+    method: Method
+    options: EngineOptions
+    segments: Segments
+    how: NodeAverage
 
 
 class VariablesTraining:
@@ -37,10 +45,7 @@ class VariablesTraining:
     Args:
         current: the running session.
         framework: the framework of the variables.
-        method: how the nodes train together.
-        options: how the engine runs the method.
-        segments: how to cut the model into segments.
-        how: how to average gradients over the node; process set and prefix are set here.
+        wrapping: the user's arguments; process set and prefix of the average are set here.
         owner: what reports gradients: ``"optimizer"`` or ``"tape"``.
 
     Attributes:
@@ -54,27 +59,17 @@ class VariablesTraining:
     """
 
     def __init__(
-        self,
-        current: Session,
-        framework: Framework,
-        method: Method,
-        options: EngineOptions,
-        segments: Segments,
-        how: NodeAverage,
-        owner: str = "optimizer",
+        self, current: Session, framework: Framework, wrapping: Wrapping, owner: str = "optimizer"
     ) -> None:
+        how, segments = wrapping.how, wrapping.segments
         groups = how.groups if isinstance(how.groups, int) else [len(g) for g in how.groups]
         facts = {
-            "method": method,
-            "engine options": options,
             "gradient reduction": replace(how, groups=0),
             "groups": groups,
             "segments": segments if not callable(segments) else "a function",
             "framework": framework.name,
         }
-        run_all_owed()
-        require_agreement(current.world, "DistributedOptimizer", facts)
-        self.model = Model(current, method, options)
+        self.model = agreed_model(current, wrapping.method, wrapping.options, facts)
         self.model.merging = (
             "callbacks=[hvd.callbacks.GossipCallback()] in fit, or "
             "hvd.average_variables(model.weights)"

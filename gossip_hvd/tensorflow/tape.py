@@ -22,7 +22,7 @@ import horovod.tensorflow as horovod
 import tensorflow as tf
 
 from gossip_hvd.adapter.options import choose
-from gossip_hvd.adapter.variables import VariablesTraining
+from gossip_hvd.adapter.variables import VariablesTraining, Wrapping
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
@@ -96,9 +96,8 @@ def DistributedGradientTape(  # noqa: N802 - Horovod's name
         >>> float(tape.gradient(loss, weight))
         6.0
     """
-    framework = TensorFlow()
     how = node_average(
-        framework,
+        TensorFlow(),
         compression=compression,
         op=op,
         predivide=gradient_predivide_factor,
@@ -107,37 +106,26 @@ def DistributedGradientTape(  # noqa: N802 - Horovod's name
         process_set=process_set,
     )
     chosen, engine, by_user = choose(method, options)
-    if (
-        chosen.needs_rate
-        or chosen.needs_loss
-        or {MOMENTUM, VARIANCE} & {*chosen.reads, *chosen.writes}
-    ):
+    _require_gradients_only(chosen)
+    gradtape.__class__ = _distributed(type(gradtape))  # type: ignore[arg-type]
+    gradtape._wrapping, gradtape._by_user = Wrapping(chosen, engine, segments, how), by_user
+    return gradtape
+
+
+def _require_gradients_only(method: Method) -> None:
+    history = {MOMENTUM, VARIANCE} & {*method.reads, *method.writes}
+    if method.needs_rate or method.needs_loss or history:
         raise ConfigError(
-            f"method {chosen.name!r} needs the learning rate, the loss or the optimizer's history, "
+            f"method {method.name!r} needs the learning rate, the loss or the optimizer's history, "
             "and a tape sees none of them: use DistributedOptimizer."
         )
-    gradtape.__class__ = _distributed(type(gradtape))  # type: ignore[arg-type]
-
-    def make() -> VariablesTraining:
-        current = session.current()
-        current.notices.begins(chosen.name, engine.timing, by_user)
-        return VariablesTraining(current, framework, chosen, engine, segments, how, owner="tape")
-
-    gradtape._make_training = make
-    gradtape._asked = {
-        "method": f"{chosen}",
-        "options of the exchange": f"{engine}",
-        "gradient reduction": f"{how}",
-        "segments": "a function" if callable(segments) else f"{segments}",
-    }
-    return gradtape
 
 
 class _Distributed:
     """Methods that replace those of a tape; a distributed tape's class inherits from this first."""
 
-    _make_training: Any
-    _asked: dict[str, str]
+    _wrapping: Wrapping
+    _by_user: bool
 
     @tf.autograph.experimental.do_not_convert  # type: ignore[untyped-decorator]
     def gradient(self, target: Any, sources: Any, *args: Any, **kwargs: Any) -> Any:
@@ -155,7 +143,7 @@ class _Distributed:
             return gradients
         flat = tf.nest.flatten(gradients, expand_composites=False)
         variables = list(of_variables.values())
-        training = _training_of(variables, self._make_training, self._asked)
+        training = _training_of(variables, self._wrapping, self._by_user)
         filled, _ = training.filled([flat[i] for i in of_variables], variables)
         averaged = average_existing(training.average, filled, variables)
         for i, gradient in zip(of_variables, averaged, strict=True):
@@ -195,17 +183,24 @@ _trainings: dict[tuple[object, ...], tuple[VariablesTraining, dict[str, str]]] =
 """The gossip of each list of variables, and the arguments of its first tape."""
 
 
-def _training_of(variables: list[Any], make: Any, asked: dict[str, str]) -> VariablesTraining:
+def _training_of(variables: list[Any], wrapping: Wrapping, by_user: bool) -> VariablesTraining:
     """The gossip of these variables; made when the first tape computes their gradients.
 
     Raises:
         ConfigError: if a later tape has other arguments.
     """
-    keys = tuple(map(TensorFlow().key, variables))
-    for key in [k for k, (g, _) in _trainings.items() if g.model.session is not session.current()]:
+    current, keys = session.current(), tuple(map(TensorFlow().key, variables))
+    asked = {
+        "method": f"{wrapping.method}",
+        "options of the exchange": f"{wrapping.options}",
+        "gradient reduction": f"{wrapping.how}",
+        "segments": "a function" if callable(wrapping.segments) else f"{wrapping.segments}",
+    }
+    for key in [k for k, (g, _) in _trainings.items() if g.model.session is not current]:
         del _trainings[key]
     if keys not in _trainings:
-        training = make()
+        current.notices.begins(wrapping.method.name, wrapping.options.timing, by_user)
+        training = VariablesTraining(current, TensorFlow(), wrapping, owner="tape")
         _trainings[keys] = training, asked
         training.begin([(name_of(v), v) for v in variables], blocks_of)
     training, before = _trainings[keys]

@@ -98,6 +98,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     current = session.current()
     keep_compiler_out()
     require_plain(optimizer)
+    # Horovod's arguments concern the node.
     world = is_world(process_set)
     require_reducible(horovod, op, gradient_predivide_factor, backward_passes_per_step, world=world)
     given_names = None if named_parameters is None else list(named_parameters)
@@ -110,11 +111,13 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         sparse_as_dense,
         groups_of(named, num_groups, groups),
     )
+    # Ours concern what happens between nodes; the method must suit the optimizer.
     chosen, engine, by_user = choose(method, options)
     refuse_searches(optimizer, chosen, current.scope, len(current.cluster.nodes))
     refuse_ascent(optimizer, chosen)
     if type(optimizer).__name__ != "SGD":
         current.notices.uneven(current.cluster, chosen.name)
+    # The gossip attaches itself to the optimizer.
     offered = given_names or []
     with _collector_paused():
         TorchGossip(

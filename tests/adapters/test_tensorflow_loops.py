@@ -58,6 +58,17 @@ def test_a_tape_matches_gradients_by_variable(me: Rank) -> None:
 
 
 @on_ranks([*TWO_NODES, *ONE_NODE])
+def test_a_tapes_sum_counts_every_rank_once(me: Rank) -> None:
+    for method in ("allreduce", "rounded_allreduce", "crossover"):
+        weight = tf.Variable(0.0)
+        with tf.GradientTape() as tape:
+            loss = (1.0 + me.rank) * weight
+        tape = hvd.DistributedGradientTape(tape, op=hvd.Sum, method=method)
+        own_only = method == "crossover" and len(me.nodes) == 2
+        assert float(tape.gradient(loss, weight)) == (1 + me.rank if own_only else 3), method
+
+
+@on_ranks([*TWO_NODES, *ONE_NODE])
 def test_an_optimizer_in_a_graph_matches_gradients_by_variable(me: Rank) -> None:
     for method in ("crossover", "allreduce"):
         a, b, c, d = every = [tf.Variable(0.0, name=name) for name in "abcd"]

@@ -11,7 +11,8 @@ from typing import Any
 
 import keras
 
-from gossip_hvd.tensorflow.keras.distributed import Wrapping, distribute, plain_copy, wrapping_of
+from gossip_hvd.adapter.variables import Wrapping
+from gossip_hvd.tensorflow.keras.distributed import distribute, plain_copy, wrapping_of
 
 
 class _CompileConfig(dict[str, Any]):

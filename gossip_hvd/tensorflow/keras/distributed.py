@@ -10,22 +10,20 @@ import copy
 import logging
 import weakref
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any, NoReturn
 
 import keras
 
 from gossip_hvd.adapter.constraints import constrain
-from gossip_hvd.adapter.framework import DENSE, NodeAverage
-from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.adapter.framework import DENSE
 from gossip_hvd.adapter.same_variables import unique_names
-from gossip_hvd.adapter.variables import VariablesTraining
+from gossip_hvd.adapter.variables import VariablesTraining, Wrapping
 from gossip_hvd.adapter.variables_gossip import VariablesGossip, front_of, training_of
-from gossip_hvd.buffer.blocks import BlockFinder, Segments, layout_of
+from gossip_hvd.buffer.blocks import BlockFinder, layout_of
 from gossip_hvd.engine.state import fingerprint
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.tensorflow.keras.arguments import history_of, passes_of
 from gossip_hvd.tensorflow.keras.backend import framework
@@ -35,16 +33,6 @@ from gossip_hvd.tensorflow.keras.unaveraged import step_of, stepping
 from gossip_hvd.tensorflow.keras.weight_copies import copies_of
 
 log = logging.getLogger("gossip_hvd")
-
-
-@dataclass(frozen=True)
-class Wrapping:
-    """The checked arguments of ``DistributedOptimizer``, which copies of the optimizer share."""
-
-    method: Method
-    options: EngineOptions
-    segments: Segments
-    how: NodeAverage
 
 
 def distribute(optimizer: Any, wrapping: Wrapping) -> None:
@@ -200,9 +188,7 @@ class Distributed(_Base):  # type: ignore[misc]
         current, wrapping = session.current(), self._wrapping
         if hasattr(self, "gossip") and self._gossip_adapter.model.session is current:
             return
-        training = VariablesTraining(
-            current, framework(), wrapping.method, wrapping.options, wrapping.segments, wrapping.how
-        )
+        training = VariablesTraining(current, framework(), wrapping)
         training.optimizer = weakref.ref(self)
         with step_of(self):
             refuse_overwriting(self, training)

@@ -11,6 +11,7 @@ from typing import Any
 import keras
 
 from gossip_hvd.adapter.options import choose
+from gossip_hvd.adapter.variables import Wrapping
 from gossip_hvd.adapter.variables_gossip import training_of
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.errors import ConfigError
@@ -24,7 +25,7 @@ from gossip_hvd.tensorflow.keras.arguments import (
     warn_of_rounds_without_update,
 )
 from gossip_hvd.tensorflow.keras.backend import framework
-from gossip_hvd.tensorflow.keras.distributed import Distributed, Wrapping, distribute
+from gossip_hvd.tensorflow.keras.distributed import Distributed, distribute
 from gossip_hvd.tensorflow.keras.nesting import nested
 from gossip_hvd.tensorflow.keras.watching import OUTER, watch
 
@@ -100,12 +101,12 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         >>> optimizer.gossip.method.name
         'crossover'
     """
-    backend = framework()
-    current = session.current()
+    backend, current = framework(), session.current()
     refuse_keras_2(optimizer)
     watch()
     optimizer = keras.optimizers.get(optimizer)
     _make_ordinary(optimizer)
+    # Horovod's arguments concern the node, ours what happens between nodes.
     how = node_average(
         backend,
         compression=compression,
@@ -119,6 +120,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     )
     chosen, engine, by_user = choose(method, options)
     chosen = fitted(chosen, optimizer)
+    # The optimizer takes them on, and joins those of the other ranks.
     if name is not None:
         optimizer.name = name
     accumulate(optimizer, backward_passes_per_step)

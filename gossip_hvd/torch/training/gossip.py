@@ -12,12 +12,10 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from gossip_hvd.adapter.gossip import Gossip
-from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.adapter.registry import run_all_owed
+from gossip_hvd.adapter.registry import agreed_model, run_all_owed
 from gossip_hvd.adapter.rounds import forward
 from gossip_hvd.buffer.blocks import Segments
-from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods import Method
 from gossip_hvd.torch.training.arguments import ReductionOptions, compared, require_own_cards
@@ -77,15 +75,11 @@ class TorchGossip(Trained):
         method = method.fitted(kind)
         # All ranks agree on it.
         facts = {
-            "method": method,
-            "engine options": options,
             "optimizer": kind,
             **compared(named, reduction, segments),
             "weight_copies": copies.keys,
         }
-        run_all_owed()
-        require_agreement(current.world, "DistributedOptimizer", facts)
-        self._model = Model(current, method, options)
+        self._model = agreed_model(current, method, options, facts)
         require_own_cards(current, (p for _, p in named), world=self._model.delegated)
         # From now on its reductions and steps are followed.
         self._training = Training(self._model, wrapped, named, reduction, segments, copies)
