@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
+from pathlib import Path
+from typing import Any, TypeVar
 
-from gossip_hvd.checkpoint.job import Party
+from gossip_hvd.checkpoint.job import RESTORE, Found, Party, newest
 from gossip_hvd.job import session
 
 T = TypeVar("T")
@@ -22,3 +23,39 @@ def with_all_ranks(action: Callable[[Party], T]) -> T:
         return current.with_same_ranks(
             lambda ranks: action(Party(ranks, current.cluster, current.siblings))
         )
+
+
+def load_newest(
+    directory: Path,
+    *,
+    own: Callable[[Party, Found], Any] | None,
+    mean: Callable[[Found], Any],
+    load: Callable[[Any, Found], None],
+) -> tuple[Party, Found, Any, bool] | None:
+    """Load the newest complete checkpoint, if there is one; all ranks must call.
+
+    Args:
+        directory: of all checkpoints.
+        own: reads the state that this rank has saved; None to start from the mean in any case.
+        mean: reads one state for all nodes.
+        load: gives model and optimizer the state.
+
+    Returns:
+        The ranks, the checkpoint, the state, and whether that is the mean.
+    """
+
+    def read(party: Party, found: Found) -> tuple[Any, bool]:
+        if own is None:
+            return mean(found), True
+        return session.current().read_checkpoint(
+            found.whole.nodes, lambda: (own(party, found), False), lambda: (mean(found), True)
+        )
+
+    def attempt(party: Party) -> tuple[Party, Found, Any, bool] | None:
+        if (found := newest(party, directory)) is None:
+            return None
+        state, merged = party.together(RESTORE, lambda: read(party, found))
+        party.together(RESTORE, lambda: load(state, found))
+        return party, found, state, merged
+
+    return with_all_ranks(attempt)

@@ -155,12 +155,17 @@ class Session:
         key, sequence = (calls.key, calls.begun) if calls else ("", 0)
         return Facts(text, others, travels=travels, key=key, sequence=sequence)
 
-    # What a job that may lose nodes does in another way ----------------------------------------
-
     @property
     def stays_alone(self) -> bool:
         """Whether there is no other node, and none can come."""
-        return len(self.cluster.nodes) == 1
+        return self.most_nodes == 1
+
+    # What a job that may lose nodes does in another way ----------------------------------------
+
+    @property
+    def most_nodes(self) -> float:
+        """The largest number of nodes that a round of this job may have."""
+        return len(self.cluster.nodes)
 
     @property
     def earliest_round(self) -> int:
@@ -215,9 +220,11 @@ class Session:
     def before_saving(self, drain: Callable[[], None]) -> None:
         """A model's state is about to be saved; an exchange in flight is saved with it."""
 
-    def continues(self, nodes: Sequence[Sequence[int]]) -> bool:
-        """Whether every rank can go on with what it has saved among these nodes."""
-        return nodes == self.cluster.nodes
+    def read_checkpoint(
+        self, nodes: Sequence[Sequence[int]], own: Callable[[], T], mean: Callable[[], T]
+    ) -> T:
+        """Read what these nodes have saved: this rank's own state, or the mean if nodes differ."""
+        return own() if nodes == self.cluster.nodes else mean()
 
     def agreed_state(self, state: Mapping[str, Any], engine: Engine) -> Saved:
         """This rank's saved state, if those of all ranks fit; raises CheckpointError on all."""
@@ -248,9 +255,9 @@ class Session:
     def count_alike(self, what: str, run_owed: Callable[[], None]) -> None:
         """Afterwards all ranks count the same ranks; all must call."""
 
-    def constant(self, count: Callable[[], int]) -> int | None:
-        """A number that depends on the ranks, if it holds until the job ends."""
-        return count()
+    def count_in_graph(self, once: Callable[[], T], in_every_run: Callable[[], T]) -> T:
+        """Put a number that depends on the ranks into a graph, read as seldom as will do."""
+        return once()
 
     def gatherer(self, by_name: Gatherer) -> Gatherer:
         """What gathers for the program: a framework's operations, for lengths and for bytes."""

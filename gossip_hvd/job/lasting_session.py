@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
@@ -47,9 +48,9 @@ class LastingSession(Session):
     engine: LastingEngine | None = None
 
     @property
-    def stays_alone(self) -> bool:
+    def most_nodes(self) -> float:
         """Others may join."""
-        return False
+        return math.inf
 
     @property
     def earliest_round(self) -> int:
@@ -118,9 +119,11 @@ class LastingSession(Session):
         """Merge the exchange: no node can rely on another one to send its part again."""
         drain()
 
-    def continues(self, nodes: Sequence[Sequence[int]]) -> bool:
-        """Never: all start from the mean."""
-        return False
+    def read_checkpoint(
+        self, nodes: Sequence[Sequence[int]], own: Callable[[], T], mean: Callable[[], T]
+    ) -> T:
+        """All start from the mean, see ``before_saving``."""
+        return mean()
 
     def agreed_state(self, state: Mapping[str, Any], engine: Engine) -> Saved:
         """Refused, see ``before_saving``."""
@@ -141,9 +144,9 @@ class LastingSession(Session):
         run_owed()
         self.world.barrier(what)
 
-    def constant(self, count: Callable[[], int]) -> int | None:
-        """None does."""
-        return None
+    def count_in_graph(self, once: Callable[[], T], in_every_run: Callable[[], T]) -> T:
+        """A graph outlives the ranks for which it was traced."""
+        return in_every_run()
 
     def gatherer(self, by_name: Gatherer) -> Gatherer:
         """One operation: between two, ranks may be lost."""

@@ -26,7 +26,7 @@ from gossip_hvd.checkpoint.content import Content
 from gossip_hvd.checkpoint.directories import located
 from gossip_hvd.checkpoint.job import RESTORE, Found, Party
 from gossip_hvd.checkpoint.merge import Merge
-from gossip_hvd.checkpoint.together import with_all_ranks
+from gossip_hvd.checkpoint.together import load_newest, with_all_ranks
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.torch.operations.values import KINDS
@@ -170,22 +170,12 @@ def restore(
     gossips = _gossips(optimizers)
     for gossip in gossips.values():
         gossip.drain()
-
-    def load(party: Party) -> tuple[Party, Found, Any, bool] | None:
-        found = job.newest(party, located(directory))
-        if found is None:
-            return None
-        merged = merge or not session.current().continues(found.whole.nodes)
-        if merged:
-            state = party.together(RESTORE, lambda: _mean(found, models, optimizers))
-        else:
-            state = party.together(
-                RESTORE, lambda: job.state_of(found, party.node, party.place, from_saved, KINDS)
-            )
-        party.together(RESTORE, lambda: _load(state, models, optimizers))
-        return party, found, state, merged
-
-    loaded = with_all_ranks(load)
+    loaded = load_newest(
+        located(directory),
+        own=None if merge else _own,
+        mean=lambda found: _mean(found, models, optimizers),
+        load=lambda state, _: _load(state, models, optimizers),
+    )
     if loaded is None:
         return None
     party, found, state, merged = loaded
@@ -221,6 +211,10 @@ def _log_restored(party: Party, found: Found, merged: bool) -> None:
         len(found.whole.nodes),
         len(party.cluster.nodes),
     )
+
+
+def _own(party: Party, found: Found) -> Any:
+    return job.state_of(found, party.node, party.place, from_saved, KINDS)
 
 
 def _mean(found: Found, models: Mapping[str, Any], optimizers: Mapping[str, Any]) -> dict[str, Any]:

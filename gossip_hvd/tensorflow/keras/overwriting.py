@@ -48,8 +48,7 @@ def refuse_overwriting(optimizer: Any, training: VariablesTraining) -> None:
 
 def needs_its_weights_kept(training: VariablesTraining) -> bool:
     """Whether nodes agree only over several rounds, each going on from the one before."""
-    current, method = training.model.session, training.model.method
-    nodes = current.constant(lambda: len(current.cluster.nodes))
+    nodes, method = training.model.session.most_nodes, training.model.method
     timing = training.model.options.timing
     ends_with_the_mean = (nodes, method.name, timing) == (2, "crossover", "atc")
     if ends_with_the_mean and training.optimizer() is not None:  # A tape mixes before the step.

@@ -43,16 +43,19 @@ def size_of(process_set: Any) -> Any:
 
 
 def as_tensor(count: Callable[[], int], name: str | None = None) -> Any:
-    """A number that depends on the ranks, such as their number, as an int32 tensor.
+    """A number that depends on the ranks, such as their number, as an int32 tensor."""
 
-    In a graph it is a constant, or read anew each time if nodes may be lost or join.
-    """
-    value = count() if tf.executing_eagerly() else session.current().constant(count)
-    if value is not None:
-        return tf.constant(value, tf.int32, name=name)
-    with tf.device("/cpu:0"):
-        number = tf.numpy_function(lambda: np.int32(count()), [], tf.int32, name=name)
-    return tf.ensure_shape(number, [])
+    def once() -> Any:
+        return tf.constant(count(), tf.int32, name=name)
+
+    def in_every_run() -> Any:
+        with tf.device("/cpu:0"):
+            number = tf.numpy_function(lambda: np.int32(count()), [], tf.int32, name=name)
+        return tf.ensure_shape(number, [])
+
+    if tf.executing_eagerly():
+        return once()
+    return session.current().count_in_graph(once, in_every_run)
 
 
 def horovod_arguments(

@@ -18,9 +18,9 @@ from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.checkpoint import job
 from gossip_hvd.checkpoint.content import Content
 from gossip_hvd.checkpoint.directories import located
-from gossip_hvd.checkpoint.job import RESTORE, Found, Party
+from gossip_hvd.checkpoint.job import Found, Party
 from gossip_hvd.checkpoint.merge import Merge
-from gossip_hvd.checkpoint.together import with_all_ranks
+from gossip_hvd.checkpoint.together import load_newest, with_all_ranks
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.callbacks.contract import (
@@ -197,29 +197,22 @@ class GossipCheckpoint(Callback):
         """
         if isinstance(self.model.optimizer, Distributed):  # A copy has no gossip yet.
             self.model.optimizer.enter_job()
-
-        def load(party: Party) -> tuple[Found, dict[str, Any], bool] | None:
-            found = job.newest(party, self.directory)
-            if found is None:
-                return None
-            same = session.current().continues(found.whole.nodes)
-            state = party.together(
-                RESTORE, lambda: _state(party, found) if same else _mean(found, self._layers())
-            )
-            party.together(RESTORE, lambda: self._load(state["variables"], found))
-            return found, state, same
-
-        loaded = with_all_ranks(load)
+        loaded = load_newest(
+            self.directory,
+            own=_state,
+            mean=lambda found: _mean(found, self._layers()),
+            load=lambda state, found: self._load(state["variables"], found),
+        )
         if loaded is None:
             return None
-        found, state, same = loaded
+        _, found, state, merged = loaded
         gossip = gossip_of(self.model)
         if gossip is not None and state["gossip"] is not None:
-            self.model.optimizer.begin(state["gossip"].get("layout") if same else None)
-            if same:
-                gossip.load_state_dict(state["gossip"])
-            else:
+            self.model.optimizer.begin(None if merged else state["gossip"].get("layout"))
+            if merged:
                 gossip.begin_at(state["gossip"]["round"])
+            else:
+                gossip.load_state_dict(state["gossip"])
         # Tells fit in which epoch to begin; Keras's own BackupAndRestore does the same.
         self.model._initial_epoch = state["epoch"] + 1
         return found.path
