@@ -10,9 +10,9 @@ import itertools
 import logging
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from gossip_hvd.adapter.first_rounds import FirstRounds
 from gossip_hvd.adapter.options import EngineOptions
@@ -130,6 +130,12 @@ class Model:
             self.engine.resume(before)
         elif not (current.world.rank or self.engine.alone):
             self._first = FirstRounds()
+
+    def build_for(self, state: Mapping[str, Any], layout: Layout, memory: Memory) -> None:
+        """Make a new engine for a saved state; if that is refused, the old engine stays."""
+        self.session.agreed_state(state, self._engine(layout, memory, None))
+        self.run(self.engine.discard())
+        self.build(layout, memory)
 
     def _engine(self, layout: Layout, memory: Memory, progress: ThreadProgress | None) -> Engine:
         chosen = self.options

@@ -20,6 +20,7 @@ from gossip_hvd.adapter.names import comparable
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.registry import Adapter, agreed_model, everywhere, register
 from gossip_hvd.adapter.same_variables import agreed_layout
+from gossip_hvd.adapter.saved_layout import Rearranged, layout_of_state, warn_of_unmixed_copies
 from gossip_hvd.buffer.blocks import BlockFinder, Segments, layout_of
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.errors import ConfigError
@@ -148,6 +149,7 @@ class VariablesTraining:
         finder: BlockFinder | None,
         history: Mapping[str, Mapping[object, Any]] | None = None,
         copies: Sequence[tuple[Any, Any]] = (),
+        earlier: BlockFinder | None = None,
     ) -> None:
         """Make the engine for these variables; all ranks must call.
 
@@ -156,6 +158,7 @@ class VariablesTraining:
             finder: finds the model's blocks by the names; None if names do not show them.
             history: the optimizer's buffers that the method exchanges, by slot and variable's key.
             copies: pairs of a variable and the optimizer's own copy of it.
+            earlier: the finder of an earlier version, whose states may be loaded.
 
         Raises:
             ConfigError: if ranks differ, or there is nothing to train.
@@ -195,8 +198,25 @@ class VariablesTraining:
             found = (history or {}).get(slot, {})
             tensors.setdefault(slot, [found.get(self.framework.key(v)) for v in ordered])
         self._memory = self.framework.memory(layout, tensors)
+        self._layout, self._finders = layout, (finder, earlier)
+        self._named_variables = list(by_name.items())[: len(named)]  # without the copies
         self.model.build(layout, self._memory)
         register(self)
+
+    def take_layout_of(self, state: Mapping[str, Any]) -> bool:
+        """Change to the layout of a saved state, if it is another of these variables; all call."""
+        assert self._memory is not None
+        fields = [self.framework.field(name, v) for name, v in self._named_variables]
+        earlier = [layout_of(fields, self._segments, finder) for finder in self._finders]
+        if (layout := layout_of_state(self.model, state, [self._layout, *earlier])) is None:
+            return False
+        self.model.build_for(state, layout, Rearranged(layout, self._memory, self._layout))
+        self._places = {self.framework.key(v): i for i, v in enumerate(self._variables)}
+        if self.copies and layout is not self._layout:
+            warn_of_unmixed_copies(self.model, self.optimizer())
+            for copy in self.copies:
+                del self._places[self.framework.key(copy)]
+        return True
 
     # Parts of a training step; each may be traced into a graph ------------------------------------
 

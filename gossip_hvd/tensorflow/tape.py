@@ -30,7 +30,7 @@ from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import MOMENTUM, VARIANCE
 from gossip_hvd.tensorflow.framework import TensorFlow, refuse_strategy_and_xla
 from gossip_hvd.tensorflow.keras.arguments import node_average
-from gossip_hvd.tensorflow.keras.names import blocks_of, name_of
+from gossip_hvd.tensorflow.keras.names import blocks_of, earlier_blocks_of, name_of
 from gossip_hvd.tensorflow.variables import average_existing
 
 
@@ -202,7 +202,7 @@ def _training_of(variables: list[Any], wrapping: Wrapping, by_user: bool) -> Var
         current.notices.begins(wrapping.method.name, wrapping.options.timing, by_user)
         training = VariablesTraining(current, TensorFlow(), wrapping, owner="tape")
         _trainings[keys] = training, asked
-        training.begin([(name_of(v), v) for v in variables], blocks_of)
+        training.begin([(name_of(v), v) for v in variables], blocks_of, earlier=earlier_blocks_of)
     training, before = _trainings[keys]
     for what, value in asked.items():
         if value != before[what]:

@@ -33,7 +33,7 @@ from ranks import Job, on_ranks
 
 import gossip_hvd.keras as hvd
 from gossip_hvd.adapter.variables_gossip import training_of
-from gossip_hvd.errors import ConfigError
+from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.tensorflow.keras import distributed
 from gossip_hvd.tensorflow.keras.names import blocks_of
 
@@ -267,6 +267,32 @@ def test_a_checkpoint_goes_on_with_or_without_mixed_copies(me: Rank) -> None:
                 one.model.train_on_batch(*data(me.rank))
             np.testing.assert_array_equal(values(resumed.model), values(first.model))
         me.settle()
+
+
+@on_ranks(TWO_NODES)
+def test_a_state_without_mixed_copies_is_loaded_by_hand(me: Rank) -> None:
+    old = eager(hvd.DistributedOptimizer(ScheduleFree(0.1), timing="awc"))
+    with patch.object(distributed, "needs_its_weights_kept", return_value=False):
+        old.train_on_batch(*data(me.rank))
+    new = compiled(hvd.DistributedOptimizer(ScheduleFree(0.1), timing="awc"), small())
+    new.train_on_batch(*data(me.rank + 1))  # Its graph is traced with the copies.
+    gossip, state = new.optimizer.gossip, old.optimizer.gossip.state_dict()
+    own, layout = gossip.state_dict(), gossip.layout
+    for unfit in ({**state, "seed": 99}, own if me.rank else state):
+        with pytest.raises(CheckpointError, match="differs in its"):
+            gossip.load_state_dict(unfit)
+        assert gossip.layout is layout
+    new.set_weights(old.get_weights())
+    new.optimizer.set_weights([v.numpy() for v in old.optimizer.variables])
+    with lines() as said:
+        gossip.load_state_dict(state)
+    assert any("did not mix the copies" in line for line in said) == (not me.rank)
+    for model in (old, new) * 3:
+        model.train_on_batch(*data(me.rank))
+    np.testing.assert_allclose(values(new), values(old), atol=1e-6)
+    assert not gossip.trains(new.optimizer.slow[0])
+    gossip.load_state_dict(own)
+    assert gossip.trains(new.optimizer.slow[0])
 
 
 @on_ranks(TWO_NODES)

@@ -7,7 +7,6 @@ optimizer does with gradients (clip them, check them, hand them to others), it s
 from __future__ import annotations
 
 import copy
-import logging
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
@@ -18,6 +17,7 @@ import keras
 from gossip_hvd.adapter.constraints import constrain
 from gossip_hvd.adapter.framework import DENSE
 from gossip_hvd.adapter.same_variables import unique_names
+from gossip_hvd.adapter.saved_layout import warn_of_unmixed_copies
 from gossip_hvd.adapter.variables import VariablesTraining, Wrapping
 from gossip_hvd.adapter.variables_gossip import VariablesGossip, front_of, training_of
 from gossip_hvd.buffer.blocks import BlockFinder, layout_of
@@ -31,8 +31,6 @@ from gossip_hvd.tensorflow.keras.names import blocks_of, earlier_blocks_of, name
 from gossip_hvd.tensorflow.keras.overwriting import needs_its_weights_kept, refuse_overwriting
 from gossip_hvd.tensorflow.keras.unaveraged import step_of, stepping
 from gossip_hvd.tensorflow.keras.weight_copies import copies_of
-
-log = logging.getLogger("gossip_hvd")
 
 
 def distribute(optimizer: Any, wrapping: Wrapping) -> None:
@@ -211,7 +209,9 @@ class Distributed(_Base):  # type: ignore[misc]
             history = history_of(self, self._gossip_adapter.framework, variables)
             finder = self._finder(variables, saved_layout)
             copies = self._copies_to_mix(saved_without=finder is not None)
-            self._gossip_adapter.begin(named, finder or blocks_of, history, copies)
+            self._gossip_adapter.begin(
+                named, finder or blocks_of, history, copies, earlier_blocks_of
+            )
 
     def _finder(self, variables: Sequence[Any], saved_layout: object) -> BlockFinder | None:
         """What cuts the variables alone into the saved layout; None if nothing does."""
@@ -224,13 +224,8 @@ class Distributed(_Base):  # type: ignore[misc]
 
     def _copies_to_mix(self, *, saved_without: bool) -> list[tuple[Any, Any]]:
         copies = copies_of(self) if needs_its_weights_kept(self._gossip_adapter) else []
-        if copies and saved_without and self._gossip_adapter.model.session.world.rank == 0:
-            log.warning(
-                "gossip_hvd: the job of this checkpoint did not mix the copies that %s keeps of "
-                "the weights, and goes on so: they may drift apart. To mix them, merge the "
-                "replicas, save the model, and go on from hvd.load_model.",
-                type(self).__name__,
-            )
+        if copies and saved_without:
+            warn_of_unmixed_copies(self._gossip_adapter.model, self)
         return [] if saved_without else copies
 
     def _ready(self, variables: Any) -> list[Any]:
