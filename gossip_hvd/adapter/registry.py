@@ -30,14 +30,13 @@ class Adapter(Protocol):
 _running: weakref.WeakValueDictionary[int, Adapter] = weakref.WeakValueDictionary()
 
 
-def agreed_model(
+def require_same_wrapping(
     current: Session, method: Method, options: EngineOptions, facts: Mapping[str, object]
-) -> Model:
-    """A new model, if all ranks have the same method, options and other facts; all must call."""
+) -> None:
+    """Raise on every rank if they differ in method, options or other facts; all must call."""
     run_all_owed()
     facts = {"method": method, "engine options": options, **facts}
     require_agreement(current.world, "DistributedOptimizer", facts)
-    return Model(current, method, options)
 
 
 def register(adapter: Adapter) -> None:

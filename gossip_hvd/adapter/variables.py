@@ -16,9 +16,10 @@ from typing import Any
 
 from gossip_hvd.adapter.constraints import constrain
 from gossip_hvd.adapter.framework import ABSENT, Framework, NodeAverage
+from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.names import comparable
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.adapter.registry import Adapter, agreed_model, everywhere, register
+from gossip_hvd.adapter.registry import Adapter, everywhere, register, require_same_wrapping
 from gossip_hvd.adapter.same_variables import agreed_layout
 from gossip_hvd.adapter.saved_layout import Rearranged, layout_of_state, warn_of_unmixed_copies
 from gossip_hvd.buffer.blocks import BlockFinder, Segments, layout_of
@@ -70,7 +71,8 @@ class VariablesTraining:
             "segments": segments if not callable(segments) else "a function",
             "framework": framework.name,
         }
-        self.model = agreed_model(current, wrapping.method, wrapping.options, facts)
+        require_same_wrapping(current, wrapping.method, wrapping.options, facts)
+        self.model = Model(current, wrapping.method, wrapping.options)
         self.model.merging = (
             "callbacks=[hvd.callbacks.GossipCallback()] in fit, or "
             "hvd.average_variables(model.weights)"

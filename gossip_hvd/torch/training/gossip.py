@@ -12,8 +12,9 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from gossip_hvd.adapter.gossip import Gossip
+from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.adapter.registry import agreed_model, run_all_owed
+from gossip_hvd.adapter.registry import require_same_wrapping, run_all_owed
 from gossip_hvd.adapter.rounds import forward
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.job.context import Session
@@ -79,7 +80,8 @@ class TorchGossip(Trained):
             **compared(named, reduction, segments),
             "weight_copies": copies.keys,
         }
-        self._model = agreed_model(current, method, options, facts)
+        require_same_wrapping(current, method, options, facts)
+        self._model = Model(current, method, options)
         require_own_cards(current, (p for _, p in named), world=self._model.delegated)
         # From now on its reductions and steps are followed.
         self._training = Training(self._model, wrapped, named, reduction, segments, copies)
