@@ -60,17 +60,33 @@ def test_a_python_that_does_not_start_is_reported_with_its_output(
 def test_an_old_python_is_reported_with_its_version(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answer = "/usr/bin/python3.9\n3.9.2\n/usr/include/python3.9\nTrue\nCPython\nFalse"
+    answer = "/usr/bin/python3.9\n3.9.2\n/usr/include/python3.9\nTrue\nCPython\nFalse\nTrue"
     program(tmp_path, "python3", f"/bin/cat <<X\n{answer}\nX")
     monkeypatch.setenv("PATH", f"{tmp_path}")
     with pytest.raises(SetupError, match=r"(?s)No Python serves.*python3: is Python 3\.9\.2"):
         find_python("", remembered="")
 
 
+@pytest.mark.parametrize("reason", ["", "optimized", "wanted", "remembered", "headers", "venv"])
+def test_the_systems_python_replaces_a_slow_build_unless_there_is_a_reason(
+    reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("own", "system"):
+        (tmp_path / name).mkdir()
+        facts = name, "3.11.1", tmp_path, reason != "venv", "CPython", False, reason == "optimized"
+        program(tmp_path / name, "python3.11", "\n".join(f"echo {fact}" for fact in facts))
+    if reason != "headers":
+        (tmp_path / "Python.h").touch()
+    monkeypatch.setenv("PATH", f"{tmp_path / 'own'}")
+    monkeypatch.setattr("prerequisites.SYSTEM_PROGRAMS", tmp_path / "system")
+    given = {name: "python3.11" if name == reason else "" for name in ("wanted", "remembered")}
+    assert find_python(**given).executable == ("own" if reason else "system")
+
+
 def test_a_python_without_the_global_lock_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answer = "/usr/bin/python3.13t\n3.13.1\n/usr/include/python3.13t\nTrue\nCPython\nTrue"
+    answer = "/usr/bin/python3.13t\n3.13.1\n/usr/include/python3.13t\nTrue\nCPython\nTrue\nTrue"
     program(tmp_path, "python3.13t", f"/bin/cat <<X\n{answer}\nX")
     monkeypatch.setenv("PATH", f"{tmp_path}")
     with pytest.raises(SetupError, match="without the global lock"):

@@ -15,8 +15,8 @@ from console import SetupError, run_logged
 ABOUT_PACKAGES = """
 import importlib.metadata, json, re
 canonical = lambda name: re.sub("[-_.]+", "-", name).lower()
-packages = importlib.metadata.distributions()
-print(json.dumps({canonical(one.metadata["Name"]): one.version for one in packages}))
+packages = (one.metadata for one in importlib.metadata.distributions())
+print(json.dumps({canonical(one["Name"]): one["Version"] for one in packages}))
 """
 # Some packages ship files for other versions of Python. As for pip, these are no error.
 COMPILE = """

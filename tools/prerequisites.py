@@ -21,7 +21,9 @@ print(sysconfig.get_path("include"))
 print(importlib.util.find_spec("ensurepip") is not None)
 print(platform.python_implementation())
 print(bool(sysconfig.get_config_var("Py_GIL_DISABLED")))
+print("--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or ""))
 """
+SYSTEM_PROGRAMS = Path("/usr/bin")
 OLDEST_CMAKE = (3, 19)  # cmake/adjustments.cmake defers a call
 
 
@@ -33,11 +35,17 @@ class Python:
     version: str
     include: str
     can_make_venv: bool
+    optimized: bool
 
     @property
     def minor(self) -> str:
         """The version as Debian names its packages, such as ``3.11``."""
         return ".".join(self.version.split(".")[:2])
+
+    @property
+    def has_headers(self) -> bool:
+        """Whether extensions can be compiled for it."""
+        return Path(self.include, "Python.h").is_file()
 
 
 @dataclass(frozen=True)
@@ -70,7 +78,7 @@ def find_python(wanted: str, remembered: str) -> Python:
     for name in [wanted] if wanted else [remembered, *names, "python3", "python"]:
         found = _inspect_python(name) if name else ""
         if isinstance(found, Python):
-            return found
+            return found if name in (wanted, remembered) else _or_the_systems(found)
         if found:
             refused[name] = found
     if wanted:
@@ -141,16 +149,29 @@ def _inspect_python(name: str) -> Python | str:
     except OSError as error:
         return "not on PATH" if error.errno == 2 else f"does not start ({error.strerror})"
     answer = finished.stdout.splitlines()
-    if finished.returncode != 0 or len(answer) != 6:
+    if finished.returncode != 0 or len(answer) != 7:
         said = (finished.stderr.strip().splitlines() or ["it says nothing"])[0]
         return f"{shutil.which(name) or name} is there and does not start: {said}"
-    python = Python(answer[0], answer[1], answer[2], answer[3] == "True")
+    python = Python(answer[0], answer[1], answer[2], answer[3] == "True", answer[6] == "True")
     if answer[4] != "CPython":
         return f"is {answer[4]}, for which there are no wheels"
     if answer[5] == "True":
         return f"is Python {python.version} without the global lock, which Horovod cannot use"
     if python.minor not in PYTHON_VERSIONS:
         return f"is Python {python.version}, {python.executable}"
+    return python
+
+
+def _or_the_systems(python: Python) -> Python:
+    """The system's interpreter of the same version, if this one was built without optimizations.
+
+    pyenv builds so by default, and distributions do not. Theirs run Python code a third faster.
+    """
+    if python.optimized:
+        return python
+    other = _inspect_python(f"{SYSTEM_PROGRAMS}/python{python.minor}")
+    if isinstance(other, Python) and other.can_make_venv and other.has_headers:
+        return other
     return python
 
 
@@ -172,7 +193,7 @@ def _missing_tools(python: Python) -> Iterator[tuple[str, str]]:
     if cmake < OLDEST_CMAKE:
         found = f" (found {'.'.join(map(str, cmake))})" if cmake != (0,) else ""
         yield f"CMake {'.'.join(map(str, OLDEST_CMAKE))} or newer{found}", "cmake"
-    if not Path(python.include, "Python.h").is_file():
+    if not python.has_headers:
         yield f"the headers of Python {python.minor}", f"python{python.minor}-dev"
     if not python.can_make_venv:
         yield f"the venv module of Python {python.minor}", f"python{python.minor}-venv"
