@@ -21,9 +21,9 @@ unexport $(filter SLURM_% PMI%,$(.VARIABLES))
 # processes of the tests would compile the package anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-# Tests at a time. Each of them may start several ranks, and more workers than cores make these wait
-# for each other. Each worker and its ranks need up to 3 GB of memory.
-WORKERS = 2
+# Tests at a time: one more than two cores, since some tests wait for time limits.
+# Each worker and its ranks need up to 3 GB of memory.
+WORKERS = 3
 
 # All time limits of the tests are multiplied by this, since the ranks share the cores.
 SLOWER = 3
@@ -49,7 +49,7 @@ demo-keras:  ## the same with Keras on TensorFlow
 	@$(SETUP) --demo tensorflow
 	@$(IN_VENV) .venv/bin/python examples/demo.py keras_digits.py
 
-test: setup  ## run the tests, two at a time; WORKERS= ARGS=
+test: setup  ## run the tests, three at a time; WORKERS= ARGS=
 	$(IN_VENV) GOSSIP_TESTS_SLOWER=$(SLOWER) .venv/bin/python -m pytest \
 		-n $(WORKERS) --dist loadscope --durations 10 $(ARGS)
 

@@ -51,6 +51,13 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
                 return " ".join(map(str, job.groups()))
             return nodeid.partition("::")[0] if nodeid.startswith(WHOLE) else nodeid
 
+        def _reschedule(self, node: Any) -> None:
+            """Forget what is done, which xdist would count again after every test."""
+            work = self.assigned_work[node]
+            for scope in [scope for scope, tests in work.items() if all(tests.values())]:
+                del work[scope]
+            super()._reschedule(node)
+
     return Scheduling(config, log)
 
 

@@ -11,9 +11,11 @@ import time
 import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import warm
+from cores import cores_for
 
 MARK = "GOSSIP_TEST_LAUNCH"
 """Every process of a launch inherits this variable, so that all of them can be found."""
@@ -55,6 +57,10 @@ QUIET = {
     # Some containers set this to 1. Then `print` writes a line in parts, and ranks' lines mix.
     "PYTHONUNBUFFERED": "",
 }
+
+
+LEAN = {"GOSSIP_TESTS_HIDDEN": " ".join(HIDDEN), "PYTHONPATH": f"{ROOT / 'tests' / 'lean'}"}
+"""For programs that start their ranks themselves."""
 
 
 def with_packages(*names: str) -> dict[str, str]:
@@ -122,39 +128,46 @@ def launch(
         adapter: what a warm start has imported, if the program does not name it.
         cold: True if the test is about imports, or about the launcher as the ranks' parent.
     """
-    mark, environ = uuid.uuid4().hex, environ or {}
+    mark, environ = uuid.uuid4().hex, dict(environ or {})
     cold = cold or launcher not in ("mpirun", "python")
     python = warm.python(None if cold else adapter or warm.adapter_of(program, environ), environ)
     python += [str(program)] if isinstance(program, Path) else ["-c", program]
     command = [*LAUNCHERS[launcher], *([] if launcher == "python" else [str(ranks)]), *python]
-    started = time.monotonic()
+    with cores_for(ranks) as cores:
+        started = time.monotonic()
+        code, out, err = _run([*command, *arguments], environment(mark) | environ, cores, limit)
+    return Outcome(code, time.monotonic() - started, out, err, _left(mark, patience * SLOWER))
+
+
+def _run(
+    command: list[str], environ: dict[str, str], cores: set[int], limit: float
+) -> tuple[int | None, str, str]:
+    """The exit code of a launcher, None at the time limit, and both of its outputs."""
     job = subprocess.Popen(
-        [*command, *arguments],
-        env={**environment(mark), **environ},
+        command,
+        env=environ,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
         errors="replace",
         start_new_session=True,
-        preexec_fn=_in_the_child,
+        preexec_fn=partial(_in_the_child, cores),
     )
-    code: int | None
     try:
         out, err = job.communicate(timeout=limit * SLOWER)
-        code = job.returncode
     except subprocess.TimeoutExpired:
-        _end(processes(mark))
-        out, err = job.communicate()
-        code = None
+        _end(processes(environ[MARK]))
+        return None, *job.communicate()
     except BaseException:
-        _end(processes(mark))
+        _end(processes(environ[MARK]))
         raise
-    return Outcome(code, time.monotonic() - started, out, err, _left(mark, patience * SLOWER))
+    return job.returncode, out, err
 
 
-def _in_the_child() -> None:
+def _in_the_child(cores: set[int]) -> None:
     """Make Linux end the launcher, and so its ranks, if the test process is killed."""
+    os.sched_setaffinity(0, cores)
     # Commands that a shell starts in the background ignore SIGINT, and their children inherit this.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     set_parent_death_signal = 1

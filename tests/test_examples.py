@@ -3,76 +3,38 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shlex
-import signal
-import subprocess
-import sys
-import sysconfig
 from pathlib import Path
 
 import pytest
-from launch import SLOWER, launch
+from launch import launch, with_packages
 
 pytestmark = pytest.mark.slow
 
 EXAMPLES = Path(__file__).resolve().parent.parent / "examples"
-SECONDS = 120.0 * SLOWER
-SCRIPTS = Path(sysconfig.get_path("scripts"))
-ENVIRONMENT = {
-    "OMPI_ALLOW_RUN_AS_ROOT": "1",
-    "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
-    "OMPI_MCA_mpi_yield_when_idle": "1",
-    "OMPI_MCA_rmaps_base_oversubscribe": "1",
-    "OMP_NUM_THREADS": "1",
-}
 COSTS = {"seed", "seconds", "rounds", "bytes_per_rank", "bytes_per_node", "consensus_distance"}
 
 
+STRICTLY = """
+import os, runpy, sys, warnings
+warnings.simplefilter("error")
+del sys.argv[0]
+sys.path[0] = os.path.dirname(sys.argv[0])
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+
+
 def run(ranks: int, example: str, *options: str) -> str:
-    """Run an example on ``ranks`` ranks, in its own process group; returns its output."""
-    environment = {**os.environ, **ENVIRONMENT}
-    environment["PATH"] = f"{SCRIPTS}{os.pathsep}{environment.get('PATH', '')}"
-    launcher = ["mpirun", "-np", f"{ranks}", "--bind-to", "none"] if ranks > 1 else []
-    process = subprocess.Popen(
-        [*launcher, sys.executable, "-W", "error", f"{EXAMPLES / example}", *options],
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        env=environment,
-        start_new_session=True,
+    """The output of an example, with warnings as errors; one rank starts cold."""
+    how = {"adapter": "torch"} if ranks > 1 else {"launcher": "python"}
+    arguments, environ = (
+        (f"{EXAMPLES / example}", *options),
+        with_packages("pandas", "scipy", "sklearn"),
     )
-    late = False
-    with process:
-        try:
-            output, _ = process.communicate(timeout=SECONDS)
-        except subprocess.TimeoutExpired:
-            late = True
-        finally:
-            if process.poll() is None:
-                os.killpg(process.pid, signal.SIGKILL)
-        if late:
-            output, _ = process.communicate()
-    assert not late, f"the example was killed after {SECONDS:.0f} s: {output}"
-    assert process.returncode == 0, output
-    assert still_running(process.pid) == [], output
-    return output
-
-
-def still_running(session: int) -> list[str]:
-    """Command lines of processes that still run in a session."""
-    found = []
-    for folder in Path("/proc").iterdir():
-        try:
-            # pid (name) state ppid pgrp session …: the name may contain spaces and brackets
-            fields = (folder / "stat").read_text().rpartition(")")[2].split()
-            if int(fields[3]) == session and fields[0] != "Z":
-                found.append((folder / "cmdline").read_text().replace("\0", " "))
-        except (OSError, IndexError):
-            continue
-    return found
+    done = launch(STRICTLY, ranks, *arguments, limit=120, environ=environ, **how)
+    assert (done.code, done.left) == (0, ()), done.text
+    return done.text
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from launch import ROOT, launch, with_packages
+from launch import LEAN, ROOT, launch, with_packages
 from PIL import Image
 from rich.console import Console
 
@@ -22,6 +22,8 @@ EXAMPLES = ROOT / "examples"
 def test_the_demo_runs_all_methods_and_sizes_of_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(EXAMPLES)
     monkeypatch.setattr(sys, "argv", ["demo.py"])
+    for name, value in (LEAN | with_packages("pandas", "scipy", "sklearn")).items():
+        monkeypatch.setenv(name, value)
     demo = importlib.import_module("demo")
     for name, value in {"RANKS": 2, "EPOCHS": 1, "SEEDS": (0,)}.items():
         monkeypatch.setattr(demo, name, value)
@@ -48,7 +50,7 @@ def test_resnet50_tells_red_from_blue_and_continues_a_run(tmp_path: Path) -> Non
     environ = {**with_packages("transformers"), "GOSSIP_HVD_NODE_SIZE": "1"}
 
     twice = ("resnet50", options, options)
-    done = launch(EXAMPLES / "repeat.py", 2, *twice, environ=environ, limit=120)
+    done = launch(EXAMPLES / "repeat.py", 2, *twice, environ=environ, limit=120, adapter="torch")
 
     assert (done.code, done.left) == (0, ()), done.text
     assert done.out.count("epoch 1:") == 1, done.text

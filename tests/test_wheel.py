@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 from environment import Environment
-from launch import SLOWER
+from launch import LEAN, SLOWER
 
 from gossip_hvd import __version__
 
@@ -134,7 +134,7 @@ def test_the_wheel_works_with_an_installed_horovod(wheel: Path, tmp_path: Path) 
         timeout=600 * SLOWER,
         check=False,
         cwd=tmp_path,
-        env={**variables, "PATH": path},
+        env={**variables, **LEAN, "PATH": path},
     )
     assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
     report = json.loads(done.stdout)

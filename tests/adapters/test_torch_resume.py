@@ -40,9 +40,9 @@ def verdicts(tmp_path_factory: pytest.TempPathFactory) -> Verdicts:
     def run(shape: str, phase: str, of: str) -> None:
         ranks, node_size = SHAPES[shape]
         cold = phase == "resume" and node_size == 1  # with other hashes than the job that saved
-        outcome = launch(
-            PROGRAM, ranks, phase, str(folders[of]), str(node_size), limit=300, cold=cold
-        )
+        idle = {"HOROVOD_CYCLE_TIME": "20"} if node_size == 1 else {}
+        arguments = phase, str(folders[of]), str(node_size)
+        outcome = launch(PROGRAM, ranks, *arguments, limit=300, cold=cold, environ=idle)
         # The job kills itself at the end of phase ``save``.
         assert (outcome.code == 0) == (phase != "save"), outcome.text
         assert not outcome.left

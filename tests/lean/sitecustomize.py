@@ -13,7 +13,7 @@ import importlib.metadata
 import os
 import sys
 
-HIDDEN = os.environ.get("GOSSIP_TESTS_HIDDEN", "").split()
+HIDDEN: list[str] = []
 _installed = importlib.metadata.distribution
 
 
@@ -31,8 +31,16 @@ def _keep_imports(phase: str, _: object) -> None:
         gc.freeze()
 
 
-for _name in HIDDEN:
-    sys.modules.setdefault(_name, None)  # type: ignore[arg-type]
+def hide_packages() -> None:
+    """Hide those that the environment names now, and no others."""
+    for name in HIDDEN:
+        del sys.modules[name]
+    HIDDEN[:] = os.environ.get("GOSSIP_TESTS_HIDDEN", "").split()
+    for name in HIDDEN:
+        sys.modules.setdefault(name, None)  # type: ignore[arg-type]
+
+
+hide_packages()
 importlib.metadata.distribution = _distribution
 
 gc.set_threshold(50_000, 20, 20)

@@ -22,16 +22,16 @@ SERVERS = "GOSSIP_TESTS_SERVERS"
 """This variable names the folder with the servers' sockets."""
 
 IMPORTS = {
-    "torch": ("gossip_hvd.torch", "torch._dynamo"),
+    "torch": ("torch", "gossip_hvd.torch", "torch._dynamo"),
     "tensorflow": ("gossip_hvd.keras", "gossip_hvd.tensorflow.api"),
-    "keras-torch": ("gossip_hvd.keras", "tensorflow"),  # Keras imports it to set a seed.
+    "keras-torch": ("torch", "gossip_hvd.keras", "tensorflow"),  # Keras imports it to set a seed.
 }
 """What the servers of each adapter import."""
 
 TWINS = (0, 1)
 """An adapter has two servers, so that ranks differ in their hashes of texts and in addresses."""
 
-READ_AT_IMPORT = ("PYTHON", "LD_", "MALLOC_", "OMP_", "CUDA_", "TF_", "GOSSIP_TESTS_HIDDEN")
+READ_AT_IMPORT = ("PYTHON", "LD_", "MALLOC_", "OMP_", "CUDA_", "TF_")
 """Variables that begin so would come too late for a fork."""
 
 

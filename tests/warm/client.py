@@ -23,7 +23,8 @@ def twin() -> int:
 def ask_for_rank(line: socket.socket, address: str, arguments: list[str]) -> bool:
     """Hand over what a new process would inherit; returns whether the rank has started."""
     order = os.memfd_create("order")
-    os.pwrite(order, marshal.dumps((arguments, dict(os.environ), os.getcwd())), 0)
+    inherited = arguments, dict(os.environ), os.getcwd(), os.sched_getaffinity(0)
+    os.pwrite(order, marshal.dumps(inherited), 0)
     try:
         line.connect(address)
         socket.send_fds(line, [b"?"], [0, 1, 2, order])

@@ -35,11 +35,19 @@ def readable(*sockets: socket.socket, seconds: float | None = None) -> list[sock
     return ready
 
 
+def skip_destructors_so_far() -> None:
+    """PyTorch's take longer than many a rank's program. Horovod's come later, and still run."""
+    LIBC.on_exit(LIBC._exit, None)
+    LIBC.__cxa_atexit(LIBC.fflush, None, None)
+
+
 def preload(modules: list[str]) -> dict[str, str]:
     """Import modules; returns the environment variables that they have set."""
     before = dict(os.environ)
     for name in modules:
         importlib.import_module(name)
+        if name == "torch":
+            skip_destructors_so_far()
     if len(os.listdir("/proc/self/task")) > 1:
         os._exit(1)  # A fork would lack the other threads, such as those of CUDA.
     for finalizer in list(weakref.finalize._registry):
@@ -109,16 +117,19 @@ def take_over(descriptors: list[int], set_by_imports: dict[str, str]) -> list[st
     """Make this fork what a new process in its client's place would be; returns its arguments."""
     *streams, order = descriptors
     with open(order, "rb") as file:
-        arguments, environ, folder = marshal.load(file)
+        arguments, environ, folder, cores = marshal.load(file)
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
         os.close(stream)
     sys.stdout.reconfigure(line_buffering=os.isatty(1))
     os.chdir(folder)
+    os.sched_setaffinity(0, cores)
     show_mark(environ.get(MARK.decode(), "").encode())
     os.environ.clear()
     os.environ.update(set_by_imports | environ)
     tempfile.tempdir = None
+    if hide := getattr(sys.modules.get("sitecustomize"), "hide_packages", None):
+        hide()
     signal.signal(signal.SIGINT, signal.default_int_handler)
     # Python seeds its own generator anew in every fork.
     if numpy_random := sys.modules.get("numpy.random"):
