@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 Case = TypeVar("Case")
@@ -14,6 +14,15 @@ SOAK = os.environ.get("GOSSIP_TESTS") == "soak"
 def repeats(in_a_soak: int) -> int:
     """All of them under ``make soak``, else a quarter."""
     return in_a_soak if SOAK else -(-in_a_soak // 4)
+
+
+def endings(run: Callable[[int], str], wanted: set[str], seeds: int) -> set[str]:
+    """How seeded runs end. Beyond ``repeats``, seeds run only while a wanted ending is missing."""
+    seen: set[str] = set()
+    for seed in range(seeds):
+        if seed < repeats(seeds) or not seen >= wanted:
+            seen.add(run(seed))
+    return seen
 
 
 def half(cases: Sequence[Case], second: bool) -> list[Case]:

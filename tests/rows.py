@@ -311,6 +311,8 @@ def simulation(row: Row, n: int, timing: str, *, start: Any = None, **options: A
     if start is None:
         start = np.broadcast_to(np.linspace(-1, 1, COLUMNS), (n, COLUMNS))
     sim.fill(start)
+    if "order" not in options:  # Elsewhere long delays would only cost time.
+        sim.board.slowest = 1
     return sim
 
 
@@ -356,10 +358,11 @@ def assert_ranks_agree(sim: Simulation) -> None:
             assert sim.engines[ranks[0]].state == sim.engines[rank].state
 
 
-def masses(sim: Simulation) -> Any:
+def masses(sim: Simulation | VectorSimulation) -> Any:
     """The push-sum masses of all nodes; 1 for other methods."""
-    found = []
-    for ranks in sim.cluster.nodes:
-        state = sim.engines[ranks[0]].state
-        found.append(getattr(getattr(state, "base", state), "mass", 1.0))
+    if isinstance(sim, VectorSimulation):
+        states = sim.rounds.states
+    else:
+        states = [sim.engines[ranks[0]].state for ranks in sim.cluster.nodes]
+    found = [getattr(getattr(state, "base", state), "mass", 1.0) for state in states]
     return np.array(found)[:, None]

@@ -503,7 +503,8 @@ def test_nodes_that_are_always_late_reach_agreement(
 ) -> None:
     """Without damping (``damping`` = 1), each of these runs diverges or oscillates."""
     rows = np.random.default_rng(1).standard_normal((nodes, ELEMENTS)).astype(np.float32)
-    sim = always_late(Gossip(topology), rows, staleness)
+    whole = Layout.equal([Field("all", "float32", ELEMENTS, 4)], 1)
+    sim = always_late(Gossip(topology), rows, staleness, layout=whole)
     for _ in range(60 * (staleness + 1)):
         sim.step()
     sim.drain()

@@ -8,7 +8,7 @@ from itertools import chain, combinations
 import losses
 import losses_training
 import pytest
-from repeats import repeats
+from repeats import endings, repeats
 
 from gossip_hvd.membership.ballot import BallotKind, BallotMessage, Known, Voter, receive
 from gossip_hvd.membership.encoding import decode, encode, room_for, size_of
@@ -105,12 +105,12 @@ def test_a_rank_ignores_a_decision_that_is_older_than_its_promise() -> None:
 
 @pytest.mark.slow
 def test_ranks_agree_whichever_ranks_are_lost_and_when() -> None:
-    ends = {losses.run(seed) for seed in range(40)}
-    assert ends >= {
+    wanted = {
         "no rank left",
         "one view, a new node joined",
         "one view after silence, a new node joined",
     }
+    assert endings(losses.run, wanted, 40) >= wanted
 
 
 def test_two_nodes_that_start_at_once_join_one_after_the_other() -> None:

@@ -17,6 +17,7 @@ from rows import (
     COLUMNS,
     LAYOUT,
     MU,
+    OPTIMIZERS,
     ROWS,
     SEED,
     SLOTS,
@@ -66,6 +67,7 @@ from gossip_hvd.methods import (
 from gossip_hvd.methods.contract import Context
 from gossip_hvd.methods.plan import MOMENTUM, WEIGHTS
 from gossip_hvd.simulate import Simulation
+from gossip_hvd.simulation.vector import VectorSimulation
 from gossip_hvd.topology import (
     TOPOLOGIES,
     BaseGraph,
@@ -198,16 +200,18 @@ def test_an_exact_average_during_training_counts_every_node_once(name: str, timi
 @cases
 @pytest.mark.parametrize("spread", [0.0, 1.0])
 def test_converges_on_a_quadratic(name: str, timing: str, spread: float) -> None:
+    """In the vectorised simulation, whose bits the laws of every round compare with the engine."""
     row, n = ROWS[name], 4 if ROWS[name].even else 3
     task = Quadratic.draw(n, spread)
     method = row.method.fitted(row.optimizer)
     layout = Layout.equal([Field("p", "float64", COLUMNS, 8)], 1)
     flat = Cluster.grouped(n, 1)
-    sim = Simulation(flat, method, layout, seed=SEED, slots=SLOTS, timing=timing)
+    sim = VectorSimulation(flat, method, layout, seed=SEED, slots=SLOTS, timing=timing)
     for t in range(90):
-        train(sim, row, task, t, 0.15 / (1 + t / 15))
+        rate = 0.15 / (1 + t / 15)
+        sim.train(task.rows, OPTIMIZERS[row.optimizer](rate), rate, losses_at(t, n))
     sim.drain()
-    X, best = sim.nodes(), task.b.mean(axis=0)
+    X, best = sim.values(), task.b.mean(axis=0)
     error = np.abs((masses(sim) * X).mean(axis=0) - best).mean()
     if row.optimizer == "SGD":
         assert error < 0.01

@@ -74,7 +74,9 @@ def test_a_run_resumes_bit_by_bit_during_an_exchange(
         return
 
     def make(**options: Any) -> Simulation:
-        return simulation(row, n, timing, wire_dtype=wire_dtype, largest=192, **options)
+        sim = simulation(row, n, timing, wire_dtype=wire_dtype, largest=192, **options)
+        sim.board.slowest = 1 if options else 0
+        return sim
 
     whole, begun = make(), make(order=1)
     for t in range(BEFORE):

@@ -1,4 +1,4 @@
-"""16 seeded runs of every method with faults. ``make soak`` does a thousand."""
+"""Some seeded runs of every method with faults. ``make soak`` does a thousand."""
 
 from __future__ import annotations
 
@@ -6,19 +6,18 @@ from dataclasses import replace
 
 import pytest
 import soak
+from repeats import endings
 
 from gossip_hvd.methods import METHODS
 from gossip_hvd.transport.faults import HARMFUL, HARMLESS, Faults
-
-SEEDS = range(16)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(METHODS))
 def test_faults_are_repaired_or_named(name: str) -> None:
-    seen = {soak.run(name, seed) for seed in SEEDS}
     # Method "none" sends no messages, so none can be lost.
-    assert seen >= {"named", "same after faults"} or name == "none"
+    wanted = set() if name == "none" else {"named", "same after faults"}
+    assert endings(lambda seed: soak.run(name, seed), wanted, 16) >= wanted
 
 
 @pytest.mark.parametrize("seed", range(3))

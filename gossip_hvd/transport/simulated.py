@@ -172,8 +172,9 @@ class MemoryWire:
 
     def test(self, handles: list[_Message | _Slot]) -> list[int]:
         """Positions of handles that are complete."""
+        under_way = self._board._messages
         for handle in handles:
-            if not handle.done and isinstance(handle, _Slot):
+            if not handle.done and isinstance(handle, _Slot) and handle.key in under_way:
                 self._deliver(handle)
         return [i for i, handle in enumerate(handles) if handle.done]
 

@@ -51,6 +51,7 @@ class Nodes:
         cluster = Cluster.grouped(3 * node_size + 1, node_size)
         fields = [field_of(f"p{n}", torch.empty(n, dtype=dtype)) for n in SIZES]
         self.sim = sim = Simulation(cluster, method, Layout.equal(fields, 2), timing=timing)
+        sim.board.slowest = 1
         self.slots: list[dict[str, list[torch.Tensor]]] = []
         for rank, engine in enumerate(sim.engines):
             slots = {
