@@ -67,6 +67,7 @@ NOTES = (
 
 DECAYS: dict[str, Callable[[float], float]] = {
     "none": lambda done: 1.0,
+    "linear": lambda done: 1 - done,
     "cosine": lambda done: 0.5 * (1 + math.cos(math.pi * done)),
     "crossover": lambda done: warm_up_and_decay(round(90_000 * done), 1000),
 }
@@ -118,6 +119,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--data", type=home_path, metavar="DIR", help="fashion, text: take the files of this folder"
     )
     add("--optimizer", choices=sorted(OPTIMIZERS), help="default: what suits the problem")
+    add(
+        "--betas",
+        type=amount(most=0.99999),
+        nargs=2,
+        metavar=("B1", "B2"),
+        help="of adam and adamw (default 0.9 0.999)",
+    )
     add("--rate", type=amount(), help="the first learning rate")
     add("--decay", choices=sorted(DECAYS), default="none", help="of the learning rate")
     add = parser.add_argument_group("the cluster, for modelled seconds").add_argument
@@ -174,7 +182,9 @@ def _complete(given: argparse.Namespace) -> None:
 
 
 def _study(given: argparse.Namespace) -> SimulatedTraining:
-    optimizer = OPTIMIZERS[given.optimizer]()
+    if given.betas and given.optimizer == "sgd":
+        raise ConfigError("--betas would change nothing for sgd: say --optimizer adam or adamw.")
+    optimizer = OPTIMIZERS[given.optimizer](*given.betas or ())
     method = _method(given.method, dict(map(_option, given.option))).fitted(optimizer.name)
     problem = PROBLEMS[given.problem].make(given)
     segments = int(given.segments) if given.segments.isdigit() else given.segments
@@ -214,7 +224,19 @@ def _method(name: str | Method, options: dict[str, Any]) -> Method:
         if "base" not in own:
             raise ConfigError(f"--option base.{next(iter(of_base))}: say --option base=NAME too.")
         own["base"] = _method(own["base"], of_base)
+    if isinstance(phases := own.get("phases"), dict):
+        own["phases"] = {first: _phase(phase) for first, phase in phases.items()}
     return method_of(name, **own)
+
+
+def _phase(phase: Any) -> Any:
+    """A phase of a schedule is a name, or options such as ``{"method": "gasloc", "period": 5}``."""
+    if not isinstance(phase, dict):
+        return phase
+    options = {str(name): value for name, value in phase.items()}
+    if "method" not in options:
+        raise ConfigError(f'--option phases: {json.dumps(phase):.50} lacks "method": NAME.')
+    return _method(options.pop("method"), options)
 
 
 def _option(text: str) -> tuple[str, Any]:

@@ -85,6 +85,18 @@ class Adam(Optimizer):
             x -= gamma * m / (np.sqrt(unbiased * s) + self._epsilon)
 
 
+class AdamW(Adam):
+    """x ← (1 − γ λ) x, then Adam's step; λ is PyTorch's default."""
+
+    name = "AdamW"
+    weight_decay = 0.01
+
+    def step(self, arrays: Mapping[str, Array], rate: float) -> None:
+        """See ``Optimizer.step``."""
+        arrays[WEIGHTS][...] *= np.float32(1 - rate * self.weight_decay)
+        super().step(arrays, rate)
+
+
 def _blocks(arrays: Mapping[str, Array], *names: str) -> Iterator[list[Array]]:
     """The same elements of several arrays, some at a time."""
     flat = [arrays[name].reshape(-1, copy=False) for name in names]
@@ -92,5 +104,5 @@ def _blocks(arrays: Mapping[str, Array], *names: str) -> Iterator[list[Array]]:
         yield [array[start : start + BLOCK] for array in flat]
 
 
-OPTIMIZERS: dict[str, Callable[[], Optimizer]] = {"sgd": SGD, "adam": Adam}
+OPTIMIZERS: dict[str, Callable[..., Optimizer]] = {"sgd": SGD, "adam": Adam, "adamw": AdamW}
 """By the name on the command line."""

@@ -7,6 +7,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
+from gossip_hvd.simulation.optimizers import AdamW  # noqa: E402
 from gossip_hvd.simulation.problems.contract import Weights  # noqa: E402
 from gossip_hvd.simulation.problems.perceptron import Perceptron  # noqa: E402
 from gossip_hvd.simulation.problems.samples import Shards  # noqa: E402
@@ -57,3 +58,14 @@ def test_the_convolutional_network_has_the_documented_size() -> None:
     module = convolutional()
     assert module(torch.zeros(2, 28, 28)).shape == (2, 10)
     assert sum(parameter.numel() for parameter in module.parameters()) == 20_490
+
+
+def test_the_simulators_adamw_is_that_of_pytorch() -> None:
+    arrays = {slot: np.zeros((2, 8), np.float32) for slot in AdamW.slots}
+    arrays["weights"], weights = np.ones((2, 8), np.float32), torch.ones(2, 8)
+    ours, theirs = AdamW(0.8, 0.95), torch.optim.AdamW([weights], 0.1, (0.8, 0.95))
+    for gradients in np.random.default_rng(0).standard_normal((5, 2, 8), np.float32):
+        arrays["gradients"], weights.grad = gradients, torch.from_numpy(gradients)
+        ours.step(arrays, 0.1)
+        theirs.step()
+    np.testing.assert_allclose(arrays["weights"], weights.numpy(), atol=1e-6)
