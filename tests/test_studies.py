@@ -5,13 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from benchmarks.studies import page
 from benchmarks.studies.__main__ import STUDIES
-from benchmarks.studies.claims import Interval
+from benchmarks.studies.claims import Interval, student
 from benchmarks.studies.contraction import GRAPHS, Contraction
 from benchmarks.studies.grid import Claim, Grid, next_power
+from benchmarks.studies.late import LATE, Directions
 from benchmarks.studies.results import FOLDER, Results
 from gossip_hvd.cli import main
 
@@ -44,6 +46,7 @@ def test_a_claim_is_decided_only_if_the_whole_interval_is_on_one_side(
 def test_the_interval_uses_students_t_distribution() -> None:
     # Computed by scipy.stats.t.interval(0.95, 4, 3, scipy.stats.sem([1, 2, 3, 4, 5]))
     assert Interval.of([1, 2, 3, 4, 5]).half == pytest.approx(1.9632, abs=1e-4)
+    assert [student(n) for n in (10, 11, 41)] == pytest.approx([2.2622, 2.2281, 2.0211], abs=1e-4)
 
 
 def test_a_study_tunes_rates_before_its_seeds_and_can_be_continued(tmp_path: Path) -> None:
@@ -80,11 +83,28 @@ def test_a_study_tunes_rates_before_its_seeds_and_can_be_continued(tmp_path: Pat
     assert {key.split()[-1] for key in results} == {*"01234", "100"}
 
 
-@pytest.mark.parametrize("study", [s for s in STUDIES.values() if isinstance(s, Grid)])
+@pytest.mark.parametrize(
+    "study", [s for s in STUDIES.values() if isinstance(s, Grid) and s is not LATE]
+)
 def test_the_command_simulate_accepts_the_methods_of_a_study(study: Grid) -> None:
     for options in study.methods.values():
         asked = f"simulate --problem consensus --nodes 8 --steps 1 {options}"
-        assert main(asked.split()) == 0
+        optimizer = " --optimizer adamw" if "adamw" in study.common else ""
+        assert main((asked + optimizer).split()) == 0
+
+
+def test_a_direction_is_in_time_only_after_a_gradient_has_shown_it() -> None:
+    directions, gradient = Directions(20, 1), np.outer(np.arange(20), [1.0, -2.0])
+    assert np.linalg.norm(directions.late(gradient)) > np.linalg.norm(gradient) / 2
+    assert directions.late(gradient) == pytest.approx(0)
+
+
+def test_a_late_mean_with_all_directions_in_time_is_allreduce() -> None:
+    task = "--problem teacher --nodes 2 --steps 8 --every 8 --rate 0.2 --seed 0"
+    wanted = pytest.approx(LATE.run(f"{task} --method allreduce")["merged_loss"], abs=1e-3)
+    assert LATE.run(f"{task} --timely 64 --exact 0")["loss"] == wanted
+    assert LATE.run(f"{task} --timely 0 --exact 8")["loss"] == wanted
+    assert LATE.run(f"{task} --timely 0 --exact 0")["loss"] != wanted
 
 
 def test_graphs_need_as_many_rounds_as_theory_predicts() -> None:

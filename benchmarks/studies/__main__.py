@@ -16,10 +16,12 @@ from collections.abc import Mapping
 
 from benchmarks.studies import page
 from benchmarks.studies.accurate import ACCURATE, ACCURATE_BATCHES, ACCURATE_TEXT, OUTER, PRETRAINED
+from benchmarks.studies.adamw import ACCURATE_ADAMW, OUTER_TUNED
 from benchmarks.studies.contract import Study
 from benchmarks.studies.contraction import Contraction
 from benchmarks.studies.gossipgrad import GOSSIPGRAD
 from benchmarks.studies.large_batches import LARGE_BATCHES
+from benchmarks.studies.late import LATE
 from benchmarks.studies.links import Links
 from benchmarks.studies.losses import Losses
 from benchmarks.studies.recipe import RECIPE
@@ -34,9 +36,12 @@ from benchmarks.studies.unlimited import Unlimited
 STUDIES: Mapping[str, Study] = {
     "accurate": ACCURATE,
     "accurate_text": ACCURATE_TEXT,
+    "accurate_adamw": ACCURATE_ADAMW,
     "accurate_batches": ACCURATE_BATCHES,
     "pretrained": PRETRAINED,
     "outer": OUTER,
+    "outer_tuned": OUTER_TUNED,
+    "late": LATE,
     "contraction": Contraction(),
     "scaling": SCALING,
     "large_batches": LARGE_BATCHES,

@@ -89,12 +89,16 @@ class PricedText(Priced, Text):
         return super().rate_of((cell[0], next(iter(self.conditions))), found)
 
 
-class FineTuning(PricedText):
-    """The same for a pretrained model."""
+class FixedRate(PricedText):
+    """The same with a learning rate that is given."""
 
     def rate_of(self, cell: Cell, found: Found) -> tuple[float, bool]:
         """The rate is not tuned."""
         return self.rate, True
+
+
+class FineTuning(FixedRate):
+    """The same for a pretrained model."""
 
     def run(self, key: str) -> Any:
         """Fine-tune once; only this study needs ``transformers``."""
@@ -187,9 +191,12 @@ ACCURATE_BATCHES = Priced(
     title="The recipe at large batches",
     about="The task of [large batches](#large-batches), with the learning rate that is best for "
     f"all-reduce. At {LARGEST} there are only 18 steps, so *decentralized* is all-reduce "
-    "throughout. The limit is one picture of the test.",
-    next_steps="more seeds, and more steps.",
+    "throughout. The limit is one picture of the test. Ten seeds decided nothing; thirty were "
+    "then added at once.",
+    next_steps="a wider limit. If both are equally accurate, this one needs hundreds of seeds at "
+    f"{LARGEST}, and far more at {LARGE}.",
     common=LARGE_BATCHES.common,
+    seeds=40,
     conditions={size: LARGE_BATCHES.conditions[size] for size in (LARGE, LARGEST)},
     methods=ALL,
     claims=tuple(

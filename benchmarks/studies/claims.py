@@ -10,6 +10,16 @@ from dataclasses import dataclass
 STUDENT = (12.7062, 4.3027, 3.1824, 2.7764, 2.5706, 2.4469, 2.3646, 2.3060, 2.2622)
 """The 97.5 % quantile of Student's t distribution for 2, 3, … 10 values."""
 
+SERIES = (1.95996, 2.3723, 2.8225, 2.556, 1.59)
+"""The same for n > 10 values, as a power series in 1/(n − 1)."""
+
+
+def student(count: int) -> float:
+    """The 97.5 % quantile of Student's t distribution for two or more values, to four places."""
+    if count - 2 < len(STUDENT):
+        return STUDENT[count - 2]
+    return math.fsum(factor / (count - 1) ** power for power, factor in enumerate(SERIES))
+
 
 @dataclass(frozen=True)
 class Interval:
@@ -30,14 +40,13 @@ class Interval:
         """Compute the interval from independent values, such as one difference for each seed.
 
         Args:
-            values: 2 to 10 values. With one value, or if one is not finite, the interval is
-                infinite.
+            values: with only one, or if one is not finite, the interval is infinite.
         """
         mean = statistics.fmean(values)
         if len(values) < 2 or not math.isfinite(mean):
             return cls(mean, math.inf, len(values))
         deviation = statistics.stdev(values)
-        half = STUDENT[len(values) - 2] * deviation / math.sqrt(len(values))
+        half = student(len(values)) * deviation / math.sqrt(len(values))
         return cls(mean, half, len(values))
 
     def __neg__(self) -> Interval:

@@ -34,7 +34,7 @@ only the studies on slow links and on lost nodes have real ranks. The task is sm
 usually Fashion-MNIST with pictures of 14 × 14 pixels, 60,000 for training and 10,000 for \
 tests. A verdict is about this task. For ResNet-50 on ImageNet it may be different.
 - With the same seed, all methods have the same data, the same order and the same first weights. \
-So methods are compared seed by seed, with ten seeds unless a result names fewer. \
+So methods are compared seed by seed, with ten seeds unless a result names another number. \
 The intervals use Student's t distribution. \
 They are not corrected for the number of claims: if the true difference is zero, one of twenty \
 intervals does not contain it.
@@ -54,10 +54,17 @@ These trials had few seeds, and other ones than the studies. They give a directi
 nodes takes its next gradient after a trial step with its own: 0.33 points behind all-reduce (six \
 seeds, 25 exact steps first, a dense model outside the library). With 0.7 of its own gradient and \
 more of the common momentum it is 0.27, with half 0.9, with none 5.0.
-- **Tuning DiLoCo** with H = 25 on text (one seed; all-reduce 2.105). No outer momentum gives \
-2.279, 0.5 gives 2.276; at half the learning rate 0.5 gives 2.267, and 0.7 with η = 0.8 gives 2.282.
-- **More steps for DiLoCo.** After 1,200 steps the last of these has 1.662, and all-reduce at the \
-same rate 1.526: still 9 % apart, before any rounding.
+- **A node's own gradient in the four largest directions**, in place of waiting for their mean: \
+0.39 points behind (twelve seeds). Waiting for two directions gives 0.18, for the last layer and \
+the biases 1.2, and for four without exact first steps 0.57 (six seeds).
+- **Tuning DiLoCo** with H = 25 on text, in float32 (one seed; all-reduce 2.105): 2.267 with outer \
+momentum 0.5. Staggered parts give 2.254, averaged momentum 2.245, 12 steps of all-reduce first \
+2.224, smaller betas 2.218, and η = 1.6 with less momentum 2.306.
+- **The first four together**, with linear decay: 2.136. But the same betas and decay bring \
+all-reduce to 2.000, which leaves 6.8 %.
+- **More steps or larger batches for DiLoCo**, against all-reduce at the same rate, not at its \
+best. After 1,200 steps it is 9 % above. With four times the batch, smaller betas and all-reduce \
+first it is 3.5 % above.
 """
 
 
