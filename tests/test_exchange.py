@@ -31,7 +31,7 @@ from gossip_hvd.transport.flows import REST
 from gossip_hvd.transport.link import QUEUE
 from gossip_hvd.transport.parcels import MOST_PARTS, SMALL
 from gossip_hvd.transport.simulated import MemoryWire, Switchboard
-from gossip_hvd.transport.traffic import LATE, Traffic
+from gossip_hvd.transport.traffic import EAGER, LATE, Traffic
 
 
 def exchange_of(
@@ -252,7 +252,29 @@ def test_a_slow_link_moves_the_messages_of_all_peers_in_proportion() -> None:
     few = [Message(2, tag, data(5)) for tag in range(4)]
     many = [Message(1, tag, data(5)) for tag in range(10, 22)]
     exchange_of(wire, 0, 0, [*few, *many], asking=traffic)
-    assert sorted(asked(wire)) == [0, 1, *range(10, 16)]
+    assert sorted(asked(wire)) == [0, 10, 11, 12]
+
+
+@pytest.mark.parametrize(
+    ("peers", "pieces", "size"), [([1], 4, 1 << 18), ([1, 2], 2, 1 << 18), ([1, 1, 1, 2], 3, EAGER)]
+)
+def test_only_uneven_parts_get_small_pieces_from_the_first_cell_on(peers, pieces, size):
+    wire, first = ScriptedWire(), Message(1, 7, data(16 * size))
+    Exchange(wire, 0, 0, peers, asking=Traffic(1 << 20, 1 << 18, adapts=True)).receive([first])
+    assert (asked(wire), first.begun) == ([7] * pieces, pieces * size)
+
+
+def test_a_parcel_is_never_cut() -> None:
+    board, values = Switchboard(3), np.arange(2 * EAGER).astype(np.uint8).reshape(2, -1)
+    comes = [Message(peer, tag, data(EAGER)) for peer in (1, 2) for tag in range(peer)]
+    ends = [exchange_of(board.wire(0), 0, 0, comes, asking=Traffic(1 << 20, 1 << 18, adapts=True))]
+    for peer in (1, 2):
+        goes = [Message(0, tag, row) for tag, row in enumerate(values[:peer])]
+        ends.append(exchange_of(board.wire(peer), 0, 0, [], goes))
+    for end in 50 * ends:
+        end.poll()
+    assert all(end.done for end in ends)
+    assert all(np.array_equal(one.data, values[one.tag]) for one in comes)
 
 
 def test_one_message_from_every_peer_is_always_allowed() -> None:

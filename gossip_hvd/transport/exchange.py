@@ -91,8 +91,8 @@ class Exchange:
         turn = flight, stage
         if asking is not None and asking.limited:
             buffers.fit(asking.link)
-        self._unrequested = Flows(turn, len(coming), asking or Traffic())
-        self._unsent = Flows(turn, len(going), sending or Traffic())
+        self._unrequested = Flows(turn, coming, asking or Traffic())
+        self._unsent = Flows(turn, going, sending or Traffic())
         self._expected = Counter(going)
         self._parcel = asking.whole if gated and asking is not None else 0
         self._requested: list[tuple[list[tuple[int, int]], int]] = []
@@ -105,7 +105,7 @@ class Exchange:
         """Request these messages, as traffic allows."""
         for message in in_parcels(messages, self._parcel) if self._parcel else messages:
             self._unrequested.weigh(message)
-            self._unrequested.add(message)
+            self._unrequested.add(message, REST if len(message.parts) > 1 else None)
         self._unrequested.release(self._ask)
 
     def send(self, messages: Iterable[Message]) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.transport.traffic import Traffic, Turn
+from gossip_hvd.transport.traffic import UNEVEN, Sharing, Traffic, Turn
 
 REST = 0
 """As the size of a piece: all that is left of its message."""
@@ -64,24 +64,26 @@ class Flows:
 
     Args:
         turn: flight and stage to which they belong.
-        count: how many messages will come.
+        peers: of all messages that will come.
         traffic: of their direction.
 
     Attributes:
         left: messages that are not complete.
     """
 
-    def __init__(self, turn: Turn, count: int, traffic: Traffic) -> None:
+    def __init__(self, turn: Turn, peers: Sequence[int], traffic: Traffic) -> None:
         self._turn, self._traffic = turn, traffic
-        self.left = self._unbegun = count
+        self.left = self._unbegun = self._unweighed = len(peers)
+        self._counts = Counter(peers)
         self._bytes: Counter[int] = Counter()
         self._queues: dict[int, deque[tuple[Message, int | None]]] = {}
-        if count:
+        if peers:
             traffic.begin(turn)
 
     def weigh(self, message: Message) -> None:
         """Count a message for its peer's part of the link."""
         self._bytes[message.peer] += max(1, message.data.nbytes)
+        self._unweighed -= len(message.parts)
 
     def add(self, message: Message, size: int | None = None) -> None:
         """Add one piece of that size; by default the whole message, to be cut as traffic says."""
@@ -91,15 +93,19 @@ class Flows:
         """Start the pieces that traffic allows now."""
         if not any(self._queues.values()):
             return
-        traffic, total = self._traffic, self._bytes.total()
-        smallest = min(self._bytes.values()) / total
+        # Until all sizes are known, the first peer must not seem to have the whole link.
+        loads = self._counts if self._unweighed else self._bytes
+        traffic, total = self._traffic, loads.total()
+        least = min(loads.values())
+        sharing = Sharing(least / total, max(loads.values()) > UNEVEN * least)
         for peer, queue in self._queues.items():
-            part = self._bytes[peer] / total
+            part = loads[peer] / total
             while queue:
                 message, size = queue[0]
                 rest = message.data.nbytes - message.begun
-                nbytes = traffic.piece(rest, part) if size is None else min(size or rest, rest)
-                if not traffic.take(self._turn, peer, part, nbytes, smallest):
+                wanted = traffic.piece(rest, part, sharing) if size is None else size
+                nbytes = min(wanted or rest, rest)
+                if not traffic.take(self._turn, peer, part, nbytes, sharing):
                     break
                 if size is not None or nbytes == rest:
                     queue.popleft()

@@ -36,7 +36,11 @@ class Link:
     @property
     def window(self) -> int:
         """Bytes in flight that keep it busy."""
-        return round(self.rate * (2 * self._trip + QUEUE))
+        return self.holds(QUEUE)
+
+    def holds(self, queue: float) -> int:
+        """Bytes in flight if they wait in queues for so many seconds."""
+        return round(self.rate * (2 * self._trip + queue))
 
     def begin(self, now: float) -> None:
         """Begin a sample."""

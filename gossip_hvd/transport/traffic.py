@@ -6,7 +6,10 @@ and once it has begun all its messages, the next flight has what it leaves free.
 flight may use the link only while the older ones have nothing in flight, or have received nothing
 for ``LATE`` seconds; then it has one message of each peer in flight. Within a flight each peer has
 its own part of the limit, so that a late peer does not delay the others, and the transfers with all
-peers end together. For this, the peer with the smallest part needs ``FEWEST`` messages in flight.
+peers end together.
+
+But full sockets share a link equally. So if parts are *uneven*, each must fit into its socket: then
+messages are smaller, and queues ``SHORTER``.
 """
 
 from __future__ import annotations
@@ -15,8 +18,9 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable
+from typing import NamedTuple
 
-from gossip_hvd.transport.link import Link
+from gossip_hvd.transport.link import QUEUE, Link
 
 LATE = 0.05
 """Seconds without a message after which a flight's peers are taken to be late."""
@@ -25,13 +29,29 @@ PIECES = 8
 """Messages that fill a link's window: while some travel, the next ones are requested."""
 
 FEWEST, MOST = 2, 32
-"""Messages in flight of the peer with the smallest part, and the most that this gives all peers.
+"""Messages in flight of each peer, and the most that this gives all peers."""
 
-With one for each peer, whatever its part, transfers of larger parts end late, and others wait.
-"""
+UNEVEN = 1.25
+"""Parts are uneven if one is so many times as large as another."""
+
+SHORTER = 4
+"""How many times less is in flight then; the smallest part has one message."""
+
+EAGER = 65_000
+"""Bytes of the smallest message then: Open MPI sends so many without a handshake."""
 
 Turn = tuple[int, int]
 """Flight and stage; the smaller one is the older one."""
+
+
+class Sharing(NamedTuple):
+    """The smallest part that a peer of a turn has of its bytes, and whether parts are uneven."""
+
+    smallest: float
+    uneven: bool
+
+
+ONE_PEER = Sharing(1.0, uneven=False)
 
 
 class Traffic:
@@ -80,12 +100,15 @@ class Traffic:
         """Use the other direction's measurement: a send is complete before it has travelled."""
         self.link, self._measures = receiving.link, False
 
-    def piece(self, nbytes: int, part: float) -> int:
+    def piece(self, nbytes: int, part: float, sharing: Sharing = ONE_PEER) -> int:
         """How many of ``nbytes`` to request now from a peer that has this part of the link."""
         if self._piece is None:
             return nbytes
-        filling = round(self.link.window * part / PIECES) if self._adapts else 0
-        count = -(-nbytes // max(self._piece, filling))
+        largest = self._piece
+        if self._adapts:
+            least = min(largest, EAGER) if sharing.uneven else largest
+            largest = max(least, round(self.link.window * part / PIECES))
+        count = -(-nbytes // largest)
         return -(-nbytes // max(1, count))
 
     def begin(self, turn: Turn) -> None:
@@ -98,7 +121,9 @@ class Traffic:
         with self._lock:
             self._waiting.remove(turn)
 
-    def take(self, turn: Turn, peer: int, part: float, nbytes: int, smallest: float = 1.0) -> bool:
+    def take(
+        self, turn: Turn, peer: int, part: float, nbytes: int, sharing: Sharing = ONE_PEER
+    ) -> bool:
         """Whether ``nbytes`` more may be in flight now; if so, they count from now on.
 
         Args:
@@ -106,11 +131,11 @@ class Traffic:
             peer: the other end.
             part: this peer's part of the turn's bytes, 0 to 1.
             nbytes: of the message.
-            smallest: the smallest part that a peer of the turn has.
+            sharing: of all peers of the turn.
         """
         with self._lock:
             now = self.clock()
-            if not self._allows(turn, peer, part, nbytes, smallest, now):
+            if not self._allows(turn, peer, part, nbytes, sharing, now):
                 return False
             if self._measures and not self._in_flight:
                 self.link.begin(now)
@@ -130,7 +155,7 @@ class Traffic:
                 self.link.arrived(nbytes, since, now, last=not self._in_flight)
 
     def _allows(
-        self, turn: Turn, peer: int, part: float, nbytes: int, smallest: float, now: float
+        self, turn: Turn, peer: int, part: float, nbytes: int, sharing: Sharing, now: float
     ) -> bool:
         if (limit := self._limit) is None:
             return True
@@ -143,6 +168,12 @@ class Traffic:
         if not (mine or older):
             return True
         if self._adapts:
-            fair = FEWEST / max(smallest, FEWEST / MOST) * (self._piece or nbytes)
-            limit = max(limit, self.link.window, round(fair))
-        return turn == min(self._waiting) and mine + nbytes <= (limit - older) * part
+            limit = self._adapted(limit, self._piece or nbytes, sharing)
+        return turn == min(self._waiting) and mine + nbytes <= round((limit - older) * part)
+
+    def _adapted(self, least: int, piece: int, sharing: Sharing) -> int:
+        """Bytes in flight that keep the link busy, and give each peer its part."""
+        if sharing.uneven:
+            fair = min(1 / sharing.smallest, MOST / SHORTER) * min(piece, EAGER)
+            return max(least // SHORTER, self.link.holds(QUEUE / SHORTER), round(fair))
+        return max(least, self.link.window, round(min(FEWEST / sharing.smallest, MOST) * piece))
