@@ -410,10 +410,12 @@ def test_crossover_with_unfair_peers_equals_its_reference(timing: str, n: int) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("topology", ["random_push", UNEVEN])
-@pytest.mark.parametrize("staleness", [0, 2])
-def test_sgp_conserves_mass_under_awc(topology: Any, staleness: int) -> None:
+@pytest.mark.parametrize(("staleness", "in_step"), [(0, True), (2, True), (2, False)])
+def test_sgp_conserves_mass_under_awc(topology: Any, staleness: int, in_step: bool) -> None:
+    """If some nodes merge a round earlier than others, the sums are whole only after a drain."""
     n, row = 5, Row(SGP(topology), dense(reference.SGP))
     sim = simulation(row, n, "awc", staleness=staleness)
+    sim.board.slowest = 4 if in_step else 1
     task = Quadratic.draw(n, 1.0)
     moved, start = np.zeros(COLUMNS), sim.nodes().sum(axis=0)
     for t in range(60):
@@ -421,6 +423,8 @@ def test_sgp_conserves_mass_under_awc(topology: Any, staleness: int) -> None:
         velocity = MU * sim.nodes(MOMENTUM) + task.rows(sim.nodes())
         train(sim, row, task, t)
         moved -= rate_at(t) * velocity.sum(axis=0)
+        if not in_step:
+            continue
         assert masses(sim).sum() == n
         now = (masses(sim) * sim.nodes()).sum(axis=0)
         np.testing.assert_allclose(now - before, -rate_at(t) * velocity.sum(axis=0), atol=1e-11)
@@ -429,6 +433,7 @@ def test_sgp_conserves_mass_under_awc(topology: Any, staleness: int) -> None:
     total = (masses(sim) * sim.nodes()).sum(axis=0)
     np.testing.assert_allclose(total, start + moved, atol=1e-10)
     assert (masses(sim) > 0).all()
+    assert masses(sim).sum() == n
 
 
 @pytest.mark.slow
