@@ -28,10 +28,8 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 def run(ranks: int, example: str, *options: str) -> str:
     """The output of an example, with warnings as errors; one rank starts cold."""
     how = {"adapter": "torch"} if ranks > 1 else {"launcher": "python"}
-    arguments, environ = (
-        (f"{EXAMPLES / example}", *options),
-        with_packages("pandas", "scipy", "sklearn"),
-    )
+    arguments = f"{EXAMPLES / example}", *options
+    environ = with_packages("pandas", "scipy", "sklearn")
     done = launch(STRICTLY, ranks, *arguments, limit=120, environ=environ, **how)
     assert (done.code, done.left) == (0, ()), done.text
     return done.text

@@ -93,7 +93,7 @@ class Traffic:
 
     @property
     def whole(self) -> int:
-        """Bytes that are never cut into pieces; 0 where no size is known."""
+        """Bytes of the largest parcel, which is never cut; 0 where no size is known."""
         return self._piece or 0
 
     def follow(self, receiving: Traffic) -> None:

@@ -19,8 +19,8 @@ PROGRAM = ROOT / "examples" / "migrate" / "keras_silence.py"
 )
 def test_only_one_of_them_averages(module: str, said: str) -> None:
     environ = {"KERAS_BACKEND": "tensorflow", **with_packages("scipy", "sklearn", "pandas")}
-    warm = "tensorflow" if module.startswith("gossip_hvd") else None
-    outcome = launch(PROGRAM, 2, module, limit=120.0, environ=environ, adapter=warm, cold=not warm)
+    cold = module.startswith("horovod")  # so that nothing of this library is loaded
+    outcome = launch(PROGRAM, 2, module, limit=120.0, environ=environ, cold=cold)
 
     assert outcome.code == 0, outcome.text
     assert outcome.out.rstrip().endswith(said), outcome.text
