@@ -19,6 +19,8 @@ from launch import environment
 with suppress(ImportError):
     import triton  # noqa: F401
 
+gc.set_threshold(50_000, 20, 20)  # Imports and simulators create many objects and few cycles.
+
 # Hypothesis sets no time limit for an example, because the machine may be loaded.
 settings.register_profile("default", deadline=None)
 settings.load_profile("default")
@@ -64,7 +66,6 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
 def pytest_collection_finish() -> None:
     """Exclude all existing objects, tests included, from later garbage collections."""
     gc.freeze()
-    gc.set_threshold(50_000, 20, 20)  # The simulators create many objects and few cycles.
 
 
 @pytest.fixture

@@ -50,6 +50,8 @@ QUIET = {
     # Ranks of one machine need no network card, and "ofi" sleeps for a second when MPI ends.
     "OMPI_MCA_btl": "self,vader,tcp",
     "OMP_NUM_THREADS": "1",
+    # By default the thread of every Horovod wakes up each millisecond, also while its job waits.
+    "HOROVOD_CYCLE_TIME": "5",
     "TF_CPP_MIN_LOG_LEVEL": "3",
     "TF_ENABLE_ONEDNN_OPTS": "1",
     "GOSSIP_HVD_STALL_TIMEOUT": "120",

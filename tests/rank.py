@@ -91,7 +91,7 @@ def main(folder: Path) -> None:
     comm = MPI.COMM_WORLD.Dup()
     for entry in todo:
         module(entry["file"])
-    freeze_modules()
+    gc.freeze()
     with (folder / f"rank{comm.Get_rank()}.jsonl").open("a") as log:
         for entry in todo:
             faulthandler.dump_traceback_later(PATIENCE, exit=True)
@@ -129,31 +129,18 @@ def run(entry: dict[str, Any], comm: Any) -> str:
         return traceback.format_exc()
     finally:
         gc.collect()
-        freeze_modules()
+        gc.freeze()  # What is left is a framework's million objects; no need to visit them again.
     return ""
 
 
 def cycle(job: Job, bare: bool) -> str:
     """Milliseconds between two cycles of Horovod's thread, which cost time even without work.
 
-    It has little work while Keras traces, and in a node of one rank. Others keep the default.
+    It has no work in a node of one rank. Small jobs of PyTorch keep Horovod's default.
     """
-    alone = job.scope == "node" and job.node_size == 1 and not bare
-    return "5" if alone or job.adapter != "torch" else "1"
-
-
-_frozen: set[str] = set()
-
-
-def freeze_modules() -> None:
-    """Exclude imported modules from later garbage collections.
-
-    A framework has a million objects, and the garbage collector spent half of the time on them.
-    Frameworks import more modules when these are first used, so every check is followed by a call.
-    """
-    if new := sys.modules.keys() - _frozen:
-        gc.freeze()
-        _frozen.update(new)
+    if job.scope == "node" and job.node_size == 1 and not bare:
+        return "20"
+    return "5" if job.adapter != "torch" else "3" if job.ranks > 2 else "1"
 
 
 def reset_framework(adapter: str) -> None:

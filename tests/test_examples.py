@@ -46,14 +46,15 @@ def test_an_example_trains_and_prints_its_results(
     example: str, measure: str, further: tuple[str, ...], ranks: int, tmp_path: Path
 ) -> None:
     file = tmp_path / "results.json"
-    options = ["--node-size", "1", "--epochs", "1", "--seed", "3", "4", "--json", f"{file}"]
+    seeds = (3, 4) if ranks == 1 else (3,)
+    options = ["--node-size", "1", "--epochs", "1", "--seed", *map(str, seeds), "--json", f"{file}"]
     output = run(ranks, example, *options, *further)
 
     result = json.loads(file.read_text())
     assert result["method"] == "crossover"
     assert (result["ranks"], result["nodes"]) == (ranks, ranks)
     merged, replicas = f"merged_{measure}", f"replicas_{measure}"
-    for seed, line in zip((3, 4), result["runs"], strict=True):
+    for seed, line in zip(seeds, result["runs"], strict=True):
         assert set(line) == COSTS | {merged, replicas}
         assert line["seed"] == seed
         assert line["seconds"] > 0
@@ -61,7 +62,7 @@ def test_an_example_trains_and_prints_its_results(
         # Two nodes compute the exact mean, so their distance is 0.
         assert line["consensus_distance"] == 0
         assert f"seed {seed}, epoch  1 of 1" in output
-    assert len({line[merged] for line in result["runs"]}) == 2
+    assert len({line[merged] for line in result["runs"]}) == len(seeds)
     assert f"method crossover, timing atc, ranks {ranks}, nodes {ranks}, epochs 1" in output
     assert output.count("nobody to gossip with") == (ranks == 1)
 

@@ -293,12 +293,8 @@ def check_resuming(me: Rank, **options) -> None:
             ]
         )
         optimizer = hvd.DistributedOptimizer(keras.optimizers.Adam(0.01), **options)
-        compiled(optimizer, model)
-        x, y = data(me.rank)
         checkpoint = hvd.callbacks.GossipCheckpoint(into, keep=5)
-        model.fit(
-            x, y, batch_size=8, epochs=epochs, verbose=0, shuffle=False, callbacks=[checkpoint]
-        )
+        trained(me, optimizer, model, epochs=epochs, callbacks=[checkpoint])
         assert optimizer.gossip.round == 4 * epochs
         assert not model._initial_epoch  # the next `fit` starts from its first epoch
         return values(model)
@@ -378,7 +374,7 @@ def test_validation_of_the_merged_model_does_not_change_training(me: Rank) -> No
 
     def run(*callbacks, **options) -> np.ndarray:
         look = Look()
-        model = compiled(sgd(**options))
+        model = compiled(sgd(**options), small())
         x, y = data(me.rank)
         some = {"validation_data": data(77), "callbacks": [look, *callbacks], "shuffle": False}
         model.fit(x, y, batch_size=8, epochs=3, verbose=0, **some)

@@ -222,9 +222,9 @@ def by_the_whole_node(me: Rank, optimizer):
         for parts in columns
     )
     model = compiled(optimizer, small(), run_eagerly=True)
-    size = x.shape[1]
-    x, y = (all_.reshape(-1, *all_.shape[2:]) for all_ in (x, y))
-    model.fit(x, y, batch_size=size, verbose=0, shuffle=False)
+    for batch in zip(x, y, strict=True):
+        model.train_on_batch(*batch)
+    optimizer.finalize_variable_values(model.trainable_weights)  # as `fit` does at its end
     return model
 
 

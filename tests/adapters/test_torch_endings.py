@@ -99,6 +99,7 @@ def test_a_program_that_continues_after_a_refused_init_ends_normally() -> None:
     program = """
 import atexit, os, time
 atexit.register(time.sleep, 1)  # Python still runs when MPI has ended.
+import quick_torch
 import gossip_hvd.torch as hvd
 try:
     hvd.init(node_size=1 + int(os.environ["OMPI_COMM_WORLD_RANK"]))
@@ -159,6 +160,7 @@ def test_mpi_without_threads_is_refused() -> None:
 import mpi4py
 mpi4py.rc.thread_level = "serialized"
 from mpi4py import MPI
+import quick_torch
 import gossip_hvd.torch as hvd
 try:
     hvd.init()

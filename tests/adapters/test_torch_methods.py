@@ -67,7 +67,7 @@ def test_mixing_keeps_the_mean_and_contracts(me: Rank) -> None:
         leaders = [ranks[0] for ranks in me.nodes]
         before = torch.stack(me.gather(vector(model)))[leaders]
         start = optimizer.gossip.consensus_distance()
-        for step in range(20):
+        for step in range(20 if len(me.nodes) > 2 else 10):
             plain(model, optimizer, *batch(me.rank, step, torch.float64, 5, 3))
         optimizer.gossip.drain()
         after = torch.stack(me.gather(vector(model)))[leaders]
