@@ -44,22 +44,31 @@ class SendBuffers:
     def __init__(self) -> None:
         self._rates: WeakKeyDictionary[Link, float] = WeakKeyDictionary()
         self._inodes: set[int] = set()
-        self._rate = self._due = 0.0
+        self._rate = self._due = self._farthest = 0.0
         self._lock = threading.Lock()
 
     def fit(self, link: Link) -> None:
-        """Set the sizes if the rate has changed, and now and then for new connections."""
+        """Set the sizes if the rate has changed, and now and then for new connections.
+
+        The link learns how far away the farthest peer is.
+        """
         with self._lock:
             self._rates[link] = link.rate
-            rate, now = max(self._rates.values()), time.monotonic()
-            if self._rate / 1.25 <= rate <= 1.25 * self._rate and now < self._due:
-                return
-            # Python's own sockets would change or close what belongs to others.
-            libc, used = ctypes.CDLL(None), time.thread_time()
-            with suppress(OSError):  # without /proc
-                for descriptor in self._ours(libc):
-                    _resize(libc, descriptor, rate)
-            self._rate, self._due = rate, now + 1000 * (time.thread_time() - used)
+            rate = max(self._rates.values())
+            if not self._rate / 1.25 <= rate <= 1.25 * self._rate or time.monotonic() >= self._due:
+                self._resize_all(rate)
+            if self._farthest:  # one round trip for the request, one for MPI's handshake
+                link.longest_trip = 2 * self._farthest
+
+    def _resize_all(self, rate: float) -> None:
+        # Python's own sockets would change or close what belongs to others.
+        libc, used, trips = ctypes.CDLL(None), time.thread_time(), [0.0]
+        with suppress(OSError):  # without /proc
+            for descriptor in self._ours(libc):
+                trips.append(trip := _round_trip(libc, descriptor))
+                _resize(libc, descriptor, round(rate * (trip + HELD)))
+        self._farthest = max(trips)
+        self._rate, self._due = rate, time.monotonic() + 1000 * (time.thread_time() - used)
 
     def _ours(self, libc: ctypes.CDLL) -> Iterator[int]:
         for descriptor in map(int, os.listdir("/proc/self/fd")):
@@ -71,9 +80,13 @@ class SendBuffers:
                         yield descriptor
 
 
-def _resize(libc: ctypes.CDLL, descriptor: int, rate: float) -> None:
-    trip = 1e-6 * max(0, _get(libc, descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, MIN_RTT))
-    wanted = min(max(FIRST, round(rate * (trip + HELD))), 1 << 29)
+def _round_trip(libc: ctypes.CDLL, descriptor: int) -> float:
+    """The shortest of a connection, in seconds; 0 if none is known."""
+    return 1e-6 * max(0, _get(libc, descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, MIN_RTT))
+
+
+def _resize(libc: ctypes.CDLL, descriptor: int, size: int) -> None:
+    wanted = min(max(FIRST, size), 1 << 29)
     _set(libc, descriptor, socket.SO_SNDBUF, wanted)
     # The system grants more to its own choice than to a program's.
     if wanted > min(LARGEST, _get(libc, descriptor, socket.SOL_SOCKET, socket.SO_SNDBUF)):

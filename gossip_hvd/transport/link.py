@@ -8,6 +8,9 @@ where ``trip`` is the shortest time from a request to its message. The second tr
 double from sample to sample; more would only wait in queues, in front of urgent messages. A late
 peer makes a link seem slower than it is, so a higher rate is believed at once, and a lower one
 little by little.
+
+On a busy link even the shortest trip has waited in a queue. A window made from it would lengthen
+that queue, so the round trips that TCP has measured limit it.
 """
 
 from __future__ import annotations
@@ -27,10 +30,12 @@ class Link:
 
     Attributes:
         rate: bytes per second; 0 until something has arrived.
+        longest_trip: seconds that a trip takes without queues, as far as that is known.
     """
 
     def __init__(self) -> None:
-        self.rate, self._trip = 0.0, LONGEST_TRIP
+        self.rate = 0.0
+        self._trip = self.longest_trip = LONGEST_TRIP
         self._since, self._moved = 0.0, 0
 
     @property
@@ -40,7 +45,7 @@ class Link:
 
     def holds(self, queue: float) -> int:
         """Bytes in flight if they wait in queues for so many seconds."""
-        return round(self.rate * (2 * self._trip + queue))
+        return round(self.rate * (2 * min(self._trip, self.longest_trip) + queue))
 
     def begin(self, now: float) -> None:
         """Begin a sample."""
