@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 import zipfile
+from dataclasses import replace
 from pathlib import Path
 
 import ownership
@@ -12,7 +13,7 @@ import pytest
 from console import SetupError
 from environment import Environment
 from horovod_build import join_wheels
-from setup_env import Choices, forecast, read_choices, remember
+from setup_env import Choices, forecast, make_venv, read_choices, remember
 
 
 def run(folder: Path, *arguments: str) -> Choices:
@@ -38,6 +39,40 @@ def test_the_forecast_is_of_what_is_missing(tmp_path: Path) -> None:
     assert {"torch", "tensorflow", "dev"} <= set(whole.extras)
     assert "GB of downloads" in forecast(whole)
     assert "CUDA build" not in forecast(whole)
+
+
+def made_by(python: Path | str, version: str, folder: Path) -> Choices:
+    """The choices of a run that finds a finished environment."""
+    choices = run(folder)
+    environment = choices.environment
+    environment.programs.mkdir()
+    environment.python.symlink_to(python)
+    environment.write_record("packages", "\n".join(choices.extras))
+    environment.write_record("venv", f"{python}\n{version}\n{folder}")
+    return choices
+
+
+def test_another_name_or_an_update_of_its_python_keeps_an_environment(tmp_path: Path) -> None:
+    (tmp_path / "python3").symlink_to(run(tmp_path).python.executable)
+    choices = made_by(tmp_path / "python3", f"3.{sys.version_info.minor}.0a1", tmp_path)
+    assert forecast(choices) == ""
+    assert make_venv(choices).endswith("is there")
+
+
+def test_the_forecast_says_why_an_environment_is_made_anew(tmp_path: Path) -> None:
+    said = forecast(made_by(sys.executable, "3.10.4", tmp_path))
+    assert "made anew, without packages that you added: it has Python 3.10.4" in said
+    assert "GB of downloads" in said
+
+
+@pytest.mark.parametrize(("version", "usual"), [("3.13.1", "default"), ("3.14.0", "newest")])
+def test_a_python_gets_versions_that_exist_for_it(
+    version: str, usual: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    python = replace(run(tmp_path / "other").python, version=version)
+    monkeypatch.setattr("setup_env.find_python", lambda wanted, remembered: python)
+    assert run(tmp_path).versions == usual
+    assert run(tmp_path, "--versions", "oldest").versions == "oldest"
 
 
 def test_a_link_is_followed_and_the_users_files_behind_it_stay(tmp_path: Path) -> None:

@@ -83,6 +83,20 @@ def test_the_systems_python_replaces_a_slow_build_unless_there_is_a_reason(
     assert find_python(**given).executable == ("own" if reason else "system")
 
 
+def test_a_python_without_headers_is_taken_only_if_it_is_named_or_none_has_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for minor, include in {"3.11": tmp_path / "none", "3.12": tmp_path}.items():
+        facts = "python", f"{minor}.1", include, True, "CPython", False, True
+        program(tmp_path, f"python{minor}", "\n".join(f"echo {fact}" for fact in facts))
+    for name in ("PATH", "HOME"):
+        monkeypatch.setenv(name, f"{tmp_path}")
+    assert find_python("", remembered="").minor == "3.11"
+    (tmp_path / "Python.h").touch()
+    assert find_python("", remembered="").minor == "3.12"
+    assert find_python("~/python3.11", remembered="").minor == "3.11"
+
+
 def test_a_python_without_the_global_lock_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -151,5 +165,6 @@ def test_the_mpi_of_the_environment_does_not_count_as_installed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     program(tmp_path, "mpicxx", "echo 'mpicxx: Open MPI 4.1.8 (Language: C++)'")
-    monkeypatch.setenv("PATH", f"{tmp_path}")
+    (tmp_path / "link").symlink_to(tmp_path)
+    monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{tmp_path / 'link'}")
     assert find_system_mpi(ignore=tmp_path) is None

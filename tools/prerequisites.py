@@ -47,6 +47,11 @@ class Python:
         """Whether extensions can be compiled for it."""
         return Path(self.include, "Python.h").is_file()
 
+    @property
+    def complete(self) -> bool:
+        """Whether it has the parts that distributions put into packages of their own."""
+        return self.has_headers and self.can_make_venv
+
 
 @dataclass(frozen=True)
 class SystemMPI:
@@ -66,6 +71,8 @@ class SystemMPI:
 def find_python(wanted: str, remembered: str) -> Python:
     """Find the interpreter to use: the wanted one, else the remembered one, else one on PATH.
 
+    Of those on PATH an incomplete one is the last choice; ``check_tools`` says what it lacks.
+
     Args:
         wanted: a name or path that the user has given; may be empty.
         remembered: the interpreter that has made the environment; may be empty.
@@ -75,12 +82,20 @@ def find_python(wanted: str, remembered: str) -> Python:
     """
     names = [f"python{version}" for version in PYTHON_VERSIONS]
     refused: dict[str, str] = {}
+    incomplete: list[Python] = []
     for name in [wanted] if wanted else [remembered, *names, "python3", "python"]:
-        found = _inspect_python(name) if name else ""
+        found = _inspect_python(os.path.expanduser(name)) if name else ""
         if isinstance(found, Python):
-            return found if name in (wanted, remembered) else _or_the_systems(found)
-        if found:
+            if name in (wanted, remembered):
+                return found
+            found = _or_the_systems(found)
+            if found.complete:
+                return found
+            incomplete.append(found)
+        elif found:
             refused[name] = found
+    if incomplete:
+        return incomplete[0]
     if wanted:
         refused.update({name: why for name in names if (why := _verdict(name))})
     versions = " or ".join([", ".join(PYTHON_VERSIONS[:-1]), PYTHON_VERSIONS[-1]])
@@ -114,7 +129,8 @@ def find_system_mpi(ignore: Path) -> SystemMPI | None:
         ignore: the environment's own folder of programs, which may be on PATH too.
     """
     folders = os.environ.get("PATH", os.defpath).split(os.pathsep)
-    path = os.pathsep.join(folder for folder in folders if Path(folder) != ignore)
+    own = os.path.realpath(ignore)
+    path = os.pathsep.join(folder for folder in folders if os.path.realpath(folder) != own)
     compiler = shutil.which("mpicxx", path=path)
     if compiler is None:
         return None
@@ -170,9 +186,7 @@ def _or_the_systems(python: Python) -> Python:
     if python.optimized:
         return python
     other = _inspect_python(f"{SYSTEM_PROGRAMS}/python{python.minor}")
-    if isinstance(other, Python) and other.can_make_venv and other.has_headers:
-        return other
-    return python
+    return other if isinstance(other, Python) and other.complete else python
 
 
 def _verdict(name: str) -> str:

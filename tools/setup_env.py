@@ -87,7 +87,8 @@ def main() -> int:
             choices = read_choices(sys.argv[1:])
             check_tools(choices.python)
             ownership.claim(choices.environment, PROJECT)
-            close(f"all there; Python {choices.python.version}, {' and '.join(choices.frameworks)}")
+            python = f"Python {choices.python.version} ({choices.python.executable})"
+            close(f"all there; {python}, {' and '.join(choices.frameworks)}")
         print(forecast(choices), end="", flush=True)
         for number, (title, run) in enumerate(steps, start=2):
             with step(number, total, title) as close:
@@ -123,11 +124,12 @@ def read_choices(arguments: Sequence[str]) -> Choices:
         named = environment.record("demos").split()
     if given.demo:
         named.append(given.demo)
+    python = find_python(given.python, remembered=environment.record("python"))
     choices = Choices(
         environment=environment,
-        python=find_python(given.python, remembered=environment.record("python")),
+        python=python,
         frameworks=tuple(name for name in FRAMEWORKS if not named or name in named),
-        versions=given.versions or environment.record("versions") or versions.DEFAULT,
+        versions=given.versions or environment.record("versions") or versions.usual(python.minor),
         device=one_of("DEVICE", given.device or environment.record("device"), DEVICES),
         mpi=one_of("MPI", given.mpi or environment.record("mpi-choice"), MPIS),
         demo_only=demo_only,
@@ -145,7 +147,8 @@ def one_of(name: str, given: str, known: tuple[str, ...]) -> str:
 
 def forecast(choices: Choices) -> str:
     """Lines that say how long this run will take and how much it downloads; none if little."""
-    there = choices.environment.record("packages").split()
+    change = outdated(choices)
+    there = [] if change else choices.environment.record("packages").split()
     missing = [extra for extra in COSTS if extra in choices.extras and extra not in there]
     if not missing:
         return ""
@@ -154,14 +157,31 @@ def forecast(choices: Choices) -> str:
     if "torch" in missing:
         lines.append("If pip takes PyTorch's CUDA build, as from its default index: 3 GB, and")
         lines.append("several minutes more. docs/install.md says how to get the CPU build.")
+    if change:
+        lines.insert(0, f"The environment is made anew, without packages that you added: {change}.")
     return "".join(f"      {line}\n" for line in lines)
+
+
+def outdated(choices: Choices) -> str:
+    """Why an existing environment cannot stay; its Python may have another name, or an update."""
+    environment, python = choices.environment, choices.python
+    if not environment.record("venv"):
+        return ""
+    executable, _, rest = environment.record("venv").partition("\n")
+    version, _, folder = rest.partition("\n")
+    same = os.path.realpath(executable) == os.path.realpath(python.executable)
+    if not (same and version.startswith(f"{python.minor}.")):
+        return f"it has Python {version} ({executable})"
+    if folder != f"{environment.folder}":
+        return "it was made in another folder"
+    return "" if environment.python.exists() else "its Python is gone"
 
 
 def make_venv(choices: Choices) -> str:
     """Create the environment; again if its Python or its path has changed."""
     environment = choices.environment
     key = f"{choices.python.executable}\n{choices.python.version}\n{environment.folder}"
-    if environment.is_current("venv", key) and environment.python.exists():
+    if environment.record("venv") and not outdated(choices):
         remember(choices)
         return f"{environment.folder.name} is there"
     if environment.record("venv"):

@@ -23,6 +23,11 @@ def combinations() -> tuple[str, ...]:
     return (DEFAULT, *sorted(path.stem for path in DIFFERENCES.glob("*.txt")))
 
 
+def usual(python: str) -> str:
+    """The combination for a version of Python; the default TensorFlow does not run on 3.14."""
+    return "newest" if python == "3.14" else DEFAULT
+
+
 def pins(name: str) -> dict[str, str]:
     """Every package and its version in one combination.
 
