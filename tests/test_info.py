@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+from importlib.machinery import ModuleSpec
 from pathlib import Path
 
 import pytest
@@ -61,7 +62,7 @@ def test_other_machines_are_told_where_open_mpi_is(tmp_path: Path) -> None:
     agent.chmod(0o755)
     command = ["mpirun", "--mca", "plm_rsh_agent", str(agent), "-H", "192.0.2.9", "true"]
     subprocess.run(command, capture_output=True, timeout=60, check=False)
-    assert f"{Path(sys.prefix) / 'bin' / 'orted'} " in heard.read_text()
+    assert f"{Path(sys.prefix).resolve() / 'bin' / 'orted'} " in heard.read_text()
 
 
 def test_a_horovod_built_for_another_version_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -122,6 +123,29 @@ def test_ranks_that_fail_or_hang_are_reported_with_their_output(
     fake.write_text("#!/bin/sh\necho waiting; sleep 1000\n")
     monkeypatch.setattr(checks, "SECONDS", 1.0)
     assert checks._launcher("mpirun", 2)[0].words == "not done after 1 s; it said:\nwaiting"
+
+
+def test_the_cause_of_a_failure_is_shown_and_not_the_launchers_notices(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("MPI4PY_LIBMPI", "libmissing.so")
+    (found,) = checks._launcher("mpirun", 2)
+    assert "cannot load MPI library" in found.words
+    assert "export LD_LIBRARY_PATH" in found.words
+    assert "non-zero" not in found.words
+
+
+def test_horovod_has_a_framework_only_if_its_library_was_built(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("torch", "tensorflow"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "torch" / "mpi_lib_v2.so").touch()
+    horovod = ModuleSpec("horovod", None)
+    horovod.submodule_search_locations = [f"{tmp_path}"]
+    monkeypatch.setattr("importlib.util.find_spec", lambda name: horovod)
+    assert checks._horovod_has("torch")
+    assert not checks._horovod_has("tensorflow")
 
 
 def test_a_failure_is_counted_and_is_the_exit_code(

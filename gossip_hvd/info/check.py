@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -27,6 +28,10 @@ ENVIRONMENT = {
     "CUDA_MODULE_LOADING": "LAZY",
 }
 LAUNCHERS = {"mpirun": ("--bind-to", "none"), "horovodrun": ()}
+_NOTICE = re.compile(
+    r"(?ms)^-+\n(?:Primary job +terminated|\S+ detected that one or more processes).*?^-+$\n?"
+)
+"""Open MPI's lines after any rank has failed, which would push the cause out of sight."""
 
 
 @dataclass(frozen=True)
@@ -84,7 +89,7 @@ def _horovod_has(framework: str) -> bool:
     """Whether Horovod was built for a framework; imports nothing."""
     spec = importlib.util.find_spec("horovod")
     folders = [] if spec is None else list(spec.submodule_search_locations or ())
-    return any(Path(folder, framework).glob("mpi_lib*.so") for folder in map(Path, folders))
+    return any(file for folder in folders for file in Path(folder, framework).glob("mpi_lib*.so"))
 
 
 def _launcher(name: str, ranks: int) -> list[Finding]:
@@ -126,4 +131,13 @@ def _run(launcher: str, ranks: int, node_size: int, part: str) -> Iterator[Findi
     if code != 0:
         late = time.monotonic() - started >= SECONDS
         ended = f"not done after {SECONDS:.0f} s" if late else f"exit code {code}"
-        yield Finding(part, "FAIL", "\n".join([f"{ended}; it said:", *said[-LAST_LINES:]]))
+        yield Finding(part, "FAIL", "\n".join([f"{ended}; it said:", *_cause(said)]))
+
+
+def _cause(said: Sequence[str]) -> list[str]:
+    """The last lines of a job that has failed, and the remedy if one is known."""
+    text = _NOTICE.sub("", "\n".join(said))
+    lines = text.splitlines()[-LAST_LINES:]
+    if "cannot load MPI library" in text:
+        lines.append("Try: export LD_LIBRARY_PATH=$(mpicxx --showme:libdirs):$LD_LIBRARY_PATH")
+    return lines
