@@ -195,7 +195,8 @@ def test_printed_parts_add_up(seconds: list[float]) -> None:
         ({}, {"timing": "atc"}, "messages: 90% of a step of 1000 ms. Try timing='awc'"),
         ({}, {}, "narrower wire_dtype"),
         ({}, {"wire_dtype": "int8"}, "less often"),
-        ({"compute": {2: 0.2}}, {}, "Others wait for rank 2"),
+        ({"compute": {2: 0.9}}, {}, "Others wait for rank 2"),
+        ({"compute": {2: 0.2}}, {}, "narrower wire_dtype"),  # slow, but a tenth of the wait
         ({"rate": {(0, 1): 4e6}}, {}, "slow links"),
         ({"compute": dict.fromkeys(range(NODES), 0.7)}, {}, "computing: 70%"),
     ],

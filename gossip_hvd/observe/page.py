@@ -107,7 +107,8 @@ def _of_run(report: Report, several: bool) -> Iterator[str]:
         yield f"<h2>{_heading('ranks', name)}</h2>"
         yield (
             "<p>A score of 1 is as fast as the fastest rank, or as this rank at its best; 0.5 "
-            "takes twice the time to compute. Others wait for a rank that is late.</p>"
+            "takes twice the time to compute. Scores compare median steps, and times are means. "
+            "Others wait for a rank that is late.</p>"
         )
         yield _ranks(report)
     if report.pair_charts:

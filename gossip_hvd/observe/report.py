@@ -131,16 +131,18 @@ class Report:
         spent = spending(self.times)
         (first, second, *_), seconds = spent, list(spent.values())
         shares, step = percent(seconds), milliseconds(seconds, sum(seconds))[-1]
-        slowest = min(self.times, key=lambda one: one.score)
-        known = (
-            next(iter(self.run.models.values()), {}),
-            slowest.rank if slowest.score < STRAGGLER else None,
-            bool(self.pairs.slow),
-        )
         largest = f"The largest cost is {first}: {shares[0]}% of a step of {step} ms."
-        yield f"{largest} {suggestion(first, *known)}", False
+        yield f"{largest} {self._suggestion(first)}", False
         if first == COMPUTING and shares[1] >= WORTH_A_LOOK:
-            yield f"Next is {second}: {shares[1]}%. {suggestion(second, *known)}", False
+            yield f"Next is {second}: {shares[1]}%. {self._suggestion(second)}", False
+
+    def _suggestion(self, part: str) -> str:
+        """What to try against a part; a slow rank is blamed if its delay explains half of it."""
+        spent, slowest = spending(self.times), min(self.times, key=lambda one: one.score)
+        delay = slowest.compute - spent[COMPUTING]
+        blamed = slowest.score < STRAGGLER and delay >= spent[part] / 2
+        model = next(iter(self.run.models.values()), {})
+        return suggestion(part, model, slowest.rank if blamed else None, bool(self.pairs.slow))
 
     def _about_nodes(self) -> Iterator[tuple[str, bool]]:
         """Which nodes were lost, and where to see those that have joined."""

@@ -51,7 +51,7 @@ def suggestion(part: str, model: Mapping[str, Any], slow_rank: int | None, slow_
     Args:
         part: one of ``PARTS``.
         model: the facts of the model that gossips.
-        slow_rank: the slowest rank, if it is a straggler.
+        slow_rank: the slowest rank, if it is the cause.
         slow_pair: whether a pair of nodes is slow.
     """
     if part == COMPUTING:
