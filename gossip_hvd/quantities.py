@@ -1,6 +1,6 @@
-"""Reads times, sizes and rates as people type them: 5min, 350 MB, 25Gbps.
+"""Times, sizes and rates as people write them: 5min, 350 MB, 25Gbps.
 
-Each function raises ``ValueError`` for a text that it does not know, or that has two meanings.
+Each reader raises ``ValueError`` for a text that it does not know, or that has two meanings.
 """
 
 from __future__ import annotations
@@ -36,6 +36,12 @@ BITS_PER_SECOND = {
     "g|gbe|gige": "1e9",
 }
 """Only here the case of a letter counts: b is a bit, B a byte."""
+
+
+def figure(value: float, digits: int = 4) -> str:
+    """A number with so many significant digits; a larger one in full, not as 2.8e+04."""
+    text = f"{value:.{digits}g}"
+    return f"{value:.0f}" if "e+" in text else text
 
 
 def read_time(text: str, unit: str = "") -> float:

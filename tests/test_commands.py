@@ -130,3 +130,13 @@ def test_output_may_end_early_and_a_terminal_may_lack_letters() -> None:
         process.stdout.close()
         assert process.stderr.read() == ""
         assert process.wait(60) == 1
+
+
+def test_a_large_model_and_a_fast_link_are_written_in_full(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    large = "--nodes 2 --model-mb 12GB --compute-ms 12s --bandwidth 100gbit --latency 999.9us"
+    assert main(f"{PLAN} {large}".split()) == 0
+    said = capsys.readouterr().out
+    assert "11750 MB/s and 1000 µs between them; 12000 MB of weights, 12000 ms" in said
+    assert "e+" not in said

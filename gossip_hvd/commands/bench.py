@@ -19,6 +19,7 @@ from gossip_hvd.launching.variables import for_one_machine
 from gossip_hvd.measure.bench import BenchOptions, BenchResults, measure
 from gossip_hvd.measure.team import Team
 from gossip_hvd.plain import as_json
+from gossip_hvd.quantities import figure
 from gossip_hvd.settings import PREFIX, refuse_unknown, setting
 from gossip_hvd.topology.nodes import Cluster
 
@@ -176,8 +177,8 @@ def _print_steps(report: BenchResults) -> None:
     compute, out = report.job.compute, console()
     if report.steps:
         show(
-            f"A step: {report.job.layout.nbytes / 1e6:.4g} MB of weights, {in_words(compute)} of "
-            f"computation. The link needs {in_words(report.transfer)} for one model.",
+            f"A step: {figure(report.job.layout.nbytes / 1e6)} MB of weights, {in_words(compute)} "
+            f"of computation. The link needs {in_words(report.transfer)} for one model.",
             ["method", "timing", "wire", "predicted, ms", "measured, ms", "error, %"],
             [
                 [
@@ -197,4 +198,4 @@ def _print_steps(report: BenchResults) -> None:
 
 
 def _rate(rate: float) -> str:
-    return "–" if rate != rate else f"{rate / 1e6:.4g}"
+    return "–" if rate != rate else figure(rate / 1e6)

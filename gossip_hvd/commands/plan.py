@@ -21,6 +21,7 @@ from gossip_hvd.costs.wires import BITS
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.methods import METHODS, method_of
 from gossip_hvd.plain import as_json
+from gossip_hvd.quantities import figure
 from gossip_hvd.settings import refuse_unknown
 
 NAME = "plan"
@@ -168,8 +169,8 @@ def _print(
     ]
     show(
         f"{counted(job.nodes, 'node')} of {counted(job.ranks, 'rank')}, "
-        f"{speeds.bandwidth / 1e6:.4g} MB/s and {in_words(speeds.latency)} between them; "
-        f"{job.layout.nbytes / MB:.4g} MB of weights, {job.compute * 1e3:.4g} ms of computation; "
+        f"{figure(speeds.bandwidth / 1e6)} MB/s and {in_words(speeds.latency)} between them; "
+        f"{figure(job.layout.nbytes / MB)} MB of weights, {_ms(job.compute)} ms of computation; "
         f"{choice.wire_dtype or 'float32'} on the wire",
         [*COLUMNS, *(f"{wire or 'float32'}\nms" for wire in others)],
         rows,
@@ -221,19 +222,19 @@ def _cells(one: Prediction, choice: Prediction) -> list[str]:
     return [
         one.method,
         one.timing + " *" * (one is choice),
-        f"{one.sent / MB:.4g}",
-        f"{one.messages:.2g}" if one.messages < 10 else f"{one.messages:.0f}",
+        figure(one.sent / MB),
+        figure(one.messages, 2),
         _ms(one.seconds),
         _ms(one.waiting),
         _ms(one.late),
-        f"{one.memory / MB:.4g}",
+        figure(one.memory / MB),
         f"{one.agreement.gap:.2g}",
         "never" if halved == math.inf else f"{halved:.0f}",
     ]
 
 
 def _ms(seconds: float) -> str:
-    return f"{seconds * 1e3:.4g}" if seconds < 10 else f"{seconds * 1e3:.0f}"
+    return figure(seconds * 1e3)
 
 
 def _narrower() -> list[str]:

@@ -28,6 +28,7 @@ from gossip_hvd.costs.units import bits_per_second, chance_and_time, in_words, s
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, Method, method_of
 from gossip_hvd.methods.recipes import RECIPES, take_recipe
+from gossip_hvd.quantities import figure
 from gossip_hvd.schedules import warm_up_and_decay
 from gossip_hvd.settings import refuse_unknown, setting
 from gossip_hvd.simulation.clock import Clock
@@ -292,7 +293,7 @@ def _print(points: Sequence[Point], title: str) -> None:
             f"{point.merged_loss:.4g}",
             *("" if math.isnan(part) else f"{part:.2%}" for part in _accuracies(point)),
             f"{point.disagreement:.3g}",
-            f"{point.sent / 1e6:.4g}",
+            figure(point.sent / 1e6),
             in_words(point.seconds),
         ]
         for point in some

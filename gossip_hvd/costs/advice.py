@@ -15,6 +15,7 @@ from typing import Any
 from gossip_hvd.costs.prediction import Prediction
 from gossip_hvd.costs.units import in_words
 from gossip_hvd.costs.wires import BITS
+from gossip_hvd.quantities import figure
 
 MORE = 0.05
 """By which part a step may be longer than the shortest one."""
@@ -103,8 +104,8 @@ def _reasons(choice: Prediction, ordered: Sequence[Prediction]) -> list[str]:
         return [*found, f"Crossover saves less than {MORE:.0%}, and all-reduce keeps nodes equal."]
     exact = next((p for p in ordered if p.method == "allreduce"), None)
     if exact is not None:
-        ratio = exact.late / choice.late
-        found.append(f"With all-reduce it takes {in_words(exact.late)}, {ratio:.2g} times that.")
+        ratio = figure(exact.late / choice.late, 2)
+        found.append(f"With all-reduce it takes {in_words(exact.late)}, {ratio} times that.")
     if choice.timing == "awc":
         found.append("The exchange runs during the next step.")
         if (after := _like(choice, ordered, timing="atc")) is not None:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.quantities import read_rate, read_time
+from gossip_hvd.quantities import figure, read_rate, read_time
 
 
 def bits_per_second(text: str) -> float:
@@ -60,8 +60,8 @@ def in_words(time: float) -> str:
         ('123 ms', '12.3 s')
     """
     if time >= 1:
-        return f"{time:.3g} s" if time < 1000 else f"{time:.0f} s"
-    return f"{time * 1e3:.3g} ms" if time >= 1e-3 else f"{time * 1e6:.3g} µs"
+        return f"{figure(time, 3)} s"
+    return f"{figure(time * 1e3, 3)} ms" if time >= 1e-3 else f"{figure(time * 1e6, 3)} µs"
 
 
 def amount(nbytes: float) -> str:
@@ -74,7 +74,7 @@ def amount(nbytes: float) -> str:
     """
     for unit, size in (("GB", 1e9), ("MB", 1e6), ("KB", 1e3)):
         if nbytes >= size:
-            return f"{nbytes / size:.3g} {unit}"
+            return f"{figure(nbytes / size, 3)} {unit}"
     return f"{nbytes:.0f} bytes"
 
 

@@ -7,6 +7,8 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip_hvd.quantities import figure
+
 SLOW = 0.75
 """A node or link with less than this part of the usual rate is reported."""
 
@@ -52,4 +54,4 @@ def findings(rates: NDArray[np.float64], names: Sequence[str]) -> list[str]:
 
 
 def _mb(rate: float) -> str:
-    return f"{rate / 1e6:.3g} MB/s" if rate < 1e9 else f"{rate / 1e6:.0f} MB/s"
+    return f"{figure(rate / 1e6, 3)} MB/s"

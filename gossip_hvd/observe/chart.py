@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from gossip_hvd.observe.curves import Numbers
 from gossip_hvd.observe.pairs import Matrix
+from gossip_hvd.quantities import figure
 
 
 @dataclass(frozen=True)
@@ -82,5 +83,5 @@ def short(value: float) -> str:
         return "–"
     for size, letter in ((1e9, "G"), (1e6, "M"), (1e4, "k")):
         if abs(value) >= size:
-            return f"{value / (1e3 if letter == 'k' else size):.3g}{letter}"
-    return f"{value:.3g}" if abs(value) < 1000 else f"{value:.0f}"
+            return f"{figure(value / (1e3 if letter == 'k' else size), 3)}{letter}"
+    return figure(value, 3)
