@@ -6,8 +6,9 @@ The usual recipe: 90 epochs of SGD with momentum, a rate of 0.1 for every 256 im
 warms up for 5 epochs and falls tenfold after 30, 60 and 80, random crops and flips. The same
 command continues a run that was stopped.
 
-The model comes from the extra ``transformers``, which fits every build of PyTorch. It is the
-same network as ``torchvision.models.resnet50``.
+The network is that of ``torchvision.models.resnet50``, taken from the extra ``transformers``,
+which fits every build of PyTorch. The default index's torchvision, which timm imports too, needs
+PyTorch's CUDA build and cannot be imported beside the CPU build.
 """
 
 from __future__ import annotations
