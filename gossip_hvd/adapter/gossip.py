@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from gossip_hvd.adapter.model import Model
@@ -11,7 +11,8 @@ from gossip_hvd.adapter.rounds import Rounds
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.engine.consensus import copy_of_weights, mean_over_nodes, squared_distance
 from gossip_hvd.engine.progress import Steps
-from gossip_hvd.engine.state import Saved, begin_at, plain_state, set_state
+from gossip_hvd.engine.state import begin_at, plain_state, set_state
+from gossip_hvd.errors import CheckpointError
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import WEIGHTS
 
@@ -24,6 +25,7 @@ class Gossip(Rounds):
     """
 
     _model: Model
+    _take_layout_of: Callable[[Mapping[str, Any]], bool]
 
     @property
     def method(self) -> Method:
@@ -113,13 +115,16 @@ class Gossip(Rounds):
             >>> def resume(optimizer, saved):  # on all ranks, after model and optimizer
             ...     optimizer.gossip.load_state_dict(saved["gossip"])
         """
-        saved = self._agreed(state)
+        model = self._model
+        try:
+            saved = model.session.agreed_state(state, model.engine)
+        except CheckpointError:  # on all ranks
+            if not self._take_layout_of(state):
+                raise
+            saved = model.session.agreed_state(state, model.engine)
         # The exchange in flight belongs to the old weights, not to those that were loaded.
-        self._model.run(self._model.engine.discard())
-        set_state(self._model.engine, saved)
-
-    def _agreed(self, state: Mapping[str, Any]) -> Saved:
-        return self._model.session.agreed_state(state, self._model.engine)
+        model.run(model.engine.discard())
+        set_state(model.engine, saved)
 
     def begin_at(self, number: int) -> None:
         """Continue the method's schedule at a round, after a resume without ``load_state_dict``.

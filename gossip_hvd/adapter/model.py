@@ -116,8 +116,11 @@ class Model:
             return len(cluster.nodes) if self.method.name in ALLREDUCES else 1.0
         return cluster.gradient_scale(self.session.node)
 
-    def build(self, layout: Layout, memory: Memory) -> None:
-        """Make the engine for a model, or a new one if the model's parameters have changed."""
+    def build(self, layout: Layout, memory: Memory, state: Mapping[str, Any] | None = None) -> None:
+        """Make the engine, or a new one for other parameters or for a saved state."""
+        if state is not None:  # If it is refused, the old engine stays.
+            self.session.agreed_state(state, self._engine(layout, memory, None))
+            self.run(self.engine.discard())
         current, before = self.session, getattr(self, "engine", None)
         if before is not None:
             current.before_rebuilding(before.close)
@@ -130,12 +133,6 @@ class Model:
             self.engine.resume(before)
         elif not (current.world.rank or self.engine.alone):
             self._first = FirstRounds()
-
-    def build_for(self, state: Mapping[str, Any], layout: Layout, memory: Memory) -> None:
-        """Make a new engine for a saved state; if that is refused, the old engine stays."""
-        self.session.agreed_state(state, self._engine(layout, memory, None))
-        self.run(self.engine.discard())
-        self.build(layout, memory)
 
     def _engine(self, layout: Layout, memory: Memory, progress: ThreadProgress | None) -> Engine:
         chosen = self.options

@@ -1,4 +1,4 @@
-"""Lets variables that gossip already go on in the layout of a state that an earlier version saved.
+"""Lets a model go on in the layout of a state that an earlier version saved.
 
 Those versions mixed no copies of an optimizer, and some found other blocks. An exchange in flight
 and a method's arrays fit only the layout in which they were saved, so the job goes on in that one.
@@ -22,10 +22,10 @@ log = logging.getLogger("gossip_hvd")
 def layout_of_state(model: Model, state: Any, layouts: Iterable[Layout]) -> Layout | None:
     """The one in which all ranks have saved, unless the model has it already; all must call."""
     saved = f"{state.get('layout')}" if isinstance(state, Mapping) else ""
-    differ = gather_if_different(model.session.world, saved, "saved layouts")
-    if differ or saved == fingerprint(model.engine.seat.layout):
-        return None
-    return next((layout for layout in layouts if fingerprint(layout) == saved), None)
+    others = () if saved == fingerprint(model.engine.seat.layout) else layouts
+    found = next((layout for layout in others if fingerprint(layout) == saved), None)
+    differ = gather_if_different(model.session.world, found and saved, "saved layouts")
+    return None if differ else found
 
 
 def warn_of_unmixed_copies(model: Model, optimizer: Any) -> None:

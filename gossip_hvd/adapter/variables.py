@@ -212,7 +212,7 @@ class VariablesTraining:
         earlier = [layout_of(fields, self._segments, finder) for finder in self._finders]
         if (layout := layout_of_state(self.model, state, [self._layout, *earlier])) is None:
             return False
-        self.model.build_for(state, layout, Rearranged(layout, self._memory, self._layout))
+        self.model.build(layout, Rearranged(layout, self._memory, self._layout), state)
         self._places = {self.framework.key(v): i for i, v in enumerate(self._variables)}
         if self.copies and layout is not self._layout:
             warn_of_unmixed_copies(self.model, self.optimizer())

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Mapping
 from typing import Any
 
 from gossip_hvd.adapter.gossip import Gossip
 from gossip_hvd.adapter.rounds import forward
 from gossip_hvd.adapter.variables import VariablesTraining
-from gossip_hvd.engine.state import Saved
-from gossip_hvd.errors import CheckpointError
 
 _fronts: weakref.WeakValueDictionary[int, VariablesGossip] = weakref.WeakValueDictionary()
 
@@ -20,6 +17,7 @@ class VariablesGossip(Gossip):
 
     def __init__(self, training: VariablesTraining) -> None:
         self._model, self._training = training.model, training
+        self._take_layout_of = training.take_layout_of
 
     @property
     def begun(self) -> bool:
@@ -73,14 +71,6 @@ class VariablesGossip(Gossip):
             True
         """
         return self._training.trains(variable)
-
-    def _agreed(self, state: Mapping[str, Any]) -> Saved:
-        try:
-            return super()._agreed(state)
-        except CheckpointError:  # on all ranks
-            if not self._training.take_layout_of(state):
-                raise
-        return super()._agreed(state)
 
 
 forward(VariablesGossip, "_training.", "framework", "how", "owner", "optimizer", "active", "begin")

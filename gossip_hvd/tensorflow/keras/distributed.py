@@ -16,12 +16,8 @@ import keras
 
 from gossip_hvd.adapter.constraints import constrain
 from gossip_hvd.adapter.framework import DENSE
-from gossip_hvd.adapter.same_variables import unique_names
-from gossip_hvd.adapter.saved_layout import warn_of_unmixed_copies
 from gossip_hvd.adapter.variables import VariablesTraining, Wrapping
 from gossip_hvd.adapter.variables_gossip import VariablesGossip, front_of, training_of
-from gossip_hvd.buffer.blocks import BlockFinder, layout_of
-from gossip_hvd.engine.state import fingerprint
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods.plan import WEIGHTS
@@ -193,12 +189,8 @@ class Distributed(_Base):  # type: ignore[misc]
         # Keras would track and save what an ordinary assignment gives an optimizer.
         object.__setattr__(self, "gossip", front_of(training))
 
-    def begin(self, saved_layout: object = None) -> None:
-        """Give the gossip its variables, if it does not have them yet.
-
-        Args:
-            saved_layout: of a state to be loaded; if an earlier version cut it, its segments stay.
-        """
+    def begin(self) -> None:
+        """Give the gossip its variables, if it does not have them yet."""
         self.enter_job()
         variables = self._trainable_variables
         if not all(self.gossip.trains(v) for v in variables):
@@ -207,26 +199,8 @@ class Distributed(_Base):  # type: ignore[misc]
                 refuse_overwriting(self, self._gossip_adapter)
             named = [(name_of(v), v) for v in variables]
             history = history_of(self, self._gossip_adapter.framework, variables)
-            finder = self._finder(variables, saved_layout)
-            copies = self._copies_to_mix(saved_without=finder is not None)
-            self._gossip_adapter.begin(
-                named, finder or blocks_of, history, copies, earlier_blocks_of
-            )
-
-    def _finder(self, variables: Sequence[Any], saved_layout: object) -> BlockFinder | None:
-        """What cuts the variables alone into the saved layout; None if nothing does."""
-        names = unique_names(list(map(name_of, variables)))
-        fields = list(map(framework().field, names, variables))
-        for finder in (earlier_blocks_of, blocks_of) if saved_layout is not None else ():
-            if fingerprint(layout_of(fields, self._wrapping.segments, finder)) == saved_layout:
-                return finder
-        return None
-
-    def _copies_to_mix(self, *, saved_without: bool) -> list[tuple[Any, Any]]:
-        copies = copies_of(self) if needs_its_weights_kept(self._gossip_adapter) else []
-        if copies and saved_without:
-            warn_of_unmixed_copies(self._gossip_adapter.model, self)
-        return [] if saved_without else copies
+            copies = copies_of(self) if needs_its_weights_kept(self._gossip_adapter) else []
+            self._gossip_adapter.begin(named, blocks_of, history, copies, earlier_blocks_of)
 
     def _ready(self, variables: Any) -> list[Any]:
         """The variables of an ``apply``, by default all; builds optimizer and gossip if needed.

@@ -86,6 +86,7 @@ class TorchGossip(Trained):
         # From now on its reductions and steps are followed.
         self._training = Training(self._model, wrapped, named, reduction, segments, copies)
         self._training.parameters.offered = offered
+        self._take_layout_of = self._training.parameters.take_layout_of
         self._owners = Owners()
         self._training.attach(self)
 
@@ -238,7 +239,6 @@ class TorchGossip(Trained):
             >>> optimizer.gossip.round
             0
         """
-        self._training.parameters.cut_as(state.get("layout") if isinstance(state, Mapping) else "")
         super().load_state_dict(_arrays_as(_bytes_of, state))
 
     def _unflatten(self) -> None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import torch
 
 from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.saved_layout import layout_of_state
 from gossip_hvd.buffer.blocks import (
     BlockFinder,
     Segments,
@@ -16,7 +17,6 @@ from gossip_hvd.buffer.blocks import (
     layout_of,
 )
 from gossip_hvd.buffer.layout import Layout
-from gossip_hvd.engine.state import fingerprint
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.deadlock import RETRAINING
 from gossip_hvd.job.agreement import require_agreement
@@ -83,8 +83,8 @@ class TrainedParameters:
         trained = {name: p for p, name in self.names.items() if p.requires_grad}
         return trained or {n: p for p, n in self.names.items() if p.dtype in (*NAMES, *COMPLEX)}
 
-    def build(self, layout: Layout) -> None:
-        """Make memory and engine for the parameters of a layout."""
+    def build(self, layout: Layout, state: Mapping[str, Any] | None = None) -> None:
+        """Make memory and engine for the parameters of a layout; see ``Model.build``."""
         model, by_name = self._model, self._laid_out()
         names, copies = [field.name for field in layout.fields], self.copies.of(by_name)
         tensors = [copies[n].tensor if n in copies else by_name[n] for n in names]
@@ -92,9 +92,8 @@ class TrainedParameters:
             require_apart(names, tensors)
         held = (layout, tensors, model.slots, self._history)
         sent = [copies[n] for n in names if n in copies]
-        model.build(
-            layout, MemoryWithCopies(*held, sent) if sent else memory_for(model.method, *held)
-        )
+        memory = MemoryWithCopies(*held, sent) if sent else memory_for(model.method, *held)
+        model.build(layout, memory, state)
         self._unfrozen = [p.requires_grad for p in self.names]
         self._lacks_copies = len(sent) < len(copies)
         self.of_fields = [copies[n].parameter if n in copies else by_name[n] for n in names]
@@ -128,20 +127,16 @@ class TrainedParameters:
         listed = ", ".join(changed[:NAMED]) or "trains the same"
         return f"{RETRAINING} (rank {self._model.session.world.rank} now {listed}{more})"
 
-    def cut_as(self, saved: object) -> None:
-        """Take the layout with this fingerprint, if a version has cut this model so; on all ranks.
+    def take_layout_of(self, state: Mapping[str, Any]) -> bool:
+        """Change to the layout of a saved state, if a version has cut this model so; all call.
 
         Older segments stay, so the run goes on as it would have. The optimizer's copies of the
         weights are added by the next ``rebuild``.
         """
-        model, found = self._model, None
-        if isinstance(saved, str) and saved != fingerprint(model.engine.seat.layout):
-            known = (self.layout(), self._cut(blocks_of_whole_names))
-            found = next((layout for layout in known if fingerprint(layout) == saved), None)
-        every = model.session.world.allgather(str(found and saved).encode(), "load_state_dict")
-        if found is not None and len(set(every)) == 1:
-            model.run(model.engine.discard())
-            self.build(found)
+        known = self.layout(), self._cut(blocks_of_whole_names)
+        if (layout := layout_of_state(self._model, state, known)) is not None:
+            self.build(layout, state)
+        return layout is not None
 
     def add(self, new: Sequence[torch.Tensor]) -> list[Named]:
         """Name more parameters; they are exchanged from the next ``rebuild`` on."""
