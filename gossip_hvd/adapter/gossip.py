@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.adapter.registry import run_all_owed
 from gossip_hvd.adapter.rounds import Rounds
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.engine.consensus import copy_of_weights, mean_over_nodes, squared_distance
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.state import begin_at, plain_state, set_state
 from gossip_hvd.errors import CheckpointError
+from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import WEIGHTS
 
@@ -115,7 +119,7 @@ class Gossip(Rounds):
             >>> def resume(optimizer, saved):  # on all ranks, after model and optimizer
             ...     optimizer.gossip.load_state_dict(saved["gossip"])
         """
-        model = self._model
+        model = self._resuming()
         try:
             saved = model.session.agreed_state(state, model.engine)
         except CheckpointError:  # on all ranks
@@ -136,16 +140,28 @@ class Gossip(Rounds):
             number: the next round, from 0; equal on all ranks.
 
         Raises:
-            ConfigError: with ``on_node_loss="continue"``, for a round that is over.
+            ConfigError: if ranks name different rounds; with ``on_node_loss="continue"``, for a
+                round that is over.
 
         Example:
             >>> def resume(optimizer, saved_round):  # on all ranks
             ...     optimizer.gossip.begin_at(saved_round)
         """
-        self._model.session.require_reachable(number)
-        self._model.run(self._model.engine.discard())
-        begin_at(self._model.engine, number)
-        self._model.session.notices.levels()
+        with suppress(TypeError):  # A broadcast gives a tensor; the engine refuses all else.
+            number = operator.index(number)
+        model = self._resuming()
+        model.session.require_reachable(number)
+        if not model.ended:
+            advice = "Give all ranks the number of rank 0: hvd.broadcast_object(number)."
+            require_agreement(model.session.world, "begin_at", {"the round": number}, advice)
+        model.run(model.engine.discard())
+        begin_at(model.engine, number)
+        model.session.notices.levels()
+
+    def _resuming(self) -> Model:
+        """The model, ready to go on from another round: no peer waits for this rank."""
+        run_all_owed()
+        return self._model
 
     def average_parameters(self) -> None:
         """Replace the weights on all nodes by their mean, with equal bits; all ranks must call.
@@ -172,6 +188,7 @@ class Gossip(Rounds):
             ...     if hvd.rank() == 0:
             ...         print(f"consensus distance {distance:.3g}")
         """
+        run_all_owed()
         model, mean = self._model, {}
 
         def measure() -> Steps:

@@ -12,6 +12,7 @@ import time
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
+from functools import cached_property
 from typing import Any, NamedTuple
 
 from gossip_hvd.adapter.first_rounds import FirstRounds
@@ -63,7 +64,6 @@ class Model:
         options: how the engine runs the method.
 
     Attributes:
-        engine: runs the rounds; it exists from ``build`` on.
         adapter: its callbacks, if it has any.
         ended: whether its job has been shut down.
         number: counts the models of this process.
@@ -72,7 +72,6 @@ class Model:
         merging: the call that averages the replicas, for warnings.
     """
 
-    engine: Engine
     adapter = Callbacks()
     ended = False
     merging = "hvd.average_parameters(model)"
@@ -91,6 +90,15 @@ class Model:
         current.watch.activity.recorders.add(self._record)
         if current.observation is not None:
             current.observation.hear(self._record)
+
+    @cached_property
+    def engine(self) -> Engine:
+        """Runs the rounds; ``build`` sets it."""
+        raise AttributeError(
+            "optimizer.gossip has no variables yet: they come with the first step. To resume "
+            "before it, call optimizer.build(model.trainable_variables), then load_state_dict "
+            "or begin_at."
+        )
 
     @property
     def broken(self) -> bool:

@@ -123,6 +123,13 @@ class VariablesTraining:
     def merged(self, value: bool) -> None:
         self._merged_at = self.model.engine.number if value else -1
 
+    def drain(self) -> None:
+        """Finish all rounds, and keep the constraints of the variables; all ranks must call."""
+        if self.begun:
+            mixes = self.model.engine.in_flight
+            self.model.drain()
+            constrain(self._variables if mixes else ())
+
     def averaged(self) -> None:
         """All nodes have the mean of their weights now."""
         if self.active:

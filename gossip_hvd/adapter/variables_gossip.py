@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import weakref
+from collections.abc import Mapping
 from typing import Any
 
 from gossip_hvd.adapter.gossip import Gossip
+from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.rounds import forward
 from gossip_hvd.adapter.variables import VariablesTraining
 
@@ -52,6 +54,24 @@ class VariablesGossip(Gossip):
         """
         super().average_parameters()
         self._training.averaged()
+
+    def drain(self) -> None:  # noqa: D102 - inherits its text
+        self._training.drain()
+
+    def consensus_distance(self) -> float:  # noqa: D102 - inherits its text
+        self.drain()
+        return super().consensus_distance()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:  # noqa: D102 - inherits its text
+        super().load_state_dict(state)
+        self.merged = self.round == 0
+
+    def _resuming(self) -> Model:
+        """No step is skipped here, and a round that ran now would change the loaded weights."""
+        optimizer = self._training.optimizer()
+        if not self.begun and optimizer is not None and optimizer.built:
+            optimizer.begin()
+        return self._model
 
     def trains(self, variable: Any) -> bool:
         """Tell whether this optimizer or tape gossips a variable.

@@ -308,6 +308,39 @@ def test_constraints_hold_after_mixing(me: Rank) -> None:
         np.testing.assert_allclose(row.numpy(), 0.5**0.5, rtol=1e-6)
 
 
+@on_ranks(TWO_NODES)
+def test_constraints_hold_after_the_exchange_in_flight(me: Rank) -> None:
+    for call in ("drain", "consensus_distance"):
+        row = keras.Variable(np.eye(2, dtype="float32")[me.rank])
+        row.constraint = keras.constraints.UnitNorm()
+        optimizer = sgd(timing="awc")
+        optimizer.apply([keras.ops.zeros(2)], [row])
+        getattr(optimizer.gossip, call)()
+        np.testing.assert_allclose(row.numpy(), 0.5**0.5, rtol=1e-6)
+
+
+@on_ranks(TWO_NODES)
+def test_a_gossip_resumes_by_hand_before_its_first_step(me: Rank) -> None:
+    rows = [keras.Variable([float(me.rank)]) for _ in "abc"]
+    first, loaded, counted = (sgd(timing="awc") for _ in rows)
+    first.apply([keras.ops.zeros(1)], rows[:1])
+    state = first.gossip.state_dict()
+    with pytest.raises(AttributeError, match=r"no variables yet.*optimizer\.build"):
+        loaded.gossip.load_state_dict(state)
+    loaded.build(rows[1:2])
+    for _ in range(2):  # The second time after a merge in the same round.
+        rows[1].assign([float(me.rank)])
+        loaded.gossip.load_state_dict(state)
+        assert not loaded.gossip.merged
+        loaded.gossip.drain()
+        assert rows[1].numpy() == 0.5
+        loaded.gossip.average_parameters()
+    counted.build(rows[2:])
+    counted.gossip.begin_at(first.iterations.numpy())
+    assert counted.gossip.round == 1
+    first.gossip.drain()
+
+
 class WithAssets(LAYERS.Identity):
     def save_assets(self, folder):
         Path(folder, "table").write_bytes(gzip.compress(b"equal", mtime=hvd.rank()))

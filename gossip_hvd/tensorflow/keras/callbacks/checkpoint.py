@@ -208,7 +208,6 @@ class GossipCheckpoint(Callback):
         _, found, state, merged = loaded
         gossip = gossip_of(self.model)
         if gossip is not None and state["gossip"] is not None:
-            self.model.optimizer.begin()
             if merged:
                 gossip.begin_at(state["gossip"]["round"])
             else:
