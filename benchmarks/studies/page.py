@@ -38,9 +38,13 @@ So methods are compared seed by seed, with ten seeds unless a result names anoth
 The intervals use Student's t distribution. \
 They are not corrected for the number of claims: if the true difference is zero, one of twenty \
 intervals does not contain it.
-- Each method has its best learning rate, which was found with three other seeds, or ten in the \
+- Unless a study says otherwise, \
+each method has its best learning rate, which was found with three other seeds, or ten in the \
 studies with 64 nodes, by doubling and halving. The optimizer is SGD with momentum 0.9. The rate \
-falls to zero with a cosine, unless the study says otherwise.
+falls to zero with a cosine.
+- With **ATC** (adapt, then combine) a node steps and then waits for the exchange. \
+With **AWC** (adapt while communicating) the exchange runs during the next step. \
+Ξ says how far the nodes' weights are from their mean.
 - The accuracy is that of the merged model, which is the mean of all nodes.
 - `python -m benchmarks.studies run NAME --at-once 2` makes the runs that a study still needs.
 """
