@@ -167,11 +167,6 @@ class Session:
         """The largest number of nodes that a round of this job may have."""
         return len(self.cluster.nodes)
 
-    @property
-    def earliest_round(self) -> int:
-        """The earliest round to which a model can go back."""
-        return 0
-
     def add_model(self, method: Method, asked: Choice, nan_policy: str) -> Callable[..., Engine]:
         """Returns what makes a model's engines of seating, memory and options; all call."""
         # The communicator of a model that all ranks have deleted is used again.
@@ -186,6 +181,10 @@ class Session:
             return Engine(seat, method, timing=asked.timing, **options)
 
         return make
+
+    def resume(self, restore: Callable[[], None]) -> None:
+        """A training loop begins: let it go on from what was saved."""
+        restore()
 
     def require_reachable(self, number: int) -> None:
         """Raise ConfigError if a model cannot go on with this round."""

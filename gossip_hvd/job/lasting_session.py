@@ -52,11 +52,6 @@ class LastingSession(Session):
         """Others may join."""
         return math.inf
 
-    @property
-    def earliest_round(self) -> int:
-        """None that has begun, since the ranks agree on a view by the number of a round."""
-        return self.engine.reductions if self.engine else 0
-
     def add_model(self, method: Method, asked: Choice, nan_policy: str) -> Callable[..., Engine]:
         """Its engine takes a new seat in every view."""
         if AUTO in asked:  # A node that is lost or joins would miss the choice.
@@ -76,9 +71,14 @@ class LastingSession(Session):
 
         return make
 
+    def resume(self, restore: Callable[[], None]) -> None:
+        """A loop also begins again when a node has joined; then the job is ahead of its files."""
+        if not (self.engine and self.engine.reductions):
+            restore()
+
     def require_reachable(self, number: int) -> None:
-        """See ``earliest_round``."""
-        if (earliest := self.earliest_round) and number < earliest:
+        """No round that has begun, since the ranks agree on a view by the number of a round."""
+        if self.engine and (earliest := self.engine.reductions) and number < earliest:
             raise ConfigError(
                 f"this job is at round {earliest}, and with on_node_loss='continue' it "
                 f"cannot go back to round {number}: restore a checkpoint before the first step."

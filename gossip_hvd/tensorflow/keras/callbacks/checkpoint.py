@@ -104,15 +104,16 @@ class GossipCheckpoint(Callback):
                 "GossipCheckpoint saves the gossip of model.optimizer, and here an optimizer "
                 "inside it is the distributed one: use hvd.DistributedOptimizer(Wrapper(inner))."
             )
-        begun = _has_trained(gossip_of(self.model))
-        if self.resume and not begun and (path := self.restore()) is not None:
-            self._tell(path)
+        if self.resume and gossip_of(self.model) is None:  # This model has no rounds.
+            self._go_on()
+        elif self.resume:
+            session.current().resume(self._go_on)
         if self.on_terminate:
             session.on_terminate(self._leave)
 
-    def _tell(self, path: Path) -> None:
-        """Say that training goes on from a checkpoint."""
-        if session.current().world.rank:
+    def _go_on(self) -> None:
+        """Restore the newest checkpoint, and say so."""
+        if (path := self.restore()) is None or session.current().world.rank:
             return
         ours = path in _written
         log.log(
@@ -250,11 +251,6 @@ class GossipCheckpoint(Callback):
         """By the number of each variable, its layer's name. The optimizer counts as one layer."""
         paths = {id(v): v.path.rpartition("/")[0] or v.path for v in self.model.variables}
         return {str(i): paths.get(id(v), "optimizer") for i, v in enumerate(self._variables())}
-
-
-def _has_trained(gossip: Any) -> bool:
-    """Whether ``fit`` begins again in a running job, because a node has joined."""
-    return gossip is not None and session.current().earliest_round > 0
 
 
 def _state(party: Party, found: Found) -> dict[str, Any]:
