@@ -9,15 +9,12 @@ from __future__ import annotations
 
 import functools
 import weakref
-from collections.abc import Mapping
 from typing import Protocol
 
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.engine.progress import stop_all
-from gossip_hvd.job.agreement import Gatherer, gather_values, require_agreement
+from gossip_hvd.job.agreement import Gatherer, gather_values
 from gossip_hvd.job.context import Session
-from gossip_hvd.methods import Method
 from gossip_hvd.transport.world import SHUTDOWN
 
 
@@ -28,15 +25,6 @@ class Adapter(Protocol):
 
 
 _running: weakref.WeakValueDictionary[int, Adapter] = weakref.WeakValueDictionary()
-
-
-def require_same_wrapping(
-    current: Session, method: Method, options: EngineOptions, facts: Mapping[str, object]
-) -> None:
-    """Raise on every rank if they differ in method, options or other facts; all must call."""
-    run_all_owed()
-    facts = {"method": method, "engine options": options, **facts}
-    require_agreement(current.world, "DistributedOptimizer", facts)
 
 
 def register(adapter: Adapter) -> None:

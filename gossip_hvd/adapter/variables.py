@@ -19,12 +19,13 @@ from gossip_hvd.adapter.framework import ABSENT, Framework, NodeAverage
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.names import comparable
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.adapter.registry import Adapter, everywhere, register, require_same_wrapping
+from gossip_hvd.adapter.registry import Adapter, everywhere, register, run_all_owed
 from gossip_hvd.adapter.same_variables import agreed_layout
 from gossip_hvd.adapter.saved_layout import Rearranged, layout_of_state, warn_of_unmixed_copies
 from gossip_hvd.buffer.blocks import BlockFinder, Segments, layout_of
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.allreduce import ALLREDUCES
@@ -66,12 +67,15 @@ class VariablesTraining:
         how, segments = wrapping.how, wrapping.segments
         groups = how.groups if isinstance(how.groups, int) else [len(g) for g in how.groups]
         facts = {
+            "method": wrapping.method,
+            "engine options": wrapping.options,
             "gradient reduction": replace(how, groups=0),
             "groups": groups,
             "segments": segments if not callable(segments) else "a function",
             "framework": framework.name,
         }
-        require_same_wrapping(current, wrapping.method, wrapping.options, facts)
+        run_all_owed()
+        require_agreement(current.world, "DistributedOptimizer", facts)
         self.model = Model(current, wrapping.method, wrapping.options)
         self.model.merging = (
             "callbacks=[hvd.callbacks.GossipCallback()] in fit, or "

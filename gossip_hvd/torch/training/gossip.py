@@ -14,9 +14,10 @@ from torch.utils.hooks import RemovableHandle
 from gossip_hvd.adapter.gossip import Gossip
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.adapter.registry import require_same_wrapping, run_all_owed
+from gossip_hvd.adapter.registry import run_all_owed
 from gossip_hvd.adapter.rounds import forward
 from gossip_hvd.buffer.blocks import Segments
+from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods import Method
 from gossip_hvd.torch.training.arguments import ReductionOptions, compared, require_own_cards
@@ -76,11 +77,14 @@ class TorchGossip(Trained):
         method = method.fitted(kind)
         # All ranks agree on it.
         facts = {
+            "method": method,
+            "engine options": options,
             "optimizer": kind,
             **compared(named, reduction, segments),
             "weight_copies": copies.keys,
         }
-        require_same_wrapping(current, method, options, facts)
+        run_all_owed()
+        require_agreement(current.world, "DistributedOptimizer", facts)
         self._model = Model(current, method, options)
         require_own_cards(current, (p for _, p in named), world=self._model.delegated)
         # From now on its reductions and steps are followed.
