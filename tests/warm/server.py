@@ -4,6 +4,7 @@ Usage: ``server.py SOCKET MODULE...``, with the descriptor of a socket that list
 with its client and with this server. Clients of a server that has ended start cold.
 """
 
+import atexit
 import ctypes
 import gc
 import importlib
@@ -23,6 +24,9 @@ MARK = b"GOSSIP_TEST_LAUNCH"
 PR_SET_PDEATHSIG = 1
 LIBC = ctypes.CDLL(None)
 
+FRAMEWORKS = ("torch", "sympy", "mpmath", "tensorflow", "keras")
+"""A rank does not free these packages at its end. This library and Horovod end as usual."""
+
 Ranks = dict[socket.socket, int]
 """The process of each rank, by the line to its client."""
 
@@ -41,9 +45,16 @@ def skip_destructors_so_far() -> None:
     LIBC.__cxa_atexit(LIBC.fflush, None, None)
 
 
+def keep_to_the_end(names: list[str]) -> None:
+    """Hide modules from Python, which would free all their objects, and so copy a fork's memory."""
+    kept = [sys.modules.pop(name, None) for name in names]
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(kept))
+
+
 def preload(modules: list[str]) -> dict[str, str]:
     """Import modules; returns the environment variables that they have set."""
-    before = dict(os.environ)
+    before, frameworks = dict(os.environ), []
+    atexit.register(keep_to_the_end, frameworks)  # It runs after all that are registered later.
     for name in modules:
         importlib.import_module(name)
         if name == "torch":
@@ -54,6 +65,7 @@ def preload(modules: list[str]) -> dict[str, str]:
         _, function, _, _ = finalizer.peek()
         if getattr(function, "__module__", "") == "torch.library":
             finalizer.atexit = False  # Every rank would end by removing thousands of operators.
+    frameworks += [name for name in sys.modules if name.partition(".")[0] in FRAMEWORKS]
     gc.freeze()
     return dict(os.environ.items() - before.items())
 
