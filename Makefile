@@ -69,9 +69,7 @@ test-links: setup  ## the faults of links too, on hosts of their own; needs root
 
 soak: setup  ## a thousand seeded runs with faults of every method, and 10,000 steps of real ranks
 	$(IN_VENV) .venv/bin/python tests/soak.py $(ARGS)
-	$(IN_VENV) GOSSIP_TESTS=soak .venv/bin/python -m pytest -n $(WORKERS) --dist loadscope \
-		$$(grep -l '^from repeats import' tests/test_*.py) \
-		$$(grep -l 'in_this_scope\|cases_of' tests/adapters/test_*.py)
+	$(IN_VENV) GOSSIP_TESTS=soak .venv/bin/python -m pytest -n $(WORKERS) --dist loadscope
 	$(IN_VENV) .venv/bin/python tests/losses.py
 	$(IN_VENV) .venv/bin/python tests/losses_training.py
 	$(IN_VENV) .venv/bin/python tests/adapters/steady.py

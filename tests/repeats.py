@@ -1,4 +1,4 @@
-"""How often a test repeats one check: with other random numbers, or in a job of the other scope."""
+"""How often a test repeats one check: with other random numbers, other options or other jobs."""
 
 from __future__ import annotations
 
@@ -23,6 +23,16 @@ def endings(run: Callable[[int], str], wanted: set[str], seeds: int) -> set[str]
         if seed < repeats(seeds) or not seen >= wanted:
             seen.add(run(seed))
     return seen
+
+
+def in_turn(values: Sequence[Case], turn: int) -> list[Case]:
+    """One of these values, and the next one in the next turn; all under ``make soak``."""
+    return list(values) if SOAK else [values[turn % len(values)]]
+
+
+def soak_only(*cases: Case) -> list[Case]:
+    """Cases that take no path which the others leave out; none unless under ``make soak``."""
+    return list(cases) if SOAK else []
 
 
 def half(cases: Sequence[Case], second: bool) -> list[Case]:

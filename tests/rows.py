@@ -15,6 +15,7 @@ import reference
 import reference_outer
 import reference_rounded
 from reference import Dense
+from repeats import in_turn
 
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.methods import (
@@ -256,6 +257,18 @@ CASES = [(name, timing) for name, row in ROWS.items() for timing in row.method.t
 TABLE = [
     (*case, n) for case in CASES for n in SIZES if n % 2 == 0 or n == 1 or not ROWS[case[0]].even
 ]
+
+
+def cases_on(n: int, turn: int) -> list[tuple[str, str]]:
+    """Every row that allows ``n`` nodes, with one timing; the next turn has its other timing."""
+    return [
+        (name, timing)
+        for i, (name, row) in enumerate(ROWS.items())
+        # A row that misses the turns of odd numbers has both timings in the others.
+        for timing in (row.method.timings if row.even else in_turn(row.method.timings, i + turn))
+        if (name, timing, n) in TABLE
+    ]
+
 
 # Running a row ---------------------------------------------------------------------------------
 

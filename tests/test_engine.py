@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 import pytest
-from repeats import repeats
+from repeats import in_turn, repeats
 
 from gossip_hvd.buffer.layout import ALIGN, Field, Layout
 from gossip_hvd.buffer.memory import PlainMemory
@@ -493,10 +493,13 @@ def test_stale_rounds_equal_the_recursion_bit_by_bit(
     assert sim.nodes().tobytes() == x.tobytes()
 
 
+LATE_GRAPHS = [(2, "ring"), (4, "ring"), (4, "one_peer_exponential"), (5, "complete")]
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("staleness", [1, 2, 3, 6])
 @pytest.mark.parametrize(
-    ("nodes", "topology"), [(2, "ring"), (4, "ring"), (4, "one_peer_exponential"), (5, "complete")]
+    ("nodes", "topology", "staleness"),
+    [(*graph, late) for i, graph in enumerate(LATE_GRAPHS) for late in (1, *in_turn((2, 6, 3), i))],
 )
 def test_nodes_that_are_always_late_reach_agreement(
     nodes: int, topology: str, staleness: int

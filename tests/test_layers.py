@@ -71,7 +71,12 @@ def nodes_of(path: Path) -> list[ast.AST]:
     return list(ast.walk(ast.parse((PACKAGE / path).read_text())))
 
 
-def imports(path: Path) -> Iterator[Import]:
+@cache
+def imports(path: Path) -> list[Import]:
+    return list(_imports(path))
+
+
+def _imports(path: Path) -> Iterator[Import]:
     for_types = {
         id(inner)
         for node in nodes_of(path)

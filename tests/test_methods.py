@@ -20,6 +20,7 @@ from rows import (
     OPTIMIZERS,
     ROWS,
     SEED,
+    SIZES,
     SLOTS,
     STAR,
     STEPS,
@@ -28,6 +29,7 @@ from rows import (
     Quadratic,
     Row,
     assert_ranks_agree,
+    cases_on,
     dense,
     losses_at,
     masses,
@@ -81,9 +83,10 @@ from gossip_hvd.topology import (
 from gossip_hvd.topology.nodes import Cluster
 
 cases = pytest.mark.parametrize(("name", "timing"), CASES)
+COVERING = [(*case, n) for turn, n in enumerate(SIZES) for case in cases_on(n, turn)]
 each = pytest.mark.parametrize(
     ("name", "timing", "n"),
-    [pytest.param(*row, marks=pytest.mark.slow if row[2] > 3 else ()) for row in TABLE],
+    [pytest.param(*row, marks=pytest.mark.slow if row[2] > 3 else ()) for row in COVERING],
 )
 
 
@@ -96,6 +99,11 @@ def test_every_row_runs_on_every_size_and_timing_it_allows() -> None:
         ran = {(timing, n) for each, timing, n in TABLE if each == name}
         sizes = [n for n in (1, 2, 3, 4, 5, 8) if n % 2 == 0 or n == 1 or not row.even]
         assert ran == {(timing, n) for timing in row.method.timings for n in sizes}
+
+
+def test_without_a_soak_every_row_has_every_size_and_every_timing() -> None:
+    assert {(name, n) for name, _, n in COVERING} == {(name, n) for name, _, n in TABLE}
+    assert {(name, timing) for name, timing, n in COVERING if n in (4, 5)} == set(CASES)
 
 
 # Every method ---------------------------------------------------------------------------------
@@ -197,8 +205,10 @@ def test_an_exact_average_during_training_counts_every_node_once(name: str, timi
 
 
 @pytest.mark.slow
-@cases
-@pytest.mark.parametrize("spread", [0.0, 1.0])
+@pytest.mark.parametrize(
+    ("name", "timing", "spread"),
+    [(*case, 1.0) for case in CASES] + [(*case, 0.0) for case in cases_on(4, 0)],
+)
 def test_converges_on_a_quadratic(name: str, timing: str, spread: float) -> None:
     """In the vectorised simulation, whose bits the laws of every round compare with the engine."""
     row, n = ROWS[name], 4 if ROWS[name].even else 3

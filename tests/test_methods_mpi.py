@@ -8,15 +8,16 @@ import numpy as np
 import pytest
 from rank import Rank
 from ranks import Job, on_ranks
+from repeats import soak_only
 from rows import (
     LAYOUT,
     OPTIMIZERS,
     ROWS,
     SEED,
     SLOTS,
-    TABLE,
     Quadratic,
     Row,
+    cases_on,
     losses_at,
     rate_at,
     train,
@@ -71,7 +72,7 @@ class OneRank:
 @pytest.mark.slow
 @on_ranks(
     [
-        *(Job(ranks) for ranks in (1, 2, 3, 4)),
+        *(Job(ranks) for ranks in (1, 2, 3, *soak_only(4))),
         Job(4, "node", 2),
         Job(5, "node", 2),
     ]
@@ -79,7 +80,7 @@ class OneRank:
 def test_every_method_gives_the_same_bits_on_mpi_and_on_the_simulated_wire(me: Rank) -> None:
     cluster = Cluster(tuple(tuple(ranks) for ranks in me.nodes))
     nodes, wire = len(cluster.nodes), session.current().world.wire()
-    ran = [(name, timing) for name, timing, n in TABLE if n == nodes]
+    ran = cases_on(nodes, turn=me.size)
     assert {ROWS[name].method.name for name, _ in ran} == {r.method.name for r in ROWS.values()}
     task, real = Quadratic.draw(nodes, 1.0), []
     for name, timing in ran:

@@ -13,11 +13,12 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from repeats import repeats
+from repeats import half, in_turn, repeats
 from rows import CASES, ROWS, SLOTS, Quadratic, simulation, train
 
 from gossip_hvd.engine.state import checked, plain_state, set_state
 from gossip_hvd.errors import CheckpointError
+from gossip_hvd.methods import METHODS
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.simulate import Simulation
 
@@ -63,15 +64,24 @@ def resumed(sim: Simulation, make: Callable[..., Simulation]) -> Simulation:
     return other
 
 
+def wires_of(name: str, timing: str) -> list[tuple[int, str | None]]:
+    """Numbers of nodes with their wires: all for a method's latest timing, else one in turn."""
+    row = ROWS[name]
+    wires = [(2, None), (4, "bfloat16"), *([] if row.even else [(3, "int6")])]
+    if name in METHODS and timing == row.method.timings[-1]:
+        return wires
+    return in_turn(wires, CASES.index((name, timing)))
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "timing"), CASES)
-@pytest.mark.parametrize(("n", "wire_dtype"), [(2, None), (4, "bfloat16"), (3, "int6")])
+@pytest.mark.parametrize(
+    ("name", "timing", "n", "wire_dtype"),
+    [(*case, *wire) for case in CASES for wire in wires_of(*case)],
+)
 def test_a_run_resumes_bit_by_bit_during_an_exchange(
     name: str, timing: str, n: int, wire_dtype: str | None
 ) -> None:
     row, task = ROWS[name], Quadratic.draw(n, 1.0)
-    if row.even and n % 2:
-        return
 
     def make(**options: Any) -> Simulation:
         sim = simulation(row, n, timing, wire_dtype=wire_dtype, largest=192, **options)
@@ -110,7 +120,7 @@ def test_a_state_may_be_saved_at_any_time_of_an_exchange(name: str) -> None:
     for t in range(2 * BEFORE):
         train(whole, row, task, t)
     whole.drain()
-    for polls in range(0, 60, 4):
+    for polls in half(range(0, 60, 4), second=name in ("gossip", "ceca")):
         part = make(order=polls)
         for t in range(BEFORE):
             train(part, row, task, t)

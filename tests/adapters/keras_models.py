@@ -12,6 +12,7 @@ import keras
 import numpy as np
 from rank import Rank
 from ranks import Job
+from repeats import soak_only
 
 import gossip_hvd.keras as hvd
 from gossip_hvd.tensorflow.keras.callbacks.contract import built
@@ -26,6 +27,15 @@ def on(adapters: Sequence[str], jobs: Sequence[Job]) -> list[Job]:
 
 
 BOTH = ("tensorflow", "keras-torch")
+
+
+def traced_on(traced: Job, jobs: Sequence[Job]) -> list[Job]:
+    """All jobs with PyTorch's backend, and one with TensorFlow, where each rank traces for seconds.
+
+    For checks of code that both backends share. ``make soak`` has all jobs with both.
+    """
+    others = soak_only(*(job for job in jobs if job != traced))
+    return on(BOTH[:1], [traced, *others]) + on(BOTH[1:], jobs)
 
 
 def network(*, name: str | None = None, **arguments: Any) -> Any:

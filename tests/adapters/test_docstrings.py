@@ -29,7 +29,8 @@ def test_nothing_is_missing(adapter: str) -> None:
 def test_every_example_runs(adapter: str) -> None:
     program = Path(__file__).parent.parent / "documented.py"
     environ = {"KERAS_BACKEND": "tensorflow", **with_packages("matplotlib")}
-    outcome = launch(program, 1, adapter, launcher="python", limit=200, environ=environ)
+    how = {"launcher": "python", "environ": environ, "adapter": NEEDED[adapter]}
+    outcome = launch(program, 1, adapter, limit=200, **how)
     assert outcome.code == 0, outcome.text
     failed = json.loads(outcome.out.splitlines()[-1])
     assert not failed, "\n".join(failed.values())

@@ -23,6 +23,7 @@ from keras_models import (
     on,
     sgd,
     small,
+    traced_on,
     trained,
     values,
 )
@@ -33,7 +34,8 @@ import gossip_hvd.keras as hvd
 from gossip_hvd.errors import CheckpointError, ConfigError
 
 PAIRS = on(BOTH, FEW_RANKS)
-THREE = on(BOTH, [Job(3), Job(3, "node", 2)])
+UNEVEN, TWO = FEW_RANKS
+THREE = traced_on(UNEVEN, [Job(3), UNEVEN])
 SHARED = Path("/tmp/gossip_hvd_keras_tests")
 
 
@@ -137,7 +139,7 @@ def test_ranks_stop_and_slow_down_together(me: Rank) -> None:
     assert_nodes_agree(me, model)
 
 
-@on_ranks(PAIRS)
+@on_ranks(traced_on(TWO, FEW_RANKS))
 def test_warm_up_ends_at_the_full_rate(me: Rank) -> None:
     record = Record()
     model = compiled(hvd.DistributedOptimizer(keras.optimizers.SGD(0.8, momentum=0.9)))
@@ -152,7 +154,7 @@ def test_warm_up_ends_at_the_full_rate(me: Rank) -> None:
     assert_nodes_agree(me, model)
 
 
-@on_ranks(PAIRS)
+@on_ranks(traced_on(TWO, FEW_RANKS))
 def test_a_schedule_by_epochs(me: Rank) -> None:
     record = Record()
     callbacks = [
@@ -268,12 +270,12 @@ def test_the_best_model_is_saved_by_rank_0_alone(me: Rank) -> None:
         model.fit(x, y, verbose=0, callbacks=[hvd.callbacks.BestModelCheckpoint()])
 
 
-@on_ranks(PAIRS)
+@on_ranks(traced_on(UNEVEN, FEW_RANKS))
 def test_resuming_from_a_checkpoint_is_exact(me: Rank) -> None:
     check_resuming(me, timing="awc", seed=3)
 
 
-@on_ranks(on(BOTH, [Job(3)]))
+@on_ranks(traced_on(TWO, [Job(3)]))
 def test_resuming_is_exact_for_methods_with_their_own_arrays(me: Rank) -> None:
     check_resuming(me, method="slowmo")
 
@@ -366,7 +368,7 @@ def test_a_signal_saves_and_the_interrupted_epoch_is_repeated(me: Rank) -> None:
     assert signal.getsignal(signal.SIGTERM) == before
 
 
-@on_ranks(on(BOTH, FEW_RANKS[:1]))
+@on_ranks(traced_on(TWO, [UNEVEN]))
 def test_validation_of_the_merged_model_does_not_change_training(me: Rank) -> None:
     class Look(keras.callbacks.Callback):
         def on_train_end(self, logs=None) -> None:

@@ -24,6 +24,7 @@ from keras_models import (
     on,
     sgd,
     small,
+    traced_on,
     trained,
     values,
 )
@@ -40,6 +41,7 @@ PAIRS = on(BOTH, FEW_RANKS)
 ONE_SCOPE = on(BOTH, FEW_RANKS[:1])
 EQUAL = on(BOTH, EQUAL_NODES)
 TWO_BY_TWO = on(BOTH, EQUAL_NODES[:1])
+IN_A_NODE = traced_on(Job(2, "node", 2), FEW_RANKS[:1])
 TENSORFLOW = on(BOTH[:1], FEW_RANKS)
 
 NOT_WITH_EVERY_OPTIMIZER = {"decentlam", "quasi_global", "schedule"}
@@ -133,7 +135,7 @@ def test_crossover_of_two_nodes_equals_numpy(me: Rank) -> None:
     check_by_hand(me, "crossover")
 
 
-@on_ranks(EQUAL)
+@on_ranks(traced_on(EQUAL_NODES[1], EQUAL_NODES))
 def test_gossip_of_two_nodes_equals_numpy(me: Rank) -> None:
     check_by_hand(me, "gossip")
 
@@ -207,6 +209,9 @@ def test_settings_of_the_optimizer_have_an_effect(me: Rank) -> None:
         again = type(plain).from_config(plain.get_config())
         none = hvd.DistributedOptimizer(again, method="none")
         alone = trained(me, none, small(), run_eagerly=True)
+        assert_nodes_agree(me, alone)
+        if me.rank != me.nodes[me.node][0]:
+            continue  # One rank of a node computes what is expected.
         alike = keras.optimizers.SGD.from_config(plain.get_config())
         np.testing.assert_allclose(
             values(alone), values(by_the_whole_node(me, alike)), atol=1e-6, err_msg=name
@@ -228,7 +233,7 @@ def by_the_whole_node(me: Rank, optimizer):
     return model
 
 
-@on_ranks(TWO_BY_TWO)
+@on_ranks(traced_on(Job(2, "node", 2), EQUAL_NODES[:1]))
 def test_horovods_arguments_of_the_average_have_an_effect(me: Rank) -> None:
     def run(rate: float = 0.1, **arguments) -> np.ndarray:
         plain = keras.optimizers.SGD(rate)
@@ -288,7 +293,7 @@ def test_accumulated_gradients_are_reduced_once(me: Rank) -> None:
     np.testing.assert_allclose(values(added), values(model), atol=1e-6)
 
 
-@on_ranks(ONE_SCOPE)
+@on_ranks(IN_A_NODE)
 def test_passes_are_added_inside_loss_scaling_too(me: Rank) -> None:
     """The scale of the loss is a power of two, so it causes no rounding."""
 
@@ -393,7 +398,7 @@ def test_functional_and_subclassed_models(me: Rank) -> None:
         assert all(every[rank] == every[ranks[0]] for ranks in me.nodes for rank in ranks)
 
 
-@on_ranks(on(BOTH, [Job(3), *FEW_RANKS]))
+@on_ranks(traced_on(FEW_RANKS[0], [Job(3), *FEW_RANKS]))
 def test_overlapped_rounds_on_a_narrow_wire(me: Rank) -> None:
     model = trained(me, sgd(timing="awc", wire_dtype="bfloat16", staleness=1), epochs=3)
     model.optimizer.gossip.drain()
@@ -442,7 +447,8 @@ def test_data_is_exchanged_while_the_graph_computes(me: Rank) -> None:
     assert wait.seen == [True] * 7
 
 
-@on_ranks(on(BOTH, [Job(3)]))
+@pytest.mark.slow
+@on_ranks(traced_on(Job(2), [Job(3)]))
 def test_every_method_runs(me: Rank) -> None:
     # Tracing takes longer than training here. A graph only calls the engine and does not depend on
     # the method, so only one method of each kind runs in a graph.
@@ -556,7 +562,7 @@ def test_saved_models_load_without_this_library_and_with_it(me: Rank) -> None:
     assert int(again.optimizer.iterations.numpy()) == 8
 
 
-@on_ranks(ONE_SCOPE)
+@on_ranks(IN_A_NODE)
 def test_state_from_before_the_wrapping_is_kept(me: Rank) -> None:
     optimizer = keras.optimizers.Adam(0.01)
     model = compiled(optimizer)

@@ -10,6 +10,7 @@ from horovod.common.exceptions import HorovodInternalError
 from keras_models import CLASSES, assert_nodes_agree, data, differ, network, on, values
 from rank import Rank
 from ranks import ALONE, BOTH_SCOPES, UNEVEN, Job, on_ranks
+from repeats import soak_only
 
 import gossip_hvd.tensorflow as hvd
 from gossip_hvd.collectives import counting
@@ -376,7 +377,7 @@ def test_a_custom_loop_with_our_optimizer(me: Rank) -> None:
     np.testing.assert_allclose(*results, atol=1e-6)
 
 
-@on_ranks(PAIRS)
+@on_ranks([PAIRS[1], *soak_only(PAIRS[0])])
 def test_a_custom_loop_with_the_tape(me: Rank) -> None:
     for graph in (True, False):
         model = loop(me, keras.optimizers.Adam(0.01), graph=graph, tape=True)
@@ -386,7 +387,7 @@ def test_a_custom_loop_with_the_tape(me: Rank) -> None:
         assert not differ(me.gather(values(model)))
 
 
-@on_ranks(TWO_BY_TWO)
+@on_ranks([TWO_BY_TWO[0], *soak_only(TWO_BY_TWO[1])])
 def test_the_tape_mixes_between_gradient_and_update(me: Rank) -> None:
     """The expected result for two nodes is computed here: x ← (x₀ + x₁) / 2 − γ g(x)."""
     model = loop(me, keras.optimizers.SGD(0.1), graph=True, tape=True)

@@ -12,7 +12,7 @@ import pytest
 import torch
 from gpu.stand_in import a_card
 from launch import launch
-from rows import CASES, ROWS, SLOTS
+from rows import CASES, ROWS, SLOTS, cases_on
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from gossip_hvd.buffer.layout import Cell, Layout
@@ -23,7 +23,7 @@ from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.on_card import suits_a_card
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.errors import NotFiniteError, PlanError
-from gossip_hvd.methods import Crossover, Gossip, Method, method_of
+from gossip_hvd.methods import METHODS, Crossover, Gossip, Method, method_of
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
@@ -32,6 +32,8 @@ from gossip_hvd.torch.training.memory import field_of
 
 SIZES = (3, 16, 0, 17_000, 5)
 CPU = torch.device("cpu")
+COVERING = sorted({*cases_on(4, 0), *(case for case in CASES if case[0] in METHODS)})
+"""Every row, and every method with every timing."""
 
 
 class Nodes:
@@ -104,7 +106,9 @@ def assert_as_on_the_cpu(method: Method, timing: str, within: float = 1e-6, **ho
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "timing"), [c for c in CASES if suits_a_card(ROWS[c[0]].method)])
+@pytest.mark.parametrize(
+    ("name", "timing"), [c for c in COVERING if suits_a_card(ROWS[c[0]].method)]
+)
 def test_every_method_that_suits_a_card(name: str, timing: str) -> None:
     assert_as_on_the_cpu(ROWS[name].method, timing)
 

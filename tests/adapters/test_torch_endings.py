@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from launch import ROOT, SLOWER, Outcome, launch
+from launch import HIDDEN, ROOT, SLOWER, Outcome, launch
 
 pytestmark = pytest.mark.slow
 
@@ -42,6 +42,8 @@ STALL = {
     "GOSSIP_HVD_SHUTDOWN_TIMEOUT": f"{4 * SLOWER}",
 }
 LONG_TIMEOUT = {"GOSSIP_HVD_STALL_TIMEOUT": "300"}
+ONLY_TORCH = {"GOSSIP_TESTS_HIDDEN": " ".join([*HIDDEN, "tensorflow"])}
+"""``horovodrun`` would import TensorFlow twice, to ask how Horovod was built."""
 AT_ONCE = 15.0 * SLOWER
 """The largest number of seconds between the fault of one rank and the end of the job."""
 
@@ -84,7 +86,10 @@ def test_one_rank_that_raises_ends_the_job(init: str) -> None:
 
 def test_one_rank_that_raises_ends_a_job_of_horovodrun() -> None:
     outcome = ends(
-        "train(4000, 20, refuse, node_size=2)", 3, environ=LONG_TIMEOUT, launcher="horovodrun"
+        "train(4000, 20, refuse, node_size=2)",
+        3,
+        environ=LONG_TIMEOUT | ONLY_TORCH,
+        launcher="horovodrun",
     )
     assert "LookupError: the data of rank one is gone" in outcome.text
 
@@ -175,7 +180,7 @@ except hvd.ConfigError as error:
 def test_a_job_without_shutdown_ends_normally() -> None:
     program = TRAIN + "train(20, node_size=1)\nprint(f'end {hvd.rank()}')"
     for launcher, ranks in (("mpirun", 3), ("horovodrun", 2), ("python", 1)):
-        outcome = launch(program, ranks, launcher=launcher, cold=True)
+        outcome = launch(program, ranks, launcher=launcher, cold=True, environ=ONLY_TORCH)
         assert outcome.code == 0, outcome.text
         assert all(f"end {rank}" in outcome.out for rank in range(ranks))
         assert outcome.left == ()

@@ -16,10 +16,14 @@ import torch
 from loops import LOOPS, Loop, Real, Reference
 from rank import Rank
 from ranks import Job, on_ranks
+from repeats import half
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.topology import Ring
+
+ON_THREE_NODES = ("loops_optimizers", "loops_autograd", "loops_modules")
+"""All their loops run on three nodes, whose replicas differ, and on two nodes under AWC."""
 
 
 def found(me: Rank, one: Loop, **options: Any) -> list[torch.Tensor] | str:
@@ -57,6 +61,8 @@ def check(me: Rank, file: str, late: bool = False) -> None:
         options["timing"] = "awc"
     alone = len(me.nodes[0]) == 1
     loops = [one for one in LOOPS.values() if one.run.__module__ == file and (one.whole or alone)]
+    if me.job == Job(2) and not late and file in ON_THREE_NODES:
+        loops = half(loops, second=False)
     every = me.gather([found(me, one, **options) for one in loops])
     wrong: dict[str, str] = {}
     for number in me.share(len(loops)):

@@ -12,6 +12,7 @@ import torch
 from academic import assert_as_academic, assert_nodes_equal, batch, mlp, plain, sgd, vector
 from rank import Rank
 from ranks import ALL, BOTH_SCOPES, PAIRS, UNEVEN, Job, on_ranks
+from repeats import half, in_turn, soak_only
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.buffer.residues import WIDTHS
@@ -52,7 +53,7 @@ def test_ranks_of_a_node_hold_the_same_bits(me: Rank) -> None:
         assert len(set(rounds)) == 1, (options, rounds)
 
 
-@on_ranks([Job(1), *PAIRS, Job(3), *UNEVEN])
+@on_ranks([Job(1), *PAIRS, Job(3), *UNEVEN[:2], *soak_only(UNEVEN[2])])
 def test_mixing_keeps_the_mean_and_contracts(me: Rank) -> None:
     for options in me.in_this_scope(VARIANTS):
         if options["method"] == "allreduce" or options.get("peers") == "unfair":
@@ -148,7 +149,7 @@ def outcome(
 
 @on_ranks([Job(2), Job(4, "node", 2), Job(3, "node", 2)], bare=True)
 def test_allreduce_equals_horovods_own_optimizer(me: Rank) -> None:
-    for dtype, close in ((torch.float32, 3e-6), (torch.float64, 1e-13)):
+    for dtype, close in in_turn([(torch.float32, 3e-6), (torch.float64, 1e-13)], me.size > 2):
         expected = horovods(me, dtype, steps=50)
         assert max(float(t.abs().max()) for t in expected[1]) > 1e-2, (
             "the reference has not trained"
@@ -194,7 +195,10 @@ SIMULATED = tuple(
     ]
 )
 def test_mpi_equals_the_simulated_wire_bit_by_bit(me: Rank) -> None:
-    runs = [Products(options) for options in me.in_this_scope(SIMULATED)]
+    # Three nodes have all cases. Two jobs of two nodes divide them.
+    second = me.job in (Job(4, "world", 2), UNEVEN[0])
+    cases = half(SIMULATED, second) if len(me.nodes) == 2 else SIMULATED
+    runs = [Products(options) for options in cases]
     every = me.gather([run.train(me.rank) for run in runs])
     for number in me.share(len(runs)):
         start, *known = runs[number].simulated(me.nodes, number)

@@ -22,9 +22,9 @@ from rows import (
     SEED,
     SHAPE,
     SLOTS,
-    TABLE,
     Quadratic,
     Row,
+    cases_on,
     losses_at,
     rate_at,
     sgd,
@@ -132,7 +132,7 @@ def simulated(me: Rank, gossip: Any, row: Row, task: Quadratic, timing: str) -> 
 def test_every_method_trains_as_in_the_simulator(me: Rank) -> None:
     nodes = len(me.nodes)
     task = Quadratic.draw(nodes, 1.0)
-    cases = me.in_this_scope([(name, timing) for name, timing, n in TABLE if n == nodes])
+    cases = cases_on(nodes, turn=me.size + (me.job.scope == "world"))
     real = [trained(me, ROWS[name], task, timing) for name, timing in cases]
     every = me.gather([seen for _, seen in real])
     for number in me.share(len(cases)):

@@ -16,6 +16,7 @@ import pytest
 import torch
 from rank import Rank
 from ranks import BOTH_SCOPES, Job, on_ranks
+from repeats import soak_only
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.adapter.registry import running
@@ -131,7 +132,15 @@ def uneven(me: Rank, **options: Any) -> tuple[torch.Tensor, int, int]:
     return model.weight.detach().clone(), last, optimizer.gossip.round
 
 
-@on_ranks([Job(2), *FOUR, Job(4, "world", 2), Job(3, "node", 2), Job(3, "world", 2)])
+@on_ranks(
+    [
+        Job(2),
+        Job(4),
+        Job(3, "node", 2),
+        Job(4, "world", 2),
+        *soak_only(Job(4, "node", 2), Job(3, "world", 2)),
+    ]
+)
 def test_nodes_and_their_peers_continue_with_uneven_data(me: Rank) -> None:
     # Two runs: counters and data of the first models must not change the results of the second.
     for options in METHODS * 2:

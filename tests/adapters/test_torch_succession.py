@@ -13,6 +13,7 @@ from academic import assert_nodes_equal, batch, mlp, plain, sgd, vector
 from documented import members_of_gossip
 from rank import Rank
 from ranks import BOTH_SCOPES, ONE_NODE, Job, on_ranks
+from repeats import in_turn
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.adapter.registry import running
@@ -63,8 +64,8 @@ def check_succession(me: Rank, old: str, options: dict[str, Any]) -> None:
 
 @on_ranks(JOBS)
 def test_a_second_optimizer_trains_as_if_it_were_the_first(me: Rank) -> None:
-    for options in OPTIONS:
-        for old in ("rebound", "kept", "deleted"):
+    for turn, options in enumerate(OPTIONS, JOBS.index(me.job)):
+        for old in in_turn(("rebound", "kept", "deleted"), turn):
             check_succession(me, old, options)
 
 

@@ -9,6 +9,7 @@ import torch
 from academic import assert_nodes_equal, batch, mlp, vector
 from rank import Rank
 from ranks import BOTH_SCOPES, ONE_NODE, Job, on_ranks
+from repeats import soak_only
 
 import gossip_hvd.torch as hvd
 
@@ -24,7 +25,7 @@ OPTIONS: tuple[dict[str, Any], ...] = (
     {"method": "gossip_aga", "warm_up": 2, "initial": 1},  # needs the loss
     {},
 )
-UNEVEN_NODES = [Job(5, "node", 3), Job(4, "node", 2), Job(4, "world", 2), ONE_NODE[0]]
+UNEVEN_NODES = [Job(5, "node", 3), *soak_only(Job(4, "node", 2)), Job(4, "world", 2), ONE_NODE[0]]
 
 
 def trained(me: Rank, lengths: list[int], infinite: bool, **options: Any) -> Any:
