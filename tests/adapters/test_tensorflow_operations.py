@@ -276,7 +276,9 @@ def test_a_lookup_in_a_result_has_a_gradient(me: Rank) -> None:
         (hvd.alltoall, np.full(size, 2.0 * (me.rank == 0))),
         (hvd.reducescatter, np.full(size, 2.0)),
     ):
-        for run in both_ways(lambda operation=operation: gradient(operation)):
+        # As an argument of the graph, AutoGraph would rewrite the operation, which takes seconds.
+        as_argument = soak_only(tf.function(lambda operation=operation: gradient(operation)))
+        for run in both_ways(lambda: gradient(operation)) + as_argument:  # noqa: B023
             np.testing.assert_allclose(run(), wanted)
 
 
