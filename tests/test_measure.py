@@ -84,6 +84,7 @@ def test_info_and_bench_on_real_ranks(tmp_path: Path) -> None:
     assert all(one["measured"] > 2e-3 for one in found["steps"])
 
 
+@pytest.mark.slow
 def test_bench_needs_two_nodes() -> None:
     done = launch(
         "from gossip_hvd.cli import main; raise SystemExit(main(['bench']))",

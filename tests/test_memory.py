@@ -84,6 +84,7 @@ def test_cells_of_large_fields_use_the_memory_of_their_tensor() -> None:
 EXAMPLES = ["crossover", "sgp", "gossip_pga", "slowmo", "decentlam", "ceca"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "timing"),
     [(n, t) for n in EXAMPLES for t in ("atc", "awc") if t in method_of(n).timings],

@@ -91,6 +91,7 @@ def test_records_are_read(release: str, capsys: pytest.CaptureFixture[str]) -> N
     assert (found["first"], found["refused"]) == (1, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES[1:])
 def test_observed_runs_and_measured_clusters_are_read(
     release: str, capsys: pytest.CaptureFixture[str]

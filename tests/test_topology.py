@@ -165,6 +165,7 @@ def test_a_round_does_not_depend_on_the_rounds_planned_before(topology: Topology
     assert in_order == backwards[::-1]
 
 
+@pytest.mark.slow
 @every_case
 def test_the_schedule_repeats_after_its_period(topology: Topology) -> None:
     for n in sizes(topology):

@@ -236,6 +236,7 @@ def test_the_peer_is_asked_and_its_answer_is_reported(
         assert time.monotonic() - since < 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("travels", [False, True])
 def test_a_wait_for_a_rank_that_has_left_continues_while_data_may_be_in_flight(
     travels: bool, monkeypatch: pytest.MonkeyPatch

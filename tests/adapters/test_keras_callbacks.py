@@ -332,6 +332,7 @@ def test_a_job_with_other_nodes_continues_from_the_mean(me: Rank) -> None:
     assert again._initial_epoch == 1
 
 
+@pytest.mark.slow
 @on_ranks(on(BOTH, [Job(2)]), bare=True)
 def test_a_signal_saves_and_the_interrupted_epoch_is_repeated(me: Rank) -> None:
     folder = shared(me, "signal")
@@ -390,6 +391,7 @@ def test_validation_of_the_merged_model_does_not_change_training(me: Rank) -> No
         np.testing.assert_array_equal(run(merging, method=method), plain)
 
 
+@pytest.mark.slow
 @on_ranks(on(("tensorflow",), [Job(2)]))
 def test_tensorboard_after_the_callback_writes_the_metrics_of_gossip(me: Rank) -> None:
     tf = pytest.importorskip("tensorflow")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from unittest.mock import patch
 
 import numpy as np
+import pytest
 import torch
 from rank import Rank
 from ranks import Job, on_ranks
@@ -16,6 +17,7 @@ from gossip_hvd.checkpoint.merge import log
 from gossip_hvd.engine.earlier import holds_momentum
 
 
+@pytest.mark.slow
 @on_ranks([Job(2)])
 def test_checkpoints_of_every_release_keep_their_meaning(me: Rank) -> None:
     for release in RELEASES:
