@@ -6,7 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -30,6 +30,15 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """An empty cache folder for one test."""
     monkeypatch.setenv("XDG_CACHE_HOME", f"{tmp_path / 'cache'}")
     return tmp_path / "cache" / "gossip_hvd" / "horovod"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def packages_listed_once() -> Iterator[None]:
+    """All environments here have the same build tools, and listing all packages is slow."""
+    versions = HERE.versions()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Environment, "versions", lambda _: versions)
+        yield
 
 
 @pytest.fixture(scope="module")
