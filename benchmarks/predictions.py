@@ -29,12 +29,12 @@ from rich.table import Table
 
 from benchmarks.race.contenders import CONTENDERS, Contender
 from benchmarks.testbed import NAME, NETWORK, Testbed, TestbedError, exit_on_sigterm
-from gossip_hvd.costs import Job, Speeds, predict
+from gossip_hvd.costs import Job, Speeds, Study
 from gossip_hvd.costs.units import bits_per_second
 from gossip_hvd.methods import method_of
 
 RESULTS = Path(__file__).parent / "results"
-RACES = ("race", "race-2x1", "race-8x1", "race-8x2", "methods", "stragglers")
+RACES = ("race", "race-8x1", "methods", "stragglers")
 """Files of saved races."""
 
 CORES = 2
@@ -84,11 +84,13 @@ def _rows(race: str) -> Iterator[Row]:
             )
             speeds = _speeds(job, saved["transfer"]["float32"])
             method = method_of(**{k: v for k, v in options.items() if k not in ENGINE})
-            found = predict(method, job, speeds, options["timing"], options.get("wire_dtype"))
+            study, wire = Study(method, job), options.get("wire_dtype")
+            # No computation hides the last exchange of a race.
+            usual, last = (study.predict(speeds, t, wire).late for t in (options["timing"], "atc"))
             yield Row(
                 f"{race}: {job.nodes} × {job.ranks}, {name}{', some late' * any(late)}",
                 _median(runs),
-                found.late,
+                usual + (last - usual) / bench["steps"],
             )
 
 

@@ -79,7 +79,7 @@ class Study:
         >>> from gossip_hvd.methods import Crossover
         >>> study = Study(Crossover(), Job.of(nodes=4, ranks=2, nbytes=34_000_000, compute=1.0))
         >>> [round(study.predict(Speeds.of_link(200e6), t).seconds, 1) for t in study.timings]
-        [2.5, 1.5]
+        [2.6, 1.6]
     """
 
     def __init__(self, method: Method, job: Job) -> None:
@@ -203,7 +203,7 @@ def predict(
         >>> job = Job.of(nodes=4, ranks=2, nbytes=34_000_000, compute=1.0)
         >>> found = predict(Crossover("shift"), job, Speeds.of_link(200e6))
         >>> f"{found.seconds:.1f} s, of which {found.waiting:.1f} s waiting"
-        '2.5 s, of which 1.5 s waiting'
+        '2.6 s, of which 1.6 s waiting'
     """
     return Study(method, job).predict(speeds, timing, wire_dtype)
 

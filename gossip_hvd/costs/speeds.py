@@ -12,10 +12,10 @@ from gossip_hvd.costs.loads import Load
 PAYLOAD = 0.94
 """The part of a link's bits that carries data: the rest is headers of Ethernet, IP and TCP."""
 
-SOURCES, LONGER = (1, 3, 5), (1.0, 1.03, 1.33)
+SOURCES, LONGER = (1, 3, 5), (1.0, 1.08, 1.33)
 """How many times longer an exchange with so many nodes at once takes than with one.
 
-Measured with 2, 4 and 8 hosts (benchmarks/README.md, "More hosts"): every round lasts as long as
+Measured with 4 and 8 hosts (benchmarks/README.md, "Methods and hosts"): every round lasts as long as
 its slowest part. More than five sources were not measured, and count as five.
 """
 
@@ -32,7 +32,7 @@ class Speeds:
             the time for its bytes.
 
     The defaults of ``mixing`` and ``message`` are for a rank with a processor core of its own. They
-    fit the recorded results of the testbed, and the profiles in benchmarks/README.md.
+    fit the recorded results of the testbed.
 
     Example:
         >>> from gossip_hvd.costs import Speeds

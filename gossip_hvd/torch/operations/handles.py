@@ -29,7 +29,8 @@ from gossip_hvd.torch.operations.tensors import array_of, overwrite, restored, s
 SPIN = 1e-2
 """Seconds for which a wait for Horovod only yields its core; then it sleeps between two tests.
 
-Horovod's own wait never sleeps.
+Sleeping earlier delays short steps. Horovod's own wait never sleeps, which is slow if other
+processes need the core.
 """
 
 SPIN_IF_CROWDED = 1e-3
