@@ -42,6 +42,7 @@ from rows import (
 )
 
 from gossip_hvd.buffer.layout import Field, Layout
+from gossip_hvd.engine import merging
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import (
     METHODS,
@@ -261,6 +262,23 @@ def test_resumes_bit_by_bit_from_plain_values(name: str, timing: str) -> None:
     again.drain()
     assert np.array_equal(sim.nodes(), again.nodes())
     assert [e.state for e in sim.engines] == [e.state for e in again.engines]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [n for n, row in ROWS.items() if not merging.is_plain(row.method)])
+def test_portions_of_a_cell_change_no_bit(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    row, task = ROWS[name], Quadratic.draw(2, 1.0)
+
+    def trained(timing: str, portion: int) -> bytes:
+        monkeypatch.setattr(merging, "PORTION", portion)
+        sim = simulation(row, 2, timing)
+        for t in range(7):
+            train(sim, row, task, t)
+        sim.average()
+        return sim.nodes().tobytes()
+
+    for timing in row.method.timings:
+        assert trained(timing, 5) == trained(timing, 1 << 20)
 
 
 @pytest.mark.parametrize("name", ROWS)
