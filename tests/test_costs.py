@@ -179,11 +179,10 @@ def test_a_late_node_delays_those_that_wait_for_it() -> None:
 
 @pytest.mark.slow
 def test_predictions_are_near_the_measurements() -> None:
-    """The measurements are recorded in benchmarks/, whose README names the one exception."""
+    """The measurements are recorded in benchmarks/."""
     rows = recorded()
     assert len(rows) >= 20
-    far = {row.name: round(row.error, 2) for row in rows if abs(row.error) > 0.1}
-    assert far == {"methods: 4 × 1, ceca": -0.15}
+    assert {row.name: round(row.error, 3) for row in rows if abs(row.error) > 0.1} == {}
 
 
 def test_one_node_exchanges_nothing() -> None:
