@@ -15,7 +15,7 @@ PAYLOAD = 0.94
 SOURCES, LONGER = (1, 3, 5), (1.0, 1.08, 1.33)
 """How many times longer an exchange with so many nodes at once takes than with one.
 
-Measured with 4 and 8 hosts (benchmarks/README.md, "Methods and hosts"): every round lasts as long as
+Measured with 4 and 8 hosts (benchmarks/README.md, "Methods and hosts"): a round lasts as long as
 its slowest part. More than five sources were not measured, and count as five.
 """
 
