@@ -42,7 +42,6 @@ from rows import (
 )
 
 from gossip_hvd.buffer.layout import Field, Layout
-from gossip_hvd.engine import merging
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import (
     METHODS,
@@ -265,12 +264,12 @@ def test_resumes_bit_by_bit_from_plain_values(name: str, timing: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [n for n, row in ROWS.items() if not merging.is_plain(row.method)])
-def test_portions_of_a_cell_change_no_bit(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("name", [n for n, row in ROWS.items() if isinstance(row.method, Ceca)])
+def test_the_blocks_of_ceca_change_no_bit(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     row, task = ROWS[name], Quadratic.draw(2, 1.0)
 
-    def trained(timing: str, portion: int) -> bytes:
-        monkeypatch.setattr(merging, "PORTION", portion)
+    def trained(timing: str, block: int) -> bytes:
+        monkeypatch.setattr("gossip_hvd.methods.ceca.BLOCK", block)
         sim = simulation(row, 2, timing)
         for t in range(7):
             train(sim, row, task, t)

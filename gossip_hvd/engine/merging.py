@@ -9,7 +9,6 @@ Adam's variance, which the method keeps from falling below zero.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from functools import cached_property
 
 import numpy as np
@@ -23,9 +22,6 @@ from gossip_hvd.engine.seat import Seat
 from gossip_hvd.methods.contract import Arrival, Method, Slots, State
 from gossip_hvd.methods.over import Over
 from gossip_hvd.methods.plan import VARIANCE, Round, Stage
-
-PORTION = 1 << 15
-"""Elements that a method's own ``apply`` gets at once, so that its temporaries stay in cache."""
 
 
 def is_plain(method: Method) -> bool:
@@ -112,26 +108,13 @@ class Merging:
         else:
             arrived, passes = self._arrived(cell, sent), False
             with np.errstate(invalid="ignore"):  # the policy decides about what is not finite
-                self._apply(self._arrival(cell, sent, arrived), slots)
+                self._method.apply(self._state, self._arrival(cell, sent, arrived), slots)
         raises = policy_of(self._seat.nan_policy, cell.slot) == "raise"
         if raises and not (passes or finite(now)):
             raise refusal(self.about(cell), self._seat.node, sent, arrived)
         if cell.cell.width:
             self._narrow.bound(cell, now)
             self._narrow.learn(cell)
-
-    def _apply(self, arrival: Arrival, slots: Slots) -> None:
-        """Let the method mix a cell; the rules that all methods have cut it themselves."""
-        now, sent = slots[arrival.slot], arrival.sent
-        if now.size <= PORTION or is_plain(self._method):
-            self._method.apply(self._state, arrival, slots)
-            return
-        for start in range(0, now.size, PORTION):
-            part = slice(start, start + PORTION)
-            portion = {name: values[part] for name, values in slots.items()}
-            own = portion[arrival.slot] if sent is now else sent[part]
-            received = [values[part] for values in arrival.received]
-            self._method.apply(self._state, replace(arrival, sent=own, received=received), portion)
 
     def about(self, cell: SlotState) -> str:
         """Rank, node, round and segment, for errors."""

@@ -36,7 +36,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from gossip_hvd.buffer.mixing import Array, accumulator, minus
+from gossip_hvd.buffer.mixing import BLOCK, Array, accumulator, minus
 from gossip_hvd.methods.contract import Arrival, Method, Slots, State
 from gossip_hvd.methods.needs import Needs
 from gossip_hvd.methods.plan import WEIGHTS, Round, Stage, Transfer
@@ -102,14 +102,17 @@ class Ceca(Method):
             if arrival.slot == WEIGHTS:
                 slots[OTHERS][...] = 0
             return
-        x, e = slots[WEIGHTS], slots[OTHERS]
         meeting = Schedule(self.ports).peers(0, state.nodes, arrival.number)
-        wide = accumulator(x.dtype).type
+        wide = accumulator(slots[WEIGHTS].dtype).type
         b, b_hat = wide(meeting.x_weights[1]), wide(meeting.others_weights[1])
-        delta = minus(arrival.received[0], arrival.sent, wide)
-        if meeting.d:
-            x += (b * delta).astype(x.dtype)
-            e[...] = (1 - b_hat) * e + (b_hat - b) * delta
-        else:
-            x += (b * (delta + e)).astype(x.dtype)
-            e[...] = (1 - b) * e + (b_hat - b) * delta
+        # Block by block, so that temporary arrays stay in the cache.
+        for start in range(0, len(arrival.sent), BLOCK):
+            part = slice(start, start + BLOCK)
+            x, e = slots[WEIGHTS][part], slots[OTHERS][part]
+            delta = minus(arrival.received[0][part], arrival.sent[part], wide)
+            if meeting.d:
+                x += (b * delta).astype(x.dtype)
+                e[...] = (1 - b_hat) * e + (b_hat - b) * delta
+            else:
+                x += (b * (delta + e)).astype(x.dtype)
+                e[...] = (1 - b) * e + (b_hat - b) * delta
