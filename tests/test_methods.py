@@ -269,7 +269,7 @@ def test_the_blocks_of_ceca_change_no_bit(name: str, monkeypatch: pytest.MonkeyP
     row, task = ROWS[name], Quadratic.draw(2, 1.0)
 
     def trained(timing: str, block: int) -> bytes:
-        monkeypatch.setattr("gossip_hvd.methods.ceca.BLOCK", block)
+        monkeypatch.setattr("gossip_hvd.buffer.mixing.BLOCK", block)
         sim = simulation(row, 2, timing)
         for t in range(7):
             train(sim, row, task, t)

@@ -60,7 +60,7 @@ def combine(
         return
     elif sent is not now:
         scratch = np.empty(min(BLOCK, now.size), accumulator(now.dtype))
-        for part in _blocks(now.size):
+        for part in cache_blocks(now.size):
             change = scratch[: part.stop - part.start]
             difference(sent[part], [values[part] for values in received], weights, out=change)
             add(now[part], change, out=out[part])
@@ -100,7 +100,7 @@ def difference(
             loops.run("add_difference", [weight], out, values, sent, out)
         return
     scratch = np.empty((2, min(BLOCK, out.size)), out.dtype)
-    for part in _blocks(out.size):
+    for part in cache_blocks(out.size):
         total, (term, base) = out[part], scratch[:, : part.stop - part.start]
         own = _widen(sent[part], base)
         for i, (values, weight) in enumerate(zip(received, weights, strict=True)):
@@ -117,7 +117,7 @@ def add(now: Array, change: Array, out: Array) -> None:
         np.add(now, change, out=out)
         return
     scratch = np.empty(min(BLOCK, now.size), change.dtype)
-    for part in _blocks(now.size):
+    for part in cache_blocks(now.size):
         mine = _widen(now[part], scratch[: part.stop - part.start])
         out[part] = np.add(mine, change[part], out=mine)
 
@@ -138,7 +138,8 @@ def _subtract(theirs: Array, own: Array, out: Array) -> None:
     np.subtract(theirs, own, out=out)
 
 
-def _blocks(size: int) -> Iterator[slice]:
+def cache_blocks(size: int) -> Iterator[slice]:
+    """Slices that cover so many elements; arrays of their size stay in the cache."""
     return (slice(start, min(start + BLOCK, size)) for start in range(0, size, BLOCK))
 
 
@@ -149,7 +150,7 @@ def _combine_fresh(
     wide = accumulator(now.dtype)
     scratch = np.empty((3, min(BLOCK, now.size)), wide)
     rest = wide.type(1.0 - sum(weights))
-    for part in _blocks(now.size):
+    for part in cache_blocks(now.size):
         total, term, base = scratch[:, : part.stop - part.start]
         for i, (values, weight) in enumerate(zip(received, weights, strict=True)):
             target = term if i else total
@@ -175,7 +176,7 @@ def _combine_one(now: Array, received: Array, weight: float, out: Array) -> None
     """The common case, one peer and float32, with as few passes as possible."""
     rest, share = np.float32(1.0 - weight), np.float32(weight)
     scratch = np.empty(min(BLOCK, now.size), np.float32)
-    for part in _blocks(now.size):
+    for part in cache_blocks(now.size):
         mine, theirs, tmp = now[part], received[part], scratch[: part.stop - part.start]
         if weight == 0.5:
             np.add(mine, theirs, out=tmp)
@@ -194,7 +195,7 @@ def mean(values: Sequence[Array], out: Array) -> None:
         out: 1-D, same length; may be one of ``values``.
     """
     total = np.empty(min(BLOCK, out.size), np.float64)
-    for part in _blocks(out.size):
+    for part in cache_blocks(out.size):
         acc = total[: part.stop - part.start]
         acc[...] = values[0][part]
         for other in values[1:]:

@@ -36,7 +36,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from gossip_hvd.buffer.mixing import BLOCK, Array, accumulator, minus
+from gossip_hvd.buffer.mixing import Array, accumulator, cache_blocks, minus
 from gossip_hvd.methods.contract import Arrival, Method, Slots, State
 from gossip_hvd.methods.needs import Needs
 from gossip_hvd.methods.plan import WEIGHTS, Round, Stage, Transfer
@@ -105,9 +105,7 @@ class Ceca(Method):
         meeting = Schedule(self.ports).peers(0, state.nodes, arrival.number)
         wide = accumulator(slots[WEIGHTS].dtype).type
         b, b_hat = wide(meeting.x_weights[1]), wide(meeting.others_weights[1])
-        # Block by block, so that temporary arrays stay in the cache.
-        for start in range(0, len(arrival.sent), BLOCK):
-            part = slice(start, start + BLOCK)
+        for part in cache_blocks(len(arrival.sent)):
             x, e = slots[WEIGHTS][part], slots[OTHERS][part]
             delta = minus(arrival.received[0][part], arrival.sent[part], wide)
             if meeting.d:
