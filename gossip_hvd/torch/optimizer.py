@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterable, Iterator
+import itertools
+import warnings
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -12,20 +15,15 @@ import torch
 
 from gossip_hvd.adapter.options import choose, require_reducible
 from gossip_hvd.buffer.blocks import Segments
+from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method
 from gossip_hvd.torch.compiler import keep_compiler_out
 from gossip_hvd.torch.operations.process_sets import is_world
-from gossip_hvd.torch.training.arguments import (
-    ReductionOptions,
-    groups_of,
-    named_of,
-    refuse_ascent,
-    refuse_searches,
-    require_plain,
-)
 from gossip_hvd.torch.training.gossip import TorchGossip
 from gossip_hvd.torch.training.gradients import Named
+from gossip_hvd.torch.training.reducers import ReductionOptions
+from gossip_hvd.torch.training.wrapped import is_distributed
 
 
 def DistributedOptimizer(  # noqa: N802 - Horovod's name
@@ -97,24 +95,24 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     """
     current = session.current()
     keep_compiler_out()
-    require_plain(optimizer)
+    _require_plain(optimizer)
     # Horovod's arguments concern the node.
     world = is_world(process_set)
     require_reducible(horovod, op, gradient_predivide_factor, backward_passes_per_step, world=world)
     given_names = None if named_parameters is None else list(named_parameters)
-    named = named_of(optimizer, given_names)
+    named = _named_of(optimizer, given_names)
     reduction = ReductionOptions(
         compression,
         backward_passes_per_step,
         op,
         gradient_predivide_factor,
         sparse_as_dense,
-        groups_of(named, num_groups, groups),
+        _groups_of(named, num_groups, groups),
     )
     # Ours concern what happens between nodes; the method must suit the optimizer.
     chosen, engine, by_user = choose(method, options)
-    refuse_searches(optimizer, chosen, current.scope, len(current.cluster.nodes))
-    refuse_ascent(optimizer, chosen)
+    _refuse_searches(optimizer, chosen, current.scope, len(current.cluster.nodes))
+    _refuse_ascent(optimizer, chosen)
     if type(optimizer).__name__ != "SGD":
         current.notices.uneven(current.cluster, chosen.name)
     # The gossip attaches itself to the optimizer.
@@ -125,6 +123,113 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         )
     current.notices.begins(chosen.name, engine.timing, by_user)
     return optimizer
+
+
+def _require_plain(optimizer: torch.optim.Optimizer) -> None:
+    """Raise ConfigError for an optimizer whose steps cannot be followed, or are already."""
+    if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
+        raise ConfigError(
+            f"{type(optimizer).__name__} never calls torch.optim.Optimizer.__init__, so its steps "
+            "cannot be followed: it wraps another optimizer. Give that one to "
+            "DistributedOptimizer, and what it returns to "
+            f"{type(optimizer).__name__}."
+        )
+    if is_distributed(optimizer):
+        raise ConfigError("this optimizer is distributed already: wrap it once.")
+
+
+def _named_of(
+    optimizer: torch.optim.Optimizer, named_parameters: Sequence[Named] | None
+) -> list[Named]:
+    """A unique name for every parameter of the optimizer, in the model's order."""
+    own = [p for group in optimizer.param_groups for p in group["params"]]
+    if named_parameters is None:
+        return _once(
+            (f"allreduce.noname.{i}.{j}", p)
+            for i, group in enumerate(optimizer.param_groups)
+            for j, p in enumerate(group["params"])
+        )
+    named = list(named_parameters)
+    if any(not isinstance(entry, tuple) for entry in named):
+        raise ValueError(
+            "named_parameters should be a sequence of tuples (name, parameter), usually produced "
+            "by model.named_parameters()."
+        )
+    counts = Counter(name for name, _ in named)
+    duplicates = sorted(name for name, count in counts.items() if count > 1)
+    if duplicates:
+        raise ValueError(
+            "Parameter names in named_parameters must be unique. Found duplicates: "
+            f"{', '.join(duplicates)}"
+        )
+    ids = {id(p) for _, p in named}
+    if any(id(p) not in ids for p in own):
+        raise ValueError(
+            "named_parameters was specified, but one or more model parameters were not named."
+        )
+    mine = {id(p) for p in own}
+    return _once((name, p) for name, p in named if id(p) in mine)
+
+
+def _once(named: Iterable[Named]) -> list[Named]:
+    """Every parameter under its first name: tied ones may have several."""
+    first: dict[int, Named] = {}
+    for name, p in named:
+        first.setdefault(id(p), (name, p))
+    return list(first.values())
+
+
+def _groups_of(named: Sequence[Named], num_groups: int, groups: Any) -> tuple[tuple[str, ...], ...]:
+    """Horovod's groups as names; as there, without parameters that the optimizer does not have."""
+    if num_groups != 0:
+        replaced = "Parameter `num_groups` has been replaced by `groups`."
+        warnings.warn(replaced, DeprecationWarning, stacklevel=3)
+    if groups is None:
+        groups = num_groups
+    if isinstance(groups, int):
+        if groups < 0:
+            raise ValueError("groups should be a non-negative integer or a list of lists.")
+        names = [name for name, p in named if p.requires_grad]
+        cuts = [i * len(names) // groups for i in range(groups + 1)] if groups else []
+        return tuple(tuple(names[a:b]) for a, b in itertools.pairwise(cuts) if b > a)
+    groups = [list(group) for group in groups]  # ``parameters()`` can be read only once.
+    if not all(isinstance(p, torch.Tensor) for group in groups for p in group):
+        raise ValueError("groups must consist of torch.Tensor.")
+    names_by_id = {id(p): name for name, p in named}
+    own = (tuple(names_by_id[id(p)] for p in group if id(p) in names_by_id) for group in groups)
+    named_groups = tuple(group for group in own if group)
+    flat = [name for group in named_groups for name in group]
+    if len(flat) != len(set(flat)):
+        raise ValueError("A parameter can only appear once in groups.")
+    return named_groups
+
+
+def _refuse_searches(
+    optimizer: torch.optim.Optimizer, method: Method, scope: str, nodes: int
+) -> None:
+    """Raise for an optimizer that evaluates its closure as often as it likes in one step.
+
+    Each evaluation is a backward, so each owes a round, and nodes would not make equally many.
+    """
+    delegated = method.name == "allreduce" and scope == "world"
+    if isinstance(optimizer, torch.optim.LBFGS) and nodes > 1:
+        if delegated or method.name == "none":
+            return
+        raise ConfigError(
+            f"method {method.name!r} with LBFGS, which evaluates its closure several times in one "
+            "step: nodes would not make equally many evaluations, and their rounds would not "
+            "meet. It works with one node, with method='none', and with method='allreduce' in "
+            "init(horovod_scope='world'), which is Horovod's own."
+        )
+
+
+def _refuse_ascent(optimizer: torch.optim.Optimizer, method: Method) -> None:
+    """Raise ConfigError if the optimizer maximizes and the method expects that it minimizes."""
+    if method.early_rate and any(group.get("maximize") for group in optimizer.param_groups):
+        raise ConfigError(
+            f"method {method.name!r} computes with the step x − γ g, and an optimizer with "
+            "maximize=True takes x + γ g: minimize the negative loss, or use another method."
+        )
 
 
 @contextmanager

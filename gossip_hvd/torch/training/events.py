@@ -16,11 +16,10 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.deadlock import RETRAINING
 from gossip_hvd.job.session import current
 from gossip_hvd.torch.training import mistakes
-from gossip_hvd.torch.training.arguments import ReductionOptions
 from gossip_hvd.torch.training.gradients import Named
 from gossip_hvd.torch.training.parameters import TrainedParameters
 from gossip_hvd.torch.training.projections import Projections
-from gossip_hvd.torch.training.reducers import NodeLoss, Reducers
+from gossip_hvd.torch.training.reducers import NodeLoss, Reducers, ReductionOptions
 from gossip_hvd.torch.training.reduction import NodeReduction
 from gossip_hvd.torch.training.shadows import LATER, SKIPPED, STEPPED, UNUSED, Shadows
 from gossip_hvd.torch.training.steps import Closure, StepHooks

@@ -20,10 +20,11 @@ from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods import Method
-from gossip_hvd.torch.training.arguments import ReductionOptions, compared, require_own_cards
 from gossip_hvd.torch.training.events import Training
 from gossip_hvd.torch.training.gradients import Named
 from gossip_hvd.torch.training.masks import Owners, require_equal_masks
+from gossip_hvd.torch.training.parameters import compared, require_own_cards
+from gossip_hvd.torch.training.reducers import ReductionOptions
 from gossip_hvd.torch.training.weight_copies import WeightCopies
 from gossip_hvd.torch.training.wrapped import WrappedOptimizer
 
@@ -80,7 +81,8 @@ class TorchGossip(Trained):
             "method": method,
             "engine options": options,
             "optimizer": kind,
-            **compared(named, reduction, segments),
+            "reduction": reduction,
+            **compared(named, segments),
             "weight_copies": copies.keys,
         }
         run_all_owed()

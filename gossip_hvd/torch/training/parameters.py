@@ -1,10 +1,11 @@
-"""Which parameters an optimizer trains now, and whether the program has loaded other weights."""
+"""Which parameters an optimizer trains now, on all ranks alike, and whether others were loaded."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
+import horovod.torch as horovod
 import torch
 
 from gossip_hvd.adapter.model import Model
@@ -20,7 +21,9 @@ from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.deadlock import RETRAINING
 from gossip_hvd.job.agreement import require_agreement
+from gossip_hvd.job.context import Session
 from gossip_hvd.methods.allreduce import ALLREDUCES
+from gossip_hvd.torch.training import cuda
 from gossip_hvd.torch.training.card import memory_for
 from gossip_hvd.torch.training.gradients import Named
 from gossip_hvd.torch.training.memory import COMPLEX, NAMES, History, field_of, require_apart
@@ -180,6 +183,59 @@ class TrainedParameters:
 
     def _poll(self, _: torch.Tensor) -> None:
         self._model.engine.poll()
+
+
+def compared(named: Sequence[Named], segments: Segments) -> dict[str, object]:
+    """Facts of the parameters by name, each of which must have the same text on every rank."""
+    facts: dict[str, object] = {
+        "segments": segments if not callable(segments) else "a function",
+        "the number of parameters": len(named),
+        "the devices of parameters": _devices(p for _, p in named),
+    }
+    for name, p in named:
+        facts[f"parameter {name!r}"] = f"{tuple(p.shape)} {p.dtype} grad={p.requires_grad}"
+    # What is matched by place (an optimizer's state, bundles, the address space) needs it.
+    return facts | {f"the name of parameter {i}": name for i, (name, _) in enumerate(named)}
+
+
+def _devices(parameters: Iterable[torch.Tensor]) -> str:
+    """How parameters are spread, whatever a rank's devices are called: ``"0 0 1"`` over two."""
+    seen: dict[torch.device, int] = {}
+    places = [seen.setdefault(p.device, len(seen)) for p in parameters]
+    return " ".join(map(str, places)) if len(seen) > 1 else "one"
+
+
+def require_own_cards(current: Session, parameters: Iterable[torch.Tensor], *, world: bool) -> None:
+    """Compare the cards of the ranks whose gradients Horovod averages; all ranks must call.
+
+    NCCL takes a card once, or hangs.
+
+    Args:
+        current: the running session.
+        parameters: of this rank.
+        world: whether it averages those of all ranks, and not those of each node.
+
+    Raises:
+        ConfigError: on every rank; names two ranks and their card.
+    """
+    if not world and max(current.cluster.node_sizes) == 1:
+        return
+    devices = dict.fromkeys(parameter.device for parameter in parameters)
+    mine = "\n".join(map(cuda.name_of, devices)) if horovod.nccl_built() else ""
+    what = "comparing the GPUs of DistributedOptimizer"
+    every = current.with_same_ranks(lambda ranks: ranks.allgather(mine.encode(), what))
+    for ranks in (tuple(range(len(every))),) if world else current.cluster.nodes:
+        users: dict[tuple[int, str], int] = {}
+        for rank in ranks:
+            # A model on several cards is averaged card by card.
+            for place, card in enumerate(every[rank].decode().splitlines()):
+                if card and (other := users.setdefault((place, card), rank)) != rank:
+                    raise ConfigError(
+                        f"DistributedOptimizer: ranks {other} and {rank} average their gradients "
+                        f"with NCCL, which refuses two ranks on one GPU, and both use {card}. Call "
+                        "torch.cuda.set_device(hvd.local_rank()) before the model is made. To "
+                        'share a GPU, call hvd.init(node_size=1, horovod_scope="node").'
+                    )
 
 
 def _first_values(tensor: torch.Tensor) -> torch.Tensor:

@@ -1,8 +1,9 @@
-"""The ranks that average their gradients together, and the mean of the losses that they report."""
+"""Which ranks average their gradients and how, and the mean of the losses that they report."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import horovod.torch as horovod
@@ -11,6 +12,24 @@ import torch
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.failures.waits import Calls, Facts
 from gossip_hvd.torch.operations.handles import watched
+
+
+@dataclass(frozen=True)
+class ReductionOptions:
+    """Horovod's own arguments, with Horovod's meaning, inside the node."""
+
+    compression: Any = horovod.Compression.none
+    backward_passes_per_step: int = 1
+    op: Any = horovod.Average
+    gradient_predivide_factor: float = 1.0
+    sparse_as_dense: bool = False
+    groups: tuple[tuple[str, ...], ...] = ()
+
+    @property
+    def arithmetic(self) -> dict[str, Any]:
+        """What Horovod's ``allreduce`` is to compute, as its arguments."""
+        factor = self.gradient_predivide_factor if self.op == horovod.Average else 1.0
+        return {"op": self.op, "prescale_factor": 1.0 / factor, "postscale_factor": factor}
 
 
 class Reducers:

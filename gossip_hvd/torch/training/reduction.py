@@ -16,7 +16,6 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.torch.operations.handles import countable, watched
 from gossip_hvd.torch.training import cuda, sparse
-from gossip_hvd.torch.training.arguments import ReductionOptions
 from gossip_hvd.torch.training.gradients import (
     AveragedGradients,
     Bundle,
@@ -27,7 +26,7 @@ from gossip_hvd.torch.training.gradients import (
     gradients_of,
 )
 from gossip_hvd.torch.training.outermost import at_end_of_backward
-from gossip_hvd.torch.training.reducers import Reducers
+from gossip_hvd.torch.training.reducers import Reducers, ReductionOptions
 from gossip_hvd.torch.training.wrapped import weakly
 
 NATIVE = {torch.float16, torch.float32, torch.float64}
@@ -101,15 +100,13 @@ class NodeReduction:
 
     def hook_new(self) -> None:
         """Hook parameters that want gradients and have no hook yet; cheap to call often."""
-        for parameter in self._unhooked:
-            if parameter.requires_grad:
-                if self._process_set is not None and not self.options.sparse_as_dense:
-                    self._unknown.add(id(parameter))
-                hook = parameter.register_post_accumulate_grad_hook(weakly(self._on_gradient))  # type: ignore[no-untyped-call]
-                self.hooked[id(parameter)] = hook
-                if self._scale != 1.0:
-                    weighing = Weighing(parameter, self._scale, self._averaged.weighed)
-                    self.weighing[id(parameter)] = weighing
+        new = {id(p): p for p in self._unhooked if p.requires_grad}
+        if self._process_set is not None and not self.options.sparse_as_dense:
+            self._unknown.update(new)
+        for key, p in new.items():
+            self.hooked[key] = p.register_post_accumulate_grad_hook(weakly(self._on_gradient))  # type: ignore[no-untyped-call]
+            if self._scale != 1.0:
+                self.weighing[key] = Weighing(p, self._scale, self._averaged.weighed)
         self._unhooked = [p for p in self._unhooked if id(p) not in self.hooked]
 
     def drop(self, ids: set[int]) -> None:
