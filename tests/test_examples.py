@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from launch import launch, with_packages
+from repeats import SOAK
 
 pytestmark = pytest.mark.slow
 
@@ -46,7 +47,7 @@ def test_an_example_trains_and_prints_its_results(
     example: str, measure: str, further: tuple[str, ...], ranks: int, tmp_path: Path
 ) -> None:
     file = tmp_path / "results.json"
-    seeds = (3, 4) if ranks == 1 else (3,)
+    seeds = (3, 4) if SOAK or ranks == 1 else (3,)
     options = ["--node-size", "1", "--epochs", "1", "--seed", *map(str, seeds), "--json", f"{file}"]
     output = run(ranks, example, *options, *further)
 

@@ -286,6 +286,8 @@ class Method:
     def apply(self, state: State, arrival: Arrival, slots: Slots) -> None:
         """Mix one cell that has arrived; change nothing but ``slots``.
 
+        Compute value by value: where cells end depends on the ranks and on ``chunk_bytes``.
+
         If this node sent a cell as a copy (late, rounded, or a ``message``) and receives nothing
         for it, the call has an empty ``arrival.received``: some methods must know what was sent.
 

@@ -12,7 +12,7 @@ import torch
 from academic import assert_as_academic, assert_nodes_equal, batch, mlp, plain, sgd, vector
 from rank import Rank
 from ranks import ALL, BOTH_SCOPES, PAIRS, UNEVEN, Job, on_ranks
-from repeats import half, in_turn, soak_only
+from repeats import SOAK, half, in_turn, soak_only
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.buffer.residues import WIDTHS
@@ -68,7 +68,7 @@ def test_mixing_keeps_the_mean_and_contracts(me: Rank) -> None:
         leaders = [ranks[0] for ranks in me.nodes]
         before = torch.stack(me.gather(vector(model)))[leaders]
         start = optimizer.gossip.consensus_distance()
-        for step in range(20 if len(me.nodes) > 2 else 10):
+        for step in range(20 if SOAK or len(me.nodes) > 2 else 10):
             plain(model, optimizer, *batch(me.rank, step, torch.float64, 5, 3))
         optimizer.gossip.drain()
         after = torch.stack(me.gather(vector(model)))[leaders]
