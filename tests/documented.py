@@ -66,14 +66,14 @@ GOSSIP = (
 
 METHODS = {
     "torch": {
-        "gossip_hvd.torch.training.gossip.TorchGossip": GOSSIP,
+        "gossip_hvd.torch.training.torch_front.TorchGossip": GOSSIP,
         "gossip_hvd.observe.observation.Observation": ("log", "values", "reset", "close"),
         "gossip_hvd.simulate.Simulation": ("fill", "train", "step", "drain", "values"),
         "gossip_hvd.simulation.vector.VectorSimulation": (
             *("average", "disagreement", "drain", "mean", "step", "train", "values"),
         ),
     },
-    "tensorflow": {"gossip_hvd.adapter.variables_gossip.VariablesGossip": GOSSIP},
+    "tensorflow": {"gossip_hvd.adapter.variables_front.VariablesGossip": GOSSIP},
     "keras": {},
 }
 """Public methods of some classes. Methods that a class does not have are ignored."""

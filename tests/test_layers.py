@@ -231,7 +231,7 @@ def test_names_that_the_package_lacks_are_explained() -> None:
         gossip_hvd.nothing  # noqa: B018
 
 
-@pytest.mark.parametrize("module", ["simulate", "job.session", "transport.mpi", "adapter.gossip"])
+@pytest.mark.parametrize("module", ["simulate", "job.session", "transport.mpi", "adapter.front"])
 def test_the_core_loads_no_framework_and_starts_no_mpi(module: str) -> None:
     loaded = loaded_by(f"import gossip_hvd.{module}")
     assert "numpy" in loaded

@@ -23,9 +23,9 @@ from gossip_hvd.simulate import VectorSimulation
 from gossip_hvd.simulation.clock import Clock
 from gossip_hvd.simulation.optimizers import SGD
 from gossip_hvd.simulation.problems import fashion
-from gossip_hvd.simulation.problems.contract import Problem, layout_for, tensors
 from gossip_hvd.simulation.problems.library import library_samples
 from gossip_hvd.simulation.problems.perceptron import Perceptron
+from gossip_hvd.simulation.problems.problem import Problem, layout_for, tensors
 from gossip_hvd.simulation.problems.quadratic import Quadratic
 from gossip_hvd.simulation.problems.samples import Shards
 from gossip_hvd.simulation.problems.teacher import teacher_samples

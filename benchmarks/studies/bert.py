@@ -19,7 +19,7 @@ from gossip_hvd.commands.simulate import DECAYS, add_arguments
 from gossip_hvd.methods import method_of
 from gossip_hvd.methods.recipes import RECIPES, Recipe
 from gossip_hvd.simulation.optimizers import Adam
-from gossip_hvd.simulation.problems.contract import layout_for
+from gossip_hvd.simulation.problems.problem import layout_for
 from gossip_hvd.simulation.problems.samples import Samples, Shards
 from gossip_hvd.simulation.study import SimulatedTraining
 from gossip_hvd.simulation.vector import VectorSimulation

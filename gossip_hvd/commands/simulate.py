@@ -34,7 +34,7 @@ from gossip_hvd.settings import refuse_unknown, setting
 from gossip_hvd.simulation.clock import Clock
 from gossip_hvd.simulation.curves import plot, require_matplotlib, write_csv, write_json
 from gossip_hvd.simulation.optimizers import OPTIMIZERS
-from gossip_hvd.simulation.problems.contract import layout_for
+from gossip_hvd.simulation.problems.problem import layout_for
 from gossip_hvd.simulation.study import Point, SimulatedTraining
 from gossip_hvd.simulation.vector import VectorSimulation
 from gossip_hvd.topology.nodes import Cluster

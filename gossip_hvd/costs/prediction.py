@@ -11,9 +11,9 @@ import numpy as np
 
 from gossip_hvd.costs.agreement import Agreement, agreement
 from gossip_hvd.costs.cards import on_card, with_copies
+from gossip_hvd.costs.footprint import memory
 from gossip_hvd.costs.job import Job
 from gossip_hvd.costs.loads import Load, load_of
-from gossip_hvd.costs.memory import memory
 from gossip_hvd.costs.pace import Beat, Times, pace
 from gossip_hvd.costs.rounds import Course
 from gossip_hvd.costs.speeds import Speeds, exchange_seconds, merge_seconds, transfer_seconds

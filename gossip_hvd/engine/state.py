@@ -86,7 +86,7 @@ def plain_state(engine: Engine) -> dict[str, Any]:
 
     Call it where no round is owed.
     """
-    assert not engine.owed, "pay first: peers wait for a round"
+    assert not engine.owed, "run the owed rounds first: peers wait for a round"
     seat, values, posted = engine.seat, engine.seat.values, engine.posted
     return {
         "version": VERSION,

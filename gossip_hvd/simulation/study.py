@@ -11,7 +11,7 @@ import numpy as np
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.simulation.optimizers import Optimizer
-from gossip_hvd.simulation.problems.contract import Problem, Score, tensors
+from gossip_hvd.simulation.problems.problem import Problem, Score, tensors
 from gossip_hvd.simulation.vector import VectorSimulation
 
 REPLICAS = 4

@@ -21,7 +21,7 @@ from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.tensorflow.averaging import average_gradients, average_number
-from gossip_hvd.tensorflow.memory import TensorFlowMemory, field_of, native
+from gossip_hvd.tensorflow.variable_memory import TensorFlowMemory, field_of, native
 
 
 class TensorFlow:

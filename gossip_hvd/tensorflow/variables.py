@@ -13,7 +13,7 @@ import numpy as np
 from gossip_hvd.adapter import same_variables as compared
 from gossip_hvd.adapter.registry import everywhere, running
 from gossip_hvd.adapter.variables import trainings
-from gossip_hvd.adapter.variables_gossip import VariablesGossip, front_of
+from gossip_hvd.adapter.variables_front import VariablesGossip, front_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 

@@ -28,6 +28,6 @@ from gossip_hvd.torch.operations.process_sets import node_process_set as node_pr
 from gossip_hvd.torch.optimizer import DistributedOptimizer as DistributedOptimizer
 from gossip_hvd.torch.recalibration import recalibrate_batch_norm as recalibrate_batch_norm
 from gossip_hvd.torch.sync_batch_norm import SyncBatchNorm as SyncBatchNorm
-from gossip_hvd.torch.training.gossip import TorchGossip as TorchGossip
+from gossip_hvd.torch.training.torch_front import TorchGossip as TorchGossip
 
 exports.publish(globals(), "compression", "elastic", "mpi_ops")

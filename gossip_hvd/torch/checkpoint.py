@@ -31,7 +31,7 @@ from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.torch.operations.values import KINDS
 from gossip_hvd.torch.saved import FORMAT, from_saved
-from gossip_hvd.torch.training.gossip import TorchGossip
+from gossip_hvd.torch.training.torch_front import TorchGossip
 
 log = logging.getLogger("gossip_hvd")
 

@@ -13,8 +13,8 @@ from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.torch.operations.handles import countable
-from gossip_hvd.torch.training.memory import TorchMemory, field_of
 from gossip_hvd.torch.training.reduction import NATIVE
+from gossip_hvd.torch.training.tensor_memory import TorchMemory, field_of
 
 
 class KerasMemory(TorchMemory):

@@ -13,8 +13,12 @@ from gossip_hvd.adapter.registry import everywhere
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import Gatherer, require_agreement
 from gossip_hvd.torch.operations.handles import begin, synchronize
+from gossip_hvd.torch.operations.optimizer_state import (
+    broadcast_bytes,
+    broadcast_state,
+    broadcast_tensors,
+)
 from gossip_hvd.torch.operations.process_sets import ProcessSet, global_process_set
-from gossip_hvd.torch.operations.state import broadcast_bytes, broadcast_state, broadcast_tensors
 from gossip_hvd.torch.training.events import Training
 
 T = TypeVar("T")

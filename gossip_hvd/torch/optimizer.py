@@ -20,9 +20,9 @@ from gossip_hvd.job import session
 from gossip_hvd.methods import Method
 from gossip_hvd.torch.compiler import keep_compiler_out
 from gossip_hvd.torch.operations.process_sets import is_world
-from gossip_hvd.torch.training.gossip import TorchGossip
 from gossip_hvd.torch.training.gradients import Named
 from gossip_hvd.torch.training.reducers import ReductionOptions
+from gossip_hvd.torch.training.torch_front import TorchGossip
 from gossip_hvd.torch.training.wrapped import is_distributed
 
 

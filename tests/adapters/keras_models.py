@@ -15,7 +15,7 @@ from ranks import Job
 from repeats import soak_only
 
 import gossip_hvd.keras as hvd
-from gossip_hvd.tensorflow.keras.callbacks.contract import built
+from gossip_hvd.tensorflow.keras.callbacks.base import built
 
 FEATURES, CLASSES = 6, 3
 LAYERS = keras.layers

@@ -32,7 +32,7 @@ from rank import Rank
 from ranks import Job, on_ranks
 
 import gossip_hvd.keras as hvd
-from gossip_hvd.adapter.variables_gossip import training_of
+from gossip_hvd.adapter.variables_front import training_of
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.tensorflow.keras import distributed
 from gossip_hvd.tensorflow.keras.names import blocks_of

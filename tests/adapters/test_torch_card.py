@@ -28,7 +28,7 @@ from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.torch.training.card import CardMemory, memory_for
-from gossip_hvd.torch.training.memory import field_of
+from gossip_hvd.torch.training.tensor_memory import field_of
 
 SIZES = (3, 16, 0, 17_000, 5)
 CPU = torch.device("cpu")

@@ -8,8 +8,8 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from gossip_hvd.simulation.optimizers import AdamW  # noqa: E402
-from gossip_hvd.simulation.problems.contract import Weights  # noqa: E402
 from gossip_hvd.simulation.problems.perceptron import Perceptron  # noqa: E402
+from gossip_hvd.simulation.problems.problem import Weights  # noqa: E402
 from gossip_hvd.simulation.problems.samples import Shards  # noqa: E402
 from gossip_hvd.simulation.problems.teacher import teacher_samples  # noqa: E402
 from gossip_hvd.torch.problems.convolutional import convolutional  # noqa: E402

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.simulation.problems.contract import Score, Weights
+from gossip_hvd.simulation.problems.problem import Score, Weights
 
 PARTS = 4
 """Tensors of the model, each a block that may have a peer of its own."""

@@ -8,7 +8,7 @@ from itertools import pairwise
 import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.simulation.problems.contract import Score, Weights
+from gossip_hvd.simulation.problems.problem import Score, Weights
 from gossip_hvd.simulation.problems.samples import Samples, Shards
 
 TESTED = 2048

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.simulation.problems.contract import Score, Weights
+from gossip_hvd.simulation.problems.problem import Score, Weights
 
 PARTS = 8
 """The vector is cut into so many tensors, each a block of the model."""

@@ -17,7 +17,7 @@ import keras
 from gossip_hvd.adapter.constraints import constrain
 from gossip_hvd.adapter.framework import DENSE
 from gossip_hvd.adapter.variables import VariablesTraining, Wrapping
-from gossip_hvd.adapter.variables_gossip import VariablesGossip, front_of, training_of
+from gossip_hvd.adapter.variables_front import VariablesGossip, front_of, training_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods.plan import WEIGHTS

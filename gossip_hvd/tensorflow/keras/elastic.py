@@ -21,7 +21,7 @@ from gossip_hvd.checkpoint.serializer import StateSerializer
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.ranks import rank
 from gossip_hvd.tensorflow.functions import broadcast_object
-from gossip_hvd.tensorflow.keras.callbacks.contract import Callback, use_loaded_statistics
+from gossip_hvd.tensorflow.keras.callbacks.base import Callback, use_loaded_statistics
 from gossip_hvd.tensorflow.keras.distributed import Distributed
 from gossip_hvd.tensorflow.keras.nesting import variables_of
 from gossip_hvd.tensorflow.keras.saved import FORMAT

@@ -12,7 +12,7 @@ import keras
 
 from gossip_hvd.adapter.options import choose
 from gossip_hvd.adapter.variables import Wrapping
-from gossip_hvd.adapter.variables_gossip import training_of
+from gossip_hvd.adapter.variables_front import training_of
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session

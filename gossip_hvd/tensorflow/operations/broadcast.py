@@ -11,7 +11,6 @@ import tensorflow as tf
 
 from gossip_hvd.job import ranks
 from gossip_hvd.tensorflow import variables as eager
-from gossip_hvd.tensorflow.memory import native
 from gossip_hvd.tensorflow.operations.counting import reducible
 from gossip_hvd.tensorflow.operations.dense import reduce_dense
 from gossip_hvd.tensorflow.operations.members import as_tensor, horovod_answers, horovod_arguments
@@ -22,6 +21,7 @@ from gossip_hvd.tensorflow.operations.tensors import (
     with_shapes,
 )
 from gossip_hvd.tensorflow.operations.world import world_operation
+from gossip_hvd.tensorflow.variable_memory import native
 
 
 def broadcast(

@@ -7,7 +7,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from gossip_hvd.tensorflow.memory import native
+from gossip_hvd.tensorflow.variable_memory import native
 
 
 def tensor_of(value: Any) -> Any:

@@ -11,7 +11,7 @@ from torch.func import functional_call
 from torch.nn.functional import cross_entropy
 
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.simulation.problems.contract import Score, Weights
+from gossip_hvd.simulation.problems.problem import Score, Weights
 from gossip_hvd.simulation.problems.samples import Samples, Shards
 
 TESTED = 512

@@ -22,7 +22,7 @@ from gossip_hvd.methods import Method
 from gossip_hvd.torch.operations.tensors import tensor_of
 from gossip_hvd.torch.training import cuda
 from gossip_hvd.torch.training.cuda import Call, Streams
-from gossip_hvd.torch.training.memory import History, TorchMemory, flat
+from gossip_hvd.torch.training.tensor_memory import History, TorchMemory, flat
 
 Parts = list[tuple[slice, torch.Tensor]]
 """What each tensor has in a range of addresses, and which elements of the range these are."""

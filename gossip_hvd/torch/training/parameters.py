@@ -26,7 +26,7 @@ from gossip_hvd.methods.allreduce import ALLREDUCES
 from gossip_hvd.torch.training import cuda
 from gossip_hvd.torch.training.card import memory_for
 from gossip_hvd.torch.training.gradients import Named
-from gossip_hvd.torch.training.memory import COMPLEX, NAMES, History, field_of, require_apart
+from gossip_hvd.torch.training.tensor_memory import COMPLEX, NAMES, History, field_of, require_apart
 from gossip_hvd.torch.training.weight_copies import MemoryWithCopies, WeightCopies, with_copies
 from gossip_hvd.torch.training.wrapped import weakly
 

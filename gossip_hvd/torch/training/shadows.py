@@ -19,8 +19,8 @@ import torch
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.methods.plan import MOMENTUM, VARIANCE
 from gossip_hvd.torch.operations.handles import begin
+from gossip_hvd.torch.operations.optimizer_state import broadcast_state
 from gossip_hvd.torch.operations.process_sets import node_process_set
-from gossip_hvd.torch.operations.state import broadcast_state
 from gossip_hvd.torch.training.parameters import TrainedParameters
 from gossip_hvd.torch.training.wrapped import WrappedOptimizer
 

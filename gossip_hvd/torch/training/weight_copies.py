@@ -14,8 +14,8 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import WEIGHTS
-from gossip_hvd.torch.training.memory import History, TorchMemory, field_of
 from gossip_hvd.torch.training.rehearsal import Toy, copies_to_mix
+from gossip_hvd.torch.training.tensor_memory import History, TorchMemory, field_of
 from gossip_hvd.torch.training.wrapped import WrappedOptimizer
 
 log = logging.getLogger("gossip_hvd")

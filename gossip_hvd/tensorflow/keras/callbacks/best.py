@@ -8,7 +8,7 @@ import keras
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.tensorflow.keras.callbacks.contract import keep_outside_xla
+from gossip_hvd.tensorflow.keras.callbacks.base import keep_outside_xla
 
 
 class BestModelCheckpoint(keras.callbacks.ModelCheckpoint):  # type: ignore[misc]

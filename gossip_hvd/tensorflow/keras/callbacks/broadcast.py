@@ -10,7 +10,7 @@ import keras
 
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import digest
-from gossip_hvd.tensorflow.keras.callbacks.contract import (
+from gossip_hvd.tensorflow.keras.callbacks.base import (
     Callback,
     built,
     optimizers_of,

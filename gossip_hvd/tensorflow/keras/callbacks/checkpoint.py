@@ -23,7 +23,7 @@ from gossip_hvd.checkpoint.merge import Merge
 from gossip_hvd.checkpoint.together import load_newest, with_all_ranks
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.tensorflow.keras.callbacks.contract import (
+from gossip_hvd.tensorflow.keras.callbacks.base import (
     Callback,
     built,
     gossip_of,

@@ -6,7 +6,7 @@ from typing import Any
 
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import require_agreement
-from gossip_hvd.tensorflow.keras.callbacks.contract import Callback
+from gossip_hvd.tensorflow.keras.callbacks.base import Callback
 
 
 class MetricAverageCallback(Callback):

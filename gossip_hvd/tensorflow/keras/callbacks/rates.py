@@ -16,7 +16,7 @@ from typing import Any
 import keras
 
 from gossip_hvd.job import session
-from gossip_hvd.tensorflow.keras.callbacks.contract import Callback
+from gossip_hvd.tensorflow.keras.callbacks.base import Callback
 
 
 class LearningRateScheduleCallback(Callback):

@@ -11,11 +11,11 @@ import numpy as np
 import torch
 from torch.utils.hooks import RemovableHandle
 
-from gossip_hvd.adapter.gossip import Gossip
+from gossip_hvd.adapter.front import Gossip
 from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.old_members import forward
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.registry import run_all_owed
-from gossip_hvd.adapter.rounds import forward
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Session

@@ -6,11 +6,11 @@ from typing import Any, Literal
 
 import numpy as np
 
-from gossip_hvd.adapter.variables_gossip import training_of
+from gossip_hvd.adapter.variables_front import training_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.observe.model import period_of
-from gossip_hvd.tensorflow.keras.callbacks.contract import Callback, gossip_of
+from gossip_hvd.tensorflow.keras.callbacks.base import Callback, gossip_of
 from gossip_hvd.tensorflow.variables import average_variables
 
 

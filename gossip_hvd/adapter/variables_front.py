@@ -6,9 +6,9 @@ import weakref
 from collections.abc import Mapping
 from typing import Any
 
-from gossip_hvd.adapter.gossip import Gossip
+from gossip_hvd.adapter.front import Gossip
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.rounds import forward
+from gossip_hvd.adapter.old_members import forward
 from gossip_hvd.adapter.variables import VariablesTraining
 
 _fronts: weakref.WeakValueDictionary[int, VariablesGossip] = weakref.WeakValueDictionary()
