@@ -189,11 +189,29 @@ STEP: tuple[Event, ...] = ("reduced", "before_step", "after_step")
     ],
 )
 def test_orders(method: Method, staleness: int, events: Any, orders: list[str]) -> None:
-    assert follow(Calendar.of(method, staleness), *events)[1] == orders
+    assert follow(Calendar.of(method, "awc", staleness), *events)[1] == orders
+
+
+@pytest.mark.parametrize(
+    ("method", "timing", "staleness", "late", "merged"),
+    [
+        (Crossover(), "atc", 0, False, [0, 1, 2]),
+        (Crossover(), "awc", 0, True, [0, 1, 2]),
+        (Crossover(), "awc", 2, True, [0]),
+        (SGP(), "awc", 2, True, [0, 1, 2]),  # It needs the result of a round to send the next.
+        (Schedule({0: "crossover", 3: "allreduce"}), "awc", 0, False, [0, 1, 2]),
+    ],
+)
+def test_what_is_merged_before_round_3_and_whether_it_flies_late(
+    method: Method, timing: str, staleness: int, late: bool, merged: list[int]
+) -> None:
+    calendar = Calendar.of(method, timing, staleness).at(3)
+    assert calendar.flies_late(method.plan(method.start(2, 1, 0), 3, 0)) == late
+    assert list(filter(calendar.must_merge, range(3))) == merged
 
 
 def test_a_node_that_is_behind_skips_rounds_up_to_the_mean_of_new_nodes() -> None:
-    behind, _ = follow(Calendar.of(Crossover(), 0), *STEP, "reduced")
+    behind, _ = follow(Calendar.of(Crossover(), "atc", 0), *STEP, "reduced")
     now, orders = follow(behind.among(3, together=False), "after_step", *STEP, *STEP, *STEP)
     assert orders == [
         "skip 1",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import chain, combinations
 
 import losses
@@ -147,7 +146,7 @@ def test_the_check_fails_without_the_exact_means(monkeypatch: pytest.MonkeyPatch
     """Tests the check itself: without these means, the weights of the ranks differ."""
 
     def skip_the_mean(engine: losses_training.LastingEngine) -> losses_training.Steps:
-        engine.calendar = replace(engine.calendar, level=True)
+        engine.calendar = engine.calendar.levelled()
         yield from ()
 
     monkeypatch.setattr(losses_training.RecordingEngine, "_level", skip_the_mean)

@@ -194,6 +194,10 @@ class Model:
         """The optimizer has stepped: the rounds that are due run now."""
         self.run(self.engine.after_step())
 
+    def replaced(self) -> None:
+        """The program has set other weights: exchanges under way are not merged."""
+        self.engine.replaced()
+
     def count_step(self) -> None:
         """Count a whole step, also a skipped one as other nodes do; a SIGTERM ends the job here."""
         self.session.terminator.stepped()

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
 from gossip_hvd.methods.contract import Method
+from gossip_hvd.methods.plan import Round
 
 Event = Literal["reduced", "before_step", "after_step", "replaced"]
 """What may happen; ``Calendar.orders`` explains each."""
@@ -50,6 +51,7 @@ class Calendar:
 
     Attributes:
         method: says before which rounds it begins, and which rounds the local step needs.
+        timing: ``"atc"``: a step waits for its round; ``"awc"``: it travels during the next one.
         beside: how many older exchanges may be under way when a round is posted.
         credit: how many rounds may be owed when a step is over.
         posted: rounds so far; the next one has this number.
@@ -61,6 +63,7 @@ class Calendar:
     """
 
     method: Method
+    timing: str = "atc"
     beside: int = 0
     credit: int = 0
     posted: int = 0
@@ -71,10 +74,10 @@ class Calendar:
     level: bool = True
 
     @classmethod
-    def of(cls, method: Method, staleness: int) -> Calendar:
+    def of(cls, method: Method, timing: str, staleness: int) -> Calendar:
         """The first day: a method whose rounds need no results sends the next one meanwhile."""
         beside = staleness if method.linear else 0
-        return cls(method, beside, staleness - beside)
+        return cls(method, timing, beside, staleness - beside)
 
     @property
     def reductions(self) -> int:
@@ -85,6 +88,14 @@ class Calendar:
     def overdue(self) -> bool:
         """Whether a round can wait no longer: between two steps, the last one was skipped."""
         return self.owed > self.credit
+
+    def flies_late(self, plan: Round) -> bool:
+        """Whether a round travels during the next step; else it merges now, after older ones."""
+        return self.timing == "awc" and self.method.overlaps(plan)
+
+    def must_merge(self, number: int) -> bool:
+        """Whether this round is too old to stay under way when the next one is posted."""
+        return number < self.posted - self.beside
 
     def orders(self, event: Event) -> Iterator[Order]:
         """What follows from an event; a step has the first three, in this order.
@@ -148,10 +159,22 @@ class Calendar:
             case "before_step":
                 return replace(self, stepping=order.number)
             case "end_step":
-                return replace(self, stepping=None)
+                return self.between_steps()
             case "level":
-                return replace(self.done(Order("skip", order.number)), level=True, stepping=None)
+                return self.done(Order("skip", order.number)).levelled()
         return self
+
+    def between_steps(self) -> Calendar:
+        """The calendar after a step, also one that has failed."""
+        return replace(self, stepping=None)
+
+    def levelled(self) -> Calendar:
+        """The calendar after all nodes have taken the mean of their weights."""
+        return replace(self.between_steps(), level=True)
+
+    def timed(self, timing: str) -> Calendar:
+        """The calendar with another timing; nothing may be under way."""
+        return replace(self, timing=timing)
 
     def at(self, number: int, *, begun: bool = False) -> Calendar:
         """The calendar of a run that goes on with this round."""

@@ -55,7 +55,8 @@ class ChoosingEngine(Engine):
     def use(self, chosen: Choice | None) -> None:
         """Go on with this choice, or measure anew; all ranks must call, with nothing in flight."""
         self.chosen = chosen
-        self.timing, wire_dtype = chosen or self._choices[0]
+        timing, wire_dtype = chosen or self._choices[0]
+        self.calendar = self.calendar.timed(timing)
         self.seat = self.seat.recut(wire_dtype=wire_dtype)
         self._trial, self._ended = TRIAL, self._clock()
         self._computed: list[float] = []

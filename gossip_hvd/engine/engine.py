@@ -7,7 +7,6 @@ Every operation is a generator that yields the flight it waits for. A caller may
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Sequence
-from dataclasses import replace
 
 import numpy as np
 
@@ -59,8 +58,8 @@ class Engine:
         progress: Progress | None = None,
     ) -> None:
         method.require_timing(timing)
-        self.method, self.timing, self.staleness, self._seed = method, timing, staleness, seed
-        self.calendar = Calendar.of(method, staleness)
+        self.method, self.staleness, self._seed = method, staleness, seed
+        self.calendar = Calendar.of(method, timing, staleness)
         self.loss: float | None = None
         self._progress: Progress = progress or CallerProgress()
         self._flying: list[Flight] = []
@@ -80,6 +79,11 @@ class Engine:
         seat.lanes += [Lane() for _ in range(self.calendar.beside + 1 - len(seat.lanes))]
         self._flying.clear()
         self._sequence = 0
+
+    @property
+    def timing(self) -> str:
+        """As it is now; see the argument."""
+        return self.calendar.timing
 
     @property
     def number(self) -> int:
@@ -135,7 +139,7 @@ class Engine:
 
     def step_failed(self) -> bool:
         """The local step has raised; returns whether the method had changed the weights for it."""
-        stepping, self.calendar = self.calendar.stepping, replace(self.calendar, stepping=None)
+        stepping, self.calendar = self.calendar.stepping, self.calendar.between_steps()
         return stepping is not None and bool({*self.method.hooks} - {"begin"}) and not self.alone
 
     def run_owed(self) -> Steps:
@@ -255,10 +259,6 @@ class Engine:
         if before.state.segments == self.state.segments:
             self.state = before.state
 
-    def flies_late(self, plan: Round) -> bool:
-        """Whether a round runs during the next step."""
-        return self.timing == "awc" and self.method.overlaps(plan)
-
     def post_again(self, posted: Posted) -> None:
         """Send again what the last round of a stopped job had sent; all ranks must call."""
         assert not self._flying, "drain first"
@@ -282,8 +282,8 @@ class Engine:
         # What is under way lands: all that has arrived or is too old, or the only flight.
         ahead: Flight | None = None
         if self.calendar.beside:
-            arrived, oldest = (yield from self._arrived()), order.number - self.calendar.beside
-            due = [f for f in self._flying if f in arrived or f.round.number < oldest]
+            arrived, must_merge = (yield from self._arrived()), self.calendar.must_merge
+            due = [f for f in self._flying if f in arrived or must_merge(f.round.number)]
             yield from self._bring_in(due)
         elif self._flying:
             ahead = self._land(self._flying[0])
@@ -294,7 +294,7 @@ class Engine:
         self.state = self.method.observe(self.state, order.number, context)
         plan = self._plan(order.number)
         self.calendar = self.calendar.done(order)
-        late = self.flies_late(plan)
+        late = self.calendar.flies_late(plan)
         if not late:
             yield from self._bring_in(self._flying)
             if ahead is not None:

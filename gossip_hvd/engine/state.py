@@ -320,7 +320,7 @@ def _posted(
     plan = method.plan(after, max(0, number - 1), engine.seat.node)
     numbers = len(note) == len(method.note(after, plan.number, Context()))
     numbers = numbers and all(map(is_number, note))
-    if number < 1 or not engine.flies_late(plan) or not numbers:
+    if number < 1 or not engine.calendar.flies_late(plan) or not numbers:
         raise CheckpointError(f"the saved in_flight does not fit round {number - 1}.")
     sent = np.asarray(note, np.float64)
     if plain["version"] == 1:

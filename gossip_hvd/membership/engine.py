@@ -19,7 +19,7 @@ The weights of a new node, which has not trained yet, do not count in this mean:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 from gossip_hvd.buffer.memory import Memory
@@ -89,8 +89,8 @@ class LastingEngine(Engine):
         self.averages = self._rounds_begun = 0
         self._trained = not membership.joining
         super().__init__(take(view, memory), method, **options)
-        # After a loss, other ranks begin with a mean: they may have trained already.
-        self.calendar = replace(self.calendar, start=view.start.rounds, level=view.number <= 0)
+        if view.number > 0:  # After a loss, other ranks begin with a mean: they may have trained.
+            self.calendar = self.calendar.among(view.start.rounds, together=False)
         membership.position = lambda: Position(max(self.number, self._rounds_begun), self.averages)
 
     @property
@@ -261,7 +261,7 @@ class LastingEngine(Engine):
             yield from self.mean_of(seat, slot, MeanOfTrained(trained=self._trained))
         memory.save(slots)
         self._trained = True
-        self.calendar = replace(self.calendar, level=True, stepping=None)
+        self.calendar = self.calendar.levelled()
         if not self.alone:
             self._do(Order("begin", self.number))
 

@@ -242,7 +242,7 @@ class Membership:
             if self.halt.postpone(known.ended | known.silent):
                 self._next_heartbeat = now
             self._start_ballot_if_due(now, known)
-            self._apply(advance(self._voter, known), known)
+            self._apply(advance(self._voter, known))
             self._answer_itself(known)
         if self.others is not before:
             self._enter(before, known)
@@ -337,9 +337,9 @@ class Membership:
                 elif message.kind == BallotKind.PREPARE and message.ballot > self._voter.promised:
                     self._next_ballot = now + self._delay_of_ballot()
                 # The ballot hears every message.
-                self._apply(receive(self._voter, sender, message, known), known)
+                self._apply(receive(self._voter, sender, message, known))
 
-    def _apply(self, reaction: tuple[Voter, Outgoing], known: Known) -> None:
+    def _apply(self, reaction: tuple[Voter, Outgoing]) -> None:
         self._voter, messages = reaction
         self._to_itself.extend(m for rank, m in messages if rank == self._link.rank)
         self._send(messages)
@@ -348,8 +348,8 @@ class Membership:
         """Handle the messages that this rank has sent to itself."""
         me = self._link.rank
         while self._to_itself:
-            self._apply(receive(self._voter, me, self._to_itself.popleft(), known), known)
-            self._apply(advance(self._voter, known), known)
+            self._apply(receive(self._voter, me, self._to_itself.popleft(), known))
+            self._apply(advance(self._voter, known))
 
     def _send(self, messages: Iterable[tuple[int, BallotMessage]]) -> None:
         for rank, message in messages:
@@ -373,7 +373,7 @@ class Membership:
             self._next_ballot = now + self._delay_of_ballot(lost, can_join)
         if now >= self._next_ballot:
             self._next_ballot = now + self._pace.turn * (len(self.view.ranks) + 1)
-            self._apply(start(self._voter, known), known)
+            self._apply(start(self._voter, known))
 
     def _delay_of_ballot(self, lost: Collection[int] = (), can_join: bool = False) -> float:
         """How long this rank waits for lower ranks to start a ballot, before it starts its own."""

@@ -65,7 +65,7 @@ class VectorRounds:
         self.states = [method.start(nodes, len(layout.segments), seed)] * nodes
         self.sent = np.zeros(nodes, np.int64)
         self.losses: Sequence[float] | None = None
-        self.calendar, self._timing = Calendar.of(method, staleness), timing
+        self.calendar = Calendar.of(method, timing, staleness)
         self._flying: list[VectorFlight] = []
         self._segments = layout.segment_grid(cluster.node_sizes)
         self._parts = layout.part_grid(nodes, cluster.node_sizes)
@@ -92,7 +92,7 @@ class VectorRounds:
     def drain(self) -> None:
         """Run every round that is owed, and merge those in flight."""
         self._carry_out(self.calendar.due(awaited=True))
-        self._bring_in(self.calendar.posted)
+        self._bring_in(self._flying)
 
     def average(self, slot: str) -> None:
         """Replace a slot by its exact mean over nodes."""
@@ -109,13 +109,13 @@ class VectorRounds:
     def _post(self, order: Order) -> None:
         """Merge the rounds that may not be later, and send the next one."""
         method, number = self.method, order.number
-        self._bring_in(number - self.calendar.beside)
+        self._bring_in([f for f in self._flying if self.calendar.must_merge(f.turn.number)])
         contexts = self._contexts()
         self.states = shared(once(lambda s, c: method.observe(s, number, c), self.states, contexts))
         first = self._plan(0)
-        late = self._timing == "awc" and method.overlaps(first)
+        late = self.calendar.flies_late(first)
         if not late:
-            self._bring_in(number)
+            self._bring_in(self._flying)
         if is_mean(first, len(self.states)):
             self._finish(self._mean(method, first, contexts))
         else:
@@ -145,10 +145,10 @@ class VectorRounds:
             if not late:
                 self.clock.merged(posted.turn.number)
 
-    def _bring_in(self, before: int) -> None:
-        """Merge the exchanges of all rounds before this one, the oldest first."""
-        while self._flying and self._flying[0].turn.number < before:
-            flight = self._flying.pop(0)
+    def _bring_in(self, flights: Sequence[VectorFlight]) -> None:
+        """Merge these exchanges, the oldest first."""
+        for flight in tuple(flights):
+            self._flying.remove(flight)
             flight.merge()
             if self.clock is not None:
                 self.clock.merged(flight.turn.number)
@@ -175,9 +175,10 @@ class VectorRounds:
 
     def _contexts(self) -> list[Context]:
         """What each node reports to the method."""
-        if self.losses is None or not self.method.needs_loss:
-            return [reported(self.method, self.table.rates, None, self._timing)] * len(self.states)
-        return [reported(self.method, self.table.rates, loss, self._timing) for loss in self.losses]
+        method, rates, timing = self.method, self.table.rates, self.calendar.timing
+        if self.losses is None or not method.needs_loss:
+            return [reported(method, rates, None, timing)] * len(self.states)
+        return [reported(method, rates, loss, timing) for loss in self.losses]
 
     # Hooks -----------------------------------------------------------------------------------
 

@@ -202,7 +202,7 @@ def finish_exchanges(variables: Sequence[Any] = ()) -> None:
     """
     for training in trainings(everywhere(session.current().world, "finish exchanges")):
         if training.trains_only(variables):
-            training.model.engine.replaced()
+            training.model.replaced()
         training.model.drain()
 
 

@@ -99,7 +99,7 @@ def broadcast_parameters(params: Tensors, root_rank: int) -> None:
     places = {tensor.data_ptr() for _, tensor in tensors}
     for adapter in everywhere(_all_ranks(), "broadcast_parameters.models"):
         if isinstance(adapter, Training) and adapter.parameters.lie_in(places):
-            adapter.model.engine.replaced()
+            adapter.model.replaced()
         adapter.model.drain()
     require_agreement(_all_ranks(), "broadcast_parameters", facts)
     values = [tensor for _, tensor in tensors]

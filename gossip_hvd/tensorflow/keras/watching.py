@@ -133,7 +133,7 @@ def _replaced(model: Any, *args: Any, **kwargs: Any) -> None:
     """The program has set other weights: what is in flight belongs to the old ones."""
     gossip = _gossip_of(model)
     if gossip is not None:
-        training_of(gossip).model.engine.replaced()
+        training_of(gossip).model.replaced()
 
 
 ADJUSTING = 100
@@ -149,7 +149,7 @@ def _set(model: Any, *args: Any, **kwargs: Any) -> None:
         return
     before, _set_at[gossip] = _set_at.get(gossip), gossip.round
     if before is None or gossip.round - before > ADJUSTING:
-        training_of(gossip).model.engine.replaced()
+        training_of(gossip).model.replaced()
 
 
 _traced: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()

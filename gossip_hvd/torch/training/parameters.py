@@ -176,7 +176,7 @@ class TrainedParameters:
         pairs = zip(self._sample(), self._seen, strict=True)
         # The model may have moved to another device meanwhile.
         if any(not torch.equal(now.to(seen.device), seen) for now, seen in pairs):
-            self._model.engine.replaced()
+            self._model.replaced()
 
     def _sample(self) -> list[torch.Tensor]:
         return [_first_values(parameter.detach()) for parameter in self._sampled]
