@@ -202,8 +202,8 @@ def test_validation_uses_the_merged_model_and_then_restores_the_replicas(me: Ran
             seen.append(values(self.model))
 
     record, observation = Record(), hvd.observe()
-    # With "atc", two nodes are equal after every round.
-    model = compiled(sgd(timing="awc"), metrics=["accuracy"])
+    # Two nodes agree on what a round has mixed, so each round leaves half of the model out.
+    model = compiled(sgd(timing="awc", segments=2, stream=2), metrics=["accuracy"])
     x, y = data(me.rank)
     callbacks = [hvd.callbacks.GossipCallback(merge=2, restore=True), Look(), record]
     model.fit(
@@ -216,7 +216,7 @@ def test_validation_uses_the_merged_model_and_then_restores_the_replicas(me: Ran
     assert len({each[1]["val_loss"] for each in logs}) == 1
     assert len({each[0]["val_loss"] for each in logs}) > 1
     for each in record.logs:
-        assert each["consensus_distance"] > 0
+        assert each["consensus_distance"] > 1e-4
         assert each["gossip_rounds"] == 4
         assert each["gossip_megabytes"] > 0
         assert each["gossip_seconds"] > 0
