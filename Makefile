@@ -87,6 +87,6 @@ lint: setup  ## check style and types
 
 clean:  ## remove the environment, if this clone has made it, and all that was built or cached
 	$(ANY_PYTHON) tools/ownership.py
-	rm -rf build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find $(wildcard benchmarks examples gossip_hvd tests tools) \
 		-name __pycache__ -type d -prune -exec rm -rf {} +

@@ -65,6 +65,22 @@ def test_the_users_file_in_our_environment_stays(clone: Path) -> None:
     assert [path.name for path in (clone / ".venv").iterdir()] == ["thesis.tex"]
 
 
+def test_the_users_files_beside_what_was_built_stay(clone: Path) -> None:
+    ours = ["build/matrix/a", "build/lib/a.py", "dist/gossip_hvd-1.whl", "gossip_hvd.egg-info/a"]
+    theirs = ["build/results.txt", "mine.egg-info/a"]
+    for name in ours + theirs:
+        (clone / name).parent.mkdir(parents=True, exist_ok=True)
+        (clone / name).touch()
+    assert "build keeps what this clone has not made: results.txt" in make_clean(clone)
+    assert [name for name in [*ours, *theirs, "dist"] if (clone / name).exists()] == theirs
+
+
+def test_the_users_environment_in_the_folder_build_is_left_alone(clone: Path) -> None:
+    (clone / ".venv").symlink_to(clone / "build" / "mine")
+    fill(clone)
+    assert_left_alone(clone, "ln -sfn")
+
+
 @pytest.mark.parametrize("moved", ["nothing", "the clone", "the environment"])
 def test_an_environment_of_an_earlier_version_is_ours(clone: Path, moved: str) -> None:
     fill(clone)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import shutil
 import uuid
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -18,6 +19,16 @@ from environment import Environment
 PARTS = ("bin", "etc", "include", "lib", "lib64", "share", "pyvenv.cfg", ".gitignore", ".setup")
 """What the set-up makes in an environment's folder. Other files there are the user's."""
 
+ENVIRONMENTS = ("build/matrix", "build/bundle")
+"""Where other commands than the set-up make environments."""
+
+BUILT = (
+    *ENVIRONMENTS,
+    *("build/lib", "build/bdist.*", "build/gpu", "build/peers", "build/profile_step"),
+    *("dist/gossip_hvd-*", "gossip_hvd.egg-info"),
+)
+"""What a clone's commands write beside its environment. Other files there are the user's."""
+
 ID = ".clone-id"
 """A file that moves with a clone, so that an environment outside it knows the clone again."""
 
@@ -25,7 +36,7 @@ ID = ".clone-id"
 def is_own(environment: Environment, clone: Path) -> bool:
     """Whether this clone has made the environment, here or before it was moved."""
     folder, maker = environment.folder, maker_of(environment)
-    if maker == clone or clone / "build" in folder.parents:
+    if maker == clone or any(folder.is_relative_to(clone / place) for place in ENVIRONMENTS):
         return True
     if maker is not None and folder_of(maker) == folder:  # That clone still uses it.
         return False
@@ -86,26 +97,36 @@ def claim(environment: Environment, clone: Path) -> None:
 
 def empty(environment: Environment, clone: Path) -> None:
     """Remove what this clone has made in the environment's folder."""
-    if not is_own(environment, clone):
-        return
-    for part in (environment.folder / name for name in PARTS):
-        if part.is_dir() and not part.is_symlink():
-            shutil.rmtree(part)
-        else:
-            part.unlink(missing_ok=True)
+    if is_own(environment, clone):
+        _remove(environment.folder / name for name in PARTS)
 
 
 def clean(clone: Path) -> None:
-    """Remove this clone's environment, and say what stays."""
+    """Remove this clone's environment and what it has built, and say what stays."""
     environment = Environment(folder_of(clone))
     own = is_own(environment, clone)
     empty(environment, clone)
-    left = ", ".join(sorted(path.name for path in environment.folder.glob("*")))
-    if left:
-        print(f"{environment.folder} keeps what this clone has not made: {left}")
-    elif own and environment.folder == clone / ".venv":
+    _leave(environment.folder, remove=own and environment.folder == clone / ".venv")
+    _remove([path for pattern in BUILT for path in clone.glob(pattern)])
+    for name in ("build", "dist"):
+        _leave(clone / name, remove=True)
+
+
+def _remove(paths: Iterable[Path]) -> None:
+    for path in paths:
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink(missing_ok=True)
+
+
+def _leave(folder: Path, *, remove: bool) -> None:
+    """Name what stays in a folder; ``remove`` it if nothing does."""
+    if left := ", ".join(sorted(path.name for path in folder.glob("*"))):
+        print(f"{folder} keeps what this clone has not made: {left}")
+    elif remove:
         with suppress(OSError):  # A disk may be mounted there.
-            environment.folder.rmdir()
+            folder.rmdir()
 
 
 if __name__ == "__main__":
