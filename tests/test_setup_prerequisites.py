@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from console import SetupError
 from launch import SLOWER
-from prerequisites import find_python, find_system_mpi
+from prerequisites import _compiles_cxx20, find_python, find_system_mpi
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -107,14 +107,19 @@ def test_a_python_without_the_global_lock_is_refused(
         find_python("python3.13t", remembered="")
 
 
+@pytest.mark.parametrize("given", ["", " c++ ", "env c++", "c++ -pipe"])
+def test_a_compiler_may_have_several_words(given: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CXX", given)
+    assert _compiles_cxx20()
+
+
 def test_without_a_compiler_and_with_an_old_cmake_one_sentence_says_so(tmp_path: Path) -> None:
     program(tmp_path, "cmake", "echo 'cmake version 3.13.4'")
     (tmp_path / "make").symlink_to("/usr/bin/make")
     done = setup("--python", sys.executable, tmp_path=tmp_path, PATH=f"{tmp_path}", CXX="nothing")
     assert done.returncode == 1
-    assert "Missing on this machine: a C++20 compiler, CMake 3.19 or newer (found 3.13)" in (
-        done.stderr
-    )
+    missing = "a C++20 compiler (CXX is 'nothing'), CMake 3.19 or newer (found 3.13)"
+    assert f"Missing on this machine: {missing}" in done.stderr
     assert "apt-get install g++ cmake" in done.stderr
     assert not (tmp_path / "env").exists()
 

@@ -23,7 +23,7 @@ from pathlib import Path
 from console import run_logged
 from device import Device, cuda_variables, cuda_wheels, installed_torch
 from environment import Environment, contents_hash
-from prerequisites import output_of
+from prerequisites import cxx, output_of
 
 CMAKE_FILES = Path(__file__).resolve().parent / "cmake"
 GIGABYTES_PER_COMPILER = 2.5
@@ -154,7 +154,7 @@ def made_from(
         if name in STEERING or name.startswith("HOROVOD_")
     }
     versions = environment.versions()
-    compiler = os.environ.get("CXX", "c++")
+    compiler = cxx()
     return {
         "horovod": horovod,
         "frameworks": " ".join(frameworks),
@@ -164,7 +164,7 @@ def made_from(
         "tensorflow": tensorflow,
         "mpi": about_mpi(mpi_compiler),
         "device": cuda_wheels(environment) if device.toolkit is not None else "cpu",
-        "compiler": f"{shutil.which(compiler)} {output_of(compiler, '--version')}",
+        "compiler": f"{shutil.which(compiler[0])} {output_of(*compiler, '--version')}",
         "cmake": output_of("cmake", "--version"),
         "cmake files": ", ".join(map(contents_hash, sorted(CMAKE_FILES.rglob("*.cmake")))),
         "build tools": " ".join(f"{name} {versions.get(name)}" for name in ("setuptools", "wheel")),

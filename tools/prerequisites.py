@@ -147,6 +147,12 @@ def find_system_mpi(ignore: Path) -> SystemMPI | None:
     return SystemMPI(compiler, found[1])
 
 
+def cxx() -> list[str]:
+    """The command of the C++ compiler; ``CXX`` may have several words, as in ``ccache g++``."""
+    given = os.environ.get("CXX", "").strip()
+    return [given] if shutil.which(given) else given.split() or ["c++"]
+
+
 def output_of(*command: str) -> str:
     """The output of a command; empty if it cannot be started or fails."""
     try:
@@ -199,8 +205,9 @@ def _verdict(name: str) -> str:
 
 def _missing_tools(python: Python) -> Iterator[tuple[str, str]]:
     """What is missing, each with the Debian package that has it."""
-    if not _compiles_cxx20(os.environ.get("CXX", "c++")):
-        yield "a C++20 compiler", "g++"
+    if not _compiles_cxx20():
+        given = os.environ.get("CXX", "").strip()
+        yield "a C++20 compiler" + (f" (CXX is {given!r})" if given else ""), "g++"
     if shutil.which("make") is None:
         yield "make", "make"
     cmake = _cmake_version()
@@ -213,9 +220,9 @@ def _missing_tools(python: Python) -> Iterator[tuple[str, str]]:
         yield f"the venv module of Python {python.minor}", f"python{python.minor}-venv"
 
 
-def _compiles_cxx20(compiler: str) -> bool:
+def _compiles_cxx20() -> bool:
     """Whether the compiler can be started and has the headers of C++20."""
-    command = [compiler, "-std=c++20", "-fsyntax-only", "-x", "c++", "-"]
+    command = [*cxx(), "-std=c++20", "-fsyntax-only", "-x", "c++", "-"]
     try:
         finished = subprocess.run(
             command, input=b"#include <span>\n", check=False, capture_output=True
