@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 from itertools import combinations
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from launch import launch
 
 from gossip_hvd.costs import Measured
-from gossip_hvd.measure.busy import Usage, busy
+from gossip_hvd.measure.busy import Usage, busy, busy_since
 from gossip_hvd.measure.findings import findings
 from gossip_hvd.measure.pairs import matchings
 
@@ -53,6 +54,16 @@ def test_a_machine_is_busy_by_other_programs_and_not_by_its_ranks() -> None:
     ranks = [("a", Usage(own=4.5, used=10, total=10)), ("b", Usage(own=1, used=8, total=10))] * 2
     (found,) = busy([*ranks, ("c", Usage(0, 0, 0))])
     assert "took 60% of the processors of b" in found
+
+
+def test_containers_on_one_machine_do_not_find_each_other_busy(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def of_four_pods(world, mine, what):
+        return [[mine[0], f"pod{rank}", 2.5, 10, 10] for rank in range(4)]
+
+    monkeypatch.setattr("gossip_hvd.measure.busy.gather_values", of_four_pods)
+    assert busy_since(Usage.now(), SimpleNamespace(world=None)) == []
 
 
 PROGRAM = """

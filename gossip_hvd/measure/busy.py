@@ -43,9 +43,19 @@ class Usage(NamedTuple):
 
 def busy_since(before: Usage, team: Team) -> list[str]:
     """A sentence for each machine that was busy since then; every rank calls it."""
-    mine = [socket.gethostname(), *(b - a for a, b in zip(before, Usage.now(), strict=True))]
-    every = gather_values(team.world, mine, "the load of hosts")
-    return busy((host, Usage(*seconds)) for host, *seconds in every)
+    used = (b - a for a, b in zip(before, Usage.now(), strict=True))
+    every = gather_values(team.world, [_kernel(), socket.gethostname(), *used], "the load of hosts")
+    # Containers on one machine have names of their own, and see the load of all.
+    names: dict[str, str] = {}
+    return busy((names.setdefault(kernel, host), Usage(*rest)) for kernel, host, *rest in every)
+
+
+def _kernel() -> str:
+    """What all processes of one machine have in common."""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text()
+    except OSError:
+        return socket.gethostname()
 
 
 def busy(ranks: Iterable[tuple[str, Usage]]) -> list[str]:
