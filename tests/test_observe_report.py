@@ -77,6 +77,17 @@ def made(
     return Run(name, folder, tuple((r,) for r in ranks), {"m": MODEL}, ranks)
 
 
+@pytest.mark.parametrize(("wire_dtype", "megabytes"), [("int8", 1.0), ("bfloat16", 1.1)])
+def test_bytes_of_a_step_leave_out_the_first_round_of_a_narrow_wire(
+    wire_dtype: str, megabytes: float, tmp_path: Path
+) -> None:
+    run = replace(made(tmp_path), models={"m": MODEL | {"wire_dtype": wire_dtype}})
+    for its in run.ranks.values():
+        came = its.rounds["m"][0].received
+        came[0] = replace(came[0], nbytes=5 * 10**6)
+    assert Report(run).measured["megabytes_sent"] == pytest.approx(megabytes)
+
+
 def test_a_slow_rank_is_named(tmp_path: Path) -> None:
     report = Report(made(tmp_path, compute={2: 0.2}))
     assert [one.score for one in report.times] == pytest.approx([1, 1, 0.5, 1])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from gossip_hvd.observe.pairs import Pairs
+from gossip_hvd.observe.pairs import Pairs, messages
 from gossip_hvd.observe.run import Run
 from gossip_hvd.observe.times import RankTimes
 
@@ -20,11 +20,24 @@ MEASURES = {
 
 def measured(run: Run, times: Sequence[RankTimes], pairs: Pairs) -> dict[str, float]:
     """The measures of a run."""
-    ranks, steps = max(1, len(times)), max((len(its.main) for its in run.ranks.values()), default=0)
+    ranks = max(1, len(times))
     return {
         "step_seconds": sum(one.step for one in times) / ranks,
         "compute_seconds": sum(one.compute for one in times) / ranks,
         "exposed_wait_seconds": sum(one.exposed for one in times) / ranks,
         "hidden_wait_seconds": sum(one.hidden for one in times) / ranks,
-        "megabytes_sent": float(pairs.nbytes.sum()) / 1e6 / len(run.nodes) / max(1, steps),
+        "megabytes_sent": _bytes_of_a_step(run, pairs) / 1e6 / len(run.nodes),
     }
+
+
+def _bytes_of_a_step(run: Run, pairs: Pairs) -> float:
+    """Of all nodes; without the first exchange of a narrow wire, which travels in full."""
+    steps = max((its.main for its in run.ranks.values()), key=len, default=[])
+    if any(str(model.get("wire_dtype")).startswith("int") for model in run.models.values()):
+        node_of = {rank: node for node in run.nodes for rank in node}
+        sent = [one for one in messages(run) if one.sender not in node_of[one.receiver]]
+        first = min((one.number for one in sent), default=0)
+        later = sum(one.nbytes for one in sent if one.number > first)
+        if later and (count := sum(step.number > first + 1 for step in steps)):
+            return later / count
+    return float(pairs.nbytes.sum()) / max(1, len(steps))

@@ -57,7 +57,7 @@ def suggestion(part: str, model: Mapping[str, Any], slow_rank: int | None, slow_
     if part == COMPUTING:
         return "No setting of gossip shortens that: profile the model and the loading of data."
     if part == MIXING:
-        return "Try a larger chunk_bytes, or exchange less often, as method='local_sgd' does."
+        return "Exchange less often, as method='local_sgd' does; if you set chunk_bytes, raise it."
     if slow_rank is not None:
         return f"Others wait for rank {slow_rank}, which is slow: look at its machine and its data."
     if part == GRADIENTS:
