@@ -6,9 +6,9 @@ The usual recipe: 90 epochs of SGD with momentum, a rate of 0.1 for every 256 im
 warms up for 5 epochs and falls tenfold after 30, 60 and 80, random crops and flips. The same
 command continues a run that was stopped.
 
-The network is that of ``torchvision.models.resnet50``, taken from the extra ``transformers``,
-which fits every build of PyTorch. The default index's torchvision, which timm imports too, needs
-PyTorch's CUDA build and cannot be imported beside the CPU build.
+``--network torchvision`` trains ``torchvision.models.resnet50``. The default is the same network
+from the extra ``transformers``, which fits every build of PyTorch: the default index's torchvision
+cannot be imported beside the CPU build.
 """
 
 from __future__ import annotations
@@ -22,17 +22,18 @@ import torch
 from images import Images
 from torch.nn import functional
 from torch.utils.data import DataLoader, DistributedSampler
-from transformers import ResNetConfig, ResNetForImageClassification
 
 import gossip_hvd.torch as hvd  # was: import horovod.torch as hvd
 
 BATCHES_FOR_BATCH_NORM = 50
+NETWORKS = ("transformers", "torchvision")
 
 
 def options() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("data", type=Path, help="the folder of train and val")
     parser.add_argument("--method", default="crossover", help="allreduce, to compare (crossover)")
+    parser.add_argument("--network", choices=NETWORKS, default=NETWORKS[0], help="whose ResNet-50")
     parser.add_argument("--epochs", type=int, default=90, help="the schedule follows them (90)")
     parser.add_argument("--batch", type=int, default=32, help="images of a rank in a step (32)")
     parser.add_argument("--pixels", type=int, default=224, help="width of an image (224)")
@@ -59,13 +60,34 @@ def loaders(args: argparse.Namespace) -> tuple[DataLoader, DataLoader]:
     )
 
 
-def resnet50(classes: list[str]) -> ResNetForImageClassification:
+def resnet50(library: str, classes: list[str]) -> torch.nn.Module:
     """Return a new network, in which every block begins as its shortcut."""
+    if library == "torchvision":
+        from torchvision import models
+
+        return models.resnet50(num_classes=len(classes), zero_init_residual=True)
+    from transformers import ResNetConfig, ResNetForImageClassification
+
     model = ResNetForImageClassification(ResNetConfig(id2label=dict(enumerate(classes))))
     for stage in model.resnet.encoder.stages:
         for block in stage.layers:
             torch.nn.init.zeros_(block.layer[-1].normalization.weight)
     return model
+
+
+def scores(model: torch.nn.Module, images: torch.Tensor) -> torch.Tensor:
+    """Return the score of each class for each image."""
+    found = model(images)
+    return getattr(found, "logits", found)
+
+
+def save(model: torch.nn.Module, folder: Path) -> None:
+    """Save the network as its library does."""
+    if hasattr(model, "save_pretrained"):
+        model.save_pretrained(folder)
+    else:
+        folder.mkdir(parents=True, exist_ok=True)
+        torch.save(model.state_dict(), folder / "resnet50.pth")
 
 
 def rate(done: float, images: int) -> float:
@@ -78,7 +100,7 @@ def rate(done: float, images: int) -> float:
 def accuracy(model: torch.nn.Module, test: DataLoader, device: torch.device) -> float:
     """Return the fraction of all ranks' test images that the model classifies correctly."""
     model.eval()
-    right = sum(int((model(x.to(device)).logits.argmax(1).cpu() == y).sum()) for x, y in test)
+    right = sum(int((scores(model, x.to(device)).argmax(1).cpu() == y).sum()) for x, y in test)
     model.train()
     return int(hvd.allreduce(torch.tensor(right), op=hvd.Sum)) / len(test.dataset)
 
@@ -93,7 +115,7 @@ def main() -> None:
         torch.cuda.set_device(device)
     train, test = loaders(args)
 
-    model = resnet50(train.dataset.classes).to(device)
+    model = resnet50(args.network, train.dataset.classes).to(device)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, weight_decay=1e-4)
     optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), method=args.method)
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
@@ -105,7 +127,7 @@ def main() -> None:
             done = (epoch + step / len(train)) / args.epochs
             optimizer.param_groups[0]["lr"] = rate(done, args.batch * hvd.size())
             optimizer.zero_grad()
-            loss = functional.cross_entropy(model(images.to(device)).logits, labels.to(device))
+            loss = functional.cross_entropy(scores(model, images.to(device)), labels.to(device))
             loss.backward()
             optimizer.step()
         of_replicas = accuracy(model, test, device)
@@ -117,7 +139,7 @@ def main() -> None:
     hvd.recalibrate_batch_norm(model, islice(train, BATCHES_FOR_BATCH_NORM), device)
     merged = accuracy(model, test, device)
     if hvd.rank() == 0:
-        model.save_pretrained(args.output / "merged")
+        save(model, args.output / "merged")
         print(f"The merged model, top-1 {merged:.1%}, is in {args.output / 'merged'}.")
     hvd.shutdown()
 

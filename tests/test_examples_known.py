@@ -1,8 +1,8 @@
-"""The demo compares its methods in one job, and ResNet-50 learns and continues."""
+"""The demo compares its methods in one job, ResNet-50 learns and continues, a real GPT-2 learns."""
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import re
 import shlex
 import sys
@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from launch import LEAN, ROOT, launch, with_packages
 from PIL import Image
+from repeats import SOAK
 from rich.console import Console
 
 pytestmark = pytest.mark.slow
@@ -37,7 +38,14 @@ def test_the_demo_runs_all_methods_and_sizes_of_nodes(monkeypatch: pytest.Monkey
     assert "gossip sent as many bytes" in demo.summary(found)  # as any two nodes do
 
 
-def test_resnet50_tells_red_from_blue_and_continues_a_run(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("network", "file"), [("transformers", "model.safetensors"), ("torchvision", "resnet50.pth")]
+)
+def test_resnet50_tells_red_from_blue_and_continues_a_run(
+    network: str, file: str, tmp_path: Path
+) -> None:
+    if importlib.util.find_spec(network) is None:
+        pytest.skip(f"{network} is not installed")
     noise = np.random.default_rng(0)
     for part, count in {"train": 32, "val": 5}.items():
         for name, colour in {"red": (200, 0, 0), "blue": (0, 0, 200)}.items():
@@ -46,8 +54,8 @@ def test_resnet50_tells_red_from_blue_and_continues_a_run(tmp_path: Path) -> Non
                 pixels = (noise.integers(50, size=(40, 48, 3)) + colour).astype(np.uint8)
                 Image.fromarray(pixels).save(tmp_path / part / name / f"{number}.JPEG")
     folders = shlex.join([f"{tmp_path}", "--output", f"{tmp_path / 'run'}"])
-    options = f"{folders} --epochs 1 --batch 8 --pixels 32 --workers 0"
-    environ = {**with_packages("transformers"), "GOSSIP_HVD_NODE_SIZE": "1"}
+    options = f"{folders} --network {network} --epochs 1 --batch 8 --pixels 32 --workers 0"
+    environ = {**with_packages(network), "GOSSIP_HVD_NODE_SIZE": "1"}
 
     twice = ("resnet50", options, options)
     done = launch(EXAMPLES / "repeat.py", 2, *twice, environ=environ, limit=120, adapter="torch")
@@ -55,5 +63,15 @@ def test_resnet50_tells_red_from_blue_and_continues_a_run(tmp_path: Path) -> Non
     assert (done.code, done.left) == (0, ()), done.text
     assert done.out.count("epoch 1:") == 1, done.text
     assert re.findall(r"merged model, top-1 (\S+)%", done.out) == ["100.0"] * 2, done.text
-    weights = tmp_path / "run" / "merged" / "model.safetensors"
+    weights = tmp_path / "run" / "merged" / file
     assert weights.stat().st_size == pytest.approx(4 * 23.5e6, rel=0.01)
+
+
+@pytest.mark.skipif(not SOAK, reason="downloads 350 MB; make soak runs it")
+def test_a_pretrained_gpt2_from_the_hub_learns(tmp_path: Path) -> None:
+    given = ROOT / "LICENSE", "--model=distilbert/distilgpt2", f"--output={tmp_path}", "--steps=5"
+    environ = {**with_packages("transformers"), "GOSSIP_HVD_NODE_SIZE": "1"}
+    done = launch(EXAMPLES / "gpt2.py", 2, *map(str, given), environ=environ, limit=300, cold=True)
+    assert (done.code, done.left) == (0, ()), done.text
+    ((before, after),) = re.findall(r"Perplexity (\S+) before, (\S+) after", done.out)
+    assert float(after) < 0.9 * float(before) < 200, done.text
