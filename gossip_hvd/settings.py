@@ -136,7 +136,7 @@ VARIABLES: dict[str, Variable] = {
         _folder, None, "a directory", "where ranks write their last transfers when a job fails"
     ),
     "ON_NODE_LOSS": Variable(
-        _name_of(LOSSES), "abort", " or ".join(LOSSES), "what becomes of the job then", LOSSES
+        _name_of(LOSSES), "abort", " or ".join(LOSSES), "what follows if a node is lost", LOSSES
     ),
     "LOSS_PATIENCE": Variable(
         _seconds,

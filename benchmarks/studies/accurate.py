@@ -191,8 +191,8 @@ ACCURATE_BATCHES = Priced(
     title="The recipe at large batches",
     about="The task of [large batches](#large-batches), with the learning rate that is best for "
     f"all-reduce. At {LARGEST} there are only 18 steps, so *decentralized* is all-reduce "
-    "throughout. The limit is one picture of the test. Ten seeds decided nothing; thirty were "
-    "then added at once.",
+    "throughout. The limit is one picture of the test. The number of seeds was raised "
+    "once, from 10 to 40, with the first results in view.",
     next_steps="a wider limit. If both are equally accurate, this one needs hundreds of seeds at "
     f"{LARGEST}, and far more at {LARGE}.",
     common=LARGE_BATCHES.common,

@@ -99,7 +99,8 @@ def _arguments(p: Prediction) -> str:
 
 
 def _reasons(choice: Prediction, ordered: Sequence[Prediction]) -> list[str]:
-    found = [f"A step takes {in_words(choice.late)}, late nodes included."]
+    waits = ", late nodes included" * (choice.late > choice.seconds)
+    found = [f"A step takes {in_words(choice.late)}{waits}."]
     if choice.method == "allreduce":
         return [*found, f"Crossover saves less than {MORE:.0%}, and all-reduce keeps nodes equal."]
     exact = next((p for p in ordered if p.method == "allreduce"), None)
