@@ -16,6 +16,9 @@ FILES = ("HOROVOD_TIMELINE", "HOROVOD_AUTOTUNE_LOG")
 DYNAMIC = "DYNAMIC"
 """A value in place of a file: ``start_timeline`` will name the file."""
 
+IDLE_CYCLE = "10"
+"""Milliseconds between two cycles of a Horovod without work; its default takes 5 % of a core."""
+
 LAUNCHERS = {
     "HOROVOD_SIZE": "horovodrun --gloo",
     "WORLD_SIZE": "torchrun",
@@ -28,15 +31,18 @@ LAUNCHERS = {
 
 
 @contextmanager
-def horovod_variables(framework: str, node: int, second: bool) -> Iterator[None]:
+def horovod_variables(framework: str, node: int, second: bool, *, idle: bool) -> Iterator[None]:
     """Set the variables with which one Horovod starts; restore the environment afterwards.
 
     Args:
         framework: ``"torch"`` or ``"tensorflow"``.
         node: the node whose Horovod it is; 0 for a Horovod of all ranks.
         second: whether another framework's Horovod runs in this process already.
+        idle: whether it has one rank, and other ranks are reached without it.
     """
     wanted = _files(framework, node, second)
+    if idle and framework == "torch":
+        wanted["HOROVOD_CYCLE_TIME"] = os.environ.get("HOROVOD_CYCLE_TIME") or IDLE_CYCLE
     if framework == "tensorflow":
         # Our watch does not see an all-reduce inside a graph, so Horovod checks how long it takes.
         wanted |= horovod_limits(*stall_limits())

@@ -30,8 +30,9 @@ def start_horovod(session: Session, framework: str, hvd: Any, process_sets: Any)
     everywhere = session.scope == "world"
     ranks = tuple(range(session.world.size)) if everywhere else session.node_ranks
     sets, others = _process_sets(session, hvd, process_sets) if everywhere else ({}, [])
+    node, idle = 0 if everywhere else session.node, len(ranks) == 1 < len(session.cluster.nodes)
     with (
-        horovod_variables(framework, 0 if everywhere else session.node, bool(session.frameworks)),
+        horovod_variables(framework, node, bool(session.frameworks), idle=idle),
         waiting(session.waits_for(ranks, "start Horovod")),
     ):
         hvd.init(
