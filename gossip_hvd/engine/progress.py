@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from typing import Protocol
 
 from gossip_hvd.buffer.memory import PlainMemory
+from gossip_hvd.collector import collector_paused
 from gossip_hvd.engine.flight import Flight
 from gossip_hvd.failures.interrupts import put_off
 from gossip_hvd.failures.waits import Facts, Subject, waiting
@@ -26,6 +27,9 @@ PRECISION = 1 / 64
 
 SHORTEST_PAUSE, LONGEST_PAUSE = 5e-5, 1e-3
 """Seconds between two polls: no sleep is shorter, and sockets hold what travels meanwhile."""
+
+BUSY = LONGEST_PAUSE / 2
+"""Processor seconds of a poll which show that the processor limits an exchange, not the link."""
 
 NOTHING = Facts("an exchange is being prepared")
 
@@ -196,8 +200,10 @@ def drive(steps: Steps) -> None:
     """
     last = -1
     since, used = time.monotonic(), time.thread_time()
-    with waiting(NOTHING) as wait:
+    with waiting(NOTHING) as wait, collector_paused():
         for subject in steps:
+            if time.thread_time() - used >= BUSY:  # A sleep would delay the peer too.
+                since = time.monotonic()
             wait.subject = subject
             before, last = last, subject.moved()
             if last == before:

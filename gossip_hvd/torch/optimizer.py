@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import gc
 import itertools
 import warnings
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import horovod.torch as horovod
@@ -15,6 +13,7 @@ import torch
 
 from gossip_hvd.adapter.options import choose, require_reducible
 from gossip_hvd.buffer.blocks import Segments
+from gossip_hvd.collector import collector_paused
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method
@@ -117,7 +116,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         current.notices.uneven(current.cluster, chosen.name)
     # The gossip attaches itself to the optimizer.
     offered = given_names or []
-    with _collector_paused():
+    with collector_paused():
         TorchGossip(
             current, optimizer, named, reduction, engine, chosen, segments, offered, weight_copies
         )
@@ -230,18 +229,3 @@ def _refuse_ascent(optimizer: torch.optim.Optimizer, method: Method) -> None:
             f"method {method.name!r} computes with the step x − γ g, and an optimizer with "
             "maximize=True takes x + γ g: minimize the negative loss, or use another method."
         )
-
-
-@contextmanager
-def _collector_paused() -> Iterator[None]:
-    """Let Python's collector wait: for 40,000 parameters it took half of the time.
-
-    Everything that is made here lives as long as the optimizer.
-    """
-    enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if enabled:
-            gc.enable()
