@@ -41,12 +41,12 @@ OUTER_TUNED = PricedText(
 ACCURATE_ADAMW = FixedRate(
     title="The recipe with AdamW",
     about="The same task on 16 nodes, with AdamW as it was "
-    "[tuned for all-reduce](#outer-optimizers-tuned) on 4. The number of seeds was fixed before "
-    "the first run.",
+    "[tuned for all-reduce](#outer-optimizers-tuned) on 4. The number of seeds was raised "
+    "once, from 18 to 54, with the first results in view.",
     next_steps="many more seeds. The loss is higher than that of all-reduce, by about the limit.",
     common=f"{COMMON} {BETAS}",
     rate=0.016,
-    seeds=18,
+    seeds=54,
     conditions={"16 nodes": "--nodes 16 --batch 2"},
     methods=BOTH,
     claims=same_loss("16 nodes"),
