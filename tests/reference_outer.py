@@ -28,6 +28,31 @@ class DiLoCo(PGA):
 
 
 @dataclass
+class GossipDiLoCo(Gossip):
+    """In every H-th round: Δ = θ − W x ; b ← μ b + Δ ; θ ← θ − η (Δ + μ b) ; x ← θ."""
+
+    H: int = 2
+    eta: float = 0.6
+    momentum: float = 0.85
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.theta, self.b = self.X.copy(), np.zeros_like(self.X)
+
+    def change(self) -> dict[str, Matrix]:
+        if (self.t + 1) % self.H:
+            return {}
+        return {"X": self.mixed(self.X, lambda t, s: self.mixing(t // self.H, s)) - self.X}
+
+    def add(self, change: Mapping[str, Matrix]) -> None:
+        if change:
+            delta = self.theta - (self.X + change["X"])
+            self.b = self.momentum * self.b + delta
+            self.theta = self.theta - self.eta * (delta + self.momentum * self.b)
+            self.X = self.theta.copy()
+
+
+@dataclass
 class GASLoC(Gossip):
     """In every H-th round: y = x + η g ; x⁺ = y − α Λ y + γ (y − y′)."""
 

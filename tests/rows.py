@@ -30,6 +30,7 @@ from gossip_hvd.methods import (
     GASLoC,
     Gossip,
     GossipAGA,
+    GossipDiLoCo,
     GossipGraD,
     GossipPGA,
     LocalSGD,
@@ -220,6 +221,10 @@ ROWS: dict[str, Row] = {
     "diloco": Row(
         DiLoCo(period=3, outer_rate=0.8, outer_momentum=0.4),
         dense(reference_outer.DiLoCo, H=3, eta=0.8, momentum=0.4),
+    ),
+    "gossip_diloco": Row(
+        GossipDiLoCo("one_peer_exponential", period=2, outer_rate=0.8, outer_momentum=0.3),
+        dense(reference_outer.GossipDiLoCo, OnePeerExponential(), H=2, eta=0.8, momentum=0.3),
     ),
     "gasloc": Row(
         GASLoC("one_peer_exponential", period=2, outer_rate=0.8, outer_momentum=0.2, alpha=0.9),

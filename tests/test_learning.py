@@ -21,6 +21,7 @@ from gossip_hvd.methods import (
     DiLoCo,
     GASLoC,
     Gossip,
+    GossipDiLoCo,
     LocalSGD,
     Method,
     Pull,
@@ -138,8 +139,14 @@ def test_a_narrow_run_that_is_resumed_has_the_bits_of_the_simulation(
 def test_outer_steps_without_momentum_are_local_sgd() -> None:
     known = noisy(LocalSGD(period=4)).values()
     plain = {"period": 4, "outer_rate": 1.0, "outer_momentum": 0.0}
-    for method in (DiLoCo(**plain), GASLoC("complete", **plain)):
+    for method in (DiLoCo(**plain), GASLoC("complete", **plain), GossipDiLoCo(**plain)):
         np.testing.assert_allclose(noisy(method).values(), known, atol=1e-3)
+
+
+def test_gossip_diloco_among_all_nodes_is_diloco() -> None:
+    same = {"period": 4, "outer_rate": 0.6, "outer_momentum": 0.85}
+    known = noisy(DiLoCo(**same)).values()
+    np.testing.assert_allclose(noisy(GossipDiLoCo(**same)).values(), known, atol=1e-3)
 
 
 def test_a_recipe_chooses_what_the_user_has_not() -> None:
@@ -160,6 +167,8 @@ def test_a_recipe_chooses_what_the_user_has_not() -> None:
         (lambda: Pull(kappa=2).start(4, 1, 0), "kappa ≤ 1"),
         (lambda: Pull("allreduce").start(4, 1, 0), "mixes weights"),
         (lambda: DiLoCo(outer_momentum=1).start(4, 1, 0), "outer_momentum < 1"),
+        (lambda: GossipDiLoCo(outer_rate=0).start(4, 1, 0), "outer_rate > 0"),
+        (lambda: GossipDiLoCo(period=0).start(4, 1, 0), "whole period"),
         (lambda: GASLoC(period=2.5).start(4, 1, 0), "whole period"),
     ],
 )

@@ -12,6 +12,7 @@ from gossip_hvd.methods.diloco import DiLoCo
 from gossip_hvd.methods.gasloc import GASLoC
 from gossip_hvd.methods.global_averaging import GossipAGA, GossipPGA
 from gossip_hvd.methods.gossip import Gossip
+from gossip_hvd.methods.gossip_diloco import GossipDiLoCo
 from gossip_hvd.methods.gossipgrad import GossipGraD
 from gossip_hvd.methods.local_sgd import LocalSGD, PostLocalSGD
 from gossip_hvd.methods.momentum import AveragedMomentum
@@ -38,6 +39,7 @@ __all__ = [
     "GASLoC",
     "Gossip",
     "GossipAGA",
+    "GossipDiLoCo",
     "GossipGraD",
     "GossipPGA",
     "LocalSGD",

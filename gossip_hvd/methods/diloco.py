@@ -61,15 +61,25 @@ class DiLoCo(Outer):
     outer_momentum: float = 0.9
 
     def start(self, nodes: int, segments: int, seed: int) -> State:
-        if not (self.outer_rate > 0 and 0 <= self.outer_momentum < 1):
-            raise ConfigError(f"{self}: expected outer_rate > 0 and 0 ≤ outer_momentum < 1.")
+        require_outer_step(self, self.outer_rate, self.outer_momentum)
         return super().start(nodes, segments, seed)
 
     def _slow_step(self, slots: Slots) -> None:
-        x, theta, b = slots[WEIGHTS], slots[SLOW], slots[VELOCITY]
-        wide = accumulator(x.dtype).type
-        eta, mu = wide(self.outer_rate), wide(self.outer_momentum)
-        delta = minus(theta, x, wide)
-        b[...] = mu * b + delta
-        x[...] = theta - eta * (delta + mu * b)
-        theta[...] = x
+        outer_step(slots, self.outer_rate, self.outer_momentum)
+
+
+def require_outer_step(method: Method, rate: float, momentum: float) -> None:
+    """Raise ConfigError unless η and μ make a step of Nesterov's method."""
+    if not (rate > 0 and 0 <= momentum < 1):
+        raise ConfigError(f"{method}: expected outer_rate > 0 and 0 ≤ outer_momentum < 1.")
+
+
+def outer_step(slots: Slots, rate: float, momentum: float) -> None:
+    """Replace the mean in the weights by the next θ."""
+    x, theta, b = slots[WEIGHTS], slots[SLOW], slots[VELOCITY]
+    wide = accumulator(x.dtype).type
+    eta, mu = wide(rate), wide(momentum)
+    delta = minus(theta, x, wide)
+    b[...] = mu * b + delta
+    x[...] = theta - eta * (delta + mu * b)
+    theta[...] = x
