@@ -75,6 +75,13 @@ def test_the_users_files_beside_what_was_built_stay(clone: Path) -> None:
     assert [name for name in [*ours, *theirs, "dist"] if (clone / name).exists()] == theirs
 
 
+def test_a_folder_to_which_build_is_a_link_is_left_alone(clone: Path) -> None:
+    (theirs := clone.with_name("disk") / "lib").mkdir(parents=True)
+    (clone / "build").symlink_to(theirs.parent)
+    make_clean(clone)
+    assert theirs.exists()
+
+
 def test_the_users_environment_in_the_folder_build_is_left_alone(clone: Path) -> None:
     (clone / ".venv").symlink_to(clone / "build" / "mine")
     fill(clone)

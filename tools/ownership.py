@@ -107,9 +107,11 @@ def clean(clone: Path) -> None:
     own = is_own(environment, clone)
     empty(environment, clone)
     _leave(environment.folder, remove=own and environment.folder == clone / ".venv")
-    _remove([path for pattern in BUILT for path in clone.glob(pattern)])
-    for name in ("build", "dist"):
-        _leave(clone / name, remove=True)
+    # Where a link leads, others may have written under the same names.
+    _remove([path for name in BUILT for path in clone.glob(name) if not path.parent.is_symlink()])
+    for folder in (clone / "build", clone / "dist"):
+        if not folder.is_symlink():
+            _leave(folder, remove=True)
 
 
 def _remove(paths: Iterable[Path]) -> None:
