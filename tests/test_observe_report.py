@@ -88,6 +88,13 @@ def test_bytes_of_a_step_leave_out_the_first_round_of_a_narrow_wire(
     assert Report(run).measured["megabytes_sent"] == pytest.approx(megabytes)
 
 
+def test_bytes_of_a_step_count_whole_periods_of_a_narrow_wire(tmp_path: Path) -> None:
+    run = replace(made(tmp_path), models={"m": MODEL | {"wire_dtype": "int4"}})
+    for its in run.ranks.values():
+        its.rounds["m"] = its.rounds["m"][15::16]  # The last eight steps have no exchange.
+    assert Report(run).measured["megabytes_sent"] == pytest.approx(1 / 16)
+
+
 def test_a_slow_rank_is_named(tmp_path: Path) -> None:
     report = Report(made(tmp_path, compute={2: 0.2}))
     assert [one.score for one in report.times] == pytest.approx([1, 1, 0.5, 1])

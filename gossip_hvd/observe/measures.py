@@ -31,13 +31,14 @@ def measured(run: Run, times: Sequence[RankTimes], pairs: Pairs) -> dict[str, fl
 
 
 def _bytes_of_a_step(run: Run, pairs: Pairs) -> float:
-    """Of all nodes; without the first exchange of a narrow wire, which travels in full."""
+    """Of all nodes; on a narrow wire after its first exchange, which travels in full."""
     steps = max((its.main for its in run.ranks.values()), key=len, default=[])
-    if any(str(model.get("wire_dtype")).startswith("int") for model in run.models.values()):
+    narrow = any(str(model.get("wire_dtype")).startswith("int") for model in run.models.values())
+    rounds = (taken for its in run.ranks.values() for all_ in its.rounds.values() for taken in all_)
+    if narrow and (mixed := [taken.number for taken in rounds if taken.rule == "mix"]):
+        later = range(min(mixed) + 1, max(mixed) + 1)
         node_of = {rank: node for node in run.nodes for rank in node}
-        sent = [one for one in messages(run) if one.sender not in node_of[one.receiver]]
-        first = min((one.number for one in sent), default=0)
-        later = sum(one.nbytes for one in sent if one.number > first)
-        if later and (count := sum(step.number > first + 1 for step in steps)):
-            return later / count
+        sent = (one for one in messages(run) if one.sender not in node_of[one.receiver])
+        if count := sum(step.number - 1 in later for step in steps):
+            return sum(one.nbytes for one in sent if one.number in later) / count
     return float(pairs.nbytes.sum()) / max(1, len(steps))
