@@ -143,10 +143,14 @@ def test_outer_steps_without_momentum_are_local_sgd() -> None:
         np.testing.assert_allclose(noisy(method).values(), known, atol=1e-3)
 
 
-def test_gossip_diloco_among_all_nodes_is_diloco() -> None:
+def test_gossip_diloco_among_all_nodes_is_diloco_also_with_an_average_within_a_period() -> None:
     same = {"period": 4, "outer_rate": 0.6, "outer_momentum": 0.85}
-    known = noisy(DiLoCo(**same)).values()
-    np.testing.assert_allclose(noisy(GossipDiLoCo(**same)).values(), known, atol=1e-3)
+    both = [noisy(method(**same), steps=38) for method in (GossipDiLoCo, DiLoCo)]
+    for sim in both:
+        sim.average()
+        for _ in range(2):
+            sim.train(lambda x: 0 * x, lambda _: None)
+    np.testing.assert_allclose(*(sim.values() for sim in both), atol=1e-3)
 
 
 def test_a_recipe_chooses_what_the_user_has_not() -> None:

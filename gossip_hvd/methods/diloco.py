@@ -22,6 +22,7 @@ Reference: Douillard et al., "DiLoCo: Distributed low-communication training of 
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -70,7 +71,7 @@ class DiLoCo(Outer):
 
 def require_outer_step(method: Method, rate: float, momentum: float) -> None:
     """Raise ConfigError unless η and μ make a step of Nesterov's method."""
-    if not (rate > 0 and 0 <= momentum < 1):
+    if not (0 < rate < math.inf and 0 <= momentum < 1):
         raise ConfigError(f"{method}: expected outer_rate > 0 and 0 ≤ outer_momentum < 1.")
 
 

@@ -86,10 +86,7 @@ class GossipDiLoCo(OverGraph):
         return replace(plan, number=number)
 
     def apply(self, state: State, arrival: Arrival, slots: Slots) -> None:
-        """The mean of the peers, then the outer step; an exact average replaces θ too."""
+        """The mean of the peers, then the outer step; an exact average leaves θ as it is."""
         super().apply(state, arrival, slots)
-        if arrival.slot != WEIGHTS:
-            return
-        if arrival.stage.rule == "mix":
+        if arrival.slot == WEIGHTS and arrival.stage.rule == "mix":
             outer_step(slots, self.outer_rate, self.outer_momentum)
-        slots[SLOW][...] = slots[WEIGHTS]
