@@ -16,7 +16,7 @@ from collections.abc import Mapping
 
 from benchmarks.studies import page
 from benchmarks.studies.accurate import ACCURATE, ACCURATE_BATCHES, ACCURATE_TEXT, OUTER, PRETRAINED
-from benchmarks.studies.adamw import ACCURATE_ADAMW, OUTER_TUNED
+from benchmarks.studies.adamw import ACCURATE_ADAMW, OUTER_LONG, OUTER_TUNED
 from benchmarks.studies.contract import Study
 from benchmarks.studies.contraction import Contraction
 from benchmarks.studies.gossipgrad import GOSSIPGRAD
@@ -41,6 +41,7 @@ STUDIES: Mapping[str, Study] = {
     "pretrained": PRETRAINED,
     "outer": OUTER,
     "outer_tuned": OUTER_TUNED,
+    "outer_long": OUTER_LONG,
     "late": LATE,
     "contraction": Contraction(),
     "scaling": SCALING,

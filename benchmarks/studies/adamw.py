@@ -38,12 +38,40 @@ OUTER_TUNED = PricedText(
     ),
 )
 
+LONG = "gossip DiLoCo, H = 27, 4 bits"
+
+OUTER_LONG = FixedRate(
+    title="Outer optimizers in a longer run",
+    about="The same task for 4,500 steps, about one pass over the text, with AdamW and a rate that "
+    "falls in a straight line from 0.008, the best for all-reduce. In every 27th step "
+    "`gossip_diloco` takes the mean of all four nodes in 4 bits, which is a hundredth of "
+    "all-reduce's bytes. Its options, the betas and the rate were chosen with one other seed. The "
+    "number of seeds was fixed before the first run.",
+    next_steps="more seeds; each takes three minutes of a core for each method.",
+    common="--problem text --steps 4500 --every 4500 --optimizer adamw --decay linear",
+    rate=8e-3,
+    seeds=4,
+    conditions={"4 nodes": "--nodes 4 --batch 8"},
+    methods={
+        ALLREDUCE: f"{BOTH[ALLREDUCE]} {BETAS}",
+        LONG: "--method gossip_diloco --option period=27 --wire-dtype int4 --betas 0.8 0.99",
+    },
+    claims=(
+        Claim(
+            f"With {LONG}, the loss is at most 0.035, or 2.8 %, above that of all-reduce.",
+            (LONG, "4 nodes"),
+            (ALLREDUCE, "4 nodes"),
+            -35,
+        ),
+    ),
+)
+
 ACCURATE_ADAMW = FixedRate(
     title="The recipe with AdamW",
     about="The same task on 16 nodes, with AdamW as it was "
     "[tuned for all-reduce](#outer-optimizers-tuned) on 4. The number of seeds was raised "
     "once, from 18 to 54, with the first results in view.",
-    next_steps="many more seeds. The loss is higher than that of all-reduce, by about the limit.",
+    next_steps="more seeds.",
     common=f"{COMMON} {BETAS}",
     rate=0.016,
     seeds=54,

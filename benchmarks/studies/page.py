@@ -66,9 +66,12 @@ momentum 0.5. Staggered parts give 2.254, averaged momentum 2.245, 12 steps of a
 2.224, smaller betas 2.218, and η = 1.6 with less momentum 2.306.
 - **The first four together**, with linear decay: 2.136. But the same betas and decay bring \
 all-reduce to 2.000, which leaves 6.8 %.
-- **More steps or larger batches for DiLoCo**, against all-reduce at the same rate, not at its \
-best. After 1,200 steps it is 9 % above. With four times the batch, smaller betas and all-reduce \
-first it is 3.5 % above.
+- **Four times the steps or the batch for DiLoCo**, against all-reduce at the same rate, \
+not at its best. After 1,200 steps it is 9 % above. With the larger batch, smaller betas and \
+all-reduce first it is 3.5 % above.
+- **Other outer steps in the longer run** (one seed; all-reduce 1.262, the study's method 1.293): \
+GASLoC over a hypercube in 4 bits gives 1.351. `gossip_diloco` over a hypercube in 8 bits, with \
+144 times fewer bytes than all-reduce and half the learning rate, gives 1.305.
 """
 
 
