@@ -9,13 +9,16 @@
 #endif
 
 #if defined(__x86_64__) && defined(__GNUC__) && !defined(__clang__)
-#if __GNUC__ >= 12
-#define FAST __attribute__((target_clones("arch=x86-64-v4", "avx2", "default")))
-#else
 #define FAST __attribute__((target_clones("avx2", "default")))
-#endif
 #else
 #define FAST
+#endif
+
+/* For loops that the processor limits; those that wait for memory gain nothing from AVX-512. */
+#if defined(__x86_64__) && __GNUC__ >= 12 && !defined(__clang__)
+#define WIDE __attribute__((target_clones("arch=x86-64-v4", "avx2", "default")))
+#else
+#define WIDE FAST
 #endif
 
 static inline uint32_t bits_of(float value) {

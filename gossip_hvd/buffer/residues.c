@@ -76,7 +76,7 @@ static inline void fetch_next(const float *row) {
 }
 
 /* sent, which may be x, receives what a reader gets; distances and reach give the steps. */
-FAST void gossip_write(const float *x, long size, int bits, float offset, const uint32_t *factors,
+WIDE void gossip_write(const float *x, long size, int bits, float offset, const uint32_t *factors,
                        const float *distances, float reach, head *heads, uint8_t *out, float *sent) {
     uint32_t points[ROW];
     for (long start = 0; start < size; start += ROW, heads++) {
@@ -93,7 +93,7 @@ FAST void gossip_write(const float *x, long size, int bits, float offset, const 
 }
 
 /* distances receives one number for each row, infinite if it cannot be read; out may be NULL. */
-FAST void gossip_read(const head *heads, const uint8_t *in, const float *near, long size, int bits,
+WIDE void gossip_read(const head *heads, const uint8_t *in, const float *near, long size, int bits,
                       float offset, const uint32_t *factors, float *distances, float *out) {
     uint32_t points[ROW];
     uint8_t low[ROW];

@@ -38,7 +38,7 @@ static inline uint64_t unpacked(uint64_t w, int bits) {
     return (w & one) | (w >> bits & one) << 8;
 }
 
-FAST void gossip_scale(const float *x, uint8_t *scales, long size, int block, int bits,
+WIDE void gossip_scale(const float *x, uint8_t *scales, long size, int block, int bits,
                        uint32_t first) {
     uint8_t *out = scales + size / block, bytes[BATCH];
     uint64_t words[BATCH / 8];
@@ -60,7 +60,7 @@ FAST void gossip_scale(const float *x, uint8_t *scales, long size, int block, in
     }
 }
 
-FAST void gossip_unscale(float *x, const uint8_t *scales, long size, int block, int bits) {
+WIDE void gossip_unscale(float *x, const uint8_t *scales, long size, int block, int bits) {
     const uint8_t *in = scales + size / block;
     uint8_t bytes[BATCH] = {0};
     uint64_t words[BATCH / 8];

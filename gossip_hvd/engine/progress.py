@@ -28,9 +28,6 @@ PRECISION = 1 / 64
 SHORTEST_PAUSE, LONGEST_PAUSE = 5e-5, 1e-3
 """Seconds between two polls: no sleep is shorter, and sockets hold what travels meanwhile."""
 
-BUSY = LONGEST_PAUSE / 2
-"""Processor seconds of a poll which show that the processor limits an exchange, not the link."""
-
 NOTHING = Facts("an exchange is being prepared")
 
 
@@ -202,7 +199,8 @@ def drive(steps: Steps) -> None:
     since, used = time.monotonic(), time.thread_time()
     with waiting(NOTHING) as wait, collector_paused():
         for subject in steps:
-            if time.thread_time() - used >= BUSY:  # A sleep would delay the peer too.
+            # After so long a poll the processor is the limit, and a sleep would delay the peer too.
+            if time.thread_time() - used >= LONGEST_PAUSE:
                 since = time.monotonic()
             wait.subject = subject
             before, last = last, subject.moved()
