@@ -1,8 +1,7 @@
 """Lets Python's garbage collector wait while we make many objects that it need not look at.
 
 Objects that outlive two of its small collections bring the next full one nearer, which visits all
-of a framework's objects and takes tenths of a second. Ours are in no cycle. Wrapping
-40,000 parameters spent half of its time there.
+of a framework's objects and takes tenths of a second. Ours are in no cycle.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ from typing import ClassVar
 from gossip_hvd.buffer.mixing import Array, accumulator, combine, minus
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.contract import Arrival, Slots, State
-from gossip_hvd.methods.gossip import OverGraph, mixing_round
+from gossip_hvd.methods.gossip import OverGraph
 from gossip_hvd.methods.needs import Needs
 from gossip_hvd.methods.plan import WEIGHTS, Round, damped
 from gossip_hvd.methods.registry import registered
@@ -90,11 +90,7 @@ class GASLoC(OverGraph):
         slots[START][...] = slots[BEFORE][...] = slots[WEIGHTS]
 
     def plan(self, state: State, number: int, me: int) -> Round:
-        """The graph counts outer steps, so that none of its rounds is left out."""
-        if (number + 1) % self.period:
-            return Round(number)
-        plan = mixing_round(self.topology_at(number), state, int(number // self.period), me)
-        return damped(replace(plan, number=number), self.alpha)
+        return damped(self._plan_every(self.period, state, number, me), self.alpha)
 
     def message(
         self, state: State, number: int, slot: str, unit: int, slots: Slots

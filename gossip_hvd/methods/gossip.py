@@ -165,6 +165,13 @@ class OverGraph(Method):
             return with_peers(given, self.peers)
         return with_peers(given, self.peers[max(start for start in self.peers if start <= number)])
 
+    def _plan_every(self, period: int, state: State, number: int, me: int) -> Round:
+        """Gossip once in a period. The graph counts periods, so none of its rounds is left out."""
+        if (number + 1) % period:
+            return Round(number)
+        plan = mixing_round(self.topology_at(number), state, int(number // period), me)
+        return replace(plan, number=number)
+
     def start(self, nodes: int, segments: int, seed: int) -> State:
         """The first state; checks a few rounds of every graph that will be used."""
         if isinstance(self.peers, Mapping) and 0 not in self.peers:

@@ -28,7 +28,7 @@ from typing import ClassVar
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.contract import Arrival, Slots, State
 from gossip_hvd.methods.diloco import outer_step, require_outer_step
-from gossip_hvd.methods.gossip import OverGraph, mixing_round
+from gossip_hvd.methods.gossip import OverGraph
 from gossip_hvd.methods.needs import Needs
 from gossip_hvd.methods.outer import SLOW, VELOCITY
 from gossip_hvd.methods.plan import WEIGHTS, Round
@@ -79,11 +79,7 @@ class GossipDiLoCo(OverGraph):
         slots[SLOW][...] = slots[WEIGHTS]
 
     def plan(self, state: State, number: int, me: int) -> Round:
-        """The graph counts outer steps, so that none of its rounds is left out."""
-        if (number + 1) % self.period:
-            return Round(number)
-        plan = mixing_round(self.topology_at(number), state, int(number // self.period), me)
-        return replace(plan, number=number)
+        return self._plan_every(self.period, state, number, me)
 
     def apply(self, state: State, arrival: Arrival, slots: Slots) -> None:
         """The mean of the peers, then the outer step; an exact average leaves θ as it is."""
