@@ -35,7 +35,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("buffer", "topology", "failures"),
     ("draws", "schedules", "trees", "__init__"),
     ("kinds",),
-    ("collector", "errors", "moved", "plain", "quantities"),
+    ("errors", "moved", "plain", "quantities"),
 )
 """All layers, the highest first. A unit may import units of lower layers, not of its own layer.
 

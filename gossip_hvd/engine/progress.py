@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import Protocol
 
 from gossip_hvd.buffer.memory import PlainMemory
-from gossip_hvd.collector import collector_paused
+from gossip_hvd.engine.collector import collector_paused
 from gossip_hvd.engine.flight import Flight
 from gossip_hvd.failures.interrupts import put_off
 from gossip_hvd.failures.waits import Facts, Subject, waiting

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from gossip_hvd.engine.widths import NARROW
 from gossip_hvd.observe.pairs import Pairs, messages
 from gossip_hvd.observe.run import Run
 from gossip_hvd.observe.times import RankTimes
@@ -33,7 +34,7 @@ def measured(run: Run, times: Sequence[RankTimes], pairs: Pairs) -> dict[str, fl
 def _bytes_of_a_step(run: Run, pairs: Pairs) -> float:
     """Of all nodes; on a narrow wire after its first exchange, which travels in full."""
     steps = max((its.main for its in run.ranks.values()), key=len, default=[])
-    narrow = any(str(model.get("wire_dtype")).startswith("int") for model in run.models.values())
+    narrow = any(str(model.get("wire_dtype")) in NARROW for model in run.models.values())
     rounds = (taken for its in run.ranks.values() for all_ in its.rounds.values() for taken in all_)
     if narrow and (mixed := [taken.number for taken in rounds if taken.rule == "mix"]):
         later = range(min(mixed) + 1, max(mixed) + 1)

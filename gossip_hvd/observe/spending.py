@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from gossip_hvd.engine.widths import NARROW
 from gossip_hvd.observe.times import RankTimes
 
 COMPUTING, GRADIENTS = "computing", "waiting for the node's gradients"
@@ -73,6 +74,6 @@ def _fewer_waits(model: Mapping[str, Any]) -> str:
         return "Try method='crossover', with which a node waits for its peers only."
     if model.get("timing") != "awc":
         return "Try timing='awc', if the method has it: messages then travel while ranks compute."
-    if not str(model.get("wire_dtype")).startswith("int"):
+    if str(model.get("wire_dtype")) not in NARROW:
         return "Try a narrower wire_dtype, such as 'int8', which sends fewer bytes."
     return "Exchange less often, or use larger batches; python -m gossip_hvd plan compares methods."

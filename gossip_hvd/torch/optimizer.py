@@ -13,7 +13,7 @@ import torch
 
 from gossip_hvd.adapter.options import choose, require_reducible
 from gossip_hvd.buffer.blocks import Segments
-from gossip_hvd.collector import collector_paused
+from gossip_hvd.engine.collector import collector_paused
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method
