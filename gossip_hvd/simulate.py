@@ -15,6 +15,7 @@ from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.splitting import engine_for
 from gossip_hvd.errors import StallError
 from gossip_hvd.failures.waits import Subject
 from gossip_hvd.methods import Method
@@ -112,7 +113,8 @@ class Simulation:
                 largest=largest,
                 nan_policy=nan_policy,
             )
-            self.engines.append(Engine(seat, method, seed=seed, timing=timing, staleness=staleness))
+            engine = engine_for(seat, method, seed=seed, timing=timing, staleness=staleness)
+            self.engines.append(engine)
 
     @classmethod
     def of_vector(cls, nodes: int, method: Method, elements: int = 1, **options: Any) -> Simulation:

@@ -165,7 +165,6 @@ def test_a_recipe_chooses_what_the_user_has_not() -> None:
     [
         (lambda: take_recipe(None, {"recipe": "acurate"}), "did you mean 'accurate'"),
         (lambda: take_recipe("gossip", {"recipe": "accurate"}), "give one of them"),
-        (lambda: take_recipe(None, {"recipe": "accurate", "timing": "awc"}), "'decentralized'"),
         (lambda: take_recipe(None, {"recipe": "accurate", "wire_dtype": "int4"}), "option bits"),
         (lambda: RoundedAllReduce(bits=9).start(4, 1, 0), "from 2 to 8"),
         (lambda: Pull(kappa=2).start(4, 1, 0), "kappa ≤ 1"),

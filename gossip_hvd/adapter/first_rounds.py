@@ -9,6 +9,7 @@ from itertools import pairwise
 
 from gossip_hvd.costs.units import amount
 from gossip_hvd.engine.engine import Engine
+from gossip_hvd.engine.splitting import SplittingEngine
 from gossip_hvd.failures.events import Event
 
 ROUNDS = 10
@@ -44,6 +45,8 @@ class FirstRounds:
         Returns:
             The sentence, once there were enough rounds and two of them have exchanged something.
         """
+        if isinstance(engine, SplittingEngine) and engine.number <= engine.split.warm_up:
+            return None
         self._waits.append((since, time.monotonic()))
         seat, sent = engine.seat, engine.seat.record.bytes_sent
         if sent == max(self._sent.values(), default=0):
@@ -72,7 +75,8 @@ class FirstRounds:
         if engine.timing == "atc":
             could = "awc" in engine.method.timings
             return "; on a slow link, timing='awc' sends while the next step computes" * could
-        part = hidden(list(engine.seat.record.events), engine.seat.siblings, self._waits)
+        events = [e for e in list(engine.seat.record.events) if e.time >= self._waits[0][0]]
+        part = hidden(events, engine.seat.siblings, self._waits)
         return "" if part is None else f", and computation hides {part:.0%} of the exchange"
 
 

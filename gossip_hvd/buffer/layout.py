@@ -14,6 +14,7 @@ So a cell of a large parameter lies in this parameter alone, and is sent and mix
 
 from __future__ import annotations
 
+import dataclasses
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -27,6 +28,9 @@ ALIGN = 64
 
 LARGE = 1 << 16
 """Bytes from which a field is a grain of its own: to copy less costs less than one more cell."""
+
+LARGE_IF_ROUNDED = 1 << 20
+"""The same for a rounded mean, which sends copies anyway."""
 
 CLUSTER = 1 << 22
 """A grain of small fields holds about this many bytes at most."""
@@ -57,6 +61,7 @@ class Field:
         size: number of elements.
         itemsize: bytes of one element.
         block: the block of the model it belongs to; fields of one block share a segment.
+        shape: its axes, in the order in which they lie in memory; empty if that is not known.
     """
 
     name: str
@@ -64,6 +69,7 @@ class Field:
     size: int
     itemsize: int
     block: str = ""
+    shape: tuple[int, ...] = dataclasses.field(default=(), compare=False, repr=False)
 
     @property
     def nbytes(self) -> int:
@@ -173,11 +179,14 @@ class Layout:
     @cached_property
     def grains(self) -> tuple[tuple[int, int, str], ...]:
         """Ranges (start, stop, dtype): a large field each, or small neighbours of one dtype."""
+        return self._grains(LARGE)
+
+    def _grains(self, large: int) -> tuple[tuple[int, int, str], ...]:
         grains: list[tuple[int, int, str]] = []
         ends = (*self.offsets, self.nbytes)[1:]
         growing = False
         for field, start, stop in zip(self.fields, self.offsets, ends, strict=True):
-            small = stop - start < LARGE
+            small = stop - start < large
             if growing and small and grains[-1][2] == field.dtype:
                 grains[-1] = (grains[-1][0], stop, field.dtype)
             elif stop > start:
@@ -197,36 +206,42 @@ class Layout:
             node_sizes: the numbers of ranks that nodes have in this job.
             largest: bytes of the largest cell.
         """
-        return self._grid(self.segments, range(len(self.segments)), node_sizes, largest)
+        return self._grid(self.segments, range(len(self.segments)), node_sizes, largest, LARGE)
 
-    def part_grid(self, parts: int, node_sizes: Iterable[int]) -> CellGrid:
+    def part_grid(self, parts: int, node_sizes: Iterable[int], large: int = LARGE) -> CellGrid:
         """The cells of ``parts`` equal parts; part j is spread evenly over all shares.
 
         Each part has a piece in every share of the largest node, so that all ranks of the node
-        that reduces it take part.
+        that reduces it take part. A field of ``large`` bytes shares no cell with another.
         """
         sizes = set(node_sizes)
         cuts = even_cuts(self.nbytes, parts * max(sizes, default=1))
         spans = [Span(a, b) for a, b in pairwise(cuts)]
-        grid = self._grid(spans, [i % parts for i in range(len(spans))], sizes, LARGEST_MESSAGE)
+        units = [i % parts for i in range(len(spans))]
+        grid = self._grid(spans, units, sizes, LARGEST_MESSAGE, large)
         return CellGrid(grid.cells, tuple(f"part {j}" for j in range(parts)))
 
     def _grid(
-        self, spans: Sequence[Span], units: Sequence[int], node_sizes: Iterable[int], largest: int
+        self,
+        spans: Sequence[Span],
+        units: Sequence[int],
+        node_sizes: Iterable[int],
+        largest: int,
+        large: int,
     ) -> CellGrid:
-        cuts = {0, self.nbytes}
-        cuts.update(start for start, _, _ in self.grains)
+        grains = self._grains(large)
+        grain_starts = [start for start, _, _ in grains]
+        cuts = {0, self.nbytes, *grain_starts}
         for ranks in set(node_sizes):
             cuts.update(even_cuts(self.nbytes, ranks))
         cells: list[Cell] = []
-        grain_starts = [start for start, _, _ in self.grains]
         inner = sorted(cuts)
         for span, unit in zip(spans, units, strict=True):
             own = {span.start, span.stop}
             own.update(inner[bisect_right(inner, span.start) : bisect_right(inner, span.stop)])
             edges = sorted(own)
             for a, b in pairwise(edges):
-                dtype = self.grains[bisect_right(grain_starts, a) - 1][2]
+                dtype = grains[bisect_right(grain_starts, a) - 1][2]
                 for start in range(a, b, largest):
                     cells.append(Cell(len(cells), unit, start, min(b, start + largest), dtype))
         return CellGrid(tuple(cells), tuple(span.name for span in spans))

@@ -167,7 +167,7 @@ def _complete(given: argparse.Namespace) -> None:
     """Choose what the user has left out."""
     choose(given)
     offer = PROBLEMS[given.problem]
-    wire = {"recipe": given.recipe, "wire_dtype": given.wire_dtype}
+    wire = {"recipe": given.recipe, "wire_dtype": given.wire_dtype, "timing": given.timing}
     given.method = take_recipe(given.method, wire)
     chosen = {
         "method": setting("METHOD"),

@@ -10,6 +10,7 @@ from gossip_hvd.costs.job import Job
 from gossip_hvd.costs.loads import Load
 from gossip_hvd.engine.widths import NARROW
 from gossip_hvd.methods.contract import Method
+from gossip_hvd.methods.split_allreduce import splits
 
 
 def memory(
@@ -47,6 +48,8 @@ def memory(
         if card or load.bits or (not load.exact and (late or rounded))
     ]
     arrays = len(method.arrays) / job.ranks + len(method.replicas)
+    if late and splits(method, "awc"):  # two vectors of float32
+        arrays += 2 * 4 / job.itemsize
     blocks = max(received, default=0.0), max(copies, default=0.0)
     if card:
         rounds = float(sum(pinned(block / job.ranks) for block in blocks))

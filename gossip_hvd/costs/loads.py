@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from gossip_hvd.buffer.layout import ALIGN
 from gossip_hvd.buffer.scaled import Scaled
@@ -41,6 +41,13 @@ class Load:
     weights: float = 1.0
     history: float = 0.0
     bits: int | None = None
+
+    def times(self, part: float) -> Load:
+        """The same stage for a part of the values."""
+        sent, received, touched = (
+            round(part * n) for n in (self.sent, self.received, self.touched)
+        )
+        return replace(self, sent=sent, received=received, touched=touched)
 
     def on_wire(self, nbytes: float, job: Job, wire_dtype: str | None) -> float:
         """The bytes that ``nbytes`` of this stage take on the wire."""

@@ -20,6 +20,7 @@ from gossip_hvd.costs.speeds import Speeds, exchange_seconds, merge_seconds, tra
 from gossip_hvd.engine.cells import largest_cell
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import Round
+from gossip_hvd.methods.split_allreduce import splits
 
 FEWEST = 8
 """Rounds over which the amount that is exchanged is averaged at least."""
@@ -97,7 +98,7 @@ class Study:
         if on_card(self.method, job):
             speeds = replace(speeds, mixing=math.inf)
         beats = [
-            beat_of(loads, job, speeds, wire_dtype, hidden=late and self.method.overlaps(plan))
+            beat_of(loads, job, speeds, wire_dtype, hidden=late and self._overlaps(plan))
             for loads, plan in zip(rounds, self._plans, strict=True)
         ]
         if job.pcie is not None:
@@ -125,8 +126,12 @@ class Study:
     def timings(self) -> tuple[str, ...]:
         """The timings between which there is a choice: one if no round may run during a step."""
         allowed = self.method.timings
-        overlaps = any(self.method.overlaps(plan) for plan in self._plans if plan.stages)
+        overlaps = any(self._overlaps(plan) for plan in self._plans if plan.stages)
         return allowed if overlaps else allowed[:1]
+
+    def _overlaps(self, plan: Round) -> bool:
+        """Under AWC; the timely part of a split mean is left out, since a job has no shapes."""
+        return self.method.overlaps(plan) or splits(self.method, "awc")
 
     @cached_property
     def _agreement(self) -> Agreement:

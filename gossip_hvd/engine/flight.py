@@ -96,8 +96,8 @@ class Flight:
 
     @property
     def arrived(self) -> bool:
-        """True once all messages of the last stage are complete."""
-        last = self._stage >= len(self.round.stages) - 1
+        """True once it is done, or all messages of a late flight are complete."""
+        last = self.late and self._stage >= len(self.round.stages) - 1
         return self.done or (last and self._exchange is not None and self._exchange.done)
 
     def poll(self) -> bool:
@@ -138,8 +138,9 @@ class Flight:
 
     def hand_over(self) -> None:
         """Let another thread poll from now on."""
-        if self._exchange is not None:
-            self._exchange.hand_over()
+        for part in (self._exchange, self._gather):
+            if part is not None:
+                part.hand_over()
 
     def land(self) -> None:
         """Merge a late flight: what has arrived now, the rest as it arrives."""

@@ -66,7 +66,8 @@ class Merging:
         self._seat, self._method, self._state = seat, method, state
         self._round, self._stage, self._narrow = round_, stage, narrow
         self._notes, self._own_note, self._where = notes, own_note, where
-        self.plain = stage.rule == "mix" and is_plain(method)
+        self._one_slot = is_plain(method)
+        self.plain = stage.rule == "mix" and self._one_slot
 
     def prepare(self, cell: SlotState) -> None:
         """Compute the change of a cell whose messages are complete."""
@@ -88,6 +89,11 @@ class Merging:
             now, gathered = values.unpadded(cell.slot, place)
             self._merge(cell, now, None, gathered)
             if gathered:
+                values.memory.write(cell.slot, place.start, place.stop, now.view(np.uint8))
+        elif self._one_slot:
+            now = values.of(cell.slot, place)
+            self._merge(cell, now, {cell.slot: now}, False)
+            if not values.lies_in_place(cell.slot, place):
                 values.memory.write(cell.slot, place.start, place.stop, now.view(np.uint8))
         else:
             with values.opened(place, self._slots) as views:

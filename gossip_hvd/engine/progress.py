@@ -133,7 +133,8 @@ class ThreadProgress:
             with self._polling:
                 self._poll()
                 if self._retired:
-                    for flight in self._flights:  # they send copies, so tensors may be freed
+                    # Late flights send copies, so the tensors may be freed.
+                    for flight in (flight for flight in self._flights if flight.late):
                         flight.seat.values.memory = PlainMemory()
                     if not self._flights:
                         return

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import InitVar, dataclass, field, replace
 from typing import Any
 
-from gossip_hvd.buffer.layout import LARGEST_MESSAGE, Cell, CellGrid, Layout, owner
+from gossip_hvd.buffer.layout import LARGE, LARGEST_MESSAGE, Cell, CellGrid, Layout, owner
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.engine.cells import CellState, in_bits, largest_cell, on_wire
 from gossip_hvd.engine.distances import Distances
@@ -39,6 +39,7 @@ class Seat:
         nan_policy: one of ``finite.NAN_POLICIES``.
         record: the last events.
         cell: bytes in memory of the largest cell, if a resumed job had smaller ones; else None.
+        large: bytes from which a field has cells of its own in a mean.
         node: this rank's node.
         index: its place in the node.
         ranks: the number of ranks in the node.
@@ -61,6 +62,7 @@ class Seat:
     nan_policy: str = "raise"
     record: Recorder = field(default_factory=Recorder)
     cell: int | None = None
+    large: int = LARGE
 
     def __post_init__(self, memory: Memory) -> None:
         sizes = self.cluster.node_sizes
@@ -80,7 +82,7 @@ class Seat:
         )
         self._grids = {
             "segments": self.layout.segment_grid(sizes, min(cell, self.cell or cell)),
-            "parts": self.layout.part_grid(len(sizes), sizes),
+            "parts": self.layout.part_grid(len(sizes), sizes, self.large),
         }
         self._owners = {
             name: {
@@ -95,7 +97,7 @@ class Seat:
         self.distances = Distances(cells, narrow_slots(self.wire_dtype))
 
     def recut(self, **changes: Any) -> Seat:
-        """This seat with another ``wire_dtype`` or ``cell``; nothing may be in flight."""
+        """This seat with another ``wire_dtype``, or other cells; nothing may be in flight."""
         if all(getattr(self, name) == value for name, value in changes.items()):
             return self
         seat = replace(self, memory=self.values.memory, **changes)

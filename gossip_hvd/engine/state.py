@@ -35,6 +35,7 @@ from gossip_hvd.engine.earlier import completed, is_first, posted_of
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.lowering import Lowered, Posted
 from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.splitting import SplittingEngine
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.methods.contract import Context, State, restored
 from gossip_hvd.methods.plan import Round
@@ -65,6 +66,7 @@ class Saved:
             next step takes them over.
         chosen: what ``"auto"`` had chosen; None if nothing.
         cell: see ``Seat``; a narrow wire rounds cell by cell, so a job goes on with its own.
+        split: what ``SplittingEngine.saved`` returned, as far as it is of use here.
     """
 
     round: int
@@ -79,6 +81,7 @@ class Saved:
     deferred: dict[str, tuple[Bytes, Bytes]]
     chosen: Choice | None
     cell: int | None
+    split: dict[str, Bytes]
 
 
 def plain_state(engine: Engine) -> dict[str, Any]:
@@ -99,6 +102,7 @@ def plain_state(engine: Engine) -> dict[str, Any]:
         "round": engine.number,
         **({"cell": seat.cell} if seat.cell else {}),
         **({"chosen": chosen._asdict()} if (chosen := choice_of(engine)) else {}),
+        **({"split": engine.saved()} if isinstance(engine, SplittingEngine) else {}),
         "state": asdict(engine.state),
         "mass": engine.method.mass(engine.state, engine.number),
         "begun": engine.calendar.begun,
@@ -149,6 +153,8 @@ def set_state(engine: Engine, saved: Saved) -> None:
             np.copyto(deferred.now[slot], now)
     if saved.posted is not None:
         engine.post_again(saved.posted)
+    if isinstance(engine, SplittingEngine):
+        engine.restore(saved.split)
 
 
 def begin_at(engine: Engine, number: int) -> None:
@@ -239,6 +245,7 @@ def checked(plain: Any, engine: Engine) -> Saved:
         _deferred(plain, engine),
         choice_of(engine),
         _cell(plain) or (posted.cell if posted else None),
+        _split(plain, engine, own=own),
     )
 
 
@@ -286,6 +293,15 @@ def _arrays(plain: Mapping[str, Any], key: str, mine: Mapping[str, Bytes]) -> di
             f"the saved {key} are {sorted(map(str, theirs))}, here they are {sorted(mine)}."
         )
     return {n: as_bytes(theirs[n], mine[n].nbytes, f"{key}[{n!r}]") for n in mine}
+
+
+def _split(plain: Mapping[str, Any], engine: Engine, *, own: bool) -> dict[str, Bytes]:
+    """The entry ``split``, if the job had and has the timing ``"awc"``."""
+    if "split" not in plain or not isinstance(engine, SplittingEngine):
+        return {}
+    theirs, mine = take(plain, "split", Mapping), engine.saved()
+    names = mine if own else ["common"]
+    return {n: as_bytes(theirs.get(n), mine[n].nbytes, f"split[{n!r}]") for n in names}
 
 
 def _distances(plain: Mapping[str, Any]) -> Bytes:

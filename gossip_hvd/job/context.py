@@ -15,6 +15,7 @@ from gossip_hvd.engine.choosing import ChoosingEngine
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.splitting import engine_for
 from gossip_hvd.engine.state import Saved, checked
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.failures.sigterm import Terminator
@@ -30,6 +31,7 @@ from gossip_hvd.job.commits import Commits, ProgramState
 from gossip_hvd.job.notices import Notices
 from gossip_hvd.job.shuffle import RingShuffle
 from gossip_hvd.methods import Method
+from gossip_hvd.methods.split_allreduce import splits
 from gossip_hvd.observe.observation import Observation, Wanted
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.nodes import Cluster
@@ -176,9 +178,9 @@ class Session:
 
         def make(seating: Seating, memory: Memory, **options: Any) -> Engine:
             seat = seating(self.cluster, self.world.rank, wire, memory)
-            if AUTO in asked:
+            if AUTO in asked and not splits(method, asked.timing):
                 return ChoosingEngine(seat, method, asked, self.notices.tells, **options)
-            return Engine(seat, method, timing=asked.timing, **options)
+            return engine_for(seat, method, timing=asked.timing, **options)
 
         return make
 

@@ -25,6 +25,7 @@ from gossip_hvd.methods.registry import METHODS, method_of
 from gossip_hvd.methods.rounded_allreduce import RoundedAllReduce
 from gossip_hvd.methods.schedule import Schedule
 from gossip_hvd.methods.slowmo import SlowMo
+from gossip_hvd.methods.split_allreduce import SplitAllReduce
 
 __all__ = [
     "METHODS",
@@ -52,6 +53,7 @@ __all__ = [
     "Schedule",
     "Silent",
     "SlowMo",
+    "SplitAllReduce",
     "State",
     "method_of",
     "restored",

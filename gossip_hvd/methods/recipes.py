@@ -1,7 +1,8 @@
 """Recipes: a method and a wire that were measured together, under one name.
 
 ``"accurate"`` is for those who want all-reduce's result: all nodes step with one gradient, which
-travels in a few bits. It is not gossip, and every step waits for all nodes.
+travels in a few bits. It is not gossip, and every step waits for all nodes: for the whole mean, or
+with ``timing="awc"`` for a small part of it.
 
 ``"decentralized"`` is the most accurate gossip that we found for as many bytes:
 
@@ -31,14 +32,16 @@ class Recipe:
     Attributes:
         method: how nodes train together.
         wire_dtype: how values travel, unless the user says otherwise; None if the method decides.
+        overlapping: the method under AWC, if it is another one.
     """
 
     method: str | Method
     wire_dtype: str | None = None
+    overlapping: str | None = None
 
 
 RECIPES = {
-    "accurate": Recipe("rounded_allreduce"),
+    "accurate": Recipe("rounded_allreduce", overlapping="split_allreduce"),
     "decentralized": Recipe(Schedule({0: "allreduce", 25: Pull(Gossip(peers=3))}), "int4"),
 }
 
@@ -66,22 +69,12 @@ def take_recipe(method: str | Method | None, options: dict[str, Any]) -> str | M
             f"recipe={name!r} beside method={method!r}: a recipe chooses the method; give one of "
             "them."
         )
-    if name == "accurate":
-        _refuse_gossips_options(options)
-    elif options.get("wire_dtype") is None:
-        options["wire_dtype"] = RECIPES[name].wire_dtype
-    return RECIPES[name].method
-
-
-def _refuse_gossips_options(options: dict[str, Any]) -> None:
-    if options.get("timing") == "awc":
-        raise ConfigError(
-            "recipe='accurate' with timing='awc': its steps need the mean gradient, so they wait "
-            "for it. Give fewer bits, such as bits=4, or use recipe='decentralized', which can "
-            "overlap and is less accurate."
-        )
-    if (wire := options.get("wire_dtype")) is not None:
+    recipe, wire = RECIPES[name], options.get("wire_dtype")
+    if wire is None:
+        options["wire_dtype"] = recipe.wire_dtype
+    elif name == "accurate":
         raise ConfigError(
             f"recipe='accurate' with wire_dtype={wire!r}, which would change nothing: say how "
             "narrow its gradients are with the option bits, from 2 to 8."
         )
+    return (options.get("timing") == "awc" and recipe.overlapping) or recipe.method

@@ -55,15 +55,16 @@ class Clock:
         self.now += self._job.compute + delay * (random.random(len(self.now)) < chance)
         self._steps += 1
 
-    def posted(self, plan: Round, links: Links | None, *, late: bool) -> None:
+    def posted(self, plan: Round, links: Links | None, *, late: bool, part: float = 1.0) -> None:
         """All nodes have posted a round.
 
         Args:
             plan: of the node that sends most; the exchange takes as long as there.
             links: who receives from whom; None if all wait for all.
             late: whether the round runs during the next step.
+            part: of the model's values that it moves.
         """
-        loads = [load_of(stage, self._job) for stage in plan.stages]
+        loads = [load_of(stage, self._job).times(part) for stage in plan.stages]
         beat = beat_of(loads, self._job, self._speeds, self._wire_dtype, hidden=late)
         ready = self.now.copy()
         if links is None:

@@ -12,11 +12,13 @@ from gossip_hvd.engine.reports import reported
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.contract import Context, Method, State
 from gossip_hvd.methods.plan import WEIGHTS, Round, damped, exact_mean
+from gossip_hvd.methods.split_allreduce import split_for
 from gossip_hvd.methods.staleness import LONGEST, damping
 from gossip_hvd.simulation.clock import Clock
 from gossip_hvd.simulation.exchange import Turn
 from gossip_hvd.simulation.flight import VectorFlight
 from gossip_hvd.simulation.mean import Mean, is_mean
+from gossip_hvd.simulation.splitting import VectorSplitting
 from gossip_hvd.simulation.table import Table
 from gossip_hvd.simulation.together import Together
 from gossip_hvd.simulation.wire import Rounding
@@ -71,10 +73,14 @@ class VectorRounds:
         self._parts = layout.part_grid(nodes, cluster.node_sizes)
         self._rounding = Rounding(wire_dtype, self._segments.cells, nodes, seed)
         self._together, self._ranks = Together(method), np.array(cluster.node_sizes)
+        split = split_for(method, layout, nodes, timing, staleness)
+        self._splitting = split and VectorSplitting(cluster, method, split, clock)
 
     def follow(self, event: Event) -> None:
         """Carry out what follows from an event; see ``Calendar.orders``."""
         self._carry_out(self.calendar.orders(event))
+        if self._splitting and event == "before_step":
+            self._splitting.stepped = True
 
     def _carry_out(self, orders: Iterable[Order]) -> None:
         for order in orders:
@@ -116,7 +122,9 @@ class VectorRounds:
         late = self.calendar.flies_late(first)
         if not late:
             self._bring_in(self._flying)
-        if is_mean(first, len(self.states)):
+        if self._splitting:
+            self.sent += sum(m.sent for m in self._splitting.run(self._new_turn(method, contexts)))
+        elif is_mean(first, len(self.states)):
             self._finish(self._mean(method, first, contexts))
         else:
             plans = [first, *map(self._plan, range(1, len(self.states)))]

@@ -28,6 +28,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import MOMENTUM, VARIANCE
+from gossip_hvd.methods.split_allreduce import splits
 from gossip_hvd.tensorflow.framework import TensorFlow, refuse_strategy_and_xla
 from gossip_hvd.tensorflow.keras.arguments import node_average
 from gossip_hvd.tensorflow.keras.names import blocks_of, earlier_blocks_of, name_of
@@ -106,18 +107,24 @@ def DistributedGradientTape(  # noqa: N802 - Horovod's name
         process_set=process_set,
     )
     chosen, engine, by_user = choose(method, options)
-    _require_gradients_only(chosen)
+    _require_gradients_only(chosen, engine.timing)
     gradtape.__class__ = _distributed(type(gradtape))  # type: ignore[arg-type]
     gradtape._wrapping, gradtape._by_user = Wrapping(chosen, engine, segments, how), by_user
     return gradtape
 
 
-def _require_gradients_only(method: Method) -> None:
+def _require_gradients_only(method: Method, timing: str) -> None:
     history = {MOMENTUM, VARIANCE} & {*method.reads, *method.writes}
     if method.needs_rate or method.needs_loss or history:
         raise ConfigError(
             f"method {method.name!r} needs the learning rate, the loss or the optimizer's history, "
             "and a tape sees none of them: use DistributedOptimizer."
+        )
+    if splits(method, timing):
+        raise ConfigError(
+            f"method {method.name!r} with timing='awc' gives most of a gradient to the next step, "
+            "and a tape does not see which gradients get a step: use DistributedOptimizer, or "
+            "timing='atc'."
         )
 
 

@@ -7,6 +7,7 @@ place of the variables, and the new values go back to it: see ``use_values``.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -33,15 +34,15 @@ def field_of(name: str, variable: Any) -> Field:
         ConfigError: for a dtype that cannot be averaged.
     """
     dtype = native(variable).dtype.name
-    size = int(np.prod(variable.shape, dtype=np.int64))
+    shape = tuple(map(int, variable.shape))
     if dtype in COMPLEX:
-        dtype, size = COMPLEX[dtype], size * 2
+        dtype, shape = COMPLEX[dtype], (*shape, 2)
     if dtype not in NAMES:
         raise ConfigError(
             f"variable {name!r} is {dtype}: only floating and complex variables can be averaged. "
             "Make it untrainable."
         )
-    return Field(name, dtype, size, dtype_of(dtype).itemsize)
+    return Field(name, dtype, math.prod(shape), dtype_of(dtype).itemsize, shape=shape)
 
 
 def native(variable: Any) -> Any:

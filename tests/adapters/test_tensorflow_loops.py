@@ -68,6 +68,12 @@ def test_a_tapes_sum_counts_every_rank_once(me: Rank) -> None:
         assert float(tape.gradient(loss, weight)) == (1 + me.rank if own_only else 3), method
 
 
+@on_ranks(TWO_NODES)
+def test_a_tape_refuses_a_mean_that_is_late(me: Rank) -> None:
+    with pytest.raises(ConfigError, match="which gradients get a step"):
+        hvd.DistributedGradientTape(tf.GradientTape(), recipe="accurate", timing="awc")
+
+
 @on_ranks([*TWO_NODES, *ONE_NODE])
 def test_an_optimizer_in_a_graph_matches_gradients_by_variable(me: Rank) -> None:
     for method in ("crossover", "allreduce"):

@@ -61,7 +61,8 @@ def layout_for(problem: Problem, segments: Segments) -> Layout:
         problem: gives the tensors.
         segments: as in ``DistributedOptimizer``.
     """
-    fields = [Field(name, "float32", math.prod(shape), 4) for name, shape in problem.shapes.items()]
+    shapes = problem.shapes.items()
+    fields = [Field(name, "float32", math.prod(shape), 4, shape=shape) for name, shape in shapes]
     return layout_of(fields, segments, blocks_of)
 
 

@@ -35,15 +35,23 @@ def field_of(name: str, tensor: torch.Tensor) -> Field:
     Raises:
         ConfigError: for a dtype that cannot be averaged.
     """
-    dtype, size = tensor.dtype, tensor.numel()
+    dtype, size, shape = tensor.dtype, tensor.numel(), _axes(tensor)
     if dtype in COMPLEX:
-        dtype, size = COMPLEX[dtype], size * 2
+        dtype, size, shape = COMPLEX[dtype], size * 2, (*shape, 2)
     if dtype not in NAMES:
         raise ConfigError(
             f"parameter {name!r} is {tensor.dtype}: only floating and complex parameters can be "
             "averaged. Freeze it (requires_grad=False) or make it a buffer."
         )
-    return Field(name, NAMES[dtype], size, dtype.itemsize)
+    return Field(name, NAMES[dtype], size, dtype.itemsize, shape=shape)
+
+
+def _axes(tensor: torch.Tensor) -> tuple[int, ...]:
+    """Its shape in the order of memory, which ``channels_last`` changes."""
+    if tensor.layout != torch.strided:
+        return tuple(tensor.shape)
+    pairs = zip(_Form.of(tensor).stride, tensor.shape, strict=True)
+    return tuple(size for _, size in sorted(pairs, reverse=True))
 
 
 def require_apart(names: Sequence[str], tensors: Sequence[torch.Tensor | None]) -> None:
