@@ -16,7 +16,13 @@ from collections.abc import Mapping
 
 from benchmarks.studies import page
 from benchmarks.studies.accurate import ACCURATE, ACCURATE_BATCHES, ACCURATE_TEXT, OUTER, PRETRAINED
-from benchmarks.studies.adamw import ACCURATE_ADAMW, OUTER_LONG, OUTER_TUNED
+from benchmarks.studies.adamw import (
+    ACCURATE_ADAMW,
+    FOUR_NODES,
+    OUTER_LONG,
+    OUTER_TUNED,
+    OVERLAP_ADAMW,
+)
 from benchmarks.studies.contract import Study
 from benchmarks.studies.contraction import Contraction
 from benchmarks.studies.gossipgrad import GOSSIPGRAD
@@ -37,6 +43,8 @@ STUDIES: Mapping[str, Study] = {
     "accurate": ACCURATE,
     "accurate_text": ACCURATE_TEXT,
     "accurate_adamw": ACCURATE_ADAMW,
+    "accurate_adamw_4": FOUR_NODES,
+    "overlap_adamw": OVERLAP_ADAMW,
     "accurate_batches": ACCURATE_BATCHES,
     "pretrained": PRETRAINED,
     "outer": OUTER,

@@ -17,8 +17,9 @@ from benchmarks.studies.recipe import RECIPE, RECIPES, WHERE
 from benchmarks.studies.text import TEXT, Text
 
 ALLREDUCE, ROUNDED, FOUR = "all-reduce", "accurate", "accurate, 4 bits"
-ATC, AWC = "decentralized", "decentralized, AWC"
+SPLIT, ATC, AWC = "accurate, AWC", "decentralized", "decentralized, AWC"
 BOTH = {ALLREDUCE: "--method allreduce", ROUNDED: "--recipe accurate"}
+OVERLAPPING = "--recipe accurate --timing awc"
 ALL = {**BOTH, ATC: "--recipe decentralized"}
 
 
@@ -107,17 +108,18 @@ class FineTuning(FixedRate):
         return fine_tuned(key)
 
 
-def same_loss(*conditions: str) -> tuple[Claim, ...]:
+def same_loss(*conditions: str, of: str = ROUNDED) -> tuple[Claim, ...]:
     """The claims that the recipe loses next to nothing."""
-    text = "With {} the loss of *accurate* is at most 0.01 above that of all-reduce."
-    return tuple(Claim(text.format(c), (ROUNDED, c), (ALLREDUCE, c), -10) for c in conditions)
+    text = "With {} the loss of *{}* is at most 0.01 above that of all-reduce."
+    return tuple(Claim(text.format(c, of), (of, c), (ALLREDUCE, c), -10) for c in conditions)
 
 
 ACCURATE = Priced(
     title="Accuracy against bits",
     about="64 nodes with batches of 16 pictures take 600 steps, all with the learning rate that is "
     "best for all-reduce. *Accurate* and *decentralized* are [the recipes](methods.md#recipes), "
-    "which were chosen with other seeds. The first is a rounded all-reduce, the second is gossip. "
+    "which were chosen with other seeds. The first is a rounded all-reduce, which under AWC waits "
+    "for a small part of the mean only; the second is gossip. "
     "Bits include scales, first rounds, and rows that travel again in full.",
     next_steps="more seeds.",
     common=RECIPE.common,
@@ -127,6 +129,7 @@ ACCURATE = Priced(
     methods={
         **BOTH,
         FOUR: "--recipe accurate --option bits=4",
+        SPLIT: OVERLAPPING,
         ATC: ALL[ATC],
         AWC: "--recipe decentralized --timing awc",
         "pull": "--method pull",
@@ -142,7 +145,7 @@ ACCURATE = Priced(
                 (ALLREDUCE, WHERE),
                 -0.3,
             )
-            for name in (ROUNDED, FOUR, ATC, AWC)
+            for name in (ROUNDED, FOUR, SPLIT, ATC, AWC)
         ),
         Claim("Pull makes Crossover-SGD more accurate.", ("pull", WHERE), ("Crossover", WHERE)),
         Claim(
@@ -183,8 +186,8 @@ PRETRAINED = FineTuning(
     rate=1e-3,
     seeds=5,
     conditions={"4 nodes": "--nodes 4 --batch 8", "8 nodes": "--nodes 8 --batch 4"},
-    methods=BOTH,
-    claims=same_loss("4 nodes", "8 nodes"),
+    methods={**BOTH, SPLIT: OVERLAPPING},
+    claims=(*same_loss("4 nodes", "8 nodes"), *same_loss("4 nodes", "8 nodes", of=SPLIT)),
 )
 
 ACCURATE_BATCHES = Priced(

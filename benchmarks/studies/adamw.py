@@ -1,6 +1,16 @@
 """Text with a tuned AdamW: do the recipe and rare rounds keep up with a better all-reduce?"""
 
-from benchmarks.studies.accurate import ALLREDUCE, BOTH, FixedRate, PricedText, same_loss
+from dataclasses import replace
+
+from benchmarks.studies.accurate import (
+    ALLREDUCE,
+    BOTH,
+    OVERLAPPING,
+    SPLIT,
+    FixedRate,
+    PricedText,
+    same_loss,
+)
 from benchmarks.studies.grid import Claim
 
 COMMON = "--problem text --steps 300 --every 300 --optimizer adamw --decay linear"
@@ -46,11 +56,10 @@ OUTER_LONG = FixedRate(
     "falls in a straight line from 0.008, the best for all-reduce. In every 27th step "
     "`gossip_diloco` takes the mean of all four nodes in 4 bits, which is a hundredth of "
     "all-reduce's bytes. Its options, the betas and the rate were chosen with one other seed. The "
-    "number of seeds was fixed before the first run.",
+    "number of seeds was raised once, from 4 to 10, with the first results in view.",
     next_steps="more seeds; each takes three minutes of a core for each method.",
     common="--problem text --steps 4500 --every 4500 --optimizer adamw --decay linear",
     rate=8e-3,
-    seeds=4,
     conditions={"4 nodes": "--nodes 4 --batch 8"},
     methods={
         ALLREDUCE: f"{BOTH[ALLREDUCE]} {BETAS}",
@@ -78,4 +87,23 @@ ACCURATE_ADAMW = FixedRate(
     conditions={"16 nodes": "--nodes 16 --batch 2"},
     methods=BOTH,
     claims=same_loss("16 nodes"),
+)
+
+FOUR_NODES = replace(
+    ACCURATE_ADAMW,
+    title="The recipe with AdamW on 4 nodes",
+    about="The same on 4 nodes. The number of seeds was fixed before the first run.",
+    seeds=40,
+    conditions={"4 nodes": "--nodes 4 --batch 8"},
+    claims=same_loss("4 nodes"),
+)
+
+OVERLAP_ADAMW = replace(
+    FOUR_NODES,
+    title="The recipe with AdamW under AWC",
+    about='The same with `timing="awc"`. The model is 64 values wide, so its matrices have '
+    "only 8 to 12 timely directions.",
+    seeds=16,
+    methods={ALLREDUCE: BOTH[ALLREDUCE], SPLIT: OVERLAPPING},
+    claims=same_loss("4 nodes", of=SPLIT),
 )

@@ -17,7 +17,7 @@ from transformers import BertForMaskedLM, BertTokenizer
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.commands.simulate import DECAYS, add_arguments
 from gossip_hvd.methods import method_of
-from gossip_hvd.methods.recipes import RECIPES, Recipe
+from gossip_hvd.methods.recipes import take_recipe
 from gossip_hvd.simulation.optimizers import Adam
 from gossip_hvd.simulation.problems.problem import layout_for
 from gossip_hvd.simulation.problems.samples import Samples, Shards
@@ -71,14 +71,15 @@ def fine_tuned(arguments: str) -> dict[str, list[float]]:
     given, (samples, vocabulary) = parser.parse_args(arguments.split()), reference()
     shards = Shards(samples, given.nodes, given.batch, seed=given.seed)
     problem = ModuleProblem(lambda: Guesser(vocabulary), samples, shards)
-    recipe = RECIPES[given.recipe] if given.recipe else Recipe(given.method)
+    options = {"recipe": given.recipe, "timing": given.timing, "wire_dtype": None}
     simulation = VectorSimulation(
         Cluster.grouped(given.nodes, 1),
-        method_of(recipe.method),
+        method_of(take_recipe(given.method, options) or ""),
         layout_for(problem, given.segments),
         seed=given.seed,
         slots=Adam.slots,
-        wire_dtype=recipe.wire_dtype,
+        timing=given.timing,
+        wire_dtype=options["wire_dtype"],
     )
     before = problem.score({name: values[None] for name, values in problem.start().items()})
     decay = DECAYS[given.decay]

@@ -6,7 +6,7 @@ So only U Uᵀ g, a small part of the mean gradient g, must arrive before the ne
 each matrix, U has the k directions of its inputs in which earlier mean gradients were largest. All
 nodes can compute it, and know the same point.
 
-This is no method of the library: a round cannot wait for one mean while another goes on.
+``split_allreduce`` builds on this: its directions lie on both sides, and it changes g, not x.
 """
 
 from __future__ import annotations
@@ -99,8 +99,8 @@ LATE = Late(
     about="The task of [accuracy against bits](#accuracy-against-bits). After 25 steps of "
     "all-reduce the mean gradient arrives one step late, except for the biases and, in each "
     "matrix, a few directions: those of its inputs in which earlier gradients were largest. With "
-    "four directions a step waits for 210 of 6,634 values. **This is a model in float32, not a "
-    "method of the library**, whose rounds cannot wait for one mean while another goes on.",
+    "four directions a step waits for 210 of 6,634 values. This is a model in float32; "
+    "[`split_allreduce`](methods.md#split_allreduce) is the method that is built on it.",
     next_steps="more seeds.",
     common=RECIPE.common,
     rate=RECIPE.rate,

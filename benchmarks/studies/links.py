@@ -124,7 +124,7 @@ def trained(name: str, rate: str | None, steps: int, arguments: tuple[str, ...])
     bench = Bench(rate=rate, steps=steps)
     with Testbed(bench.hosts, rate) as bed:
         ranks = launch(bed, bench, Contender(name, name, "text", arguments), timeout=LIMIT)
-    return {curve: [round(x, 4) for x in ranks[0][curve]] for curve in ("seconds", "losses")}
+    return dict(ranks[0]["runs"][0])
 
 
 def _words(rate: str) -> str:

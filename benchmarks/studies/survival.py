@@ -54,7 +54,7 @@ class Survival:
         bench = Bench(rate=RATE, steps=STEPS)
         with Testbed(bench.hosts, RATE) as bed:
             ranks = launch(bed, bench, CONTENDERS[name], ("--seed", pair), LIMIT)
-        times = itertools.pairwise(ranks[0]["seconds"])
+        times = itertools.pairwise(ranks[0]["runs"][0]["seconds"])
         return round(statistics.median(after - before for before, after in times) / EVERY, 5)
 
     def findings(self, found: Found) -> list[Finding]:

@@ -6,29 +6,34 @@ The task and the hosts are those of ``links.py``, with fewer steps.
 from __future__ import annotations
 
 import json
-import math
-from collections.abc import Sequence
+import statistics
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from benchmarks.race.contenders import Contender
+from benchmarks.race.launch import Bench
+from benchmarks.race.turns import in_turns
 from benchmarks.studies.claims import Finding, Interval
 from benchmarks.studies.contract import Found
-from benchmarks.studies.links import trained
+from benchmarks.studies.links import LIMIT
 from benchmarks.studies.pictures import COLOURS, picture
 
-SEEDS, STEPS, EVERY, MOST = 1, 75, 15, 1.1
+STEPS, EVERY, MOST = 75, 15, 1.1
+KEYS = ("seeds 0 1 2 3", "seeds 4 5 6 7", "seeds 8 9 10 11")
+"""The jobs are started anew for each key."""
 
 HOROVOD = "Horovod without a limit"
-ACCURATE = {"recipe": "accurate"}
-GOSSIP = {"method": "crossover", "timing": "awc", "wire_dtype": "int4"}
 OURS: dict[str, tuple[str, dict[str, Any]]] = {
-    "Accurate at 200 Mbit/s": ("200mbit", ACCURATE),
-    "Accurate in 4 bits at 200 Mbit/s": ("200mbit", {**ACCURATE, "bits": 4}),
-    "Accurate in 4 bits at 50 Mbit/s": ("50mbit", {**ACCURATE, "bits": 4}),
-    "Crossover AWC in 4 bits at 50 Mbit/s": ("50mbit", GOSSIP),
+    "Accurate in 4 bits at 200 Mbit/s": ("200mbit", {"bits": 4}),
+    "Accurate in 3 bits at 50 Mbit/s": ("50mbit", {"bits": 3}),
+    "Accurate under AWC at 50 Mbit/s": ("50mbit", {"timing": "awc"}),
 }
 NAMES = (HOROVOD, *OURS)
+
+Runs = Mapping[str, Mapping[str, Sequence[float]]]
+"""The seconds and test losses of each contender, with one seed."""
 
 
 class Unlimited:
@@ -37,56 +42,74 @@ class Unlimited:
     title = "Slow links against links without a limit"
     about = (
         "The task and the hosts of [seconds to a loss](#seconds-to-a-loss-on-slow-links), with "
-        f"{STEPS} steps of AdamW. The result is the time until the lowest test loss that all "
-        f"reach, interpolated between tests that are {EVERY} steps apart. The study needs root and "
-        "an idle machine."
+        f"{STEPS} steps of AdamW. All jobs exist at once and take turns of {EVERY} steps, as the "
+        "speed of the machine drifts. The result is the time until the lowest test loss that all "
+        "reach, interpolated between the tests after each turn. Eight ranks share two cores, so "
+        "every millisecond of a processor counts four times. A link that has been idle lets "
+        "256 kB pass at once. The study needs root and an idle machine."
     )
-    next_steps = "more seeds (`SEEDS` in `unlimited.py`); one gives no interval."
+    next_steps = "more seeds (`KEYS` in `unlimited.py`)."
 
     def wanted(self, found: Found) -> list[str]:
         """All runs that are missing."""
-        keys = (f"{name}; seed {seed}" for seed in range(SEEDS) for name in NAMES)
-        return [key for key in keys if key not in found]
+        return [key for key in KEYS if key not in found]
 
-    def run(self, key: str) -> dict[str, Any]:
-        """Train once."""
-        name, seed = key.split("; seed ")
-        rate, options = OURS.get(name, (None, None))
-        how = ("--options", json.dumps(options)) if options else ("--compression", "none")
-        return trained(name, rate, STEPS, (*how, "--seed", seed, "--every", f"{EVERY}"))
+    def run(self, key: str) -> list[Runs]:
+        """Train all contenders with these seeds."""
+        results = in_turns([_entry(name, key.split()[1:]) for name in NAMES], LIMIT)
+        by_seed = zip(*(ranks[0]["runs"] for ranks in results), strict=True)
+        return [dict(zip(NAMES, runs, strict=True)) for runs in by_seed]
 
     def findings(self, found: Found) -> list[Finding]:
         """Compare each with Horovod."""
-        return [self._finding(found, name) for name in OURS]
+        return [self._finding(_seeds(found), name) for name in OURS]
 
-    def _finding(self, found: Found, name: str) -> Finding:
+    def _finding(self, seeds: Sequence[Runs], name: str) -> Finding:
         claim = f"{name} takes at most {MOST} times as long as {HOROVOD}."
-        if self.wanted(found):
+        if not seeds:
             return Finding(claim, "not run", "")
-        ratios = [_seconds(found, name, s) / _seconds(found, HOROVOD, s) for s in range(SEEDS)]
-        ratio = Interval.of(ratios)
-        spread = f" ±{ratio.half:.2f}" if math.isfinite(ratio.half) else ", with one seed"
-        return Finding(claim, (-ratio).verdict(-MOST), f"the ratio is {ratio.mean:.2f}{spread}.")
+        ratio = Interval.of([_seconds(runs, name) / _seconds(runs, HOROVOD) for runs in seeds])
+        text = f"the ratio is {ratio.mean:.2f} ±{ratio.half:.2f}; {ratio.count} seeds."
+        return Finding(claim, (-ratio).verdict(-MOST), text)
 
     def table(self, found: Found) -> list[Sequence[str]]:
-        """The mean over all seeds."""
-        means = {n: sum(_seconds(found, n, s) for s in range(SEEDS)) / SEEDS for n in NAMES}
-        return [["", "seconds"], *([name, f"{mean:.1f}"] for name, mean in means.items())]
+        """The means over all seeds."""
+        rows: list[Sequence[str]] = [["", "seconds to the loss", "ms a step", "last test loss"]]
+        for name in NAMES:
+            every = [
+                (_seconds(runs, name), runs[name]["seconds"][-1], runs[name]["losses"][-1])
+                for runs in _seeds(found)
+            ]
+            seconds, whole, loss = map(statistics.fmean, zip(*every, strict=True))
+            rows.append([name, f"{seconds:.1f}", f"{1000 * whole / STEPS:.0f}", f"{loss:.3f}"])
+        return rows
 
     def plot(self, found: Found, path: Path) -> None:
         """Draw the test loss of the first seed over the seconds."""
         with picture(path) as axes:
             for name, colour in zip(NAMES, COLOURS, strict=False):
-                run = found[f"{name}; seed 0"]
+                run = _seeds(found)[0][name]
                 axes.plot(run["seconds"], run["losses"], color=colour, label=name)
             axes.set(xlabel="seconds", ylabel="test loss", title=self.title)
             axes.legend(frameon=False)
 
 
-def _seconds(found: Found, name: str, seed: int) -> float:
-    target = max(min(found[f"{one}; seed {seed}"]["losses"]) for one in NAMES)
-    run = found[f"{name}; seed {seed}"]
+def _entry(name: str, seeds: Sequence[str]) -> tuple[Bench, Contender]:
+    rate, how = None, ("--compression", "none")
+    if name in OURS:
+        rate, options = OURS[name]
+        how = "--options", json.dumps({"recipe": "accurate", **options})
+    arguments = *how, "--every", f"{EVERY}", "--seed", *seeds
+    return Bench(rate=rate, steps=STEPS), Contender(name, name, "text", arguments)
+
+
+def _seeds(found: Found) -> list[Runs]:
+    return [runs for key in KEYS for runs in found.get(key, ())]
+
+
+def _seconds(runs: Runs, name: str) -> float:
+    target, run = max(min(one["losses"]) for one in runs.values()), runs[name]
     for (then, high), (now, low) in pairwise(zip(run["seconds"], run["losses"], strict=True)):
         if low <= target < high:
-            return float(then + (now - then) * (high - target) / (high - low))
-    return float(run["seconds"][0])
+            return then + (now - then) * (high - target) / (high - low)
+    return run["seconds"][0]
