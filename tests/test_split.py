@@ -12,11 +12,12 @@ from rows import SIZES, SLOTS, cluster_of, sgd
 from test_saved import resumed
 
 from gossip_hvd import draws
+from gossip_hvd.buffer.calm import RARE, Calm
 from gossip_hvd.buffer.directions import FLOOR, MU
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import PlainMemory
 from gossip_hvd.buffer.mixing import dtype_of
-from gossip_hvd.buffer.split import Split
+from gossip_hvd.buffer.split import AGREEMENT, Split
 from gossip_hvd.costs import Job, Speeds, Study
 from gossip_hvd.engine.splitting import PATIENCE
 from gossip_hvd.engine.state import checked, plain_state, set_state
@@ -109,7 +110,7 @@ def test_the_gradient_is_that_of_the_equation() -> None:
         memory = PlainMemory({GRADIENTS: found.view(np.uint8)})
         split.take(memory, timely, late, stepped=True)
         split.give(memory, timely, before)
-        if not split.overlaps:
+        if not split.calm.overlaps:
             split.complete(memory, late)
         np.testing.assert_allclose(found, expected.ravel(), atol=1e-4)
 
@@ -120,7 +121,7 @@ def test_the_gradient_is_that_of_the_equation() -> None:
 def test_ranks_and_the_vectorised_simulation_have_the_same_bits(n: int, dtype: str) -> None:
     sim = job(n, dtype=dtype, order=n, faults=Faults(n, dict.fromkeys(HARMLESS, 0.1)))
     fast = VectorSimulation(sim.cluster, METHOD, sim.layout, slots=SLOTS, timing="awc")
-    for t in range(6):
+    for t in range(AGREEMENT + 1):
         fast.train(lambda _, t=t: gradients(t, n), lambda _: None)
         found = given(sim, gradients(t, n))
         np.testing.assert_array_equal(fast.values(GRADIENTS).astype(float), [found] * n)
@@ -164,6 +165,34 @@ def test_a_row_without_a_gradient_stays_zero() -> None:
         assert given(sim, G)[:64].any() == (t <= 4)
 
 
+def test_a_value_whose_gradient_is_masked_stays_zero() -> None:
+    sim, mask = job(), np.random.default_rng(0).random(SIZE) < 0.5
+    sent = [mask * gradients(t) for t in range(5)] + [mask * 1e-6 * gradients(5)]
+    sent[0][:, :9] = sent[1][:, :9] = sent[2][:, :9] = 0  # These have their first gradient late.
+    found = np.array([given(sim, G) for G in sent])
+    assert not found[:, ~mask].any()
+    np.testing.assert_allclose(found.sum(axis=0), np.sum(sent, axis=(0, 1)) / 3, atol=ROUNDING)
+
+
+def test_nodes_agree_again_on_directions_that_have_come_apart() -> None:
+    sim = overlapping()
+    sides = [engine.split.matrices[0].directions.left for engine in sim.engines]
+    sides[-1].memory[...] += 1e-3 * np.random.default_rng(0).normal(size=sides[-1].memory.shape)
+    for t in range(4, AGREEMENT):
+        assert not np.array_equal(sides[0].memory, sides[-1].memory)
+        sim.train(lambda node, _, t=t: gradients(t)[node], lambda _: None)
+    np.testing.assert_array_equal(sides[0].basis, sides[-1].basis)
+
+
+@pytest.mark.parametrize(("period", "overlapped"), [(2, 1), (30, 29), (RARE + 5, 3 * RARE + 12)])
+def test_a_loop_with_frequent_upsets_overlaps_until_the_first(period: int, overlapped: int) -> None:
+    calm, found = Calm(warm_up=1, matrices=1), 0
+    for t in range(3 * period):
+        calm.count([True], stepped=t % period > 0, finite=True)
+        found += calm.overlaps
+    assert found == overlapped
+
+
 @pytest.mark.parametrize("how", ["no step", "not finite", "other weights", "on one node"])
 def test_no_step_gets_the_late_part_of_a_gradient_that_was_dropped(how: str) -> None:
     sim, G = overlapping(), 1000 * gradients(4)
@@ -172,7 +201,7 @@ def test_no_step_gets_the_late_part_of_a_gradient_that_was_dropped(how: str) -> 
     for engine in {"other weights": sim.engines, "on one node": sim.engines[-1:]}.get(how, ()):
         engine.replaced()
     np.testing.assert_allclose(given(sim, gradients(5)), gradients(5).mean(axis=0), atol=ROUNDING)
-    for t in (6, 7):
+    for t in range(6, 12):
         assert np.abs(given(sim, gradients(t))).max() < 2
     assert sim.engines[0].in_flight
 
@@ -180,7 +209,7 @@ def test_no_step_gets_the_late_part_of_a_gradient_that_was_dropped(how: str) -> 
 def test_several_backward_passes_for_a_step_get_whole_means_and_a_warning(caplog: Any) -> None:
     sim = job(2)
     with caplog.at_level(logging.WARNING, "gossip_hvd"):
-        for t in range(0, PATIENCE + 6, 2):
+        for t in range(0, PATIENCE + 10, 2):
             first, second = gradients(t, 2), gradients(t + 1, 2)
             found = given(sim, given(sim, first, step=False) + second)
             np.testing.assert_allclose(found, (first + second).mean(axis=0), atol=ROUNDING)
@@ -194,7 +223,7 @@ def test_a_matrix_that_is_trained_now_and_then_gets_its_whole_mean() -> None:
         G[:, CONVOLUTION] *= t % 5 == 0
         owed += G.mean(axis=0) - given(sim, G)
         np.testing.assert_allclose(owed[CONVOLUTION], 0, atol=ROUNDING)
-        assert sim.engines[0].in_flight == (t % 5 > 2)
+        assert sim.engines[0].in_flight == (t in (3, 4))
     np.testing.assert_allclose(owed, 0, atol=2 * ROUNDING)
 
 
@@ -206,7 +235,7 @@ def test_neither_a_drain_nor_a_restart_changes_the_run(steps: int) -> None:
         given(drained, gradients(t))
         drained.drain()
     again = [resumed(sim, job) for sim in (whole, drained)]
-    for t in range(steps, steps + 4):
+    for t in range(steps, AGREEMENT + 1):
         expected = given(whole, gradients(t))
         for sim in (drained, *again):
             np.testing.assert_array_equal(given(sim, gradients(t)), expected)
@@ -231,6 +260,14 @@ def test_a_damaged_state_is_refused(entry: str) -> None:
     state["split"][entry] = state["split"][entry][1:]
     with pytest.raises(CheckpointError, match=entry):
         checked(state, engine)
+
+
+def test_a_late_part_in_another_memory_format_is_left_out() -> None:
+    old, new = overlapping(), job()
+    state = plain_state(old.engines[0])
+    assert checked(state, new.engines[0]).split
+    state["split"]["axes"] = np.array([48, 64, 64, 3, 2, 8]).view(np.uint8)
+    assert not checked(state, new.engines[0]).split
 
 
 def test_where_it_cannot_overlap_it_is_the_rounded_mean() -> None:

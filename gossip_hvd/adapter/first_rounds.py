@@ -45,7 +45,7 @@ class FirstRounds:
         Returns:
             The sentence, once there were enough rounds and two of them have exchanged something.
         """
-        if isinstance(engine, SplittingEngine) and engine.number <= engine.split.warm_up:
+        if isinstance(engine, SplittingEngine) and engine.number <= engine.split.calm.warm_up:
             return None
         self._waits.append((since, time.monotonic()))
         seat, sent = engine.seat, engine.seat.record.bytes_sent

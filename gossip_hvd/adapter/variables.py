@@ -346,6 +346,8 @@ class VariablesTraining:
         self._learn(*rate)
         self.model.reduced()
         self.model.before_step()
+        if self._used == (GRADIENTS,) and self.model.engine.timing == "awc":
+            self.model.after_step()  # Nothing follows the step, which is sure to come.
         self.seconds += time.monotonic() - started
 
     def _finish_others(self) -> None:

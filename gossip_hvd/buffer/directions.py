@@ -10,7 +10,7 @@ one step of a power iteration with a memory S:
 
     X = (U Aᵀ) A ;   S ← μ S + X/‖X‖ ;   U ← the rows of S, made orthonormal
 
-and likewise V from B. Nothing else is used, so all nodes have the same directions.
+and likewise V from B. Nothing else is used, so nodes differ in their directions by rounding only.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from gossip_hvd.buffer.mixing import Array
 
 MU = 0.9
 
-FLOOR = 1e-6
+FLOOR = 1e-5
 """The weight of fixed random rows in S: they, not rounding, decide where gradients say nothing."""
 
 
@@ -58,6 +58,11 @@ class Side:
         """Compute the basis by Gram and Schmidt, in Cholesky's form; ``FLOOR`` gives full rank."""
         lower = np.linalg.cholesky(self.memory @ self.memory.T)
         self.basis: Array = (np.linalg.inv(lower) @ self.memory).astype(np.float32)
+
+    def take(self, rounded: Array) -> None:
+        """Go on with another memory; rounding may have taken its full rank."""
+        np.add(rounded, self._floor, out=self.memory)
+        self.orthonormalise()
 
     def learn(self, seen: Array) -> None:
         """Turn towards A or B of a mean gradient."""
@@ -114,6 +119,16 @@ class Directions:
         a, b = self._both(sketch)
         self.left.learn(a)
         self.right.learn(b)
+
+    def propose(self, out: Array) -> None:
+        """Write the memories of both sides, in the places of A and B."""
+        for side, place in zip((self.left, self.right), self._both(out), strict=True):
+            place[...] = side.memory
+
+    def agree(self, mean: Array) -> None:
+        """Take the mean of what all nodes have proposed."""
+        for side, memory in zip((self.left, self.right), self._both(mean), strict=True):
+            side.take(memory)
 
     def _both(self, sketch: Array) -> tuple[Array, Array]:
         cut = self._count * self._rows

@@ -2,7 +2,7 @@
 
 Two flat vectors of float32 numbers are averaged over the nodes. The *timely* one has a sketch of
 each matrix (see ``directions``), and all small tensors. The *late* one has the matrices themselves.
-Everything here follows from the timely means alone, so it is equal on all nodes.
+Everything that is kept here follows from means alone, so it is equal on all nodes.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from gossip_hvd.buffer.calm import Calm
 from gossip_hvd.buffer.directions import Directions, as_matrix
 from gossip_hvd.buffer.layout import ALIGN, Field, Layout
 from gossip_hvd.buffer.memory import Memory
@@ -21,6 +22,10 @@ BLOCK = ALIGN // 4
 
 SKETCH, FEWEST = 0.25, 4
 """A sketch has at most this part of its matrix's values. With fewer directions it is unstable."""
+
+AGREEMENT = 8
+"""Rounds between two means of the directions. Processors of different kinds round differently, and
+weak directions would magnify this until nodes step with different gradients."""
 
 UNUSED = 0
 """The place in the timely vector that is not zero if a node has not stepped since the last one."""
@@ -55,15 +60,28 @@ class Matrix(Tensor):
         late: its place in the late vector.
         directions: of its gradients.
         given: the factors of the timely part that the last step was given.
+        free: the values whose mean gradient has not always been zero. Only these get a timely part,
+            so that weights stay as they are if the program masks their gradients.
     """
 
     late: slice
     directions: Directions
     given: Array
+    free: Array
 
     def of(self, late: Array) -> Array:
         """Its values in a late vector, as a matrix; no copy."""
-        return late[self.late].reshape(as_matrix(self.field.shape))
+        return late[self.late].reshape(self.free.shape)
+
+    def timely_part(self) -> Array:
+        """T, of the factors that are ``given``."""
+        found = self.directions.product(self.given)
+        found *= self.free
+        return found
+
+    def notice(self, mean: Array) -> None:
+        """Note which values of a mean gradient are not zero."""
+        np.logical_or(self.free, mean != 0, out=self.free)
 
 
 class Split:
@@ -73,24 +91,24 @@ class Split:
         layout: of the model.
         slot: of its gradients.
         directions: k; small matrices have fewer, and the smallest are timely as a whole.
-        warm_up: for how many rounds, at first and after an upset, a step waits for the whole mean.
+        warm_up: see ``Calm``.
 
     Attributes:
         matrices: the tensors with a late part.
+        calm: says which rounds overlap.
         timely_size: number of values in the timely vector.
         late_size: number of values in the late vector.
     """
 
     def __init__(self, layout: Layout, slot: str, directions: int, warm_up: int) -> None:
-        self._slot, self.warm_up = slot, warm_up
+        self._slot = slot
         self.matrices: list[Matrix] = []
         self._small: list[Tensor] = []
         self.timely_size, self.late_size = BLOCK, 0
         for field, start in zip(layout.fields, layout.offsets, strict=True):
             if field.size:
                 self._place(field, start, directions)
-        self._calm = np.zeros(1, np.int64)  # rounds since the last upset
-        self._trained = np.zeros(len(self.matrices), bool)
+        self.calm = Calm(warm_up, len(self.matrices))
 
     def _place(self, field: Field, start: int, most: int) -> None:
         rows, columns = as_matrix(field.shape or (field.size,))
@@ -103,13 +121,10 @@ class Split:
             return
         late, self.late_size = _behind(self.late_size, field.size)
         given = np.zeros((2 * count, rows + columns), np.float32)
-        directions = Directions(rows, columns, count)
-        self.matrices.append(Matrix(field, start, timely, late, directions, given))
+        directions, free = Directions(rows, columns, count), np.zeros((rows, columns), bool)
+        self.matrices.append(Matrix(field, start, timely, late, directions, given, free))
 
-    @property
-    def overlaps(self) -> bool:
-        """Whether the step of the last round goes on without the late mean."""
-        return bool(self._calm[0] >= self.warm_up)
+    # One round ---------------------------------------------------------------------------------
 
     def take(self, memory: Memory, timely: Array, late: Array, *, stepped: bool) -> None:
         """Fill a node's two vectors; ``stepped`` says whether its last gradient had a step."""
@@ -122,51 +137,57 @@ class Split:
                 matrix.directions.sketch(matrix.of(late), timely[matrix.timely])
 
     def give(self, memory: Memory, timely: Array, late: Array) -> None:
-        """g ← T + (Ḡ′ − T′), where ′ is the round before; without T unless it ``overlaps`` now.
-
-        An *upset* is a gradient that had no step or is not finite, or a matrix that begins or
-        ceases to have one. Late parts could then reach the wrong step, or none.
+        """g ← T + (Ḡ′ − T′), where ′ is the round before; without T unless this one overlaps.
 
         Args:
             memory: gets the gradients.
             timely: the mean of this round.
             late: the mean of the round before; it is overwritten.
         """
-        owed, finite = self.overlaps and not timely[UNUSED], np.isfinite(timely).all()
-        trained = np.array([timely[matrix.timely].any() for matrix in self.matrices])
-        calm = finite and not timely[UNUSED] and np.array_equal(trained, self._trained)
-        self._calm[0], self._trained[...] = self._calm[0] + 1 if calm else 0, trained
+        stepped, finite = not timely[UNUSED], bool(np.isfinite(timely).all())
+        owed = self.calm.overlaps and stepped
+        trained = [bool(timely[matrix.timely].any()) for matrix in self.matrices]
+        self.calm.count(trained, stepped=stepped, finite=finite)
         with np.errstate(over="ignore", invalid="ignore"):
             for tensor in self._small:
                 tensor.write(memory, self._slot, timely[tensor.timely])
             for matrix in self.matrices:
-                gradient = self._gradient(matrix, timely[matrix.timely], late, owed=owed)
+                gradient, sketch = matrix.of(late), timely[matrix.timely]
+                if owed:
+                    given = matrix.timely_part()
+                    matrix.notice(gradient)
+                    gradient -= given
+                else:
+                    gradient[...] = 0
+                if self.calm.overlaps:
+                    matrix.given[...] = matrix.directions.factors(sketch)
+                    gradient += matrix.timely_part()
                 matrix.write(memory, self._slot, gradient)
                 if finite:
-                    matrix.directions.learn(timely[matrix.timely])
-
-    def _gradient(self, matrix: Matrix, sketch: Array, late: Array, *, owed: bool) -> Array:
-        """T + Ḡ′ − T′ with one product, since factors of a sum lie one below the other."""
-        gradient, directions = matrix.of(late), matrix.directions
-        terms = [matrix.given.copy()] if owed else []
-        if owed:
-            terms[0][:, : len(gradient)] *= -1
-        else:
-            gradient[...] = 0
-        if self.overlaps:
-            matrix.given[...] = directions.factors(sketch)
-            terms.append(matrix.given)
-        if terms:
-            gradient += directions.product(np.concatenate(terms))
-        return gradient
+                    matrix.directions.learn(sketch)
 
     def complete(self, memory: Memory, late: Array) -> None:
         """g ← g + Ḡ, in a round that does not overlap."""
         with np.errstate(over="ignore", invalid="ignore"):
             for matrix in self.matrices:
-                matrix.write(
-                    memory, self._slot, matrix.read(memory, self._slot) + late[matrix.late]
-                )
+                matrix.notice(matrix.of(late))
+                whole = matrix.read(memory, self._slot) + late[matrix.late]
+                matrix.write(memory, self._slot, whole)
+
+    # Every ``AGREEMENT`` rounds ----------------------------------------------------------------
+
+    def propose(self, timely: Array) -> None:
+        """Fill a node's timely vector with its directions, in place of sketches."""
+        timely[...] = 0
+        for matrix in self.matrices:
+            matrix.directions.propose(timely[matrix.timely])
+
+    def agree(self, timely: Array) -> None:
+        """Take the mean of what all nodes have proposed."""
+        for matrix in self.matrices:
+            matrix.directions.agree(timely[matrix.timely])
+
+    # Checkpoints -------------------------------------------------------------------------------
 
     def saved(self) -> Array:
         """A copy of all that is kept from round to round, as bytes."""
@@ -183,9 +204,10 @@ class Split:
             matrix.directions.right.orthonormalise()
 
     def _kept(self) -> list[Array]:
-        arrays: list[Array] = [self._calm, self._trained]
+        arrays: list[Array] = [self.calm.rounds, self.calm.trained]
         for matrix in self.matrices:
-            arrays += matrix.given, matrix.directions.left.memory, matrix.directions.right.memory
+            left, right = matrix.directions.left, matrix.directions.right
+            arrays += matrix.given, matrix.free, left.memory, right.memory
         return [array.reshape(-1).view(np.uint8) for array in arrays]
 
 

@@ -48,8 +48,8 @@ def memory(
         if card or load.bits or (not load.exact and (late or rounded))
     ]
     arrays = len(method.arrays) / job.ranks + len(method.replicas)
-    if late and splits(method, "awc"):  # two vectors of float32
-        arrays += 2 * 4 / job.itemsize
+    if late and splits(method, "awc"):  # two vectors of float32, and one of flags
+        arrays += 9 / job.itemsize
     blocks = max(received, default=0.0), max(copies, default=0.0)
     if card:
         rounds = float(sum(pinned(block / job.ranks) for block in blocks))

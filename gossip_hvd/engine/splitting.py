@@ -12,9 +12,10 @@ from typing import Any
 
 import numpy as np
 
+from gossip_hvd.buffer.calm import RARE
 from gossip_hvd.buffer.layout import LARGE_IF_ROUNDED
 from gossip_hvd.buffer.memory import Bytes, PlainMemory
-from gossip_hvd.buffer.split import Split, flat_layout
+from gossip_hvd.buffer.split import AGREEMENT, Split, flat_layout
 from gossip_hvd.engine.calendar import Order
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.flight import Flight
@@ -27,8 +28,8 @@ from gossip_hvd.methods.split_allreduce import TIMELY, split_for
 
 log = logging.getLogger("gossip_hvd")
 
-PATIENCE = 50
-"""Rounds in a row that have waited, beyond the warm-up, after which the user is told."""
+PATIENCE = RARE + 20
+"""The user is told when so many more rounds have waited than overlapped, beyond the warm-up."""
 
 
 class FlatMean:
@@ -68,17 +69,17 @@ class SplittingEngine(Engine):
         self._late = FlatMean(seat, method, split.late_size)
         self._own = np.zeros(split.late_size, np.float32)
         self._flight: Flight | None = None
-        self._stepped, self._waited = False, 0
+        self._stepped, self._waited, self._warned = False, 0, False
 
     @property
     def in_flight(self) -> bool:
         """True while a late mean is under way."""
         return self._flight is not None
 
-    def before_step(self) -> None:
-        """The last gradient has a step, so the next one gets its late part."""
-        super().before_step()
-        self._stepped = True
+    def after_step(self) -> Steps:
+        """If the last gradient has had a step, the next one gets its late part."""
+        self._stepped |= self.calendar.stepping is not None
+        yield from super().after_step()
 
     def replaced(self) -> None:
         """The late part belongs to the old weights, as if its gradient had had no step."""
@@ -104,13 +105,17 @@ class SplittingEngine(Engine):
         """Wait for the timely mean and for the last late one, and send the next late one."""
         self.calendar = self.calendar.done(order)
         memory, timely, late = self._values.memory, self._timely, self._late
+        if order.number % AGREEMENT == AGREEMENT - 1:
+            self.split.propose(timely.values)
+            yield from self._wait(timely.post(self.state, order.number, self._next_sequence()))
+            self.split.agree(timely.values)
         memory.load([GRADIENTS])
         self.split.take(memory, timely.values, self._own, stepped=self._stepped)
         self._stepped = False
         yield from self._wait(timely.post(self.state, order.number, self._next_sequence()))
         self.split.give(memory, timely.values, late.values)
         self._send_late()
-        if not self.split.overlaps:
+        if not self.split.calm.overlaps:
             yield from self._wait()
             self.split.complete(memory, late.values)
         memory.save([GRADIENTS])
@@ -132,16 +137,16 @@ class SplittingEngine(Engine):
         self._flight = None
 
     def _count_waits(self) -> None:
-        self._waited = 0 if self.split.overlaps else self._waited + 1
-        if self._waited == self.split.warm_up + PATIENCE and not self.seat.rank:
+        calm = self.split.calm
+        self._waited = max(0, self._waited + (-1 if calm.overlaps else 1))
+        if self._waited > calm.warm_up + PATIENCE and not (self.seat.rank or self._warned):
+            self._warned = True
             log.warning(
-                "gossip_hvd: method %r has waited for the whole mean in %d rounds in a row, so "
-                "timing='awc' saves no time. It needs %d rounds with one step for each backward "
-                "pass, and finite gradients of the same parameters. To accumulate gradients, pass "
+                "gossip_hvd: most rounds of method %r wait for the whole mean, so timing='awc' "
+                "saves little time. It overlaps only while each backward pass has one step, and "
+                "finite gradients of the same parameters. To accumulate gradients, pass "
                 "backward_passes_per_step.",
                 self.method.name,
-                self._waited,
-                self.split.warm_up,
             )
 
     # Checkpoints -------------------------------------------------------------------------------
@@ -150,7 +155,9 @@ class SplittingEngine(Engine):
         """Copies of what all ranks have in ``common``, and of what this one has ``sent`` late."""
         sent = self._own[self._late.share].copy().view(np.uint8)
         stepped = np.array([self._stepped], np.uint8)
-        return {"common": self.split.saved(), "sent": sent, "stepped": stepped}
+        axes = np.array([n for matrix in self.split.matrices for n in matrix.field.shape], np.int64)
+        common = {"axes": axes.view(np.uint8), "common": self.split.saved()}
+        return {**common, "sent": sent, "stepped": stepped}
 
     def restore(self, saved: dict[str, Bytes]) -> None:
         """Go on from these entries of ``saved``, and send the late mean again; all ranks must call.

@@ -296,10 +296,12 @@ def _arrays(plain: Mapping[str, Any], key: str, mine: Mapping[str, Bytes]) -> di
 
 
 def _split(plain: Mapping[str, Any], engine: Engine, *, own: bool) -> dict[str, Bytes]:
-    """The entry ``split``, if the job had and has the timing ``"awc"``."""
+    """The entry ``split``, if both jobs have the timing ``"awc"`` and one memory format."""
     if "split" not in plain or not isinstance(engine, SplittingEngine):
         return {}
     theirs, mine = take(plain, "split", Mapping), engine.saved()
+    if not np.array_equal(take(theirs, "axes", np.ndarray), mine["axes"]):
+        return {}
     names = mine if own else ["common"]
     return {n: as_bytes(theirs.get(n), mine[n].nbytes, f"split[{n!r}]") for n in names}
 

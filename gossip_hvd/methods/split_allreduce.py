@@ -16,7 +16,7 @@ ones in which gradients are largest (Gur-Ari et al.).
 | T | ``buffer/directions.py``, with k = ``directions``; its mean has 8 bits |
 
 Cost: the bytes of ``rounded_allreduce``, hidden; a step waits for k(rows + columns) values of each
-matrix, and for small tensors such as biases. Every rank keeps two float32 copies of the matrices.
+matrix, and for small tensors such as biases. Every rank keeps 9 bytes for each weight.
 
 Under ATC, as a phase of a schedule and below another method it is ``rounded_allreduce``.
 
@@ -56,7 +56,7 @@ class SplitAllReduce(RoundedAllReduce):
         bits: of each value of the late mean, from 2 to 8.
         directions: on each side of a matrix, for which a step waits; fewer in small matrices.
         warm_up: so many steps wait for the whole mean: at first, and after a gradient without a
-            step.
+            step (see ``buffer/calm.py``).
 
     Example:
         >>> from gossip_hvd.methods import SplitAllReduce

@@ -70,7 +70,10 @@ def suggestion(part: str, model: Mapping[str, Any], slow_rank: int | None, slow_
 
 def _fewer_waits(model: Mapping[str, Any]) -> str:
     """The next setting that shortens the wait for messages."""
-    if str(model.get("method")).lower().startswith(("allreduce", "rounded")):
+    method = str(model.get("method")).lower()
+    if method.startswith("split") and model.get("timing") == "awc":
+        return "Try fewer bits or directions, which send fewer bytes, or larger batches."
+    if method.startswith(("allreduce", "rounded")):
         return "Try method='crossover', with which a node waits for its peers only."
     if model.get("timing") != "awc":
         return "Try timing='awc', if the method has it: messages then travel while ranks compute."

@@ -78,9 +78,9 @@ class VectorRounds:
 
     def follow(self, event: Event) -> None:
         """Carry out what follows from an event; see ``Calendar.orders``."""
+        if self._splitting and event == "after_step":
+            self._splitting.stepped |= self.calendar.stepping is not None
         self._carry_out(self.calendar.orders(event))
-        if self._splitting and event == "before_step":
-            self._splitting.stepped = True
 
     def _carry_out(self, orders: Iterable[Order]) -> None:
         for order in orders:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from gossip_hvd.buffer.split import Split, flat_layout
+from gossip_hvd.buffer.split import AGREEMENT, Split, flat_layout
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.methods.split_allreduce import TIMELY
@@ -52,28 +52,33 @@ class VectorSplitting:
         self._timely = FlatMeans(cluster, TIMELY, split.timely_size)
         self._late = FlatMeans(cluster, method, split.late_size)
 
-    def run(self, turn: Turn) -> tuple[Mean, Mean]:
-        """Replace the gradients of all nodes; returns the timely mean and the late one."""
+    def run(self, turn: Turn) -> list[Mean]:
+        """Replace the gradients of all nodes; returns the means, of which the last is late."""
         split, table, timely, late = self._split, turn.table, self._timely, self._late
-        first, before = table.node(0).memory, late.values[0].copy()
+        first, before, means = table.node(0).memory, late.values[0].copy(), []
+        if turn.number % AGREEMENT == AGREEMENT - 1:
+            split.propose(timely.values[0])
+            timely.values[1:] = timely.values[0]
+            means.append(timely.mean(turn))
+            split.agree(timely.values[0])
         for node in range(table.nodes):
             own = timely.values[node], late.values[node]
             split.take(table.node(node).memory, *own, stepped=self.stepped)
         self.stepped = False
-        means = timely.mean(turn), late.mean(turn)
+        means += timely.mean(turn), late.mean(turn)
         split.give(first, timely.values[0], before)
-        if not split.overlaps:
+        if not split.calm.overlaps:
             split.complete(first, late.values[0])
         table[GRADIENTS][1:] = table[GRADIENTS][0]
         if self._clock is not None:
-            self._time(self._clock, table.layout.nbytes // table.dtype.itemsize, *means)
+            self._time(self._clock, table[GRADIENTS].shape[1], means)
         return means
 
-    def _time(self, clock: Clock, size: int, timely: Mean, late: Mean) -> None:
+    def _time(self, clock: Clock, size: int, means: list[Mean]) -> None:
         """The link carries one mean after the other, so the last late one is over too."""
-        number, split = timely.turn.number, self._split
-        clock.posted(timely.plans[0], None, late=False, part=split.timely_size / size)
-        clock.merged(number)
-        clock.posted(late.plans[0], None, late=split.overlaps, part=split.late_size / size)
-        if not split.overlaps:
-            clock.merged(number)
+        for mean in means:
+            late = mean is means[-1] and self._split.calm.overlaps
+            part = mean.turn.table[GRADIENTS].shape[1] / size
+            clock.posted(mean.plans[0], None, late=late, part=part)
+            if not late:
+                clock.merged(mean.turn.number)

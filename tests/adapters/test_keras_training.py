@@ -261,18 +261,18 @@ def test_a_sum_counts_every_rank_once(me: Rank) -> None:
 
 @on_ranks(ONE_SCOPE)
 def test_the_accurate_recipe_overlaps_and_stays_near_all_reduce(me: Rank) -> None:
-    def run(**options) -> tuple[np.ndarray, np.ndarray, bool]:
+    def run(**options) -> tuple[np.ndarray, np.ndarray, dict]:
         keras.utils.set_random_seed(7)
         hidden = [LAYERS.Dense(48, activation="tanh") for _ in range(2)]
         model = keras.Sequential([LAYERS.Input((FEATURES,)), *hidden, LAYERS.Dense(CLASSES)])
         before = values(model)
         optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(0.05), **options)
         trained(me, optimizer, model, epochs=2)
-        return before, values(model), "split" in model.optimizer.gossip.state_dict()
+        return before, values(model), model.optimizer.gossip.state_dict().get("split")
 
     before, exact, _ = run(method="allreduce")
     _, found, split = run(recipe="accurate", timing="awc", bits=8, warm_up=2)
-    assert split
+    assert split["stepped"].all()
     assert np.linalg.norm(found - exact) < 0.03 * np.linalg.norm(exact - before)
     for theirs in me.gather(found):
         np.testing.assert_array_equal(theirs, found)

@@ -96,6 +96,23 @@ def test_gradients_that_are_accumulated_or_thrown_away_are_right(me: Rank) -> No
 
 
 @on_ranks(JOBS[:1])
+def test_a_step_with_a_closure_belongs_to_the_closures_gradient(me: Rank) -> None:
+    model, optimizer = wrapped()
+
+    def closure(step: int) -> None:
+        optimizer.zero_grad()
+        backward(model, me.node, step)
+
+    train(me, model, optimizer, range(3))
+    optimizer.step(lambda: closure(3))
+    train(me, model, optimizer, range(4, 5))
+    assert optimizer.gossip.engine.in_flight
+    backward(model, me.node, 5, lambda loss: 1000 * loss)  # as the first pass of SAM
+    optimizer.step(lambda: closure(6))
+    np.testing.assert_allclose(flat(p.grad for p in model), mean(me, 6), atol=0.02)
+
+
+@on_ranks(JOBS[:1])
 def test_an_overflow_on_one_node_makes_all_skip_one_step(me: Rank) -> None:
     (model, optimizer), scaler = wrapped(), torch.amp.GradScaler("cpu", init_scale=4.0)
     for step in range(8):
@@ -133,6 +150,7 @@ def test_a_card_gets_the_gradients_of_the_cpu() -> None:
             before = late.copy()
             split.take(memory, timely, late, stepped=True)
             split.give(memory, timely, before)
+            split.complete(memory, late)
             memory.save([GRADIENTS])
         return flat(weight.grad.cpu() for weight in weights)
 
