@@ -93,6 +93,15 @@ def test_the_command_simulate_accepts_the_methods_of_a_study(study: Grid) -> Non
         assert main((asked + optimizer).split()) == 0
 
 
+def test_runs_on_the_texts_of_two_pythons_are_not_compared() -> None:
+    study, run = STUDIES["pretrained"], {"loss": [1.0], "merged_loss": [1.0], "python": ["3.11.2"]}
+    found = dict.fromkeys(study.wanted({}), run)
+    assert {finding.verdict for finding in study.findings(found)} == {"held"}
+    found[next(iter(found))] = {**run, "python": ["3.12.1"]}
+    with pytest.raises(ValueError, match="two versions of Python"):
+        study.findings(found)
+
+
 def test_a_direction_is_in_time_only_after_a_gradient_has_shown_it() -> None:
     directions, gradient = Directions(20, 1), np.outer(np.arange(20), [1.0, -2.0])
     assert np.linalg.norm(directions.late(gradient)) > np.linalg.norm(gradient) / 2

@@ -101,7 +101,7 @@ class FixedRate(PricedText):
 class FineTuning(FixedRate):
     """The same for a pretrained model."""
 
-    def run(self, key: str) -> Any:
+    def trained(self, key: str) -> Any:
         """Fine-tune once; only this study needs ``transformers``."""
         from benchmarks.studies.bert import fine_tuned
 

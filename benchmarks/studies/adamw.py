@@ -103,7 +103,6 @@ OVERLAP_ADAMW = replace(
     title="The recipe with AdamW under AWC",
     about='The same with `timing="awc"`. The model is 64 values wide, so its matrices have '
     "only 8 to 12 timely directions.",
-    seeds=16,
     methods={ALLREDUCE: BOTH[ALLREDUCE], SPLIT: OVERLAPPING},
     claims=same_loss("4 nodes", of=SPLIT),
 )

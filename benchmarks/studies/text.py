@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import platform
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from benchmarks.studies.claims import Interval
 from benchmarks.studies.contract import Found
-from benchmarks.studies.grid import Claim, Grid
+from benchmarks.studies.grid import Cell, Claim, Grid
 from benchmarks.studies.pictures import COLOURS, picture
 
 WHERE = "4 nodes"
@@ -17,6 +19,24 @@ WIRES = {"16 bits": "bfloat16", "8 bits": "int8", "4 bits": "int4"}
 
 class Text(Grid):
     """A grid whose score is the loss of the merged model at the end."""
+
+    def run(self, key: str) -> Any:
+        """Make one run, and note the version of Python, since its text comes from there."""
+        return {**self.trained(key), "python": [platform.python_version()]}
+
+    def trained(self, key: str) -> Any:
+        """The curves of one run."""
+        return super().run(key)
+
+    def difference(self, better: Cell, than: Cell, found: Found) -> Interval | None:
+        """See ``Grid.difference``; raises ValueError for a pair of runs on different texts."""
+        for pair in zip(self.keys(better, found), self.keys(than, found), strict=False):
+            if len({f"{found[key].get('python')}" for key in pair if key in found}) > 1:
+                raise ValueError(
+                    f"two versions of Python have made the runs {pair}, so their texts differ: "
+                    "remove the older one from the results, and run the study again."
+                )
+        return super().difference(better, than, found)
 
     def score(self, curves: Mapping[str, Any]) -> float:
         """−1,000 times the test loss of the merged model after the last step."""
