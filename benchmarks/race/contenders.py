@@ -81,6 +81,13 @@ def _ours(
     )
 
 
+def _accurate(name: str, title: str, **options: object) -> Contender:
+    """A mean in 4 bits; if it is hidden, its limit counts two models, which is a little more."""
+    given = ("--options", json.dumps({"recipe": "accurate", "bits": 4, **options}))
+    waits = options["timing"] == "atc"
+    return Contender(name, title, "gossip", given, wire="4-bit", models=2, means=float(waits))
+
+
 def _keras(name: str, title: str, **options: object) -> Contender:
     given = ("--options", json.dumps(options))
     env = {"KERAS_BACKEND": "tensorflow", "TF_NUM_INTRAOP_THREADS": "1"}
@@ -140,6 +147,8 @@ CONTENDERS = {
         ),
         _ours("shift-atc", "gossip_hvd: one random peer a round, ATC", timing="atc", **_SHIFT),
         _ours("fair-atc", "gossip_hvd: crossover fair, ATC", timing="atc", **_FAIR),
+        _accurate("accurate", "gossip_hvd: accurate, 4 bits, ATC", timing="atc"),
+        _accurate("accurate-awc", "gossip_hvd: accurate, 4 bits, AWC", timing="awc", warm_up=2),
         _keras(
             "keras-shift", "gossip_hvd: Keras fit, one random peer, AWC", timing="awc", **_SHIFT
         ),

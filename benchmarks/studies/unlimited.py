@@ -46,7 +46,8 @@ class Unlimited:
         "speed of the machine drifts. The result is the time until the lowest test loss that all "
         "reach, interpolated between the tests after each turn. Eight ranks share two cores, so "
         "every millisecond of a processor counts four times. A link that has been idle lets "
-        "256 kB pass at once. The study needs root and an idle machine."
+        "256 kB pass at once. The bits were chosen with seed 0. The study needs root and an idle "
+        "machine."
     )
     next_steps = "more seeds (`KEYS` in `unlimited.py`)."
 
