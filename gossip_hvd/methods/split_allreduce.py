@@ -21,8 +21,9 @@ matrix, and for small tensors such as biases. Every rank keeps 9 bytes for each 
 Under ATC, as a phase of a schedule and below another method it is ``rounded_allreduce``.
 
 References: the split is ours. A late mean: Li et al., "Pipe-SGD", NeurIPS 2018 (arXiv 1811.03619).
-The sketch is like that of Vogels et al., "PowerSGD", NeurIPS 2019 (arXiv 1905.13727), who never
-send the rest. Gur-Ari et al., "Gradient descent happens in a tiny subspace" (arXiv 1812.04754).
+The sketch is like that of Vogels et al., "PowerSGD", NeurIPS 2019 (arXiv 1905.13727), who keep
+the rest for later sketches. Gur-Ari et al., "Gradient descent happens in a tiny subspace", 2018
+(arXiv 1812.04754).
 """
 
 from __future__ import annotations
