@@ -224,6 +224,7 @@ def test_values_whose_length_does_not_fit_their_shapes_are_refused() -> None:
         (Request("remove_process_set", "x", process_set=(1, 2)), "in place of a whole number"),  # type: ignore[arg-type]
         (Request("watch", "watch"), "'watch' in place of one of"),
         (Request("allreduce", "x", op="xor"), "'xor' in place of one of"),
+        (Request("allreduce", "x"), "'' in place of one of"),
         (Request("barrier", "x", shapes=((-1,),), dtypes=("int8",)), r"with shapes \(\(-1,\),\)"),
         (Request("barrier", "x", splits=(1 << 60,)), "in place of a whole number"),
     ],

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple, TypeVar, get_args, get_type_hints
 from gossip_hvd import plain
 from gossip_hvd.collectives.inline import is_small, nbytes
 from gossip_hvd.collectives.joining import Follow, Joined, Notice, StepReport
-from gossip_hvd.collectives.request import KINDS, OPS, Request, Response
+from gossip_hvd.collectives.request import KINDS, OPS, REDUCTIONS, Request, Response
 from gossip_hvd.errors import ProtocolError
 
 DTYPES = frozenset(
@@ -156,6 +156,8 @@ def _requests(text: bytes) -> tuple[tuple[Request | StepReport, int], ...]:
             request = _request(item)
             if request.kind == "alltoall" and len(request.shapes) != 1:
                 raise ValueError(f"alltoall of {len(request.shapes)} tensors")
+            if request.kind in REDUCTIONS:
+                plain.one_of(request.op, OPS)
             found.append((request, _size(request)))
     return tuple(found)
 
