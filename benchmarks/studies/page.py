@@ -63,10 +63,11 @@ more of the common momentum it is 0.27, with half 0.9, with none 5.0.
 the biases 1.2, and for four without exact first steps 0.57 (six seeds).
 - **Guessing the late part** of `split_allreduce` from the last two, which is exact for SGD's \
 momentum: with AdamW on text the gap grows from 0.03 to 0.08 (two seeds, four directions).
-- **Two bits** in the study of slow links: the loss is 0.05 higher, which costs more steps than the \
-bytes save. With three bits it is 0.003 (one seed).
+- **Two bits** in the study of slow links: the loss is 0.05 higher, which costs more steps than \
+the bytes save. With three bits it is 0.003 (one seed).
 - **Sending the rounded mean during backward**, in four parts, in the same study: a step is no \
-shorter (one run). With eight ranks on two cores, fewer than two parts have begun when backward ends.
+shorter (one run). With eight ranks on two cores, fewer than two parts have begun when \
+backward ends.
 - **Tuning DiLoCo** with H = 25 on text, in float32 (one seed; all-reduce 2.105): 2.267 with outer \
 momentum 0.5. Staggered parts give 2.254, averaged momentum 2.245, 12 steps of all-reduce first \
 2.224, smaller betas 2.218, and η = 1.6 with less momentum 2.306.
