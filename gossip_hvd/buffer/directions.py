@@ -83,14 +83,11 @@ class Directions:
         rows: of the matrix.
         columns: of the matrix.
         count: k.
-
-    Attributes:
-        size: number of values in A and B.
     """
 
     def __init__(self, rows: int, columns: int, count: int) -> None:
         self.left, self.right = Side(count, rows), Side(count, columns)
-        self.size, self._count, self._rows = count * (rows + columns), count, rows
+        self._count, self._rows = count, rows
 
     def sketch(self, gradient: Array, out: Array) -> None:
         """Write A and B of a gradient, one after the other."""
