@@ -39,6 +39,7 @@ from gossip_hvd.methods import (
     PostLocalSGD,
     Pull,
     QuasiGlobal,
+    RotatedAllReduce,
     RoundedAllReduce,
     Schedule,
     Silent,
@@ -126,6 +127,17 @@ def rounded_mean(X: Any, **more: Any) -> Dense:
     return reference_rounded.RoundedAllReduce(X, SEGMENT_OF, seed=SEED, owners=owners, **more)
 
 
+def rotated_mean(X: Any, **more: Any) -> Dense:
+    tensors = [(at, at + f.nbytes) for at, f in zip(LAYOUT.offsets, LAYOUT.fields, strict=True)]
+    pieces = [
+        (cell.unit, max(start, cell.start) // 8, min(stop, cell.stop) // 8)
+        for cell in LAYOUT.part_grid(len(X), SIZES[len(X)]).cells
+        for start, stop in tensors
+        if start < cell.stop and cell.start < stop
+    ]
+    return reference_rounded.RotatedAllReduce(X, SEGMENT_OF, seed=SEED, pieces=pieces, **more)
+
+
 def uneven_push(n: int, seed: int, round: int, segment: int) -> Any:
     """A directed graph that changes in every round: one node sends three quarters of its mass."""
     P = np.zeros((n, n))
@@ -176,6 +188,7 @@ ROWS: dict[str, Row] = {
     "none": Row(Silent(), dense(R.Dense), agrees=False),
     "allreduce": Row(METHODS["allreduce"](), dense(R.AllReduce)),
     "rounded_allreduce": Row(RoundedAllReduce(), rounded_mean),
+    "rotated_allreduce": Row(RotatedAllReduce(bits=4), rotated_mean),
     # These tensors are all timely; ``test_split.py`` has matrices.
     "split_allreduce": Row(SplitAllReduce(bits=7), rounded_mean),
     "gossip": Row(Gossip(), dense(R.Gossip, OnePeerExponential())),

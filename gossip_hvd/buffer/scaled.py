@@ -118,12 +118,17 @@ class Scaled:
         return np.where(scales < NOT_FINITE, values, spoilt).ravel()
 
 
-def _chances(first: int, size: int) -> Array:
-    """2¹⁶ u for ``size`` values: the high half of MurmurHash3's finaliser of their numbers."""
-    word: Array = np.arange(size, dtype=np.uint32) + np.uint32(first)
+def scrambled(word: Array) -> Array:
+    """32 random bits for each of these numbers: MurmurHash3's finaliser."""
     word = (word ^ word >> 16) * np.uint32(0x85EBCA6B)
     word = (word ^ word >> 13) * np.uint32(0xC2B2AE35)
-    return (word >> 16).view(np.int32)
+    word ^= word >> 16
+    return word
+
+
+def _chances(first: int, size: int) -> Array:
+    """2¹⁶ u for ``size`` values."""
+    return (scrambled(np.arange(size, dtype=np.uint32) + np.uint32(first)) >> 16).view(np.int32)
 
 
 @cache

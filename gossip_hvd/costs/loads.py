@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from gossip_hvd.buffer.layout import ALIGN
+from gossip_hvd.buffer.rotated import BLOCK, block_bytes
 from gossip_hvd.buffer.scaled import Scaled
 from gossip_hvd.costs.job import Job
 from gossip_hvd.costs.wires import wire_bytes
@@ -29,6 +30,7 @@ class Load:
         weights: the part of these bytes that are weights, and no other slot, from 0 to 1.
         history: the part that is an optimizer's history.
         bits: of each value, if the mean is a rounded one.
+        rotated: whether its values are rotated first.
     """
 
     sent: int
@@ -41,6 +43,7 @@ class Load:
     weights: float = 1.0
     history: float = 0.0
     bits: int | None = None
+    rotated: bool = False
 
     def times(self, part: float) -> Load:
         """The same stage for a part of the values."""
@@ -51,6 +54,8 @@ class Load:
 
     def on_wire(self, nbytes: float, job: Job, wire_dtype: str | None) -> float:
         """The bytes that ``nbytes`` of this stage take on the wire."""
+        if self.bits and self.rotated:
+            return nbytes * block_bytes(self.bits) / (BLOCK * job.itemsize)
         if self.bits:
             return nbytes * Scaled(self.bits, job.itemsize).ratio
         wire = None if self.exact else wire_dtype
@@ -107,4 +112,5 @@ def _load_of_parts(stage: Stage, job: Job) -> Load:
     sent, received = (round(len(some) * part) for some in (stage.sends, stage.receives))
     cells, messages = pieces * job.nodes, pieces * len(stage.sends)
     whole, sources = job.layout.nbytes, len(stage.receives)
-    return Load(sent, received, whole, cells, messages, sources, exact=True, bits=stage.bits)
+    load = Load(sent, received, whole, cells, messages, sources, exact=True)
+    return replace(load, bits=stage.bits, rotated=stage.rotated)

@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import ALIGN, LARGEST_MESSAGE, Cell
+from gossip_hvd.buffer.layout import ALIGN, LARGEST_MESSAGE, Cell, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, accumulator, dtype_of
 from gossip_hvd.buffer.residues import WIDTHS, Width
+from gossip_hvd.buffer.rotated import RotatedBlocks
 from gossip_hvd.buffer.scaled import Scaled
 from gossip_hvd.engine.widths import wire_of
-from gossip_hvd.methods.plan import WEIGHTS, Transfer
+from gossip_hvd.methods.plan import WEIGHTS, Stage, Transfer
 from gossip_hvd.transport.exchange import Message
 
 Key = tuple[str, int]
 """A payload slot and the index of a cell in the stage's grid."""
+
+Format = Scaled | RotatedBlocks
+"""How the messages of a rounded mean are written."""
 
 
 @dataclass(slots=True, eq=False)
@@ -45,7 +49,7 @@ class CellState:
     place: Cell
     dtype: np.dtype[Any]
     width: Width | None = None
-    scaled: Scaled | None = None
+    scaled: Format | None = None
     size: int = field(init=False)
     nbytes: int = field(init=False)
     copied: int = field(init=False)
@@ -92,9 +96,18 @@ def on_wire(place: Cell, slot: str, wire_dtype: str | None) -> CellState:
     return CellState(place, dtype_of(wire_dtype if rounds else place.dtype))
 
 
-def in_bits(place: Cell, bits: int) -> CellState:
+def format_of(stage: Stage, layout: Layout, cells: Sequence[Cell]) -> Format | None:
+    """The format of one message for neighbouring cells; None unless the stage is a rounded mean."""
+    if not (stage.bits and cells):
+        return None
+    if stage.rotated:
+        return RotatedBlocks(stage.bits, layout, cells)
+    return Scaled(stage.bits, dtype_of(cells[0].dtype).itemsize)
+
+
+def in_bits(place: Cell, stage: Stage, layout: Layout) -> CellState:
     """The cell as it travels in a rounded mean."""
-    return CellState(place, np.dtype(np.uint8), scaled=Scaled(bits, dtype_of(place.dtype).itemsize))
+    return CellState(place, np.dtype(np.uint8), scaled=format_of(stage, layout, [place]))
 
 
 def largest_cell(message: int, dtype: str, wire_dtype: str | None) -> int:

@@ -9,8 +9,7 @@ import numpy as np
 
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.buffer.scaled import Scaled
-from gossip_hvd.engine.cells import Key, SlotState
+from gossip_hvd.engine.cells import Format, Key, SlotState
 from gossip_hvd.engine.lane import Arena
 from gossip_hvd.engine.narrow import Narrow
 from gossip_hvd.engine.values import Values
@@ -77,7 +76,7 @@ class Outbox:
             self.narrow.take(state, source, message)
         return message
 
-    def _in_bits(self, state: SlotState, scaled: Scaled) -> Bytes:
+    def _in_bits(self, state: SlotState, scaled: Format) -> Bytes:
         """A message of a rounded mean. The sender of a result takes what all others read."""
         cell, place = state.cell, state.cell.place
         message = self.arena[state.key][: cell.nbytes]

@@ -73,7 +73,7 @@ class Seat:
         self.share = self.layout.share(self.ranks, self.index)
         self.values = Values(memory, self.layout, self.share)
         self.lanes = [Lane()]
-        self._carried: dict[tuple[str, int, str, str, int | None], list[CellState]] = {}
+        self._carried: dict[tuple[str, int, str, str, int | None, bool], list[CellState]] = {}
         self.sending.follow(self.asking)
         dtypes = {field.dtype for field in self.layout.fields}
         cell = min(
@@ -120,10 +120,12 @@ class Seat:
 
     def carried(self, stage: Stage, unit: int, slot: str) -> list[CellState]:
         """The same cells, as one of their slots travels in a stage."""
-        key = stage.grid, unit, stage.rule, slot, stage.bits
+        key = stage.grid, unit, stage.rule, slot, stage.bits, stage.rotated
         if key not in self._carried:
             self._carried[key] = [
-                in_bits(cell, stage.bits) if stage.bits else self.on_wire(cell, stage.rule, slot)
+                in_bits(cell, stage, self.layout)
+                if stage.bits
+                else self.on_wire(cell, stage.rule, slot)
                 for cell in self.cells(stage.grid, unit)
             ]
         return self._carried[key]

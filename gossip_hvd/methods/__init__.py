@@ -22,6 +22,7 @@ from gossip_hvd.methods.pull import Pull
 from gossip_hvd.methods.push_sum import SGP
 from gossip_hvd.methods.quasi_global import QuasiGlobal
 from gossip_hvd.methods.registry import METHODS, method_of
+from gossip_hvd.methods.rotated_allreduce import RotatedAllReduce
 from gossip_hvd.methods.rounded_allreduce import RoundedAllReduce
 from gossip_hvd.methods.schedule import Schedule
 from gossip_hvd.methods.slowmo import SlowMo
@@ -49,6 +50,7 @@ __all__ = [
     "PostLocalSGD",
     "Pull",
     "QuasiGlobal",
+    "RotatedAllReduce",
     "RoundedAllReduce",
     "Schedule",
     "Silent",

@@ -25,7 +25,7 @@ from gossip_hvd.methods.needs import Needs
 from gossip_hvd.methods.plan import GRADIENTS, Round, exact_mean
 from gossip_hvd.methods.registry import registered
 
-ALLREDUCES = ("allreduce", "rounded_allreduce", "split_allreduce")
+ALLREDUCES = ("allreduce", "rounded_allreduce", "rotated_allreduce", "split_allreduce")
 """Names of the methods with which all nodes step with one gradient, and so stay equal."""
 
 

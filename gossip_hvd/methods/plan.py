@@ -56,6 +56,7 @@ class Stage:
             of the node's own and all received values, ``"copy"`` of the received values, or a
             rule that the method defines.
         bits: of each value in the two stages of a rounded mean; None for all other stages.
+        rotated: whether the values of a rounded mean are rotated first.
     """
 
     sends: tuple[Transfer, ...]
@@ -63,6 +64,7 @@ class Stage:
     grid: str = "segments"
     rule: str = "mix"
     bits: int | None = None
+    rotated: bool = False
 
 
 @dataclass(frozen=True, slots=True)

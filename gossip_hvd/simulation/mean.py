@@ -14,7 +14,8 @@ import numpy as np
 
 from gossip_hvd.buffer.layout import Cell, CellGrid
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.buffer.scaled import Scaled, key_of
+from gossip_hvd.buffer.scaled import key_of
+from gossip_hvd.engine.cells import Format, format_of
 from gossip_hvd.engine.merging import is_plain
 from gossip_hvd.methods.contract import Arrival
 from gossip_hvd.methods.plan import Round
@@ -63,41 +64,47 @@ class Mean:
         self._owners = np.concatenate(
             [np.full(cell.nbytes // size, cell.unit) for cell in grid.cells]
         )
-        bits = plan.stages[0].bits
-        scaled = Scaled(bits, size) if bits else None
+        layout = turn.table.layout
+        there, back = ({c: format_of(s, layout, [c]) for c in grid.cells} for s in plan.stages)
         for slot in plan.slots:
-            if scaled:
-                self._round_others(slot, scaled)
+            if whole := format_of(plan.stages[0], layout, grid.cells):
+                self._round_others(slot, whole)
             if not self._sum_together(slot):
                 for cell in grid.cells:
                     self._sum_alone(slot, cell).scatter()
-            if scaled:
-                for cell in grid.cells:
-                    self._round(slot, scaled, cell.unit, cell)
+            for cell, form in back.items():
+                if form:
+                    self._round(slot, form, cell.unit, cell)
             self._share(slot)
-        counts = np.bincount(self._owners, minlength=nodes)
-        own = np.array([scaled.nbytes(count) for count in counts]) if scaled else counts * size
-        self.sent = len(plan.slots) * (own.sum() - own + (nodes - 1) * own)
+        parts, means = self._bytes_by_part(there), self._bytes_by_part(back)
+        self.sent = len(plan.slots) * (parts.sum() - parts + (nodes - 1) * means)
         self.sent += 2 * (turn.ranks.sum() - turn.ranks) * turn.notes[0].nbytes
 
     def heard(self, node: int) -> dict[int, Array]:
         """The notes that a node has received, by peer."""
         return {peer: note for peer, note in self._heard.items() if peer != node}
 
-    def _round_others(self, slot: str, scaled: Scaled) -> None:
+    def _bytes_by_part(self, formats: Mapping[Cell, Format | None]) -> Array:
+        """Bytes of the messages that hold each part once."""
+        found, size = np.zeros(len(self.plans), np.int64), self.turn.table.dtype.itemsize
+        for cell, form in formats.items():
+            found[cell.unit] += form.nbytes(cell.nbytes // size) if form else cell.nbytes
+        return found
+
+    def _round_others(self, slot: str, form: Format) -> None:
         """Every node rounds the parts that other nodes sum."""
         table, own = self.turn.table, (self._owners, np.arange(len(self._owners)))
         kept = table[slot][own]
         for node in range(table.nodes):
-            self._round(slot, scaled, node, table.everything)
+            self._round(slot, form, node, table.everything)
         table[slot][own] = kept
 
-    def _round(self, slot: str, scaled: Scaled, node: int, cell: Cell) -> None:
+    def _round(self, slot: str, form: Format, node: int, cell: Cell) -> None:
         turn = self.turn
         values = turn.table[slot][node, turn.table.columns(cell)]
         key = key_of(turn.states[node].seed, turn.number, node)
         with np.errstate(over="ignore"):
-            values[...] = scaled.rounded(values, key, cell.start)
+            values[...] = form.rounded(values, key, cell.start)
 
     def _sum_together(self, slot: str) -> bool:
         """Sum all parts as if they were one cell; False if the owners' calls must be apart."""

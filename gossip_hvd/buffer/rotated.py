@@ -1,0 +1,190 @@
+"""Writes values in 2 to 8 bits after a random rotation, which makes them look normally distributed.
+
+For a *block* x of 128 values, with Hadamard's matrix H and diagonal matrices D of random signs:
+
+    y = R x = H D₂ H D₁ x ;   q = the nearest of 2ᵏ even levels ;   x̂ = S Rᵀ q,  S = ‖x‖² / ⟨y, q⟩
+
+S makes the error orthogonal to x, and R gives it no preferred direction. So next to no bias is
+left: a hundredth of ‖x‖ if two values are far larger than all others. One H would leave far more.
+
+Zero stays zero: a block that has one spends one of its k bits on saying where. A block with a value
+that is not finite in float32 is read as NaN, but for its zeros; one below 2⁻¹⁰⁰ is read as zero.
+
+No block holds parts of two *pieces*, and no piece parts of two tensors or cells. A message has a
+key of 4 bytes for each piece, then the blocks: S as a bfloat16 whose sign says "has zeros", and k
+planes of 128 bits. ``rotated.c`` has the same loops for a compiler.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
+from functools import cache
+from pathlib import Path
+
+import numpy as np
+
+from gossip_hvd.buffer.compiled import load
+from gossip_hvd.buffer.layout import Cell, Layout
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.buffer.mixing import Array, dtype_of
+from gossip_hvd.buffer.scaled import scrambled
+
+ROWS, LANES = 16, 8
+BLOCK = ROWS * LANES
+
+STEPS = np.array([1.596, 0.9957, 0.586, 0.3352, 0.1881, 0.1041, 0.0569, 0.0308], np.float32)
+"""The best distance of even levels for a standard normal value, in 1 to 8 bits (Max 1960)."""
+
+SMALLEST, NOT_FINITE = 27, 255
+"""Exponents of float32."""
+
+NAN_SCALE, HAS_ZEROS = 0x7FC0, 0x8000
+
+_ROW = np.arange(ROWS, dtype=np.uint32)[:, None]
+
+
+def block_bytes(bits: int) -> int:
+    """Bytes of a block in a message."""
+    return 2 + bits * BLOCK // 8
+
+
+class RotatedBlocks:
+    """The format of one message; it is used as ``Scaled`` is.
+
+    Args:
+        bits: k, of each value.
+        layout: of the model.
+        cells: neighbours of one dtype, whose values the message holds.
+    """
+
+    def __init__(self, bits: int, layout: Layout, cells: Sequence[Cell]) -> None:
+        self.bits, self._itemsize = bits, dtype_of(cells[0].dtype).itemsize
+        spans = [span for cell in cells for span in _pieces(layout, cell)]
+        self._pieces = (np.array(spans, np.int64).reshape(-1, 2) - cells[0].start) // self._itemsize
+        self._size = (cells[-1].stop - cells[0].start) // self._itemsize
+        self._starts, self._stops = self._pieces.T
+        self._blocks = -((self._starts - self._stops) // BLOCK)
+        self._nbytes = 4 * len(spans) + block_bytes(bits) * int(self._blocks.sum())
+        self._cut = ctypes.c_void_p(self._pieces.ctypes.data), ctypes.c_long(len(spans))
+
+    def nbytes(self, size: int) -> int:
+        """Bytes of the message; ``size`` is the number of values in its cells."""
+        assert size == self._size
+        return self._nbytes
+
+    def write(self, values: Array, key: int, address: int, out: Bytes) -> None:
+        """Write the message for 1-D ``values`` whose first byte has this address in the model."""
+        with np.errstate(over="ignore"):
+            x = np.ascontiguousarray(values, np.float32)
+        keys = (self._starts + (key + address // self._itemsize) % 2**32).astype("<u4")
+        out[: keys.nbytes] = keys.view(np.uint8)
+        if (library := _library()) is not None:
+            library.gossip_rotate(*self._arguments(x, out), ctypes.c_void_p(STEPS.ctypes.data))
+        else:
+            places, inside, signs = self._table(out)
+            blocks = np.where(inside, x[places], np.float32(0))
+            out[keys.nbytes :] = _written(blocks, inside, signs, self.bits).ravel()
+
+    def read(self, message: Bytes) -> Array:
+        """The values of a message, in float32."""
+        x = np.zeros(self._size, np.float32)
+        if (library := _library()) is not None:
+            library.gossip_unrotate(*self._arguments(x, message))
+        else:
+            places, inside, signs = self._table(message)
+            blocks = message[4 * len(self._pieces) :].reshape(len(places), -1)
+            x[places[inside]] = _read(blocks, signs, self.bits)[inside]
+        return x
+
+    def rounded(self, values: Array, key: int, address: int = 0) -> Array:
+        """What a reader gets of these values."""
+        message = np.empty(self.nbytes(values.size), np.uint8)
+        self.write(values, key, address, message)
+        return self.read(message)
+
+    def _arguments(self, x: Array, message: Bytes) -> tuple[object, ...]:
+        assert message.size == self.nbytes(x.size)
+        pointers = (ctypes.c_void_p(array.ctypes.data) for array in (x, message))
+        return *pointers, *self._cut, self.bits
+
+    def _table(self, message: Bytes) -> tuple[Array, Array, Array]:
+        """For each block: the places of its values, which of them exist, and D₁ and D₂."""
+        piece = np.repeat(np.arange(len(self._pieces)), self._blocks)
+        before = BLOCK * (np.arange(len(piece)) - (self._blocks.cumsum() - self._blocks)[piece])
+        places = (self._starts[piece] + before)[:, None] + np.arange(BLOCK)
+        inside = places < self._stops[piece, None]
+        keys = message[: 4 * len(self._pieces)].view("<u4")[piece] + before.astype(np.uint32)
+        words = scrambled(keys[:, None] + np.arange(LANES, dtype=np.uint32))
+        flips = np.array([_unpacked(words), _unpacked(words >> ROWS)], np.float32)
+        return places * inside, inside, 1 - 2 * flips
+
+
+def _pieces(layout: Layout, cell: Cell) -> Iterator[tuple[int, int]]:
+    """The bytes of each tensor that lie in a cell."""
+    offsets = layout.offsets
+    for i in range(bisect_right(offsets, cell.start) - 1, bisect_left(offsets, cell.stop)):
+        yield max(offsets[i], cell.start), min(offsets[i] + layout.fields[i].nbytes, cell.stop)
+
+
+def _written(x: Array, inside: Array, signs: Array, bits: int) -> Bytes:
+    zeros = (x.view(np.uint32) << 1 == 0) & inside
+    has_zeros = zeros.any(axis=1, keepdims=True)
+    left = bits - has_zeros
+    exponent = (x.view(np.uint32) << 1).max(axis=1, keepdims=True) >> 24
+    usual = (exponent >= SMALLEST) & (exponent < NOT_FINITE)
+    unusual = np.where(exponent == NOT_FINITE, NAN_SCALE, 0)
+    # The largest value is brought near to 1, so that no square overflows.
+    exponent = np.where(usual, np.minimum(exponent, 253), 127).astype(np.uint32)
+    x = np.where(usual, x, np.float32(1)) * (254 - exponent << 23).view(np.float32)
+    y, energy = _hadamard(signs[1] * _hadamard(signs[0] * x)), _total(x * x)
+    factor, top = 1 / (STEPS[left - 1] * np.sqrt(BLOCK * energy)), (1 << left) - 1
+    levels = (y * factor + (1 << left - 1).astype(np.float32)).astype(np.int32).clip(0, top)
+    ratio = energy / _total(y * (2 * levels - top).astype(np.float32))
+    scale = ratio.view(np.uint32) + (exponent - 127 << 23) + 0x8000 >> 16
+    head = np.where(usual, scale, unusual) | has_zeros * HAS_ZEROS
+    levels = levels * usual | zeros << left
+    planes = (_packed(levels >> bit & 1) for bit in range(bits))
+    return np.hstack((head, *planes)).astype("<u2").view(np.uint8)
+
+
+def _read(blocks: Bytes, signs: Array, bits: int) -> Array:
+    words = blocks.view("<u2").astype(np.uint32)
+    head, planes = words[:, :1], np.split(words[:, 1:], bits, axis=1)
+    levels = sum(_unpacked(plane).astype(np.int32) << bit for bit, plane in enumerate(planes))
+    top = (1 << bits - (head >= HAS_ZEROS)) - 1
+    q = (2 * (levels & top) - top).astype(np.float32)
+    scale = (head % HAS_ZEROS << 16).view(np.float32)
+    with np.errstate(over="ignore", invalid="ignore"):
+        x = signs[0] * _hadamard(signs[1] * _hadamard(q)) * scale
+    return np.where(levels > top, np.float32(0), x)
+
+
+def _hadamard(x: Array) -> Array:
+    """H times each block: sums and differences of values that are 1, 2, 4, … 64 apart."""
+    for power in range(BLOCK.bit_length() - 1):
+        a, b = x.reshape(-1, 2, 1 << power).swapaxes(0, 1)
+        x = np.stack((a + b, a - b), axis=1)
+    return x.reshape(-1, BLOCK)
+
+
+def _total(x: Array) -> Array:
+    """The sum of each block, in the order of the compiled loop."""
+    total: Array = x.reshape(-1, ROWS, LANES).cumsum(axis=1)[:, -1].cumsum(axis=1)[:, -1:]
+    return total
+
+
+def _packed(bits: Array) -> Array:
+    """One bit of each value as a plane: a word for each lane, with a bit for each row."""
+    plane: Array = (bits.reshape(-1, ROWS, LANES) << _ROW).sum(axis=1)
+    return plane
+
+
+def _unpacked(plane: Array) -> Array:
+    return (plane[:, None] >> _ROW & 1).reshape(-1, BLOCK)
+
+
+@cache
+def _library() -> ctypes.CDLL | None:
+    return load(Path(__file__).with_suffix(".c"))
