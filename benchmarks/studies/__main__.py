@@ -22,6 +22,7 @@ from benchmarks.studies.adamw import (
     OUTER_LONG,
     OUTER_TUNED,
     OVERLAP_ADAMW,
+    ROTATED_ADAMW,
 )
 from benchmarks.studies.contract import Study
 from benchmarks.studies.contraction import Contraction
@@ -37,7 +38,7 @@ from benchmarks.studies.survival import Survival
 from benchmarks.studies.text import TEXT
 from benchmarks.studies.timings import TIMINGS
 from benchmarks.studies.transient import TRANSIENT
-from benchmarks.studies.unlimited import Unlimited
+from benchmarks.studies.unlimited import UNLIMITED, UNLIMITED_ROTATED
 
 STUDIES: Mapping[str, Study] = {
     "accurate": ACCURATE,
@@ -45,6 +46,7 @@ STUDIES: Mapping[str, Study] = {
     "accurate_adamw": ACCURATE_ADAMW,
     "accurate_adamw_4": FOUR_NODES,
     "overlap_adamw": OVERLAP_ADAMW,
+    "rotated_adamw": ROTATED_ADAMW,
     "accurate_batches": ACCURATE_BATCHES,
     "pretrained": PRETRAINED,
     "outer": OUTER,
@@ -59,12 +61,13 @@ STUDIES: Mapping[str, Study] = {
     "timings": TIMINGS,
     "text": TEXT,
     "links": Links(),
-    "unlimited": Unlimited(),
+    "unlimited": UNLIMITED,
+    "unlimited_rotated": UNLIMITED_ROTATED,
     "losses": Losses(),
     "survival": Survival(),
     "recipe": RECIPE,
 }
-ONLY_BY_NAME = ("links", "unlimited", "losses", "survival")
+ONLY_BY_NAME = ("links", "unlimited", "unlimited_rotated", "losses", "survival")
 """Studies that run only if the command names them."""
 
 

@@ -20,6 +20,7 @@ ALLREDUCE, ROUNDED, FOUR = "all-reduce", "accurate", "accurate, 4 bits"
 SPLIT, ATC, AWC = "accurate, AWC", "decentralized", "decentralized, AWC"
 BOTH = {ALLREDUCE: "--method allreduce", ROUNDED: "--recipe accurate"}
 OVERLAPPING = "--recipe accurate --timing awc"
+ROTATED, TWO_BITS = "rotated, 2 bits", "--method rotated_allreduce"
 ALL = {**BOTH, ATC: "--recipe decentralized"}
 
 
@@ -130,6 +131,7 @@ ACCURATE = Priced(
         **BOTH,
         FOUR: "--recipe accurate --option bits=4",
         SPLIT: OVERLAPPING,
+        ROTATED: TWO_BITS,
         ATC: ALL[ATC],
         AWC: "--recipe decentralized --timing awc",
         "pull": "--method pull",
@@ -145,7 +147,7 @@ ACCURATE = Priced(
                 (ALLREDUCE, WHERE),
                 -0.3,
             )
-            for name in (ROUNDED, FOUR, SPLIT, ATC, AWC)
+            for name in (ROUNDED, FOUR, SPLIT, ROTATED, ATC, AWC)
         ),
         Claim("Pull makes Crossover-SGD more accurate.", ("pull", WHERE), ("Crossover", WHERE)),
         Claim(
@@ -186,28 +188,34 @@ PRETRAINED = FineTuning(
     rate=1e-3,
     seeds=5,
     conditions={"4 nodes": "--nodes 4 --batch 8", "8 nodes": "--nodes 8 --batch 4"},
-    methods={**BOTH, SPLIT: OVERLAPPING},
-    claims=(*same_loss("4 nodes", "8 nodes"), *same_loss("4 nodes", "8 nodes", of=SPLIT)),
+    methods={**BOTH, SPLIT: OVERLAPPING, ROTATED: TWO_BITS},
+    claims=tuple(
+        claim
+        for of in (ROUNDED, SPLIT, ROTATED)
+        for claim in same_loss("4 nodes", "8 nodes", of=of)
+    ),
 )
 
 ACCURATE_BATCHES = Priced(
     title="The recipe at large batches",
     about="The task of [large batches](#large-batches), with the learning rate that is best for "
     f"all-reduce. At {LARGEST} there are only 18 steps, so *decentralized* is all-reduce "
-    "throughout. The limit is one picture of the test. The number of seeds was raised "
-    "once, from 10 to 40, with the first results in view.",
+    "throughout. The first limit is one picture of the test, the second that of the study with 64 "
+    "nodes. With the first results in view, the number of seeds was raised from 10 to 40 and then "
+    "to 200, and the second limit was added.",
     next_steps="a wider limit. If both are equally accurate, this one needs hundreds of seeds at "
     f"{LARGEST}, and far more at {LARGE}.",
     common=LARGE_BATCHES.common,
-    seeds=40,
+    seeds=200,
     conditions={size: LARGE_BATCHES.conditions[size] for size in (LARGE, LARGEST)},
     methods=ALL,
     claims=tuple(
         Claim(
-            f"At a batch of {size} *accurate* is at least as accurate as all-reduce.",
-            (ROUNDED, size),
-            (ALLREDUCE, size),
-            -0.01,
+            f"At a batch of {size} *accurate* is {how}.", (ROUNDED, size), (ALLREDUCE, size), limit
+        )
+        for how, limit in (
+            ("at least as accurate as all-reduce", -0.01),
+            ("at most 0.3 points behind all-reduce", -0.3),
         )
         for size in (LARGE, LARGEST)
     ),

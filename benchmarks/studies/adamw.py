@@ -6,7 +6,9 @@ from benchmarks.studies.accurate import (
     ALLREDUCE,
     BOTH,
     OVERLAPPING,
+    ROTATED,
     SPLIT,
+    TWO_BITS,
     FixedRate,
     PricedText,
     same_loss,
@@ -105,4 +107,12 @@ OVERLAP_ADAMW = replace(
     "only 8 to 12 timely directions.",
     methods={ALLREDUCE: BOTH[ALLREDUCE], SPLIT: OVERLAPPING},
     claims=same_loss("4 nodes", of=SPLIT),
+)
+
+ROTATED_ADAMW = replace(
+    FOUR_NODES,
+    title="Two bits with AdamW",
+    about="The same with [`rotated_allreduce`](methods.md#rotated_allreduce).",
+    methods={ALLREDUCE: BOTH[ALLREDUCE], ROTATED: TWO_BITS},
+    claims=same_loss("4 nodes", of=ROTATED),
 )

@@ -23,6 +23,7 @@ CONTEXT, BATCH, RATE = 64, 8, 2e-3
 def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seed", type=int, nargs="+", default=[0], help="one run for each")
     parser.add_argument("--every", type=int, default=25, help="steps between tests")
+    parser.add_argument("--turn", type=int, help="steps of a turn; by default as --every")
     parser.add_argument("--turns", type=Path, help="see benchmarks/race/turns.py")
     parser.add_argument(
         "--compression",
@@ -77,12 +78,14 @@ def trained(seed: int) -> dict[str, list[float]]:
     order = torch.randperm(len(texts), generator=torch.Generator().manual_seed(seed))
     mine = order[me.rank :: me.size]
     seconds, losses, clock = [], [], 0.0
-    for first in range(0, arguments.steps, arguments.every):
+    turn = arguments.turn or arguments.every
+    for first in range(0, arguments.steps, turn):
+        stop = min(first + turn, arguments.steps)
         if arguments.turns:
             await_turn(arguments.turns, me.rank)
         hvd.barrier()
         begin = time.monotonic()
-        for number in range(first, min(first + arguments.every, arguments.steps)):
+        for number in range(first, stop):
             chosen = mine[torch.arange(number * BATCH, (number + 1) * BATCH) % len(mine)]
             optimizer.zero_grad()
             cross_entropy(model(texts[chosen]), labels[chosen].flatten()).backward()
@@ -91,8 +94,9 @@ def trained(seed: int) -> dict[str, list[float]]:
             optimizer.gossip.drain()
         hvd.barrier()
         clock += time.monotonic() - begin
-        seconds.append(round(clock, 4))
-        losses.append(round(test_loss(model), 4))
+        if stop % arguments.every == 0 or stop == arguments.steps:
+            seconds.append(round(clock, 4))
+            losses.append(round(test_loss(model), 4))
     return {"seconds": seconds, "losses": losses}
 
 
