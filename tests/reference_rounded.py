@@ -15,6 +15,10 @@ from gossip_hvd.buffer.rotated import STEPS, RotatedBlocks
 from gossip_hvd.buffer.scaled import key_of
 
 H = np.array([[(-1.0) ** (i & j).bit_count() for j in range(128)] for i in range(128)])
+ANGLES = 2 * np.arctan((np.arange(64) + 0.5) / 128)
+COS, SIN = np.diag(np.cos(ANGLES)), np.diag(np.sin(ANGLES))
+MIRROR = H @ np.block([[COS, SIN], [SIN, -COS]])
+"""H G."""
 
 
 def scrambled(number: int) -> int:
@@ -67,7 +71,7 @@ def rotated(values: Matrix, bits: int, key: int) -> Matrix:
         x = values[first : first + 128].astype(np.float32).astype(float)
         words = [scrambled(key + first + lane) for lane in range(8)]
         D1, D2 = np.reshape([1 - 2 * (w >> bit & 1) for bit in range(32) for w in words], (2, 128))
-        R = H * D2 @ (H * D1)[:, : len(x)]
+        R = MIRROR * D2 @ (H * D1)[:, : len(x)]
         k, y = bits - (0 in x), R @ x
         step = float(STEPS[k - 1]) * math.sqrt(np.mean(y**2)) or 1.0
         q = (2 * np.floor(y / step) + 1).clip(1 - 2**k, 2**k - 1)

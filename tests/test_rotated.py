@@ -31,7 +31,8 @@ def one_message(bits: int, layout: Layout) -> RotatedBlocks:
 def test_both_loops_write_what_the_rule_says(bits: int, monkeypatch: Any) -> None:
     layout, key = layout_of(1000, 0, 5, 1280), 2**32 - 100
     form, pieces = one_message(bits, layout), ((0, 1000), (1008, 1013), (1024, 2304))
-    x = np.random.default_rng(bits).normal(size=2304) * 10 ** np.linspace(-28, 37.3, 2304)
+    size = 10 ** np.linspace(-28, 37.3, 2304)
+    x = np.random.default_rng(bits).normal(size=2304) * size
     x[::300] = x[1152:1280] = 0
     known = np.zeros(x.size)
     for start, stop in pieces:
@@ -40,13 +41,15 @@ def test_both_loops_write_what_the_rule_says(bits: int, monkeypatch: Any) -> Non
     for start, value in ((256, np.nan), (640, -np.inf), (1408, 1e300)):
         block = slice(start, start + 128)
         x[start + 1], known[block] = value, np.where(x[block], np.nan, 0)
-    messages = np.zeros((2, form.nbytes(x.size)), np.uint8)
+    messages, found = np.zeros((2, form.nbytes(x.size)), np.uint8), []
     assert rotated._library() is not None
     for message in messages:
         form.write(x, key, 0, message)
-        np.testing.assert_array_equal(form.read(message), known)
+        found.append(form.read(message))
         monkeypatch.setattr(rotated, "_library", lambda: None)
     np.testing.assert_array_equal(*messages)
+    np.testing.assert_array_equal(*found)
+    np.testing.assert_allclose(found[0] / size, known / size, atol=0.005)
 
 
 def test_two_bits_have_a_smaller_error_than_three_without_rotation() -> None:
@@ -57,11 +60,13 @@ def test_two_bits_have_a_smaller_error_than_three_without_rotation() -> None:
     assert ours < theirs
 
 
-@pytest.mark.parametrize("head", [(), (100,), (2000, 1000), (3, 0, 0, -0.0)])
+@pytest.mark.parametrize(
+    "head", [(), (100,), (1e6,), (1e3, 1e3), (2e3, 1e3), (1e4,) * 4, (1e4, 1e4, 0, -0.0)]
+)
 def test_rounding_has_next_to_no_bias_and_keeps_zeros(head: tuple[float, ...]) -> None:
     x, times = np.array([*head, *[1.0] * (128 - len(head))]), 20_000
     found = one_message(2, layout_of(128 * times)).rounded(np.tile(x, times), 0).reshape(times, -1)
-    assert np.linalg.norm(found.mean(axis=0, dtype=float) - x) < 0.012 * np.linalg.norm(x)
+    assert np.linalg.norm(found.mean(axis=0, dtype=float) - x) < 0.008 * np.linalg.norm(x)
     assert not found[:, x == 0].any()
 
 

@@ -36,6 +36,16 @@ INLINE void flip(Floats *x, const Words *signs, int first) {
     EACH_ROW x[r] = (Floats)((Words)x[r] ^ *signs >> (first + r) << 31);
 }
 
+/* G: `mirrors` has the cosines, then the sines, for the pairs of values that are 64 apart. */
+INLINE void reflect(Floats *x, const float *mirrors) {
+    for (int r = 0; r < ROWS / 2; r++) {
+        Floats a = x[r], b = x[r + ROWS / 2], c, s;
+        memcpy(&c, mirrors + r * LANES, sizeof c);
+        memcpy(&s, mirrors + r * LANES + BLOCK / 2, sizeof s);
+        x[r] = c * a + s * b, x[r + ROWS / 2] = s * a - c * b;
+    }
+}
+
 /* H: sums and differences of values that are 1, 2, 4, ... 64 apart. */
 INLINE void hadamard(Floats *x) {
     EACH_ROW {
@@ -62,14 +72,14 @@ INLINE float total(const Floats *sums) {
 
 /* Fills the levels of a block whose largest value has this exponent; returns its scale. */
 INLINE uint32_t round_block(Floats *x, Ints *levels, uint32_t exponent, int bits, float step,
-                            uint32_t first) {
+                            const float *mirrors, uint32_t first) {
     int top = (1 << bits) - 1;
     Floats squares = {0}, products = {0};
     Words signs;
     draw_signs(&signs, first);
     exponent = exponent > 253 ? 253 : exponent;
     EACH_ROW x[r] *= value_of((254 - exponent) << 23), squares += x[r] * x[r];
-    flip(x, &signs, 0), hadamard(x), flip(x, &signs, ROWS), hadamard(x);
+    flip(x, &signs, 0), hadamard(x), flip(x, &signs, ROWS), reflect(x, mirrors), hadamard(x);
     float energy = total(&squares), factor = 1 / (step * __builtin_sqrtf(BLOCK * energy));
     EACH_ROW {
         Ints level = __builtin_convertvector(x[r] * factor + (float)(1 << (bits - 1)), Ints);
@@ -81,7 +91,7 @@ INLINE uint32_t round_block(Floats *x, Ints *levels, uint32_t exponent, int bits
 }
 
 INLINE void write_block(const float *values, int count, int bits, const float *steps,
-                        uint32_t first, uint8_t *out) {
+                        const float *mirrors, uint32_t first, uint8_t *out) {
     Floats x[ROWS];
     Ints levels[ROWS], zeros = {0};
     if (count == BLOCK) memcpy(x, values, sizeof x);
@@ -93,7 +103,7 @@ INLINE void write_block(const float *values, int count, int bits, const float *s
     uint32_t exponent = bits_of(largest_of((const float *)x, BLOCK)) >> 23;
     uint16_t scale = exponent == NOT_FINITE ? NAN_SCALE : 0;
     if (exponent < SMALLEST || exponent == NOT_FINITE) memset(levels, 0, sizeof levels);
-    else scale = (uint16_t)round_block(x, levels, exponent, left, steps[left - 1], first);
+    else scale = (uint16_t)round_block(x, levels, exponent, left, steps[left - 1], mirrors, first);
     scale |= has_zeros ? HAS_ZEROS : 0;
     memcpy(out, &scale, 2);
     for (int bit = 0; bit < bits; bit++) {
@@ -104,7 +114,8 @@ INLINE void write_block(const float *values, int count, int bits, const float *s
     }
 }
 
-INLINE void read_block(float *values, int count, int bits, uint32_t first, const uint8_t *in) {
+INLINE void read_block(float *values, int count, int bits, const float *mirrors, uint32_t first,
+                       const uint8_t *in) {
     uint16_t scale;
     memcpy(&scale, in, 2);
     int left = bits - !!(scale & HAS_ZEROS);
@@ -121,7 +132,7 @@ INLINE void read_block(float *values, int count, int bits, uint32_t first, const
     Words signs;
     draw_signs(&signs, first);
     EACH_ROW x[r] = __builtin_convertvector(2 * levels[r] - ((1 << left) - 1), Floats);
-    hadamard(x), flip(x, &signs, ROWS), hadamard(x), flip(x, &signs, 0);
+    hadamard(x), reflect(x, mirrors), flip(x, &signs, ROWS), hadamard(x), flip(x, &signs, 0);
     float factor = value_of((uint32_t)(scale & ~HAS_ZEROS) << 16);
     EACH_ROW x[r] = (Floats)((Ints)(x[r] * factor) & ((zeros >> r & 1) - 1));
     if (count == BLOCK) memcpy(values, x, sizeof x);
@@ -130,28 +141,28 @@ INLINE void read_block(float *values, int count, int bits, uint32_t first, const
 
 /* `pieces` has the start and the stop of each; the message begins with their keys. */
 FAST void gossip_rotate(const float *x, uint8_t *message, const int64_t *pieces, long count,
-                        int bits, const float *steps) {
+                        int bits, const float *mirrors, const float *steps) {
     uint8_t *out = message + 4 * count;
     for (; count--; pieces += 2, message += 4) {
         uint32_t first;
         memcpy(&first, message, 4);
         for (int64_t at = pieces[0]; at < pieces[1]; at += BLOCK, first += BLOCK) {
             int size = pieces[1] - at < BLOCK ? (int)(pieces[1] - at) : BLOCK;
-            write_block(x + at, size, bits, steps, first, out);
+            write_block(x + at, size, bits, steps, mirrors, first, out);
             out += 2 + bits * sizeof(Plane);
         }
     }
 }
 
 FAST void gossip_unrotate(float *x, const uint8_t *message, const int64_t *pieces, long count,
-                          int bits) {
+                          int bits, const float *mirrors) {
     const uint8_t *in = message + 4 * count;
     for (; count--; pieces += 2, message += 4) {
         uint32_t first;
         memcpy(&first, message, 4);
         for (int64_t at = pieces[0]; at < pieces[1]; at += BLOCK, first += BLOCK) {
             int size = pieces[1] - at < BLOCK ? (int)(pieces[1] - at) : BLOCK;
-            read_block(x + at, size, bits, first, in);
+            read_block(x + at, size, bits, mirrors, first, in);
             in += 2 + bits * sizeof(Plane);
         }
     }

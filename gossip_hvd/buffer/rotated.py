@@ -2,10 +2,11 @@
 
 For a *block* x of 128 values, with Hadamard's matrix H and diagonal matrices D of random signs:
 
-    y = R x = H D₂ H D₁ x ;   q = the nearest of 2ᵏ even levels ;   x̂ = S Rᵀ q,  S = ‖x‖² / ⟨y, q⟩
+    y = R x = H G D₂ H D₁ x ;   q = the nearest of 2ᵏ even levels ;   x̂ = S Rᵀ q,  S = ‖x‖² / ⟨y, q⟩
 
 S makes the error orthogonal to x, and R gives it no preferred direction. So next to no bias is
-left: a hundredth of ‖x‖ if two values are far larger than all others. One H would leave far more.
+left. G mirrors each of 64 pairs of values at another angle. Without it a few large values in x put
+much of y just between two levels, where the smallest values decide, and these grow a thousandfold.
 
 Zero stays zero: a block that has one spends one of its k bits on saying where. A block with a value
 that is not finite in float32 is read as NaN, but for its zeros; one below 2⁻¹⁰⁰ is read as zero.
@@ -37,11 +38,16 @@ BLOCK = ROWS * LANES
 STEPS = np.array([1.596, 0.9957, 0.586, 0.3352, 0.1881, 0.1041, 0.0569, 0.0308], np.float32)
 """The best distance of even levels for a standard normal value, in 1 to 8 bits (Max 1960)."""
 
+_T = (np.arange(BLOCK // 2) + 0.5) / BLOCK
+MIRRORS = (np.array([1 - _T * _T, 2 * _T]) / (1 + _T * _T)).astype(np.float32)
+"""The cosines and sines of G; fractions, since all processors round these alike."""
+
 SMALLEST, NOT_FINITE = 27, 255
 """Exponents of float32."""
 
 NAN_SCALE, HAS_ZEROS = 0x7FC0, 0x8000
 
+_STEPS, _MIRRORS = (ctypes.c_void_p(table.ctypes.data) for table in (STEPS, MIRRORS))
 _ROW = np.arange(ROWS, dtype=np.uint32)[:, None]
 
 
@@ -81,7 +87,7 @@ class RotatedBlocks:
         keys = (self._starts + (key + address // self._itemsize) % 2**32).astype("<u4")
         out[: keys.nbytes] = keys.view(np.uint8)
         if (library := _library()) is not None:
-            library.gossip_rotate(*self._arguments(x, out), ctypes.c_void_p(STEPS.ctypes.data))
+            library.gossip_rotate(*self._arguments(x, out), _STEPS)
         else:
             places, inside, signs = self._table(out)
             blocks = np.where(inside, x[places], np.float32(0))
@@ -107,7 +113,7 @@ class RotatedBlocks:
     def _arguments(self, x: Array, message: Bytes) -> tuple[object, ...]:
         assert message.size == self.nbytes(x.size)
         pointers = (ctypes.c_void_p(array.ctypes.data) for array in (x, message))
-        return *pointers, *self._cut, self.bits
+        return *pointers, *self._cut, self.bits, _MIRRORS
 
     def _table(self, message: Bytes) -> tuple[Array, Array, Array]:
         """For each block: the places of its values, which of them exist, and D₁ and D₂."""
@@ -138,7 +144,7 @@ def _written(x: Array, inside: Array, signs: Array, bits: int) -> Bytes:
     # The largest value is brought near to 1, so that no square overflows.
     exponent = np.where(usual, np.minimum(exponent, 253), 127).astype(np.uint32)
     x = np.where(usual, x, np.float32(1)) * (254 - exponent << 23).view(np.float32)
-    y, energy = _hadamard(signs[1] * _hadamard(signs[0] * x)), _total(x * x)
+    y, energy = _hadamard(_mirrored(signs[1] * _hadamard(signs[0] * x))), _total(x * x)
     factor, top = 1 / (STEPS[left - 1] * np.sqrt(BLOCK * energy)), (1 << left) - 1
     levels = (y * factor + (1 << left - 1).astype(np.float32)).astype(np.int32).clip(0, top)
     ratio = energy / _total(y * (2 * levels - top).astype(np.float32))
@@ -157,7 +163,7 @@ def _read(blocks: Bytes, signs: Array, bits: int) -> Array:
     q = (2 * (levels & top) - top).astype(np.float32)
     scale = (head % HAS_ZEROS << 16).view(np.float32)
     with np.errstate(over="ignore", invalid="ignore"):
-        x = signs[0] * _hadamard(signs[1] * _hadamard(q)) * scale
+        x = signs[0] * _hadamard(signs[1] * _mirrored(_hadamard(q))) * scale
     return np.where(levels > top, np.float32(0), x)
 
 
@@ -167,6 +173,12 @@ def _hadamard(x: Array) -> Array:
         a, b = x.reshape(-1, 2, 1 << power).swapaxes(0, 1)
         x = np.stack((a + b, a - b), axis=1)
     return x.reshape(-1, BLOCK)
+
+
+def _mirrored(x: Array) -> Array:
+    """G times each block; G is its own inverse."""
+    (a, b), (c, s) = np.hsplit(x, 2), MIRRORS
+    return np.hstack((c * a + s * b, s * a - c * b))
 
 
 def _total(x: Array) -> Array:

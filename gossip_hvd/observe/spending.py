@@ -73,6 +73,8 @@ def _fewer_waits(model: Mapping[str, Any]) -> str:
     method = str(model.get("method")).lower()
     if method.startswith("split") and model.get("timing") == "awc":
         return "Try fewer bits or directions, which send fewer bytes, or larger batches."
+    if method.startswith("rotated"):
+        return "Try larger batches, or method='gossip_diloco', which exchanges less often."
     if method.startswith(("allreduce", "rounded")):
         return "Try method='crossover', with which a node waits for its peers only."
     if model.get("timing") != "awc":
