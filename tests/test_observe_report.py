@@ -213,6 +213,7 @@ def test_printed_parts_add_up(seconds: list[float]) -> None:
         ({}, {"timing": "atc"}, "messages: 90% of a step of 1000 ms. Try timing='awc'"),
         ({}, {}, "narrower wire_dtype"),
         ({}, {"wire_dtype": "int8"}, "less often"),
+        ({}, {"method": "rotated_allreduce", "timing": "atc"}, "Try larger batches"),
         ({"compute": {2: 0.9}}, {}, "Others wait for rank 2"),
         ({"compute": {2: 0.2}}, {}, "narrower wire_dtype"),  # slow, but a tenth of the wait
         ({"rate": {(0, 1): 4e6}}, {}, "slow links"),

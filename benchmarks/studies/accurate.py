@@ -120,7 +120,8 @@ ACCURATE = Priced(
     about="64 nodes with batches of 16 pictures take 600 steps, all with the learning rate that is "
     "best for all-reduce. *Accurate* and *decentralized* are [the recipes](methods.md#recipes), "
     "which were chosen with other seeds. The first is a rounded all-reduce, which under AWC waits "
-    "for a small part of the mean only; the second is gossip. "
+    "for a small part of the mean only; the second is gossip. *Rotated* is "
+    "[`rotated_allreduce`](methods.md#rotated_allreduce). "
     "Bits include scales, first rounds, and rows that travel again in full.",
     next_steps="more seeds.",
     common=RECIPE.common,
@@ -203,8 +204,8 @@ ACCURATE_BATCHES = Priced(
     "throughout. The first limit is one picture of the test, the second that of the study with 64 "
     "nodes. With the first results in view, the number of seeds was raised from 10 to 40 and then "
     "to 200, and the second limit was added.",
-    next_steps="a wider limit. If both are equally accurate, this one needs hundreds of seeds at "
-    f"{LARGEST}, and far more at {LARGE}.",
+    next_steps="if both are equally accurate, the first limit needs a thousand seeds or more at "
+    f"{LARGEST}, and twenty times as many at {LARGE}.",
     common=LARGE_BATCHES.common,
     seeds=200,
     conditions={size: LARGE_BATCHES.conditions[size] for size in (LARGE, LARGEST)},

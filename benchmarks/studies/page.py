@@ -63,8 +63,13 @@ more of the common momentum it is 0.27, with half 0.9, with none 5.0.
 the biases 1.2, and for four without exact first steps 0.57 (six seeds).
 - **Guessing the late part** of `split_allreduce` from the last two, which is exact for SGD's \
 momentum: with AdamW on text the gap grows from 0.03 to 0.08 (two seeds, four directions).
-- **Two bits** in the study of slow links: the loss is 0.05 higher, which costs more steps than \
-the bytes save. With three bits it is 0.003 (one seed).
+- **Two bits without a rotation** in the study of slow links: the loss is 0.05 higher, which \
+costs more steps than the bytes save. With the error kept for the next step it is 0.06 (two seeds, \
+a dense model outside the library).
+- **Other bits for `rotated_allreduce`** there: with two for the mean too, the loss is twice as \
+far from all-reduce's and a step hardly shorter. With three for both, a step waits for the link.
+- **Polling less often** there: a step is no shorter (one run). The processors are the limit, and \
+Horovod's thread takes the time that is saved.
 - **Sending the rounded mean during backward**, in four parts, in the same study: a step is no \
 shorter (one run). With eight ranks on two cores, fewer than two parts have begun when \
 backward ends.

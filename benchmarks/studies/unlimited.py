@@ -143,8 +143,10 @@ UNLIMITED_ROTATED = Unlimited(
     about="The same with [`rotated_allreduce`](methods.md#rotated_allreduce) and turns of 5 steps, "
     "on another machine with two cores. Its bits were chosen with two other seeds, and the number "
     "of seeds was fixed before the first run. A node sends 410 kB in a step, so the 256 kB that "
-    "pass at once matter: on a link without them the same bytes take up to 41 ms more.",
+    "pass at once matter: on a link without them the same bytes take up to 41 ms more. "
+    "These runs lack the rotation's mirrors G, which change neither its bytes nor its error.",
     ours={"Rotated all-reduce at 50 Mbit/s": ("50mbit", {"method": "rotated_allreduce"})},
     seeds=range(12, 36),
     turn=5,
+    next_steps="a round that takes less processor time; the cores are hardly ever idle.",
 )
