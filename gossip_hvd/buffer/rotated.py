@@ -27,6 +27,7 @@ from pathlib import Path
 import numpy as np
 
 from gossip_hvd.buffer.compiled import load
+from gossip_hvd.buffer.formats import Format
 from gossip_hvd.buffer.layout import Cell, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of
@@ -56,8 +57,8 @@ def block_bytes(bits: int) -> int:
     return 2 + bits * BLOCK // 8
 
 
-class RotatedBlocks:
-    """The format of one message; it is used as ``Scaled`` is.
+class RotatedBlocks(Format):
+    """The format of one message.
 
     Args:
         bits: k, of each value.
@@ -103,12 +104,6 @@ class RotatedBlocks:
             blocks = message[4 * len(self._pieces) :].reshape(len(places), -1)
             x[places[inside]] = _read(blocks, signs, self.bits)[inside]
         return x
-
-    def rounded(self, values: Array, key: int, address: int = 0) -> Array:
-        """What a reader gets of these values."""
-        message = np.empty(self.nbytes(values.size), np.uint8)
-        self.write(values, key, address, message)
-        return self.read(message)
 
     def _arguments(self, x: Array, message: Bytes) -> tuple[object, ...]:
         assert message.size == self.nbytes(x.size)

@@ -20,6 +20,7 @@ import numpy as np
 
 from gossip_hvd import draws
 from gossip_hvd.buffer.compiled import load
+from gossip_hvd.buffer.formats import Format
 from gossip_hvd.buffer.layout import ALIGN
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
@@ -37,7 +38,7 @@ def key_of(seed: int, number: int, node: int) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Scaled:
+class Scaled(Format):
     """A format of messages.
 
     Attributes:
@@ -80,12 +81,6 @@ class Scaled:
         x = np.empty(blocks * self.block, np.float32)
         library.gossip_unscale(*self._arguments(x, message))
         return x
-
-    def rounded(self, values: Array, key: int, address: int = 0) -> Array:
-        """What a reader gets of these values."""
-        message = np.empty(self.nbytes(values.size), np.uint8)
-        self.write(values, key, address, message)
-        return self.read(message)
 
     def _arguments(self, x: Array, message: Bytes) -> tuple[object, ...]:
         assert message.size == self.nbytes(x.size)

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from gossip_hvd.buffer.formats import Format
 from gossip_hvd.buffer.layout import ALIGN, LARGEST_MESSAGE, Cell, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, accumulator, dtype_of
@@ -20,9 +21,6 @@ from gossip_hvd.transport.exchange import Message
 
 Key = tuple[str, int]
 """A payload slot and the index of a cell in the stage's grid."""
-
-Format = Scaled | RotatedBlocks
-"""How the messages of a rounded mean are written."""
 
 
 @dataclass(slots=True, eq=False)

@@ -7,9 +7,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from gossip_hvd.buffer.formats import Format
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.cells import Format, Key, SlotState
+from gossip_hvd.engine.cells import Key, SlotState
 from gossip_hvd.engine.lane import Arena
 from gossip_hvd.engine.narrow import Narrow
 from gossip_hvd.engine.values import Values

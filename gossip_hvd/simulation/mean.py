@@ -12,10 +12,11 @@ from dataclasses import replace
 
 import numpy as np
 
+from gossip_hvd.buffer.formats import Format
 from gossip_hvd.buffer.layout import Cell, CellGrid
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.scaled import key_of
-from gossip_hvd.engine.cells import Format, format_of
+from gossip_hvd.engine.cells import format_of
 from gossip_hvd.engine.merging import is_plain
 from gossip_hvd.methods.contract import Arrival
 from gossip_hvd.methods.plan import Round
