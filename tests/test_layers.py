@@ -180,12 +180,10 @@ def test_external_libraries_are_imported_in_one_place(path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", FILES, ids=str)
-def test_files_begin_with_a_sentence_and_are_short(path: Path) -> None:
-    text = (PACKAGE / path).read_text()
+def test_files_begin_with_a_sentence(path: Path) -> None:
     doc = ast.get_docstring(nodes_of(path)[0])
     assert doc, "the module needs a docstring whose first sentence says what it is for"
     assert doc.splitlines()[0].endswith((".", "?")), "the first line must be a complete sentence"
-    assert len(text.splitlines()) < 400
 
 
 def test_only_one_kind_of_session_knows_that_nodes_may_be_lost() -> None:
