@@ -116,7 +116,8 @@ def path_text(record: Record) -> str:
         (head({}) + "[1, 2]\n", "line 2"),
         (head({}) + '["x", "sent", 1, 1, 1, 1, 1]\n', "line 2"),
         (head({}) + '[1.0, "sent", 1, 1, 1, 1, -9]\n', "line 2"),
-        (head({}) + "\n", "line 2"),
+        (head({}) + "\n[]\n", "line 3"),
+        (head({}) + '[1.0, "sent", 1', "cut short"),
     ],
 )
 def test_a_file_that_is_no_record_is_refused_by_name(

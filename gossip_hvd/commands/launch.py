@@ -12,6 +12,7 @@ from contextlib import suppress
 
 from gossip_hvd.commands.arguments import home_path, whole
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.launching.hostfile import read_hostfile
 from gossip_hvd.launching.hosts import Host, ranks_of, read_hosts
 from gossip_hvd.launching.launch import Launch
 from gossip_hvd.launching.node import Node
@@ -80,8 +81,9 @@ def _program(given: argparse.Namespace) -> list[str]:
 def _hosts(given: argparse.Namespace) -> list[Host]:
     options = [] if given.ssh_port is None else ["-p", f"{given.ssh_port}"]
     options += [] if given.ssh_identity_file is None else ["-i", f"{given.ssh_identity_file}"]
-    file = given.hostfile
-    return read_hosts(file.read_text("utf-8-sig", "replace") if file else given.hosts, options)
+    if given.hostfile:
+        return read_hostfile(given.hostfile, options)
+    return read_hosts(given.hosts, options)
 
 
 def _running(text: str) -> tuple[int, Sequence[Address]]:

@@ -12,6 +12,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from gossip_hvd.failures import output
+from gossip_hvd.plain import as_text_file
 
 FILES = "members*.jsonl"
 """The file of each rank has its number in place of the star."""
@@ -62,7 +63,9 @@ def read_changes(folder: Path) -> tuple[Change, ...]:
     """All changes in their order; damaged lines are left out, since a writer may be killed."""
     found: dict[int, Change] = {}
     for path in sorted(folder.glob(FILES)):
-        for line in path.read_text(errors="replace").splitlines():
+        with as_text_file(path.open("rb"), errors="replace") as file:
+            lines = file.readlines()
+        for line in lines:
             with suppress(ValueError, TypeError, KeyError, RecursionError, OverflowError):
                 change = _parsed(line)
                 found[change.number] = change

@@ -18,6 +18,7 @@ from typing import Any
 from gossip_hvd import plain
 from gossip_hvd.errors import GossipError
 from gossip_hvd.failures.events import Event
+from gossip_hvd.failures.redaction import redacted
 
 FORMAT, VERSION = "gossip_hvd.record", 1
 LARGEST_FILE = 1 << 26
@@ -95,8 +96,8 @@ def paths_in(folder: Path) -> list[Path]:
 def _begins_as_record(path: Path) -> bool:
     if not path.is_file() or not os.access(path, os.R_OK):
         return False
-    with path.open("rb") as file:
-        return FORMAT.encode() in file.read(64)
+    with plain.as_text_file(path.open("rb"), errors="replace") as file:
+        return FORMAT in file.read(64)
 
 
 def write_record(folder: Path, record: Record, events: Iterable[Event]) -> Path:
@@ -111,6 +112,7 @@ def write_record(folder: Path, record: Record, events: Iterable[Event]) -> Path:
     path = path_of(folder, record.rank)
     draft = path.with_suffix(f".{os.getpid()}.tmp")
     head = {k: v for k, v in asdict(record).items() if k != "events"}
+    head |= {"why": redacted(record.why), "where": redacted(record.where)}
     lines = [json.dumps({"format": FORMAT, "version": VERSION, **head})]
     lines += [json.dumps([round(event.time, 6), *event[1:]]) for event in events]
     draft.unlink(missing_ok=True)
@@ -132,8 +134,13 @@ def read_record(path: Path) -> Record:
     Raises:
         RecordError: for anything but a whole record.
     """
-    lines = _lines(path)
-    head = _parsed(path, 1, lines[0])
+    text = _content(path)
+    lines = [(number, line) for number, line in enumerate(text.split("\n"), 1) if line.strip()]
+    # An editor may have removed the last line end; a line that is cut lacks its last bracket too.
+    ends = "]" if len(lines) > 1 else '"}'
+    if not lines or not (text.rstrip(" \t").endswith("\n") or text.rstrip().endswith(ends)):
+        raise RecordError(f"{path}: cut short.")
+    head = _parsed(path, *lines[0])
     if not isinstance(head, dict) or head.get("format") != FORMAT:
         raise RecordError(f"{path}: not a record of gossip_hvd.")
     if head.get("version") != VERSION:
@@ -142,11 +149,11 @@ def read_record(path: Path) -> Record:
             f"version {VERSION}. Read it with the gossip_hvd that wrote it."
         )
     made = _record(path, head)
-    events = [_event(path, i, _parsed(path, i, line)) for i, line in enumerate(lines[1:], 2)]
+    events = [_event(path, i, _parsed(path, i, line)) for i, line in lines[1:]]
     return replace(made, events=tuple(events))
 
 
-def _lines(path: Path) -> list[str]:
+def _content(path: Path) -> str:
     try:
         # Not a pipe or a device, on which a read might block.
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
@@ -158,16 +165,12 @@ def _lines(path: Path) -> list[str]:
                 raise RecordError(
                     f"{path}: {found.st_size} bytes; at most {LARGEST_FILE} expected."
                 )
-            data = file.read(LARGEST_FILE)
+            with plain.as_text_file(file) as decoded:
+                return decoded.read(LARGEST_FILE)
     except OSError as error:
         raise RecordError(f"{path}: {error.strerror}.") from None
-    try:
-        text = data.decode()
-    except UnicodeDecodeError:
+    except UnicodeError:
         raise RecordError(f"{path}: not text.") from None
-    if not text.endswith("\n"):
-        raise RecordError(f"{path}: cut short.")
-    return text[:-1].split("\n")
 
 
 def _parsed(path: Path, number: int, line: str) -> Any:
@@ -186,10 +189,10 @@ def _record(path: Path, head: dict[str, Any]) -> Record:
             size,
             _text(head["host"]),
             plain.whole(head["node"], -1, size - 1),
-            _text(head["why"]),
+            redacted(_text(head["why"])),
             plain.finite(head["ended"]),
             plain.one_of(head["state"], STATES),
-            _text(head["where"]),
+            redacted(_text(head["where"])),
             plain.finite(head["idle"]),
             plain.whole(head["sent"]),
             plain.whole(head["received"]),

@@ -15,6 +15,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from gossip_hvd.failures.redaction import redacted
 from gossip_hvd.info.ranks import MARK
 from gossip_hvd.launching.attended import Attended
 from gossip_hvd.launching.variables import for_one_machine
@@ -136,7 +137,7 @@ def _run(launcher: str, ranks: int, node_size: int, part: str) -> Iterator[Findi
 
 def _cause(said: Sequence[str]) -> list[str]:
     """The last lines of a job that has failed, and the remedy if one is known."""
-    text = _NOTICE.sub("", "\n".join(said))
+    text = redacted(_NOTICE.sub("", "\n".join(said)))
     lines = text.splitlines()[-LAST_LINES:]
     if "cannot load MPI library" in text:
         lines.append("Try: export LD_LIBRARY_PATH=$(mpicxx --showme:libdirs):$LD_LIBRARY_PATH")

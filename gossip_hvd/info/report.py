@@ -18,6 +18,7 @@ from typing import Any
 
 from gossip_hvd import __version__
 from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.failures.redaction import HIDDEN, redacted
 from gossip_hvd.info.launch import launch_lines
 from gossip_hvd.methods import method_of
 from gossip_hvd.settings import PREFIX, VARIABLES, given, setting, stall_limits
@@ -107,6 +108,10 @@ def settings() -> dict[str, dict[str, Any]]:
         if source == "default" and value != variable.default:
             source = "Horovod's"
         value = "never" if value == math.inf else value
+        if name == "JOB" and source != "default":
+            value = HIDDEN  # Whoever knows the number can join the job.
+        elif isinstance(value, str):
+            value = redacted(value)
         found[PREFIX + name] = {"value": value, "from": source, "meaning": variable.meaning}
     return found
 

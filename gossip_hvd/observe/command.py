@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Sequence
-from itertools import pairwise
 from pathlib import PurePath
 
-SECRET = r"[\w.-]*(?:token|secret|password|passwd|key|credentials?)"
-"""Names of arguments whose values are left out."""
+from gossip_hvd.failures.redaction import redacted, redacted_arguments
 
 
 def command_line(arguments: Sequence[str]) -> str:
-    """The arguments as one line, without the values of secrets and the passwords of URLs."""
-    shown = [PurePath(program).name for program in arguments[:1]]
-    for before, argument in pairwise(arguments):
-        hidden = re.fullmatch(f"(?i)-{SECRET}", before)
-        plain = "..." if hidden else re.sub(f"(?is)^({SECRET}=).*", r"\1...", argument)
-        shown.append(re.sub(r"://[^/@]*@", "://...@", plain))
-    return shlex.join(shown).encode(errors="replace").decode()
+    """The arguments as one line, without secrets."""
+    program = [PurePath(name).name for name in arguments[:1]]
+    line = shlex.join([*program, *redacted_arguments(arguments[1:])])
+    return line.encode(errors="replace").decode()
+
+
+def redacted_again(line: str) -> str:
+    """A recorded command line without secrets; earlier releases recognized fewer of them."""
+    try:
+        return command_line(shlex.split(line))
+    except ValueError:
+        return redacted(line)

@@ -26,7 +26,7 @@ from typing import Any, TextIO
 
 from gossip_hvd.errors import GossipError
 from gossip_hvd.failures import output
-from gossip_hvd.plain import as_json, entries, parsed, whole
+from gossip_hvd.plain import as_json, as_text_file, entries, parsed, whole
 
 FORMAT, VERSION = "gossip_hvd.run", 1
 
@@ -89,29 +89,26 @@ class Lines:
 
 
 def read_lines(path: Path) -> Iterator[tuple[int, dict[str, Any]]]:
-    """The lines of a file with their numbers, the head first; a last line that is cut is left out.
+    """The lines of a file with their numbers, the head first, without blank or unfinished lines.
 
     Raises:
         RunError: if this is not such a file; names the line.
     """
     try:
-        with path.open(encoding="utf-8") as file:
-            for number, line in enumerate(file, 1):
-                if not line.endswith("\n"):
-                    return
-                facts = _facts(path, number, line)
-                if number == 1:
+        with as_text_file(path.open("rb")) as file:
+            lines = ((number, line) for number, line in enumerate(file, 1) if line.strip())
+            for place, (number, line) in enumerate(lines):
+                try:
+                    facts = entries(parsed(line))
+                except ValueError as error:
+                    if not line.endswith("\n"):  # Its rank was killed while it wrote.
+                        return
+                    raise RunError(f"{path}, line {number}: {error}.") from None
+                if place == 0:
                     _require_version(path, facts)
                 yield number, facts
-    except (OSError, UnicodeDecodeError) as error:
+    except (OSError, UnicodeError) as error:
         raise RunError(f"{path}: {error}.") from None
-
-
-def _facts(path: Path, number: int, line: str) -> dict[str, Any]:
-    try:
-        return entries(parsed(line))
-    except ValueError as error:
-        raise RunError(f"{path}, line {number}: {error}.") from None
 
 
 def _require_version(path: Path, head: dict[str, Any]) -> None:

@@ -8,7 +8,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from gossip_hvd.failures.redaction import redacted
 from gossip_hvd.observe.account import RoundTaken, StepTaken
+from gossip_hvd.observe.command import redacted_again
 from gossip_hvd.observe.consensus import Estimate
 from gossip_hvd.observe.entries import round_of, step_of
 from gossip_hvd.observe.lines import RunError, path_of, read_lines
@@ -143,7 +145,9 @@ def read_run(folder: Path) -> Run:
             _, its = next(read_lines(path), (0, {}))
             if its and its.get("run") == head.get("run"):
                 ranks[rank], _ = _read(path, models)
-    return Run(folder.resolve().name, folder, nodes, models, ranks, str(head.get("command", "")))
+    command = redacted_again(str(head.get("command", "")))
+    # Hydra can name a run's folder after its arguments.
+    return Run(redacted(folder.resolve().name), folder, nodes, models, ranks, command)
 
 
 def _read(path: Path, models: dict[str, dict[str, Any]]) -> tuple[RankRun, dict[str, Any]]:

@@ -20,7 +20,7 @@ from gossip_hvd.observe.account import NODE
 from gossip_hvd.observe.lines import RunError
 from gossip_hvd.observe.pairs import Sent, messages
 from gossip_hvd.observe.run import RankRun, Run
-from gossip_hvd.plain import entries, finite
+from gossip_hvd.plain import as_text_file, entries, finite
 
 Event = dict[str, Any]
 
@@ -173,7 +173,8 @@ def _horovod(run: Run, path: Path, since: float) -> Iterator[Event]:
 
 def _events(path: Path) -> Iterator[Any]:
     """What Horovod has written; the file of a killed job ends in the middle of an event."""
-    text, read = path.read_text(encoding="utf-8"), json.JSONDecoder().raw_decode
+    with as_text_file(path.open("rb")) as file:
+        text, read = file.read().lstrip(), json.JSONDecoder().raw_decode
     if text and not text.startswith("["):
         raise ValueError("no list of events")
     place = text.find("{")

@@ -28,13 +28,19 @@ Rows: TypeAlias = tuple[tuple[float, ...], ...]
 Source: TypeAlias = "int | Sequence[int] | None"
 Rule: TypeAlias = "Callable[[int, int, int, int], Matrix | Sequence[Source]]"
 
+ROUNDING = 1e-5
+"""By how much a sum may miss one: weights may be float32, or typed with six digits."""
+
+SCALINGS = 5000
+"""Most iterations that rescale such a matrix."""
+
 
 @dataclass(frozen=True)
 class Custom(Topology):
     """Your own topology: matrices that are used in turn, or a function of the round.
 
     Make one with `from_graph`, `from_matrix`, `from_matrices` or `from_function`. Every matrix is
-    checked before it is used.
+    checked before it is used. Sums that miss one by at most 1e-5, as in float32, are rescaled.
 
     Attributes:
         rule: the matrices as tuples of rows, or a pure function of (n, seed, round, segment).
@@ -122,8 +128,8 @@ class Custom(Topology):
         """
         tables: list[Rows] = []
         for place, w in enumerate(matrices):
-            matrix = _square(w, f"Custom: matrix {place}")
-            require_stochastic(matrix, stochastic, f"Custom: matrix {place}")
+            where = f"Custom: matrix {place}"
+            matrix = _stochastic(_square(w, where), stochastic, where)
             tables.append(tuple(tuple(row) for row in matrix.tolist()))
         if len({len(rows) for rows in tables}) != 1:
             sizes = [len(rows) for rows in tables]
@@ -175,8 +181,42 @@ def _called(topology: Custom, n: int, seed: int, round: int, segment: int) -> li
     w = _square(answer, where) if dense else _from_sources(answer, n, where)
     if len(w) != n:
         raise ConfigError(f"{where}: {n} nodes expected, got {len(w)}")
-    require_stochastic(w, topology.stochastic, where)
-    return _meetings(w)
+    return _meetings(_stochastic(w, topology.stochastic, where))
+
+
+def _stochastic(w: Matrix, declared: Stochastic, where: str) -> Matrix:
+    """W, checked; rescaled if it misses its sums only by rounding, which would scale the model."""
+    try:
+        require_stochastic(w, declared, where)
+    except ConfigError:
+        axes = {"row": [1], "column": [0]}.get(declared, [0, 1])
+        is_near = np.isfinite(w).all() and w.min() >= -ROUNDING
+        if not is_near or any(np.abs(w.sum(axis) - 1.0).max() > ROUNDING for axis in axes):
+            raise
+        w = _rescaled(w, declared)
+        require_stochastic(w, declared, where)
+    return w
+
+
+def _rescaled(w: Matrix, declared: Stochastic) -> Matrix:
+    """Sinkhorn scaling of rows and columns at once, which keeps zeros and symmetry.
+
+    It uses no BLAS, so every machine gets the same bits.
+    """
+    rows, columns = np.nonzero(w > 0)
+    weights = w[rows, columns]
+    first, second = (
+        columns if declared == "column" else rows,
+        rows if declared == "row" else columns,
+    )
+    for _ in range(SCALINGS):
+        one, other = np.bincount(first, weights)[first], np.bincount(second, weights)[second]
+        if max(np.abs(one - 1.0).max(), np.abs(other - 1.0).max()) < 1e-13:
+            break
+        weights = weights / np.sqrt(one * other)
+    scaled = np.zeros_like(w)
+    scaled[rows, columns] = weights
+    return scaled
 
 
 def _meetings(w: Matrix) -> list[Meeting]:
