@@ -1,4 +1,4 @@
-"""Gives the wheel its URLs and a README without relative links; pyproject.toml says the rest.
+"""Gives the wheel its dependencies, its URLs and a README without relative links.
 
 The project's address is ``GOSSIP_SOURCE_URL`` if that is set, else the clone's remote ``origin``
 if that is on a public host. Without an address the wheel has no URLs.
@@ -7,10 +7,28 @@ if that is on a public host. Without an address the wheel has no URLs.
 import os
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 from setuptools import setup
 
+# Horovod is missing here on purpose. It must be compiled against the frameworks and the MPI that it
+# shall serve, so an installer that met its name would build it too early, or for the wrong ones.
+REQUIRES = (
+    "matplotlib>=3.5",
+    "ml_dtypes>=0.2,<1",
+    "mpi4py>=3.1,<5",
+    "numpy>=1.23,<3",
+    "rich>=11",
+)
+INSTALLED = """
+import importlib.metadata, sys
+for name in sys.argv[1:]:
+    try:
+        print(name, importlib.metadata.version(name))
+    except importlib.metadata.PackageNotFoundError:
+        pass
+"""
 SETTING = "GOSSIP_SOURCE_URL"
 PUBLIC_HOSTS = ("github.com", "gitlab.com")
 """Any other remote may be a mirror or a company's server, whose name must not get into a wheel."""
@@ -19,6 +37,40 @@ ADDRESS = re.compile(
     r"(?P<path>[\w.~/-]+?)(?:\.git)?/?"
 )
 RELATIVE_LINK = re.compile(r"(!?)\[([^]]+)\]\((?!\w+://|#)([^)]+)\)")
+
+
+def installed() -> dict[str, str]:
+    """The versions of ``REQUIRES`` in the environment that pip installs into.
+
+    pip hides that environment from a build by two variables, so another process looks.
+    """
+    hiding = ("PYTHONPATH", "PYTHONNOUSERSITE") if "pip-build-env" in f"{sys.path}" else ()
+    variables = {name: value for name, value in os.environ.items() if name not in hiding}
+    command = [sys.executable, "-c", INSTALLED, *(line.partition(">=")[0] for line in REQUIRES)]
+    answer = subprocess.run(command, capture_output=True, text=True, env=variables)
+    return dict(line.split() for line in answer.stdout.splitlines() if line.count(" ") == 1)
+
+
+def requirements(found: dict[str, str]) -> list[str]:
+    """``REQUIRES``, and a limit that keeps the installed NumPy if pip would replace it.
+
+    Of a package that is missing pip takes the newest, and upgrades NumPy to what that one asks for,
+    which breaks a PyTorch or TensorFlow built for NumPy 1. No fixed range prevents it: an upper
+    limit on ml_dtypes or matplotlib would downgrade them where they are new.
+    """
+
+    def release(version: str) -> list[int]:
+        return [int(number) for number in re.findall(r"\d+", version)[:2]]
+
+    floors = dict(line.partition(",")[0].split(">=") for line in REQUIRES)
+    fits = {name for name in found if release(found[name]) >= release(floors[name])}
+    if "numpy" not in fits or {"matplotlib", "ml_dtypes"} <= fits:
+        return list(REQUIRES)
+    major, minor = release(found["numpy"])
+    return [
+        line.replace("<3", f"<{major}.{minor + 1}") if "numpy" in line else line
+        for line in REQUIRES
+    ]
 
 
 def web_address(remote: str) -> str:
@@ -64,6 +116,7 @@ def standing_alone(readme: str, source: str) -> str:
 if __name__ == "__main__":
     source = source_of(Path.cwd())
     setup(
+        install_requires=requirements(installed()),
         long_description=standing_alone(Path("README.md").read_text(encoding="utf-8"), source),
         long_description_content_type="text/markdown",
         project_urls=urls(source),

@@ -257,8 +257,8 @@ def main() -> int:
     for seed in range(asked.runs) if asked.seed is None else [asked.seed]:
         try:
             ends[run(seed)] += 1
-        except Exception as error:
-            error.add_note(f"Again: --seed {seed}")
+        except Exception:
+            print(f"Again: --seed {seed}", flush=True)
             raise
     print(f"{dict(ends)} in {time.monotonic() - since:.1f} s")
     return 0

@@ -266,8 +266,8 @@ def main() -> int:
         for seed in range(asked.runs) if asked.seed is None else [asked.seed]:
             try:
                 ends[run(*case_of(method, seed), seed)] += 1
-            except Exception as error:
-                error.add_note(f"Again: --method {method} --seed {seed}")
+            except Exception:
+                print(f"Again: --method {method} --seed {seed}", flush=True)
                 raise
         print(f"{method:20}{time.monotonic() - since:7.1f} s  {dict(ends)}", flush=True)
     return 0

@@ -34,7 +34,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("methods", "transport"),
     ("buffer", "topology", "failures"),
     ("draws", "schedules", "trees", "__init__"),
-    ("kinds",),
+    ("floors", "kinds"),
     ("errors", "moved", "plain", "quantities"),
 )
 """All layers, the highest first. A unit may import units of lower layers, not of its own layer.

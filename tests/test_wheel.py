@@ -66,7 +66,7 @@ def test_the_wheel_requires_the_promised_packages_and_not_horovod(wheel: Path) -
         "rich",
     ]
     assert "horovod" not in " ".join(needs)
-    assert "Requires-Python: <3.15,>=3.11" in lines
+    assert "Requires-Python: <3.15,>=3.10" in lines
 
 
 def test_the_wheel_has_urls_and_no_relative_link(wheel: Path) -> None:

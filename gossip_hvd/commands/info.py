@@ -5,8 +5,10 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import time
+from collections.abc import Iterator
 
 from gossip_hvd.commands.arguments import whole
+from gossip_hvd.floors import too_old
 from gossip_hvd.info.check import Finding, check, summary
 from gossip_hvd.info.launch import nodes_of, this_machine
 from gossip_hvd.info.report import as_text as report_text
@@ -44,7 +46,7 @@ def run(given: argparse.Namespace) -> int:
         nodes = this_machine()
     facts = report(nodes, tuning)
     if given.json:
-        found = list(check(given.ranks)) if given.check else []
+        found = list(_findings(given.ranks)) if given.check else []
         facts["check"] = [dataclasses.asdict(one) for one in found]
         print(as_json(facts, indent=2))
     else:
@@ -53,11 +55,18 @@ def run(given: argparse.Namespace) -> int:
     return int(any(one.verdict == "FAIL" for one in found))
 
 
+def _findings(ranks: int) -> Iterator[Finding]:
+    """Packages that are too old, then the self-test."""
+    for name, words in too_old().items():
+        yield Finding(f"version of {name}", "FAIL", words)
+    yield from check(ranks)
+
+
 def _check_aloud(ranks: int) -> list[Finding]:
     """Run the self-test, and print each result as it comes."""
     print(f"self-test on {ranks} ranks of this machine", flush=True)
     started, found = time.monotonic(), []
-    for one in check(ranks):
+    for one in _findings(ranks):
         print(one, flush=True)
         found.append(one)
     print(summary(found, time.monotonic() - started))

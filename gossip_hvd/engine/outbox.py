@@ -10,6 +10,7 @@ import numpy as np
 from gossip_hvd.buffer.formats import Format
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.buffer.numpy_compat import cast_into
 from gossip_hvd.engine.cells import Key, SlotState
 from gossip_hvd.engine.lane import Arena
 from gossip_hvd.engine.narrow import Narrow
@@ -66,9 +67,9 @@ class Outbox:
             return self._as_before(state, copy, message)
         source = copy
         if other is not None:
-            _round(other, out=copy)
+            cast_into(other, out=copy)
         elif cell.dtype != cell.own:
-            _round(self.values.of(state.slot, place), out=copy)
+            cast_into(self.values.of(state.slot, place), out=copy)
         elif cell.width and lying is not None and not self.late and self.instead is None:
             source = lying.view(cell.own)  # They stay until a narrow wire has been written.
         elif not copied:
@@ -102,8 +103,3 @@ class Outbox:
         elif state.cell.width:
             self.narrow.take(state, copy, message, in_full=True)
         return message
-
-
-def _round(values: Array, out: Array) -> None:
-    with np.errstate(over="raise"):
-        out[...] = values

@@ -18,6 +18,7 @@ from gossip_hvd.failures.children import in_child, off_in_children, refuse_in_ch
 from gossip_hvd.failures.exits import end_on_errors
 from gossip_hvd.failures.sigterm import Terminator
 from gossip_hvd.failures.watch import Watch
+from gossip_hvd.floors import require_supported
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Horovod, Session
 from gossip_hvd.job.environment import refuse_other_launchers
@@ -124,6 +125,7 @@ def init(
     global _session
     refuse_in_child()
     refuse_in_worker()
+    require_supported("horovod", framework, *packages)
     arguments = {
         "comm": comm if not isinstance(comm, Sequence) else list(comm),
         "process_sets": process_sets,

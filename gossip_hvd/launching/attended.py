@@ -15,7 +15,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 from gossip_hvd.launching import attendant
 
@@ -109,7 +109,7 @@ class Attended:
             with process:
                 process.kill()
 
-    def __enter__(self) -> Self:
+    def __enter__(self) -> Attended:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta, timezone
 from functools import cached_property
 
 import numpy as np
@@ -86,7 +86,7 @@ class Report:
         """Which run this is: when, for how long, on what, and by which command."""
         run, found = self.run, {}
         with suppress(OverflowError, ValueError, OSError):  # a clock beyond every calendar
-            started = datetime.fromtimestamp(run.ranks[min(run.ranks)].wall, UTC)
+            started = datetime.fromtimestamp(run.ranks[min(run.ranks)].wall, timezone.utc)
             found["started"] = f"{started:%Y-%m-%d %H:%M} UTC"
             long = f"{timedelta(seconds=round(run.seconds))} h"
             length = f"{short(run.seconds)} s" if run.seconds < 120 else long

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.buffer.numpy_compat import reshaped_view
 from gossip_hvd.methods.plan import GRADIENTS, MOMENTUM, VARIANCE, WEIGHTS
 
 BLOCK = 1 << 16
@@ -99,7 +100,7 @@ class AdamW(Adam):
 
 def _blocks(arrays: Mapping[str, Array], *names: str) -> Iterator[list[Array]]:
     """The same elements of several arrays, some at a time."""
-    flat = [arrays[name].reshape(-1, copy=False) for name in names]
+    flat = [reshaped_view(arrays[name], -1) for name in names]
     for start in range(0, flat[0].size, BLOCK):
         yield [array[start : start + BLOCK] for array in flat]
 

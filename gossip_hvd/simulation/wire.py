@@ -9,6 +9,7 @@ import numpy as np
 
 from gossip_hvd.buffer.layout import Cell
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.buffer.numpy_compat import cast_into
 from gossip_hvd.buffer.residues import WIDTHS, read, rows_of, write
 from gossip_hvd.costs.wires import BITS
 from gossip_hvd.engine.cells import CellState, on_wire
@@ -62,14 +63,15 @@ class Rounding:
 
     def rounded(self, values: Array, cell: CellState) -> Array:
         """A copy of values, in the dtype in which the peers get them."""
+        sent = np.empty_like(values, cell.dtype)
         try:
-            with np.errstate(over="raise"):
-                return values.astype(cell.dtype)
+            cast_into(values, out=sent)
         except FloatingPointError:
             raise PlanError(
                 f"a value is too large for wire_dtype={self._dtype!r}. Use wire_dtype='bfloat16', "
                 "or None."
             ) from None
+        return sent
 
     def narrow(
         self,

@@ -61,4 +61,5 @@ def _compiled(mpi: Any) -> Callable[[float, float], float] | None:
     loop = library.gossip_pump
     loop.argtypes = [*[ctypes.c_void_p] * 2, *[ctypes.c_int] * 2, *[ctypes.c_double] * 2]
     loop.restype = ctypes.c_double
-    return functools.partial(loop, probe, mpi.COMM_SELF.handle, mpi.ANY_SOURCE, mpi.ANY_TAG)
+    handle = mpi._handleof(mpi.COMM_SELF)  # mpi4py 3 has no Comm.handle.
+    return functools.partial(loop, probe, handle, mpi.ANY_SOURCE, mpi.ANY_TAG)

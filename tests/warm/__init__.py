@@ -51,7 +51,7 @@ def serving(environ: Mapping[str, str]) -> Iterator[str]:
                     stdout=subprocess.DEVNULL,
                     stderr=subprocess.DEVNULL,
                     pass_fds=[door.fileno()],
-                    process_group=0,
+                    preexec_fn=os.setpgrp,
                 )
                 servers.enter_context(server)
                 servers.callback(server.kill)

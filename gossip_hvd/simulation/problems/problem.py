@@ -10,6 +10,7 @@ from typing import Protocol
 from gossip_hvd.buffer.blocks import Segments, blocks_of, layout_of
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.buffer.numpy_compat import reshaped_view
 
 Weights = Mapping[str, Array]
 """Several models: the arrays of their tensors by name, each of shape (models, *shape), float32."""
@@ -72,5 +73,5 @@ def tensors(problem: Problem, layout: Layout, rows: Array) -> dict[str, Array]:
     for field, offset in zip(layout.fields, layout.offsets, strict=True):
         start = offset // field.itemsize
         part = rows[:, start : start + field.size]
-        found[field.name] = part.reshape(len(rows), *problem.shapes[field.name], copy=False)
+        found[field.name] = reshaped_view(part, len(rows), *problem.shapes[field.name])
     return found
