@@ -67,10 +67,8 @@ def requirements(found: dict[str, str]) -> list[str]:
     if "numpy" not in fits or {"matplotlib", "ml_dtypes"} <= fits:
         return list(REQUIRES)
     major, minor = release(found["numpy"])
-    return [
-        line.replace("<3", f"<{major}.{minor + 1}") if "numpy" in line else line
-        for line in REQUIRES
-    ]
+    kept = f"numpy>={floors['numpy']},<{major}.{minor + 1}"
+    return [kept if line.startswith("numpy") else line for line in REQUIRES]
 
 
 def web_address(remote: str) -> str:

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import functools
 
+from gossip_hvd.torch.operations import compat
+
 
 @functools.cache
 def keep_compiler_out() -> None:
     """Let a compiled step call this library and Horovod as they are.
 
     Otherwise PyTorch follows hooks of the optimizer and of parameters into the exchange with other
-    nodes: the first steps then take a minute. There is no public way to name a package.
+    nodes: the first steps then take a minute. This call takes seconds, to load the compiler.
     """
-    # Not above: it takes seconds, and PyTorch itself loads it with the first optimizer.
-    from torch._dynamo import trace_rules
-
     for package in ("gossip_hvd", "horovod"):
-        trace_rules.add(package)
+        compat.never_trace(package)

@@ -12,6 +12,7 @@ from gossip_hvd.adapter.framework import ABSENT, DENSE, Action, NodeAverage
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
+from gossip_hvd.torch.operations import compat
 from gossip_hvd.torch.operations.handles import countable
 from gossip_hvd.torch.training.reduction import NATIVE
 from gossip_hvd.torch.training.tensor_memory import TorchMemory, field_of
@@ -53,8 +54,7 @@ class Torch:
 
     def untraced(self, function: Action) -> Action:
         """The function, excluded from ``torch.compile`` (Keras's ``jit_compile=True``)."""
-        disabled: Action = torch.compiler.disable(function)  # type: ignore[no-untyped-call]
-        return disabled
+        return compat.untraced(function)
 
     def key(self, variable: Any) -> object:
         """A value that identifies a variable."""

@@ -8,29 +8,31 @@ from gossip_hvd.checkpoint.content import Tensor
 from gossip_hvd.checkpoint.format import Format
 from gossip_hvd.checkpoint.tensors import TensorKind
 from gossip_hvd.errors import CheckpointError
+from gossip_hvd.torch.operations import compat
 from gossip_hvd.torch.operations.values import KINDS, TENSORS, on_the_host
 
-DTYPES = {
-    "BOOL": torch.bool,
-    "U8": torch.uint8,
-    "I8": torch.int8,
-    "F8_E4M3": torch.float8_e4m3fn,
-    "F8_E5M2": torch.float8_e5m2,
-    "I16": torch.int16,
-    "U16": torch.uint16,
-    "F16": torch.float16,
-    "BF16": torch.bfloat16,
-    "I32": torch.int32,
-    "U32": torch.uint32,
-    "F32": torch.float32,
-    "I64": torch.int64,
-    "U64": torch.uint64,
-    "F64": torch.float64,
-    "C64": torch.complex64,
-    "C128": torch.complex128,
+KNOWN = {
+    "BOOL": "bool",
+    "U8": "uint8",
+    "I8": "int8",
+    "F8_E4M3": "float8_e4m3fn",
+    "F8_E5M2": "float8_e5m2",
+    "I16": "int16",
+    "U16": "uint16",
+    "F16": "float16",
+    "BF16": "bfloat16",
+    "I32": "int32",
+    "U32": "uint32",
+    "F32": "float32",
+    "I64": "int64",
+    "U64": "uint64",
+    "F64": "float64",
+    "C64": "complex64",
+    "C128": "complex128",
 }
 """PyTorch's dtypes by their names in safetensors."""
 
+DTYPES = {name: getattr(torch, one) for name, one in KNOWN.items() if hasattr(torch, one)}
 NAMES = {dtype: name for name, dtype in DTYPES.items()}
 
 
@@ -53,7 +55,17 @@ def to_saved(tensor: torch.Tensor, name: str) -> Tensor:
 
 @torch.inference_mode(False)
 def from_saved(tensor: Tensor) -> torch.Tensor:
-    """The saved tensor, in the same memory."""
+    """The saved tensor, in the same memory.
+
+    Raises:
+        CheckpointError: for a dtype that this version of PyTorch lacks.
+    """
+    if tensor.kind.dtype not in DTYPES:
+        name = KNOWN[tensor.kind.dtype]
+        raise CheckpointError(
+            f"a saved tensor has dtype {name}, which needs PyTorch {compat.NEWER_DTYPES[name]} or "
+            f"newer; this is {torch.__version__}."
+        )
     dtype = DTYPES[tensor.kind.dtype]
     if not tensor.data.size:  # PyTorch cannot view an empty array as another dtype.
         return torch.empty(tensor.kind.shape, dtype=dtype, device="cpu")

@@ -23,6 +23,7 @@ from gossip_hvd.collectives.reductions import OVER_THE_WORLD, reduction
 from gossip_hvd.errors import failing_as
 from gossip_hvd.failures.waits import Facts, waiting
 from gossip_hvd.job import session
+from gossip_hvd.torch.operations import compat
 from gossip_hvd.torch.operations.process_sets import NodeProcessSet, horovod_set, number_of
 from gossip_hvd.torch.operations.tensors import array_of, overwrite, restored, staged, tensor_of
 
@@ -211,7 +212,7 @@ def _deliver(tensor: torch.Tensor, result: torch.Tensor, inplace: bool) -> torch
     elif not tensor.is_inference():
         # Its memory was written directly. Tell autograd: a backward pass that needs the old values
         # must fail.
-        torch.autograd.graph.increment_version(tensor)
+        compat.increment_versions([tensor])
     return tensor
 
 

@@ -19,6 +19,7 @@ from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.on_card import suits_a_card
 from gossip_hvd.methods import Method
+from gossip_hvd.torch.operations import compat
 from gossip_hvd.torch.operations.tensors import tensor_of
 from gossip_hvd.torch.training import cuda
 from gossip_hvd.torch.training.cuda import Call, Streams
@@ -123,7 +124,7 @@ class CardMemory(TorchMemory, Card):
     def mix(self, slot: str, cell: Cell, sent: Array | None, terms: Terms) -> Peak:
         """See ``Card.mix``."""
         parts, wide = self._cell(slot, cell), _wide(cell)
-        most = max(FEWEST, cell.nbytes // TEMPORARIES // wide.itemsize)
+        most = max(FEWEST, cell.nbytes // TEMPORARIES // compat.itemsize(wide))
 
         def fresh() -> list[torch.Tensor]:
             for where, x in parts:
@@ -192,7 +193,7 @@ class CardMemory(TorchMemory, Card):
         return self._found(slot, cell.start, cell.stop, getattr(torch, cell.dtype))
 
     def _found(self, slot: str, start: int, stop: int, dtype: torch.dtype) -> Parts:
-        offsets, size, parts = self.layout.offsets, dtype.itemsize, []
+        offsets, size, parts = self.layout.offsets, compat.itemsize(dtype), []
         for i in range(bisect_right(offsets, start) - 1, bisect_left(offsets, stop)):
             a, b = max(start, offsets[i]), min(stop, offsets[i] + self.layout.fields[i].nbytes)
             tensor = self._staged[slot].get(i, self._tensor(slot, self._parameters[i]))

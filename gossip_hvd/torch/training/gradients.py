@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from gossip_hvd.torch.operations import compat
 from gossip_hvd.torch.training import sparse
 
 Named = tuple[str, torch.Tensor]
@@ -64,10 +65,10 @@ def bundles_of(named: Sequence[Named], groups: Sequence[Sequence[str]]) -> list[
         if name in grouped:
             continue
         before, kind = kind, (parameter.dtype, parameter.device, parameter.requires_grad)
-        room -= parameter.nbytes
+        room -= parameter.numel() * parameter.element_size()
         if room < 0 or kind != before:
             bundles.append(Bundle([]))
-            room = BUNDLE - parameter.nbytes
+            room = BUNDLE - parameter.numel() * parameter.element_size()
         bundles[-1].members.append((name, parameter))
     return bundles
 
@@ -179,7 +180,7 @@ class Weighing:
             return tuple(None if one is None else one * scale for one in gradients)
 
         # Whoever hooks this node must keep it, since the parameter does not.
-        self._node = torch.autograd.graph.get_gradient_edge(parameter).node
+        self._node = compat.accumulator_of(parameter)
         self._hook = self._node.register_prehook(weigh)
 
     def remove(self) -> None:

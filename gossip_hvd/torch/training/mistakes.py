@@ -15,10 +15,11 @@ from torch.nn.parallel import DistributedDataParallel
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import Method
+from gossip_hvd.torch.operations import compat
 
 log = logging.getLogger("gossip_hvd")
 
-SCALED_STEP = torch.amp.GradScaler.step.__code__
+SCALED_STEP = compat.GradScaler.step.__code__
 
 HABIT = 3
 """So many steps in a row with several rounds each are the loop's way, not skipped steps."""

@@ -23,6 +23,7 @@ from gossip_hvd.failures.deadlock import RETRAINING
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods.allreduce import ALLREDUCES
+from gossip_hvd.torch.operations import compat
 from gossip_hvd.torch.training import cuda
 from gossip_hvd.torch.training.card import memory_for
 from gossip_hvd.torch.training.gradients import Named
@@ -108,7 +109,7 @@ class TrainedParameters:
         self.remember()
         for p in self.exchanged if model.options.progress == "hooks" else ():
             if id(p) not in self.polling:
-                self.polling[id(p)] = p.register_post_accumulate_grad_hook(weakly(self._poll))  # type: ignore[no-untyped-call]
+                self.polling[id(p)] = compat.after_accumulating(p, weakly(self._poll))
 
     def rebuild(self) -> None:
         """Make the engine anew if parameters were added, frozen or unfrozen; on all ranks."""

@@ -14,6 +14,7 @@ import torch
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Facts
+from gossip_hvd.torch.operations import compat
 from gossip_hvd.torch.operations.handles import countable, watched
 from gossip_hvd.torch.training import cuda, sparse
 from gossip_hvd.torch.training.gradients import (
@@ -104,7 +105,7 @@ class NodeReduction:
         if self._process_set is not None and not self.options.sparse_as_dense:
             self._unknown.update(new)
         for key, p in new.items():
-            self.hooked[key] = p.register_post_accumulate_grad_hook(weakly(self._on_gradient))  # type: ignore[no-untyped-call]
+            self.hooked[key] = compat.after_accumulating(p, weakly(self._on_gradient))
             if self._scale != 1.0:
                 self.weighing[key] = Weighing(p, self._scale, self._averaged.weighed)
         self._unhooked = [p for p in self._unhooked if id(p) not in self.hooked]

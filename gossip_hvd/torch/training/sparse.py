@@ -59,13 +59,8 @@ def nothing(parameter: torch.Tensor, dims: int) -> torch.Tensor:
     indices = torch.empty(dims, 0, dtype=torch.long, device=parameter.device)
     values = torch.empty(0, *parameter.shape[dims:], dtype=parameter.dtype, device=parameter.device)
     return torch.sparse_coo_tensor(
-        indices,
-        values,
-        parameter.shape,
-        device=parameter.device,
-        check_invariants=False,
-        is_coalesced=True,
-    )
+        indices, values, parameter.shape, device=parameter.device, check_invariants=False
+    ).coalesce()
 
 
 def kind_of(gradient: torch.Tensor | None) -> int:

@@ -19,6 +19,7 @@ from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import Bytes, FieldMemory
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
+from gossip_hvd.torch.operations import compat
 
 NAMES = {
     torch.float32: "float32",
@@ -43,7 +44,7 @@ def field_of(name: str, tensor: torch.Tensor) -> Field:
             f"parameter {name!r} is {tensor.dtype}: only floating and complex parameters can be "
             "averaged. Freeze it (requires_grad=False) or make it a buffer."
         )
-    return Field(name, NAMES[dtype], size, dtype.itemsize, shape=shape)
+    return Field(name, NAMES[dtype], size, compat.itemsize(dtype), shape=shape)
 
 
 def _axes(tensor: torch.Tensor) -> tuple[int, ...]:
@@ -248,7 +249,7 @@ def flat(tensor: torch.Tensor) -> torch.Tensor:
 
 def _tell_autograd(parameters: Iterable[torch.Tensor]) -> None:
     """A backward through a forward from before the change then fails, as after any in-place one."""
-    torch.autograd.graph.increment_version([p for p in parameters if not p.is_inference()])
+    compat.increment_versions([p for p in parameters if not p.is_inference()])
 
 
 def _dense(tensor: torch.Tensor) -> bool:

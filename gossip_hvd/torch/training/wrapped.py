@@ -19,6 +19,7 @@ from gossip_hvd.adapter.registry import forget
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods.plan import MOMENTUM, VARIANCE
+from gossip_hvd.torch.operations import compat
 from gossip_hvd.torch.training.steps import StepHooks
 
 T = TypeVar("T")
@@ -99,7 +100,7 @@ class WrappedOptimizer:
         if (refusal := _retired.pop(optimizer, None)) is not None:
             refusal.remove()
             vars(optimizer).pop("gossip", None)
-        self._hooks = [optimizer.register_load_state_dict_post_hook(weakly(loaded))]
+        self._hooks = [compat.after_loading(optimizer, weakly(loaded))]
         for each in (optimizer, *_inside(optimizer)):
             self._hooks.append(each.register_step_pre_hook(steps.before))
             self._hooks.append(each.register_step_post_hook(steps.after))

@@ -1,0 +1,128 @@
+"""What differs between the supported versions of PyTorch; no other file asks for the version."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import weakref
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol, TypeVar, cast
+
+import torch
+
+from gossip_hvd.floors import release, require_supported
+
+require_supported("torch")
+
+VERSION = release(torch.__version__)
+
+NEWER_DTYPES = {
+    "float8_e4m3fn": "2.1",
+    "float8_e5m2": "2.1",
+    "uint16": "2.3",
+    "uint32": "2.3",
+    "uint64": "2.3",
+}
+"""The first version that has each."""
+
+GradScaler: Any = getattr(torch.amp, "GradScaler", None) or torch.cuda.amp.GradScaler
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+
+class Hook(Protocol):
+    """The handle of a hook."""
+
+    def remove(self) -> None:
+        """Call the hook no more."""
+
+
+@dataclass
+class _Undo:
+    """A ``Hook`` for what PyTorch has no hook for."""
+
+    remove: Callable[[], None]
+
+
+@functools.cache
+def itemsize(dtype: torch.dtype) -> int:
+    """``dtype.itemsize``, which PyTorch has from 2.1 on."""
+    return torch.empty(0, dtype=dtype, device="cpu").element_size()
+
+
+def accumulator_of(parameter: torch.Tensor) -> Any:
+    """The node of autograd that adds to ``grad``. Whoever hooks it must keep it."""
+    if VERSION >= (2, 2):
+        return torch.autograd.graph.get_gradient_edge(parameter).node
+    with torch.inference_mode(False), torch.enable_grad():
+        node: Any = parameter.view_as(parameter).grad_fn
+    return node.next_functions[0][0]
+
+
+def after_accumulating(parameter: torch.Tensor, hook: Callable[[torch.Tensor], None]) -> Hook:
+    """Call ``hook(parameter)`` whenever backward has added to the parameter's ``grad``."""
+    if VERSION >= (2, 1):
+        return cast(Hook, parameter.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
+
+    def if_added(_: Any, added: Sequence[torch.Tensor | None]) -> None:
+        if added[0] is not None and parameter.requires_grad:
+            hook(parameter)
+
+    node = accumulator_of(parameter)
+    kept = [node.register_hook(if_added), node]
+
+    def remove() -> None:
+        if kept:
+            kept[0].remove()
+            kept.clear()
+
+    return _Undo(remove)
+
+
+def after_loading(optimizer: torch.optim.Optimizer, hook: Callable[[Any], None]) -> Hook:
+    """Call ``hook(optimizer)`` after each ``load_state_dict``; the handle does not hold it."""
+    if VERSION >= (2, 1):
+        return optimizer.register_load_state_dict_post_hook(hook)
+    found, own = weakref.ref(optimizer), vars(optimizer).get("load_state_dict")
+    hooks = [hook]
+
+    def load_state_dict(state_dict: dict[str, Any]) -> None:
+        itself: Any = found()
+        own(state_dict) if own else type(itself).load_state_dict(itself, state_dict)
+        for one in hooks:
+            one(itself)
+
+    def remove() -> None:
+        hooks.clear()
+        itself = found()
+        if itself is not None and vars(itself).get("load_state_dict") is load_state_dict:
+            del itself.load_state_dict
+            vars(itself).update({"load_state_dict": own} if own else {})
+
+    vars(optimizer)["load_state_dict"] = load_state_dict
+    return _Undo(remove)
+
+
+def increment_versions(tensors: Sequence[torch.Tensor]) -> None:
+    """Tell autograd that these tensors were changed in place."""
+    if VERSION >= (2, 5):
+        torch.autograd.graph.increment_version(tensors)
+        return
+    for tensor in tensors:
+        if VERSION >= (2, 1):
+            torch.autograd.graph.increment_version(tensor)
+        else:  # An empty view shares the tensor's counter.
+            tensor.detach().as_strided((0,), (1,)).zero_()
+
+
+def never_trace(package: str) -> None:
+    """Let ``torch.compile`` call a package as it is. There is no public way to name a package."""
+    rules = "trace_rules" if VERSION >= (2, 3) else "skipfiles"
+    importlib.import_module(f"torch._dynamo.{rules}").add(package)
+
+
+def untraced(function: Function) -> Function:
+    """The function, excluded from ``torch.compile``."""
+    compiler = importlib.import_module("torch.compiler" if VERSION >= (2, 1) else "torch._dynamo")
+    return cast(Function, compiler.disable(function))
