@@ -24,6 +24,7 @@ compiler.disable = disable  # type: ignore[attr-defined]
 compiler.graph_break = lambda: None  # type: ignore[attr-defined]
 compiler.reset = lambda: None  # type: ignore[attr-defined]
 compiler.trace_rules = SimpleNamespace(add=lambda _: None)  # type: ignore[attr-defined]
+compiler.skipfiles = compiler.trace_rules  # type: ignore[attr-defined]
 compiler.compiled_autograd = SimpleNamespace(_disable=nullcontext)  # type: ignore[attr-defined]
 compiler.config = SimpleNamespace(error_on_nested_fx_trace=False)  # type: ignore[attr-defined]
 sys.modules.setdefault(compiler.__name__, compiler)

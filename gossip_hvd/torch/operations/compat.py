@@ -119,7 +119,7 @@ def increment_versions(tensors: Sequence[torch.Tensor]) -> None:
 def never_trace(package: str) -> None:
     """Let ``torch.compile`` call a package as it is. There is no public way to name a package."""
     rules = "trace_rules" if VERSION >= (2, 3) else "skipfiles"
-    importlib.import_module(f"torch._dynamo.{rules}").add(package)
+    getattr(importlib.import_module("torch._dynamo"), rules).add(package)
 
 
 def untraced(function: Function) -> Function:
