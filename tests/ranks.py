@@ -130,6 +130,7 @@ def _verdicts(request: pytest.FixtureRequest, ranks: int, adapter: str) -> dict[
             for item in request.session.items
             if isinstance(item, pytest.Function)
             and hasattr(item.function, "body")
+            and not any(mark.args[0] for mark in item.iter_markers("skipif"))
             and item.callspec.params["job"].ranks == ranks
             and item.callspec.params["job"].adapter == adapter
         ]

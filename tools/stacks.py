@@ -14,6 +14,7 @@ import zipfile
 from dataclasses import dataclass
 from pathlib import Path
 
+from bundle import LIBRARIES
 from console import SetupError, run_logged
 from device import Device
 from environment import Environment
@@ -28,9 +29,6 @@ include("{usual}")
 add_compile_options(-O0)
 # MPI's headers lie beside those of conda-forge's protobuf, which must not hide TensorFlow's.
 add_compile_options("-idirafter{prefix}/include")
-# The libraries of whichever environment the build is copied to.
-set(CMAKE_SKIP_RPATH ON)
-add_link_options("LINKER:-rpath,$ORIGIN/../../../..")
 """
 
 
@@ -131,6 +129,11 @@ def with_horovod(stack: Stack, environment: Environment) -> None:
             built_for.update(json.loads(metadata.read_text(encoding="utf-8")))
     metadata.write_text(json.dumps(built_for), encoding="utf-8")
     relabel(files, stack)
+    # A build may come from another stack, and must not load that one's MPI.
+    environment.pip("install", "patchelf", log="patchelf.log")
+    for library in files.glob("horovod/*/*.so"):
+        patch = [f"{environment.programs / 'patchelf'}", "--force-rpath", "--set-rpath", LIBRARIES]
+        run_logged([*patch, f"{library}"], log=environment.records / "patchelf.log")
     pack = [f"{environment.python}", "-m", "wheel", "pack", "--dest-dir", f"{folder}", f"{files}"]
     run_logged(pack, log=environment.records / "horovod-join.log")
     wheel = next(folder.glob("*.whl"))
@@ -152,6 +155,7 @@ def built(stack: Stack, framework: str, environment: Environment) -> Path:
         text = TOOLCHAIN.format(usual=CMAKE_FILES / "toolchain.cmake", prefix=environment.folder)
         toolchain.write_text(text, encoding="utf-8")
         variables = build_variables(environment, [framework], Device(None, "CPU"))
+        variables.pop("OPAL_PREFIX", None)  # The Python of .venv sets it, for its own MPI.
         # conda-forge's MPI wrappers would call conda-forge's compiler.
         variables |= dict.fromkeys(("OMPI_CXX", "MPICH_CXX"), cxx()[0])
         options = ["--verbose", "--no-cache-dir", "--no-deps", "--no-build-isolation"]
