@@ -24,6 +24,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from gossip_hvd.transport.implementations import MPIRUN
+
 PARTS = ("pack", "round", "unpack")
 
 RESULT = "keras_overhead:"
@@ -53,10 +55,11 @@ def main() -> None:
 
 def launch(asked: argparse.Namespace, ranks: int, node_size: int) -> dict[str, Any]:
     """Run one job; returns its figures."""
-    command = ["mpirun", "-np", f"{ranks}", "--bind-to", "none", "--oversubscribe"]
+    command = ["mpirun", "-np", f"{ranks}", "--bind-to", "none"]
     command += [sys.executable, "-m", "benchmarks.keras_overhead", "--inside"]
     command += ["--steps", f"{asked.steps}", "--rounds", f"{asked.rounds}"]
     environ = {
+        **MPIRUN,
         **os.environ,
         "GOSSIP_HVD_NODE_SIZE": f"{node_size}",
         "KERAS_BACKEND": "tensorflow",

@@ -23,6 +23,8 @@ from types import ModuleType
 
 import torch
 
+from gossip_hvd.transport.implementations import MPIRUN
+
 WIDTH, DEPTH = 512, 4
 VARIANTS = {
     "ours, all-reduce of the node only": {"method": "none"},
@@ -51,11 +53,16 @@ def main() -> None:
     if asked.inside:
         measure(asked.batch, asked.steps, asked.turns, asked.chunk_bytes or None)
         return
-    command = ["mpirun", "-np", f"{asked.ranks}", "--bind-to", "none", "--oversubscribe"]
+    command = ["mpirun", "-np", f"{asked.ranks}", "--bind-to", "none"]
     command += [sys.executable, "-m", "benchmarks.overhead", "--inside"]
     for name in ("batch", "steps", "turns", "chunk_bytes"):
         command += [f"--{name.replace('_', '-')}", f"{getattr(asked, name)}"]
-    environ = {**os.environ, "GOSSIP_HVD_NODE_SIZE": f"{asked.node_size}", "OMP_NUM_THREADS": "1"}
+    environ = {
+        **MPIRUN,
+        **os.environ,
+        "GOSSIP_HVD_NODE_SIZE": f"{asked.node_size}",
+        "OMP_NUM_THREADS": "1",
+    }
     sys.exit(subprocess.run(command, env=environ, check=False).returncode)
 
 

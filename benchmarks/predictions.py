@@ -125,9 +125,7 @@ def bench(bed: Testbed, ranks: int, *arguments: str) -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="predictions-") as folder:
         file = Path(folder, "bench.json")
         command = [
-            *("mpirun", "-np", f"{len(bed.hosts) * ranks}", "-H", bed.slots(ranks)),
-            *("--map-by", "slot", "--bind-to", "none", "-wdir", f"{root}"),
-            *(word for name in env for word in ("-x", name)),
+            *(*bed.mpirun(ranks), "-wdir", f"{root}"),
             *(sys.executable, "-m", "gossip_hvd", "bench", "--json", f"{file}", *arguments),
         ]
         bed.run(command, env=env, timeout=600, check=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -11,11 +12,13 @@ import time
 import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import warm
 from cores import cores_for
+
+from gossip_hvd.transport.implementations import HOROVODRUN_BINDING, MPIRUN
 
 MARK = "GOSSIP_TEST_LAUNCH"
 """Every process of a launch inherits this variable, so that all of them can be found."""
@@ -33,8 +36,8 @@ SLOWER = _slower()
 ROOT = Path(__file__).resolve().parent.parent
 
 LAUNCHERS = {
-    "mpirun": ["mpirun", "--bind-to", "none", "--oversubscribe", "-np"],
-    "horovodrun": ["horovodrun", "-np"],
+    "mpirun": ["mpirun", "--bind-to", "none", "-np"],
+    "horovodrun": ["horovodrun", HOROVODRUN_BINDING, "-np"],
     "horovodrun --gloo": ["horovodrun", "--gloo", "-np"],
     "torchrun": ["torchrun", "--standalone", "--no-python", "--nproc-per-node"],
     "python": [],
@@ -44,11 +47,8 @@ HIDDEN = ("matplotlib", "pandas", "scipy", "sklearn", "transformers")
 """Packages that launched programs do not see; ``lean/sitecustomize.py`` says why."""
 
 QUIET = {
-    "OMPI_ALLOW_RUN_AS_ROOT": "1",
-    "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
+    **MPIRUN,
     "OMPI_MCA_mpi_yield_when_idle": "1",
-    # Ranks of one machine need no network card, and "ofi" sleeps for a second when MPI ends.
-    "OMPI_MCA_btl": "self,vader,tcp",
     "OMP_NUM_THREADS": "1",
     # By default the thread of every Horovod wakes up each millisecond, also while its job waits.
     "HOROVOD_CYCLE_TIME": "5",
@@ -59,6 +59,24 @@ QUIET = {
     # Some containers set this to 1. Then `print` writes a line in parts, and ranks' lines mix.
     "PYTHONUNBUFFERED": "",
 }
+
+WITHOUT_NETWORK = {
+    "Open MPI 4": {"OMPI_MCA_btl": "self,vader,tcp"},
+    # Its "tcp" complains on a machine that has only a loopback interface.
+    "Open MPI 5": {"OMPI_MCA_btl": "self,sm", "OMPI_MCA_pml": "ob1"},
+    "MPICH": {"HYDRA_RMK": "user"},
+}
+"""Ranks of one machine need no network card, and "ofi" sleeps for a second when MPI ends."""
+
+PATH = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+
+
+@cache
+def mpi_name() -> str:
+    """Whose mpirun starts the ranks: a key of ``WITHOUT_NETWORK``."""
+    mpirun = shutil.which("mpirun", path=PATH)
+    said = subprocess.check_output([mpirun, "--version"], text=True) if mpirun else ""
+    return "MPICH" if "HYDRA" in said else "Open MPI 4" if ") 4." in said else "Open MPI 5"
 
 
 LEAN = {"GOSSIP_TESTS_HIDDEN": " ".join(HIDDEN), "PYTHONPATH": f"{ROOT / 'tests' / 'lean'}"}
@@ -75,7 +93,8 @@ def environment(mark: str) -> dict[str, str]:
     return {
         **os.environ,
         **QUIET,
-        "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+        **WITHOUT_NETWORK[mpi_name()],
+        "PATH": PATH,
         "PYTHONPATH": os.pathsep.join(map(str, (ROOT, ROOT / "tests", ROOT / "tests" / "lean"))),
         "GOSSIP_TESTS_SLOWER": f"{SLOWER}",
         MARK: mark,

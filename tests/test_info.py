@@ -16,12 +16,13 @@ from gossip_hvd.info import check as checks
 from gossip_hvd.info import report as reports
 from gossip_hvd.info.check import Finding, check, summary
 from gossip_hvd.info.launch import gpus, launch_lines
+from gossip_hvd.transport.implementations import SUPPORTED
 
 
 def test_info_prints_what_horovod_was_built_for(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["info"]) == 0
     output = capsys.readouterr().out
-    assert "Open MPI v4.1" in output
+    assert SUPPORTED.search(output)
     assert "NCCL for GPU tensors" in output
     assert "built for pytorch 2." in output or "built for tensorflow 2." in output
     assert "build Horovod anew" not in output

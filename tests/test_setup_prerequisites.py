@@ -148,22 +148,35 @@ MPICH = """case "$1" in
 esac"""
 
 
-def test_mpich_is_refused_by_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    program(tmp_path, "mpicxx", MPICH)
-    monkeypatch.setenv("PATH", f"{tmp_path}")
-    found = find_system_mpi(ignore=tmp_path / "bin")
-    assert found is not None
-    assert found.refused == f"{tmp_path}/mpicxx is MPICH"
+HYDRA = "printf 'HYDRA build details:\\n    Version:       4.3.1\\n'"
 
 
-def test_open_mpi_5_is_refused_with_its_version(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    program(tmp_path, "mpicxx", "echo 'mpicxx: Open MPI 5.0.3 (Language: C++)'")
+def open_mpi(version):
+    return (
+        f"echo 'mpicxx: Open MPI {version} (Language: C++)'",
+        f"echo 'mpirun (Open MPI) {version}'",
+    )
+
+
+@pytest.mark.parametrize(
+    ("programs", "expected"),
+    [
+        (open_mpi("4.1.4"), "Open MPI 4.1.4, default"),
+        (open_mpi("5.0.3"), "Open MPI 5.0.3"),
+        ((MPICH, HYDRA), "MPICH 4.3.1"),
+        (open_mpi("4.0.3"), "mpicxx is Open MPI 4.0.3, not 4.1 or 5"),
+        ((MPICH, "echo 'Intel(R) MPI Library'"), "mpicxx is neither Open MPI nor MPICH"),
+        ((MPICH, open_mpi("5.0.3")[1]), "mpicxx and mpirun belong to different MPIs"),
+        ((open_mpi("5.0.3")[0], HYDRA), "mpicxx and mpirun belong to different MPIs"),
+    ],
+)
+def test_the_machines_mpi_is_taken_or_refused_by_name(tmp_path, monkeypatch, programs, expected):
+    for name, text in zip(("mpicxx", "mpirun"), programs, strict=True):
+        program(tmp_path, name, text)
     monkeypatch.setenv("PATH", f"{tmp_path}")
     found = find_system_mpi(ignore=tmp_path / "bin")
-    assert found is not None
-    assert found.refused == f"{tmp_path}/mpicxx is Open MPI 5.0.3, not 4.1"
+    taken = f"{found.name} {found.version}" + ", default" * found.is_default
+    assert (found.refused.replace(f"{tmp_path}/", "") or taken) == expected
 
 
 def test_the_mpi_of_the_environment_does_not_count_as_installed(

@@ -175,9 +175,10 @@ def made_from(
 
 def about_mpi(compiler: str) -> str:
     """MPI's compiler with its version and flags, and a hash of the MPI library."""
-    flags = output_of(compiler, "--showme")
-    folders = output_of(compiler, "--showme:libdirs").split()
-    libraries = [path for one in folders for path in sorted(Path(one).glob("libmpi.so*"))]
+    flags = output_of(compiler, "-show")  # Open MPI and MPICH
+    folders = output_of(compiler, "--showme:libdirs").split() or re.findall(r" -L(\S+)", flags)
+    names = ("libmpi.so*", "libmpich.so*")
+    libraries = [path for one in folders for n in names for path in sorted(Path(one).glob(n))]
     hashed = (hashlib.sha256(path.read_bytes()).hexdigest()[:16] for path in libraries[:1])
     version = output_of(compiler, "--showme:version").strip()
     return f"{compiler} {version} {flags.strip()} {''.join(hashed)}"

@@ -61,11 +61,18 @@ class SystemMPI:
         compiler: the path of its ``mpicxx``.
         version: such as ``4.1.4``; empty if it cannot be used.
         refused: why it cannot be used; empty if it can.
+        name: ``Open MPI`` or ``MPICH``.
     """
 
     compiler: str
     version: str = ""
     refused: str = ""
+    name: str = "Open MPI"
+
+    @property
+    def is_default(self) -> bool:
+        """Whether it is taken without ``MPI=system``: the wheel has the same version."""
+        return self.name == "Open MPI" and self.version.startswith("4.1.")
 
 
 def find_python(wanted: str, remembered: str) -> Python:
@@ -134,16 +141,20 @@ def find_system_mpi(ignore: Path) -> SystemMPI | None:
     compiler = shutil.which("mpicxx", path=path)
     if compiler is None:
         return None
-    version = output_of(compiler, "--showme:version")
-    found = re.search(r"Open MPI v?(\d+\.\d+\.\d+)", version)
-    if found is None:
-        other = output_of(compiler, "-show")
-        name = next((n for n in ("MPICH", "Intel") if n.lower() in other.lower()), "not Open MPI")
-        return SystemMPI(compiler, refused=f"{compiler} is {name}")
-    if not found[1].startswith("4.1."):
-        return SystemMPI(compiler, refused=f"{compiler} is Open MPI {found[1]}, not 4.1")
-    if shutil.which("mpirun", path=path) is None:
+    mpirun = shutil.which("mpirun", path=path)
+    if mpirun is None:
         return SystemMPI(compiler, refused=f"{compiler} has no mpirun beside it")
+    launcher = output_of(mpirun, "--version")
+    hydra = re.search(r"HYDRA build details:\s+Version:\s+(\S+)", launcher)
+    found = re.search(r"Open MPI v?(\d+\.\d+\.\d+)", output_of(compiler, "--showme:version"))
+    if found is None and hydra is not None:
+        return SystemMPI(compiler, hydra[1], name="MPICH")
+    if found is None and not re.search("Open MPI|OpenRTE", launcher):
+        return SystemMPI(compiler, refused=f"{compiler} is neither Open MPI nor MPICH")
+    if found is None or hydra is not None:
+        return SystemMPI(compiler, refused=f"{compiler} and {mpirun} belong to different MPIs")
+    if not found[1].startswith(("4.1.", "5.")):
+        return SystemMPI(compiler, refused=f"{compiler} is Open MPI {found[1]}, not 4.1 or 5")
     return SystemMPI(compiler, found[1])
 
 

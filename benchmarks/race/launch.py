@@ -153,11 +153,7 @@ def _launcher(bed: Testbed, bench: Bench, contender: Contender) -> list[str]:
     if contender.survives:
         hosts = ("--hosts", ",".join(bed.hosts), "--ranks", str(bench.ranks))
         return [sys.executable, "-m", "gossip_hvd", "launch", *hosts]
-    return [
-        *("mpirun", "-np", str(bench.hosts * bench.ranks), "-H", bed.slots(bench.ranks)),
-        *("--map-by", "slot", "--bind-to", "none"),
-        *(word for name in _environment(contender, bed) for word in ("-x", name)),
-    ]
+    return bed.mpirun(bench.ranks)
 
 
 def timed(bed: Testbed, bench: Bench, contender: Contender, extra: tuple[str, ...] = ()) -> Result:

@@ -140,8 +140,8 @@ class Rank:
         parser.add_argument("--meter", action="store_true", help="sample the link's counters")
         if add is not None:
             add(parser)
-        environ = os.environ
-        rank, size = int(environ["OMPI_COMM_WORLD_RANK"]), int(environ["OMPI_COMM_WORLD_SIZE"])
+        prefix = "PMI" if "PMI_RANK" in os.environ else "OMPI_COMM_WORLD"  # MPICH, or Open MPI
+        rank, size = int(os.environ[f"{prefix}_RANK"]), int(os.environ[f"{prefix}_SIZE"])
         return cls(parser.parse_args(), rank, size)
 
     @property

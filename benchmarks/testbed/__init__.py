@@ -1,7 +1,7 @@
 """Simulates several hosts on one machine, each with its own name, address and link.
 
     with Testbed(4, rate="200mbit") as hosts:
-        hosts.run(["mpirun", "-H", hosts.slots(2), "python", "train.py"], check=True)
+        hosts.run([*hosts.mpirun(2), "python", "train.py"], check=True)
 
 A host is a network namespace. Its link to a common bridge has a limited rate. A replacement of ssh
 lets `mpirun -H` and `horovodrun -H` start ranks on all hosts. This needs root, iproute2, and a
@@ -190,8 +190,21 @@ class Testbed:
             "OMPI_MCA_oob_tcp_if_include": self.subnet,
             "OMPI_ALLOW_RUN_AS_ROOT": "1",
             "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
+            # UCX, which MPICH uses and Open MPI may, sees that the hosts share a kernel: it would
+            # send through shared memory, past the links.
+            "UCX_TLS": "tcp,self",
+            "FI_PROVIDER": "tcp",
+            "OMPI_MCA_pml": "ob1",
             "GLOO_SOCKET_IFNAME": LINK,
         }
+
+    def mpirun(self, ranks: int) -> list[str]:
+        """The start of a command for so many ranks on every host, with Open MPI or MPICH.
+
+        The ranks get all variables of mpirun, since our ssh keeps them.
+        """
+        where = ["-np", f"{len(self.hosts) * ranks}", "--host", self.slots(ranks)]
+        return ["mpirun", *where, "--map-by", "slot", "--bind-to", "none"]
 
     def command(self, argv: Sequence[str], host: str | None = None) -> list[str]:
         """The command line that runs a command on a host; by default on the first."""

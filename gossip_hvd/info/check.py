@@ -19,6 +19,7 @@ from gossip_hvd.failures.redaction import redacted
 from gossip_hvd.info.ranks import MARK
 from gossip_hvd.launching.attended import Attended
 from gossip_hvd.launching.variables import for_one_machine
+from gossip_hvd.transport.implementations import HOROVODRUN_BINDING, horovodrun_hint
 
 SECONDS = 240.0
 LAST_LINES = 12
@@ -28,7 +29,7 @@ ENVIRONMENT = {
     "TF_CPP_MIN_LOG_LEVEL": "3",
     "CUDA_MODULE_LOADING": "LAZY",
 }
-LAUNCHERS = {"mpirun": ("--bind-to", "none"), "horovodrun": ()}
+LAUNCHERS = {"mpirun": ("--bind-to", "none"), "horovodrun": (HOROVODRUN_BINDING,)}
 _NOTICE = re.compile(
     r"(?ms)^-+\n(?:Primary job +terminated|\S+ detected that one or more processes).*?^-+$\n?"
 )
@@ -107,8 +108,11 @@ def _launcher(name: str, ranks: int) -> list[Finding]:
     if seen["ranks"].words != f"{ranks}":
         words = f"started {ranks} ranks that see {seen['ranks'].words}: {shutil.which(name)} and "
         return [Finding(title, "FAIL", f"{words}mpi4py belong to different MPIs")]
-    works = Finding(title, "ok", f"{shutil.which(name)}")
-    return [works, seen["MPI library"], seen["MPI threads"]] if name == "mpirun" else [works]
+    path, library = f"{shutil.which(name)}", seen["MPI library"]
+    if name == "mpirun":
+        return [Finding(title, "ok", path), library, seen["MPI threads"]]
+    hint = horovodrun_hint(library.words)
+    return [Finding(title, "ok", f"{path}, only with {hint}" if hint else path)]
 
 
 def _run(launcher: str, ranks: int, node_size: int, part: str) -> Iterator[Finding]:
@@ -140,5 +144,5 @@ def _cause(said: Sequence[str]) -> list[str]:
     text = redacted(_NOTICE.sub("", "\n".join(said)))
     lines = text.splitlines()[-LAST_LINES:]
     if "cannot load MPI library" in text:
-        lines.append("Try: export LD_LIBRARY_PATH=$(mpicxx --showme:libdirs):$LD_LIBRARY_PATH")
+        lines.append("Try: export LD_LIBRARY_PATH=DIR:$LD_LIBRARY_PATH; see -L in `mpicxx -show`")
     return lines

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from gossip_hvd.info.launch import gpus
 from gossip_hvd.transport import mpi
+from gossip_hvd.transport.implementations import LIBRARY, SUPPORTED, library_name
 
 MARK = "gossip_hvd finding: "
 PROGRAMS = {
@@ -47,17 +48,18 @@ def _start() -> tuple[int, int]:
 
 
 def _library() -> tuple[str, str]:
-    """The verdict on the MPI library, and its name; only Open MPI 4.1 was tested."""
-    name = str(mpi.start().Get_library_version()).partition(",")[0].splitlines()[0].rstrip(chr(0))
-    tried = name.startswith("Open MPI v4.1")
-    return "ok" if tried else "none", name if tried else f"{name}; only Open MPI 4.1 was tried"
+    """The verdict on the MPI library, and its name."""
+    name = library_name(mpi.start().Get_library_version())
+    if SUPPORTED.match(name):
+        return "ok", name
+    return "none", f"{name}; only Open MPI 4.1 and 5 and MPICH were tried"
 
 
 def _one_mpi() -> tuple[str, str]:
     """Check that exactly one MPI library is loaded, by the files that this process has mapped."""
     lines = Path("/proc/self/maps").read_text(encoding="utf-8").splitlines()
     paths = {line.split(maxsplit=5)[5] for line in lines if "/libmpi" in line}
-    libraries = sorted(path for path in paths if Path(path).name.startswith("libmpi."))
+    libraries = sorted(path for path in paths if LIBRARY.match(Path(path).name))
     return "ok" if len(libraries) == 1 else "FAIL", " and ".join(libraries)
 
 

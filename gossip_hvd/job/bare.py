@@ -7,11 +7,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.job.binding import warn_if_bound
 from gossip_hvd.job.environment import refuse_other_launchers, several_ranks
 from gossip_hvd.job.guard import guarded
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import mpi
+from gossip_hvd.transport.implementations import OF_MPIRUN
 from gossip_hvd.transport.world import SHUTDOWN, World
 
 
@@ -21,7 +23,7 @@ def launched() -> bool:
     Pods and the shells of batch systems have such variables too, for a world of one.
     """
     by_pmix = "PMIX_NAMESPACE" in os.environ and "SLURM_STEP_NUM_TASKS" not in os.environ
-    return by_pmix or "OMPI_COMM_WORLD_SIZE" in os.environ or several_ranks() is not None
+    return by_pmix or any(name in os.environ for name in OF_MPIRUN) or several_ranks() is not None
 
 
 @contextmanager
@@ -32,6 +34,7 @@ def bare_job() -> Iterator[tuple[World, Cluster]]:
     """
     MPI = mpi.start()
     refuse_other_launchers(MPI.COMM_WORLD.Get_size())
+    warn_if_bound()
     watch = guarded(MPI, MPI.COMM_WORLD)
     world = World(MPI, MPI.COMM_WORLD)
     post = world.post()

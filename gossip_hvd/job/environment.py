@@ -9,6 +9,7 @@ from contextlib import contextmanager
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.settings import stall_limits
+from gossip_hvd.transport.implementations import OF_MPIRUN
 
 FILES = ("HOROVOD_TIMELINE", "HOROVOD_AUTOTUNE_LOG")
 """Variables that name a file; rank 0 of every Horovod writes it."""
@@ -24,7 +25,7 @@ LAUNCHERS = {
     "WORLD_SIZE": "torchrun",
     "OMPI_COMM_WORLD_SIZE": "the mpirun of another MPI than the one that mpi4py loads",
     "SLURM_STEP_NUM_TASKS": "srun without --mpi=pmix",
-    "PMI_SIZE": "the mpiexec of MPICH or Intel MPI",
+    "PMI_SIZE": "the mpiexec of MPICH or Intel MPI, while mpi4py loads another MPI",
     "MV2_COMM_WORLD_SIZE": "the launcher of MVAPICH",
 }
 """Variables with a number of ranks, and who has started these if MPI does not know them."""
@@ -92,7 +93,7 @@ def _files(framework: str, node: int, second: bool) -> dict[str, str]:
 def several_ranks() -> str | None:
     """The variable by which a launcher says that it has started several ranks, if there is one."""
     sizes = {name: os.environ.get(name, "").strip() for name in LAUNCHERS}
-    if "SLURM_PTY_PORT" in os.environ or sizes["OMPI_COMM_WORLD_SIZE"]:
+    if "SLURM_PTY_PORT" in os.environ or any(os.environ.get(name) for name in OF_MPIRUN):
         del sizes["SLURM_STEP_NUM_TASKS"]  # The tasks are a shell, or belong to mpirun.
     return next((name for name, size in sizes.items() if size.isdecimal() and int(size) > 1), None)
 
@@ -112,5 +113,5 @@ def refuse_other_launchers(size: int) -> None:
         raise ConfigError(
             f"{name}={os.environ[name]}, and MPI knows one rank: ranks were started by "
             f"{LAUNCHERS[name]}, or that variable is left over. Start them with horovodrun --mpi "
-            "or mpirun, that of the Open MPI which `python -m gossip_hvd info` names."
+            "or mpirun, that of the MPI which `python -m gossip_hvd info` names."
         )

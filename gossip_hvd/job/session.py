@@ -20,6 +20,7 @@ from gossip_hvd.failures.sigterm import Terminator
 from gossip_hvd.failures.watch import Watch
 from gossip_hvd.floors import require_supported
 from gossip_hvd.job.agreement import require_agreement
+from gossip_hvd.job.binding import warn_if_bound
 from gossip_hvd.job.context import Horovod, Session
 from gossip_hvd.job.environment import refuse_other_launchers
 from gossip_hvd.job.guard import end_if_uncaught, guarded
@@ -41,6 +42,7 @@ from gossip_hvd.settings import (
 )
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import mpi
+from gossip_hvd.transport.implementations import launcher_rank
 from gossip_hvd.transport.world import World
 
 log = logging.getLogger("gossip_hvd")
@@ -169,7 +171,8 @@ def on_terminate(callback: Callable[[], None]) -> None:
     same step, call their functions, and exit with code 143. So a function may save a checkpoint
     together with the other ranks. Call ``on_terminate`` in the main thread of every rank, after
     ``init``. The launcher must leave enough time: when mpirun itself is ended, it gives its ranks
-    one second, or the seconds of ``--mca odls_base_sigkill_timeout``.
+    one second, or the seconds of ``--mca odls_base_sigkill_timeout``, in Open MPI 4.1, and no time
+    in Open MPI 5: there, signal a rank. MPICH and ``launch`` wait for the ranks.
 
     Args:
         callback: a function without arguments. Several are called in the order in which they were
@@ -251,8 +254,7 @@ def _start(arguments: dict[str, Any]) -> Session:
     except KeyboardInterrupt:
         # Python raises it only after MPI has started. End this process without MPI_Finalize, which
         # would wait for ranks that wait for this one.
-        rank = int(os.environ.get("OMPI_COMM_WORLD_RANK", "0"))
-        end_on_errors(rank, lambda _, code: os._exit(code))
+        end_on_errors(launcher_rank() or 0, lambda _, code: os._exit(code))
         raise
     comm = arguments["comm"]
     if comm is None:
@@ -260,6 +262,7 @@ def _start(arguments: dict[str, Any]) -> Session:
     elif isinstance(comm, list):
         comm = MPI.COMM_WORLD.Create_group(MPI.COMM_WORLD.Get_group().Incl(comm))
     refuse_other_launchers(MPI.COMM_WORLD.Get_size())
+    warn_if_bound()
     watch = guarded(MPI, comm)
     connected = lasting_session if arguments["on_node_loss"] == "continue" else _connected
     try:

@@ -12,6 +12,7 @@ from multiprocessing import current_process
 from typing import Any
 
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.transport.implementations import launcher_rank
 
 KEY = "gossip_hvd"
 
@@ -48,7 +49,7 @@ def refuse_in_worker() -> None:
             f"process {os.getpid()} is a worker of rank {numbers['rank']}: it cannot communicate "
             "with other ranks. Return its results to the rank, and communicate there."
         )
-    if getattr(current_process(), "_inheriting", False) and "PMIX_RANK" in os.environ:
+    if getattr(current_process(), "_inheriting", False) and launcher_rank() is not None:
         raise ConfigError(
             "a worker runs the script once more, as those of spawn and forkserver do (the default "
             'since Python 3.14). Put init() and the training under `if __name__ == "__main__":`.'

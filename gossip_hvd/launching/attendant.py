@@ -77,7 +77,7 @@ def attend(task: dict[str, Any]) -> int:
         print(f"gossip_hvd: {error.filename}: {error.strerror}.", file=sys.stderr, flush=True)
         return CANNOT_RUN
     for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda heard, _: _signal(program.pid, heard))
+        signal.signal(number, lambda heard, _: _forward(program.pid, heard))
     threading.Thread(target=_obey, args=[program.pid], daemon=True).start()
     copies = [
         threading.Thread(target=_pass_on, args=(stream.fileno(), target), daemon=True)
@@ -124,7 +124,24 @@ def _obey(program: int) -> None:
         elif int(line) == signal.SIGKILL:
             _kill_all()
         else:
-            _signal(program, int(line))
+            _forward(program, int(line))
+
+
+def _forward(program: int, number: int) -> None:
+    """Pass a signal on. SIGTERM goes to the ranks of an Open MPI, which may save a checkpoint.
+
+    Its mpirun would kill them one second later, and that of Open MPI 5 at once.
+    """
+    children = _children().get(program, []) if number == signal.SIGTERM else []
+    ranks = [] if _is_open_mpi_rank(program) else list(filter(_is_open_mpi_rank, children))
+    for process in [-rank for rank in ranks] or [program]:  # A rank leads a process group.
+        _signal(process, number)
+
+
+def _is_open_mpi_rank(process: int) -> bool:
+    with suppress(OSError):
+        return b"\0OMPI_COMM_WORLD_RANK=" in b"\0" + Path(f"/proc/{process}/environ").read_bytes()
+    return False
 
 
 def _signal(process: int, number: int) -> None:
@@ -155,15 +172,20 @@ def _kill_all() -> None:
         time.sleep(LOOK)
 
 
-def _descendants() -> list[int]:
-    """The living processes below this one; ranks have process groups of their own."""
+def _children() -> dict[int, list[int]]:
+    """The living children of every process."""
     children: dict[int, list[int]] = {}
     for name in filter(str.isdecimal, os.listdir("/proc")):
         with suppress(OSError, ValueError):
             state, parent = Path("/proc", name, "stat").read_bytes().rpartition(b")")[2].split()[:2]
             if state != b"Z":
                 children.setdefault(int(parent), []).append(int(name))
-    found = [os.getpid()]
+    return children
+
+
+def _descendants() -> list[int]:
+    """The living processes below this one; ranks have process groups of their own."""
+    children, found = _children(), [os.getpid()]
     for process in found:
         found.extend(children.pop(process, ()))
     return found[1:]

@@ -5,17 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-MPIRUN = {
-    "OMPI_ALLOW_RUN_AS_ROOT": "1",
-    "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
-    "OMPI_MCA_hwloc_base_binding_policy": "none",
-    "OMPI_MCA_rmaps_base_oversubscribe": "1",
-}
-"""As under horovodrun: root may start ranks, each may use all cores, and no slots are counted."""
+from gossip_hvd.transport.implementations import MPIRUN as MPIRUN
+from gossip_hvd.transport.implementations import OF_AN_ALLOCATION, local_mpirun
 
 OF_ANOTHER_LAUNCHER = re.compile(
-    r"PMI_.*|PMIX_(?!MCA_|INSTALL_).*|WORLD_SIZE|HOROVOD_(RANK|SIZE)|OMPI_MCA_orte_default_hostfile"
-    r"|SLURM_(JOBID|NODELIST|STEP.*)"
+    r"PMI_.*|PMIX_(?!MCA_|INSTALL_).*|MPI_LOCAL(NRANKS|RANKID)|WORLD_SIZE|HOROVOD_(RANK|SIZE)|"
+    + OF_AN_ALLOCATION
 )
 """With these, MPI would take the hosts, slots or ranks of a batch system or of a pod."""
 
@@ -30,7 +25,8 @@ OF_THIS_USER = ("HOME", "USER", "LOGNAME", "SHELL", "MAIL")
 
 def for_one_machine(environ: Mapping[str, str]) -> dict[str, str]:
     """The variables of an MPI job whose ranks all run where it is started."""
-    return MPIRUN | {k: v for k, v in environ.items() if not OF_ANOTHER_LAUNCHER.fullmatch(k)}
+    kept = {k: v for k, v in environ.items() if not OF_ANOTHER_LAUNCHER.fullmatch(k)}
+    return local_mpirun(environ) | kept
 
 
 def for_another_host(environ: Mapping[str, str], another_user: bool) -> dict[str, str]:

@@ -20,6 +20,7 @@ from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import ConfigError, PeerLostError
 from gossip_hvd.failures.children import in_child, refuse_in_child
 from gossip_hvd.transport.buffers import FIRST
+from gossip_hvd.transport.implementations import SONAMES
 from gossip_hvd.transport.pump import Pump
 
 if TYPE_CHECKING:
@@ -74,8 +75,9 @@ def _prefer_own_symbols() -> None:
     MPI looks a function up at its first call, in some installations. TensorFlow and Horovod make
     TensorFlow's functions visible to all libraries, so MPI's own must be visible before.
     """
-    with contextlib.suppress(OSError):  # another MPI, or one that is part of the program
-        ctypes.CDLL("libmpi.so.40", mode=os.RTLD_GLOBAL | os.RTLD_NOLOAD)
+    for library in SONAMES:
+        with contextlib.suppress(OSError):  # another MPI, or one that is part of the program
+            ctypes.CDLL(library, mode=os.RTLD_GLOBAL | os.RTLD_NOLOAD)
 
 
 @functools.cache

@@ -7,13 +7,14 @@ import os
 import sys
 from pathlib import Path
 
+from gossip_hvd.transport.implementations import MPIRUN, launcher_rank
+
 PARTS = ("values", "nodes", "times", "compiler")
 
 VARIABLES = {
-    "OMPI_ALLOW_RUN_AS_ROOT": "1",
-    "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
+    **MPIRUN,
     "OMPI_MCA_mpi_yield_when_idle": "1",
-    "OMPI_MCA_plm": "isolated",  # All ranks are on this machine, which may have no ssh.
+    "OMPI_MCA_plm_rsh_agent": "false",  # All ranks are on this machine, which may have no ssh.
     "OMP_NUM_THREADS": "1",
     "GOSSIP_HVD_STALL_TIMEOUT": "300",
 }
@@ -25,8 +26,8 @@ def main() -> int:
     parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS)
     parser.add_argument("--out", type=Path, default=Path("build/gpu"), help="for tables and traces")
     given = parser.parse_args()
-    if "OMPI_COMM_WORLD_RANK" not in os.environ:
-        mpirun = ["mpirun", "--bind-to", "none", "--oversubscribe", "-np", f"{given.ranks}"]
+    if launcher_rank() is None:
+        mpirun = ["mpirun", "--bind-to", "none", "-np", f"{given.ranks}"]
         command = [*mpirun, sys.executable, "-m", "gpu", *sys.argv[1:]]
         os.execvpe("mpirun", command, {**VARIABLES, **os.environ})
     from gpu.program import run

@@ -37,7 +37,7 @@ def write_samples(release: str, checkout: Path, surface: dict[str, list[str]]) -
     def run(*arguments: str, check: bool = True, **settings: str) -> None:
         environ = {f"GOSSIP_HVD_{name}": value for name, value in settings.items()}
         environ["PYTHONPATH"] = f"{checkout}{os.pathsep}{HERE.parent}"
-        command = ["mpirun", "--oversubscribe", "--bind-to", "none", "-np", "2", sys.executable]
+        command = ["mpirun", "--bind-to", "none", "-np", "2", sys.executable]
         subprocess.run([*command, *arguments], env=os.environ | environ, cwd=folder, check=check)
 
     with tempfile.TemporaryDirectory() as folder:

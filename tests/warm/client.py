@@ -16,7 +16,8 @@ PASSED_ON = ("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2", "SI
 
 def twin() -> int:
     """0, 1, 1, 0, …: ranks of a node of two differ, and so do their peers in the next node."""
-    numbers = (os.environ.get(name, "") for name in ("OMPI_COMM_WORLD_RANK", "GOSSIP_HVD_NODE"))
+    names = ("OMPI_COMM_WORLD_RANK", "PMI_RANK", "GOSSIP_HVD_NODE")
+    numbers = (os.environ.get(name, "") for name in names)
     return sum(int(number).bit_count() for number in numbers if number.isdecimal()) % 2
 
 
@@ -25,9 +26,10 @@ def ask_for_rank(line: socket.socket, address: str, arguments: list[str]) -> boo
     order = os.memfd_create("order")
     inherited = arguments, dict(os.environ), os.getcwd(), os.sched_getaffinity(0)
     os.pwrite(order, marshal.dumps(inherited), 0)
+    to_mpich = [int(os.environ["PMI_FD"])] if "PMI_FD" in os.environ else []
     try:
         line.connect(address)
-        socket.send_fds(line, [b"?"], [0, 1, 2, order])
+        socket.send_fds(line, [b"?"], [0, 1, 2, order, *to_mpich])
         return bool(line.recv(1))
     except OSError:
         return False

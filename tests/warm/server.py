@@ -85,7 +85,7 @@ def serve(door: socket.socket) -> list[int]:
 def fork_rank(door: socket.socket, ranks: Ranks) -> list[int]:
     """Returns the next client's descriptors in its rank, and none in the server."""
     line, _ = door.accept()
-    _, descriptors, _, _ = socket.recv_fds(line, 1, 4)
+    _, descriptors, _, _ = socket.recv_fds(line, 1, 5)
     try:
         line.send(b"!")
     except OSError:  # The client was killed while it waited.
@@ -127,7 +127,7 @@ def report_ends(ranks: Ranks) -> None:
 
 def take_over(descriptors: list[int], set_by_imports: dict[str, str]) -> list[str]:
     """Make this fork what a new process in its client's place would be; returns its arguments."""
-    *streams, order = descriptors
+    streams, (order, *to_mpich) = descriptors[:3], descriptors[3:]
     with open(order, "rb") as file:
         arguments, environ, folder, cores = marshal.load(file)
     for number, stream in enumerate(streams):
@@ -139,6 +139,8 @@ def take_over(descriptors: list[int], set_by_imports: dict[str, str]) -> list[st
     show_mark(environ.get(MARK.decode(), "").encode())
     os.environ.clear()
     os.environ.update(set_by_imports | environ)
+    if to_mpich:  # MPICH's ranks inherit a socket to their launcher.
+        os.environ["PMI_FD"] = f"{to_mpich[0]}"
     tempfile.tempdir = None
     if hide := getattr(sys.modules.get("sitecustomize"), "hide_packages", None):
         hide()
