@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
+
 import pytest
 from launch import launch
 
@@ -68,6 +71,95 @@ def test_an_exception_ends_the_job(case: str) -> None:
     assert outcome.code == 7, outcome.text
     assert ("rank 3 raised; the job ends." in outcome.err) == printed
     assert ("LookupError: no data" in outcome.err) == printed
+
+
+HOOKS = {
+    "one that holds back stderr, as torch.distributed's": (
+        "def hook(*error, inner=sys.excepthook):\n"
+        "    with contextlib.redirect_stderr(io.StringIO()) as held:\n"
+        "        inner(*error)\n"
+        "    print(held.getvalue(), file=sys.stderr)\n"
+        "sys.excepthook = hook"
+    ),
+    "one that says nothing": "sys.excepthook = lambda *_: None",
+    "one that raises": "sys.stderr = io.StringIO()\nsys.excepthook = lambda *_: 1 / 0",
+    "one that exits": "sys.excepthook = lambda *_: sys.exit(0)",
+    "one that logs to a buffer": (
+        "logging.root.addHandler(logging.handlers.BufferingHandler(99))\n"
+        "sys.excepthook = lambda *error: logging.error('failed', exc_info=error)"
+    ),
+    "a silent one, and a thread that never ends": (
+        "sys.excepthook = lambda *_: None\nthreading.Thread(target=time.sleep, args=[999]).start()"
+    ),
+    "stderr in memory": "sys.stderr = io.StringIO()",
+    "stderr that buffers and has the real fileno": (
+        "class Held(io.StringIO):\n    fileno = lambda self: 2\nsys.stderr = Held()"
+    ),
+    "stderr whose write is patched": "sys.stderr.write = len",
+    "stdout that blocks": (
+        "class Stuck(io.StringIO):\n    flush = lambda self: time.sleep(999)\nsys.stdout = Stuck()"
+    ),
+}
+
+IMPORTS = "import atexit, contextlib, io, logging.handlers, os, sys, threading, time\n"
+GUARDED = """
+from types import SimpleNamespace
+from gossip_hvd.failures import exits, output
+from gossip_hvd.job import guard
+
+output.BLOCKED = exits.BLOCKED = 0.5
+world = SimpleNamespace(Get_rank=lambda: 1, Get_size=lambda: 2, Abort=lambda code: os._exit(7))
+guard.guarded(SimpleNamespace(COMM_WORLD=world, Is_finalized=lambda: False), world)
+atexit.register(guard.end_if_uncaught)
+
+def fail():
+    raise LookupError("no data")
+"""
+TRACEBACK = re.compile(r"in fail\n(.*\n)*LookupError: no data")
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+@pytest.mark.parametrize("case", HOOKS, ids=lambda case: case.replace(" ", "-"))
+def test_the_traceback_is_printed_whatever_hooks_and_streams_are(case: str, when: str) -> None:
+    first, second = (HOOKS[case], GUARDED) if when == "before" else (GUARDED, HOOKS[case])
+    outcome = launch(f"{IMPORTS}{first}\n{second}\nfail()", 1, launcher="python")
+    assert outcome.code == 7, outcome.text
+    assert TRACEBACK.search(outcome.err), outcome.text
+
+
+def test_an_earlier_hook_is_called_and_cannot_hold_up_the_end() -> None:
+    hook = "sys.excepthook = lambda *error: (print(error[1], flush=True), time.sleep(999))"
+    outcome = launch(f"{IMPORTS}{hook}\n{GUARDED}fail()", 1, launcher="python")
+    assert (outcome.code, outcome.out) == (7, "no data\n"), outcome.text
+
+
+def test_a_replaced_hook_in_a_program_that_runs_as_a_module(tmp_path: Path) -> None:
+    (tmp_path / "job.py").write_text(f"{IMPORTS}{GUARDED}sys.excepthook = lambda *_: None\nfail()")
+    start = "import os, sys\nos.chdir(sys.argv[1])\nos.execlp(*[sys.executable] * 2, '-m', 'job')"
+    outcome = launch(start, 1, f"{tmp_path}", launcher="python")
+    assert outcome.code == 7, outcome.text
+    assert TRACEBACK.search(outcome.err), outcome.text
+
+
+IN_THREADS = {
+    "the program's": ("run = fail", 0),
+    "the program's, with stderr in memory": ("run = fail\nsys.stderr = io.StringIO()", 0),
+    "ours, with a silent hook": (
+        "sys.excepthook = lambda *_: None\n"
+        "def run():\n"
+        "    try:\n        fail()\n    except LookupError as error:\n        exits.end_with(error)",
+        7,
+    ),
+}
+
+
+@pytest.mark.parametrize("case", IN_THREADS, ids=lambda case: case.replace(" ", "-"))
+def test_the_traceback_of_a_thread_is_printed_once(case: str) -> None:
+    body, code = IN_THREADS[case]
+    program = f"{IMPORTS}{GUARDED}{body}\nthreading.Thread(target=run).start()"
+    outcome = launch(program, 1, launcher="python")
+    assert outcome.code == code, outcome.text
+    assert outcome.err.count("in fail\n") == 1, outcome.text
 
 
 CHILDREN = {
@@ -157,6 +249,8 @@ LOGGING = {
     "only to a file": "logging.basicConfig(filename=os.devnull)",
     "to stderr": "logging.basicConfig()",
     "stderr closed in Python": "sys.stderr.close()",
+    "stderr in memory": "sys.stderr = io.StringIO()",
+    "to stderr in memory": "sys.stderr = io.StringIO()\nlogging.basicConfig()",
 }
 
 FILE = """

@@ -27,7 +27,6 @@ from __future__ import annotations
 
 import itertools
 import os
-import sys
 import threading
 import time
 from collections import defaultdict
@@ -44,6 +43,7 @@ from gossip_hvd.collectives.joining import Joined, Notice, StepCounter, StepRepo
 from gossip_hvd.collectives.named import NamedOperations
 from gossip_hvd.collectives.request import Request, Response
 from gossip_hvd.errors import OperationError
+from gossip_hvd.failures.exits import end_with
 from gossip_hvd.failures.interrupts import put_off
 from gossip_hvd.failures.watch import Watch
 from gossip_hvd.transport.world import World
@@ -172,7 +172,7 @@ class Operations(NamedOperations):
         except BaseException as error:
             # Other ranks would wait for ever for this one, so the job ends, as for errors of the
             # main thread.
-            sys.excepthook(*sys.exc_info())
+            end_with(error)
             self._end(error)
 
     def _nap(self) -> float:

@@ -9,12 +9,18 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
+from contextlib import suppress
 from types import FrameType, TracebackType
 from typing import Any
 
 from gossip_hvd.errors import ConfigError, NodeLostError, NoJobError, StallError
 from gossip_hvd.failures.children import in_child, off_in_children
-from gossip_hvd.failures.output import say
+from gossip_hvd.failures.output import (
+    BLOCKED,
+    is_real_stderr,
+    say_fatal,
+    write_to_real_stderr,
+)
 from gossip_hvd.failures.signals import is_free, signals_heard, take
 
 RAISED = 1
@@ -32,8 +38,18 @@ HURRY = 0.5
 ASKED = "SIGTERM: the launcher or the batch system asked it to end"
 """The reason in the record of a rank that SIGTERM has ended."""
 
+OUTERMOST = (("__main__", "<module>"), ("runpy", "_run_module_as_main"))
+"""Module and function of a program's first frame: of a script, and under ``python -m``."""
+
 End = Callable[[str, int], None]
 """Ends the whole job: why, and with which exit code."""
+
+
+_hook: _Hook | None = None
+"""Our latest excepthook, which the program may have wrapped or replaced since."""
+
+_printed: BaseException | None = None
+"""The uncaught exception whose traceback has been written."""
 
 
 class _Hook:
@@ -42,7 +58,7 @@ class _Hook:
     Args:
         rank: this rank.
         end: ends the job.
-        before: the hook that it has replaced.
+        before: the hook that it has replaced; a crash reporter, say, which is called too.
         what: what ends, for the message.
     """
 
@@ -54,10 +70,11 @@ class _Hook:
     def __call__(
         self, kind: type[BaseException], error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if in_child():  # Called by a hook of the user's own that has replaced this one.
-            self.before(kind, error, trace)
+        global _printed
+        if in_child() or (error is not None and error is _printed):
+            self.before(kind, error, trace)  # Called by a hook that has wrapped this one.
             return
-        why = kind.__name__
+        _printed, why = error, kind.__name__
         try:
             if issubclass(kind, NodeLostError):
                 lines = f"{error}\n"  # Nothing in the program is wrong.
@@ -67,10 +84,31 @@ class _Hook:
                 time.sleep(HURRY)
             else:
                 lines = "".join(traceback.format_exception(kind, error, trace))
-            say(f"\ngossip_hvd: rank {self.rank} raised; {self.what} ends.\n{lines}")
+            say_fatal(f"\ngossip_hvd: rank {self.rank} raised; {self.what} ends.\n{lines}")
             why = traceback.format_exception_only(kind, error)[-1].strip()
+            if self.before is not sys.__excepthook__:
+                timeout = threading.Timer(BLOCKED, self.end, [why, code_of(kind)])
+                timeout.daemon = True
+                with suppress(BaseException):
+                    timeout.start()
+                    self.before(kind, error, trace)
+                timeout.cancel()
         finally:
             self.end(why, code_of(kind))
+
+
+class _ThreadHook:
+    """Shows a thread's traceback where ``sys.stderr`` may swallow it; the job goes on."""
+
+    def __init__(self, before: Callable[[threading.ExceptHookArgs], object]) -> None:
+        self.before = before
+
+    def __call__(self, args: threading.ExceptHookArgs) -> None:
+        if not (in_child() or args.exc_type is SystemExit or is_real_stderr(sys.stderr)):
+            lines = traceback.format_exception(args.exc_type, args.exc_value, args.exc_traceback)
+            name = args.thread.name if args.thread else "?"
+            write_to_real_stderr(f"Exception in thread {name}:\n{''.join(lines)}")
+        self.before(args)
 
 
 def code_of(kind: type[BaseException]) -> int:
@@ -88,25 +126,39 @@ def end_on_errors(rank: int, end: End, what: str = "the job") -> None:
         end: called once the traceback is written.
         what: what ends then, for the message.
     """
+    global _hook
     if not isinstance(sys.excepthook, _Hook):
-        sys.excepthook = _Hook(rank, end, sys.excepthook, what)
+        sys.excepthook = _hook = _Hook(rank, end, sys.excepthook, what)
+    if not isinstance(threading.excepthook, _ThreadHook):
+        threading.excepthook = _ThreadHook(threading.excepthook)
+
+
+def end_with(error: BaseException) -> None:
+    """End the job for an error in our own thread or exit handler, whatever the excepthook does."""
+    try:
+        sys.excepthook(type(error), error, error.__traceback__)
+    finally:
+        if _hook is not None and error is not _printed:
+            _hook(type(error), error, error.__traceback__)
 
 
 def end_after_uncaught(rank: int, end: End) -> None:
     """At the program's end: end the job where an exception has ended the program.
 
-    The excepthook does so itself, unless a hook of the user's own has replaced it since.
+    The excepthook does so itself, unless a hook of the user's own has replaced it since. What that
+    hook has done with the traceback is unknown, so it is written here.
     """
+    global _printed
     error, trace = getattr(sys, "last_value", None), getattr(sys, "last_traceback", None)
     interactive = sys.flags.interactive or hasattr(sys, "ps1")
-    if error is None or trace is None or interactive:
+    if error is None or trace is None or interactive or error is _printed or in_child():
         return
-    frame = trace.tb_frame
     # Others set these too: pytest for tests that fail, debuggers.
-    if frame.f_code.co_name != "<module>" or frame.f_globals.get("__name__") != "__main__":
+    if (trace.tb_frame.f_globals.get("__name__"), trace.tb_frame.f_code.co_name) not in OUTERMOST:
         return
-    why = "".join(traceback.format_exception_only(type(error), error)).strip()
-    say(f"\ngossip_hvd: rank {rank} raised; the job ends. {why}\n")
+    _printed, why = error, "".join(traceback.format_exception_only(type(error), error)).strip()
+    lines = "".join(traceback.format_exception(type(error), error, trace))
+    say_fatal(f"\ngossip_hvd: rank {rank} raised; the job ends. {why}\n{lines}")
     end(why, code_of(type(error)))
 
 

@@ -18,7 +18,7 @@ from types import FrameType
 
 from gossip_hvd.failures.children import delayed_by_fork, off_in_children
 from gossip_hvd.failures.exits import RAISED, End
-from gossip_hvd.failures.output import say
+from gossip_hvd.failures.output import say_fatal
 from gossip_hvd.failures.signals import is_free, signals_heard, take
 from gossip_hvd.failures.waits import Wait, current_waits, facts_of
 
@@ -38,9 +38,12 @@ class _PutOff:
         self._active = self._came = False
 
     def __enter__(self) -> None:
-        self._active = threading.current_thread() is threading.main_thread()
+        if threading.current_thread() is threading.main_thread():
+            self._active = True
 
     def __exit__(self, *_: object) -> None:
+        if threading.current_thread() is not threading.main_thread():
+            return
         self._active = False
         if self._came:
             self._came = False
@@ -56,7 +59,7 @@ _put_off = _PutOff()
 
 
 def put_off() -> _PutOff:
-    """A context for a few lines that must not be interrupted; one thread at a time, not nested."""
+    """A context for a few lines that must not be interrupted; not nested."""
     return _put_off
 
 
@@ -93,7 +96,7 @@ def end_on_unheard_interrupts(rank: int, end: End) -> None:
         if still and not heard.is_set():
             facts = facts_of(still[-1])
             text = facts.text if facts else f"Rank {rank} waits"
-            say(
+            say_fatal(
                 f"\ngossip_hvd: rank {rank} was interrupted; the job ends. {text}, and cannot "
                 "break off.\n"
             )

@@ -6,12 +6,13 @@ streams, or write them to a full disk or a pipe that nobody reads. Nothing here 
 
 from __future__ import annotations
 
+import io
 import logging
-import os
 import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Any
 
 BLOCKED = 3.0
 """Seconds after which a stream that takes nothing is given up."""
@@ -28,23 +29,64 @@ def fail(text: str) -> None:
     """Why the job ends: by the log, and on stderr in any case."""
     _logged(logging.ERROR, text)
     if not _reaches_stderr(logging.ERROR):
-        say(f"gossip_hvd: {text}\n")
+        say_fatal(f"gossip_hvd: {text}\n")
 
 
 def say(text: str) -> None:
     """Write to stderr, after flushing stdout."""
 
     def write() -> None:
-        with suppress(Exception):
-            sys.stdout.flush()
+        _flush(sys.stdout)
         try:
             sys.stderr.write(text)
             sys.stderr.flush()
         except Exception:
-            with suppress(OSError):  # Python's own stream may be closed, or None.
-                os.write(2, text.encode(errors="replace"))
+            _write_descriptor(text)  # Python's own stream may be closed, or None.
 
     _within(BLOCKED, write)
+
+
+def say_fatal(text: str) -> None:
+    """Write to the process's real stderr, and to whatever has replaced ``sys.stderr``.
+
+    A replacement may hold the text back until later, and the job is aborted before that.
+    """
+    _within(BLOCKED, lambda: _flush(sys.__stdout__, sys.stdout, sys.__stderr__))
+    if not is_real_stderr(sys.stderr):
+        write_to_real_stderr(text)
+    _within(BLOCKED, lambda: _write(text))
+
+
+def write_to_real_stderr(text: str) -> None:
+    """Write to file descriptor 2, past all of Python's streams."""
+    _within(BLOCKED, lambda: _write_descriptor(text))
+
+
+def is_real_stderr(stream: object) -> bool:
+    """Whether text reaches descriptor 2 for sure; a wrapper's ``fileno`` does not prove it."""
+    if type(stream) is not io.TextIOWrapper or "write" in vars(stream):
+        return False
+    try:
+        return stream.fileno() == 2
+    except (OSError, ValueError):
+        return False
+
+
+def _flush(*streams: Any) -> None:
+    for stream in streams:
+        with suppress(Exception):
+            stream.flush()
+
+
+def _write(text: str) -> None:
+    with suppress(Exception):
+        sys.stderr.write(text)
+        sys.stderr.flush()
+
+
+def _write_descriptor(text: str) -> None:
+    with suppress(OSError), open(2, "wb", closefd=False) as stream:
+        stream.write(text.encode(errors="replace"))
 
 
 def _logged(level: int, text: str) -> None:
@@ -63,22 +105,15 @@ def _reaches_stderr(level: int) -> bool:
     if not log.isEnabledFor(level):
         return False
     if not log.hasHandlers():
-        return sys.stderr is not None and not sys.stderr.closed  # Python's last resort
+        return is_real_stderr(sys.stderr)  # Python's last resort
     found: logging.Logger | None = log
     while found is not None:
         for handler in found.handlers:
             stream = getattr(handler, "stream", None)
-            if handler.level <= level and stream is not None and _is_stderr(stream):
+            if handler.level <= level and is_real_stderr(stream):
                 return True
         found = found.parent if found.propagate else None
     return False
-
-
-def _is_stderr(stream: object) -> bool:
-    try:
-        return bool(stream.fileno() == 2)  # type: ignore[attr-defined]
-    except Exception:
-        return stream is sys.stderr
 
 
 def _within(seconds: float, function: Callable[[], None]) -> None:

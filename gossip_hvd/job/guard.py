@@ -7,7 +7,7 @@ import socket
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -87,6 +87,7 @@ def guarded(MPI: Any, comm: Any) -> Watch:
                 end(code)
 
     _at_exit = partial(end_after_uncaught, rank, end_because)
+    _check_before_threads_are_joined()
     end_on_errors(rank, end_because, "the job" if setting("NODE") is None else "its node")
     if folder is not None:
         # Signal handlers outlive a session, so they use the latest watch.
@@ -99,6 +100,18 @@ def end_if_uncaught() -> None:
     """At the end of the program: end the whole job if an exception has ended the program."""
     if _at_exit is not None:
         _at_exit()
+
+
+@cache
+def _check_before_threads_are_joined() -> None:
+    """Exit handlers run only once all threads have ended, and one of the program's may never."""
+
+    def check() -> None:
+        if _latest is not None and not _latest.activity.left:
+            end_if_uncaught()
+
+    with suppress(AttributeError, RuntimeError):
+        threading._register_atexit(check)  # type: ignore[attr-defined]
 
 
 def _leave_soon(code: int, seconds: float = ABORT) -> None:
