@@ -601,22 +601,20 @@ def poll_elsewhere(exchange: Exchange) -> BaseException | None:
     return raised[0] if raised else None
 
 
-def test_a_second_thread_may_not_poll() -> None:
-    exchange = exchange_of(ScriptedWire(), 0, 0, [Message(1, 8, data())])
+def test_a_second_thread_may_not_poll_at_the_same_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    wire, errors = ScriptedWire(), []
+    exchange = exchange_of(wire, 0, 0, [Message(1, 8, data())])
+    monkeypatch.setattr(wire, "test", lambda _: errors.append(poll_elsewhere(exchange)) or [])
     exchange.poll()
-    error = poll_elsewhere(exchange)
-    assert isinstance(error, AssertionError)
-    assert str(threading.get_ident()) in str(error)
-    exchange.poll()
+    assert [str(error) for error in errors] == ["two threads poll one exchange at the same time"]
 
 
-def test_another_thread_may_poll_after_hand_over() -> None:
+def test_threads_may_take_turns() -> None:
+    """On a GPU the hooks of backward poll on one thread, and the step on another."""
     exchange = exchange_of(ScriptedWire(), 0, 0, [Message(1, 8, data())])
-    exchange.poll()
-    exchange.hand_over()
-    assert poll_elsewhere(exchange) is None
-    with pytest.raises(AssertionError, match="owns"):
+    for _ in range(2):
         exchange.poll()
+        assert poll_elsewhere(exchange) is None
 
 
 def test_a_thread_that_only_posts_does_not_own_the_exchange() -> None:

@@ -136,12 +136,6 @@ class Flight:
             self._behind = None
             self._admit_all()
 
-    def hand_over(self) -> None:
-        """Let another thread poll from now on."""
-        for part in (self._exchange, self._gather):
-            if part is not None:
-                part.hand_over()
-
     def land(self) -> None:
         """Merge a late flight: what has arrived now, the rest as it arrives."""
         assert self.late

@@ -109,10 +109,6 @@ class Gather:
             if name != grid or (slot, index) not in but:
                 self.release(name, slot, index)
 
-    def hand_over(self) -> None:
-        """Let another thread poll from now on."""
-        self._exchange.hand_over()
-
     def outstanding(self) -> list[tuple[str, Message]]:
         """Messages still under way."""
         return self._exchange.outstanding()

@@ -92,7 +92,6 @@ class ThreadProgress:
 
     def take(self, flight: Flight) -> None:
         """Poll ``flight`` from the thread until it has arrived."""
-        flight.hand_over()
         with self._polling:
             self._flights.append(flight)
             self._since = time.monotonic()
@@ -157,7 +156,6 @@ class ThreadProgress:
     def _let_go(self, flight: Flight) -> None:
         if flight in self._flights:
             self._flights.remove(flight)
-            flight.hand_over()
 
 
 class Operation:

@@ -84,7 +84,7 @@ class Exchange:
         self._kind = crc32(purpose[1].encode())
         self._wire, self._gated = wire, gated
         self._record = record or Recorder(1)
-        self._owner: int | None = None
+        self._polling = threading.Lock()
         self._handles: list[Any] = []
         self._pending: list[tuple[str, Piece]] = []
         coming, going = list(sources), list(destinations if gated else ())
@@ -139,7 +139,16 @@ class Exchange:
             PeerLostError: where the wire reports a failed transfer.
             PlanError: where a peer is in another exchange.
         """
-        self._assert_owner()
+        # Two threads that test one MPI request corrupt the heap. They may take turns: on a GPU,
+        # backward and its hooks run on another thread than the step.
+        if not self._polling.acquire(blocking=False):
+            raise AssertionError("two threads poll one exchange at the same time")
+        try:
+            return self._poll()
+        finally:
+            self._polling.release()
+
+    def _poll(self) -> list[tuple[str, Message]]:
         whole: list[tuple[str, Message]] = []
         requested = True
         while requested:  # Only one request of a peer is awaited; the next may have come too.
@@ -166,10 +175,6 @@ class Exchange:
         ):
             found |= {message: what for message in messages if message not in found}
         return [(what, part) for message, what in found.items() for part in message.parts]
-
-    def hand_over(self) -> None:
-        """Let another thread poll from now on; call it when no poll is running."""
-        self._owner = None
 
     def _take_complete(self) -> list[tuple[str, Piece]]:
         ready = sorted(self._wire.test(self._handles))
@@ -259,11 +264,3 @@ class Exchange:
     def _note(self, what: str, piece: Piece) -> None:
         message = piece.message
         self._record(what, self.flight, self.stage, message.cell, message.peer, piece.data.nbytes)
-
-    def _assert_owner(self) -> None:
-        # Two threads that test one MPI request corrupt the heap: a request has one owner.
-        me = threading.get_ident()
-        if self._owner is None:
-            self._owner = me
-        if self._owner != me:
-            raise AssertionError(f"thread {me} polls an exchange that thread {self._owner} owns")

@@ -83,12 +83,20 @@ class StepHooks:
         """Forget steps that are not on the stack any more."""
         if not self._steps:
             return
-        here, on_stack = threading.get_ident(), set()
-        while frame is not None:
-            on_stack.add(id(frame))
-            frame = frame.f_back
-        # What another thread does cannot be seen from this one.
-        going = [step for step in self._steps if step[0] != here or step[1] in on_stack]
+        # On a GPU this may be the thread of backward, and the step another thread's.
+        here = threading.get_ident()
+        going = [
+            (thread, begun)
+            for thread, begun in self._steps
+            if _on_stack(begun, frame if thread == here else sys._current_frames().get(thread))
+        ]
         failed, self._steps = len(going) < len(self._steps), going
         if failed and not going:
             self._listener.step_failed()
+
+
+def _on_stack(wanted: int, frame: FrameType | None) -> bool:
+    """Whether the frame with this id is ``frame``, or one of its callers."""
+    while frame is not None and id(frame) != wanted:
+        frame = frame.f_back
+    return frame is not None
