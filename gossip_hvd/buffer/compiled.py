@@ -1,38 +1,85 @@
 """Compiles a C file of this package once, with the machine's own compiler, and loads it.
 
 The library is kept in the user's cache folder, under a hash of its source, so other ranks and later
-jobs find it. Without a compiler or a cache folder the caller does the same work with NumPy.
+jobs find it. Without a compiler or a cache folder the caller does the same work with NumPy, after
+one warning.
 """
 
 from __future__ import annotations
 
 import ctypes
 import hashlib
+import logging
 import os
 import platform
 import shutil
 import subprocess
 import tempfile
+from functools import cache
 from pathlib import Path
 
-FLAGS = ("-O3", "-ffp-contract=off", "-shared", "-fPIC")
-"""Without contraction a product and a sum are rounded one after the other, as NumPy does."""
+log = logging.getLogger("gossip_hvd")
+
+FLAGS = ("-O3", "-fno-fast-math", "-fno-unsafe-math-optimizations", "-ffp-contract=off", "-fPIC")
+"""Every operation is rounded by itself and in the written order, as in NumPy. Some compilers,
+such as Intel's, use fast-math unless they are told not to."""
+
+PROBE = Path(__file__).with_name("ieee_probe.c")
+"""A program that fails if its compiler has not kept to these flags."""
 
 SECONDS = 60.0
 """A compiler that takes longer is given up."""
 
+LOCAL_RANKS = ("OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "SLURM_LOCALID")
+"""Where Open MPI, MPICH and Slurm give a rank's number on its host."""
+
+_warned = False
+
 
 def load(source: Path) -> ctypes.CDLL | None:
-    """The library made from a C file; None if it cannot be made or loaded here."""
-    files = source, *sorted(source.parent.glob("*.h"))
-    build = b"".join(map(Path.read_bytes, files)) + repr((FLAGS, platform.machine())).encode()
+    """The library made from a C file; None, and one warning for each host, if there is none."""
+    global _warned
     try:
-        library = _own_folder() / f"{source.stem}-{hashlib.sha256(build).hexdigest()[:16]}.so"
-        if not library.exists():
-            _compile(source, library)
-        return ctypes.CDLL(f"{library}")
-    except (OSError, subprocess.SubprocessError):
+        return _loaded(source)
+    except OSError as error:
+        local_rank = next(filter(None, map(os.environ.get, LOCAL_RANKS)), "0")
+        if not _warned and local_rank == "0":
+            log.warning("gossip_hvd: on host %s the C loops %s", platform.node(), _missing(error))
+        _warned = True
         return None
+
+
+def status() -> str:
+    """Whether the C loops of this package are used here, and else why not; compiles them."""
+    try:
+        for source in sources():
+            _loaded(source)
+    except OSError as error:
+        return _missing(error)
+    return f"are compiled, in {_own_folder()}"
+
+
+def sources() -> list[Path]:
+    """The C files of this package that become libraries."""
+    return sorted(set(Path(__file__).parent.parent.glob("*/*.c")) - {PROBE})
+
+
+def _missing(error: OSError) -> str:
+    return (
+        f"cannot be used: {error}. NumPy computes the same values, up to seven times slower. They "
+        "need a C compiler (CC, or cc, gcc or clang on PATH) and a cache folder (XDG_CACHE_HOME)."
+    )
+
+
+def _loaded(source: Path) -> ctypes.CDLL:
+    files = source, *sorted(source.parent.glob("*.h")), PROBE
+    # Hosts and containers with other processors or C libraries may share one home folder.
+    target = FLAGS, platform.machine(), platform.libc_ver()
+    build = b"".join(map(Path.read_bytes, files)) + repr(target).encode()
+    library = _own_folder() / f"{source.stem}-{hashlib.sha256(build).hexdigest()[:16]}.so"
+    if not library.exists():
+        _compile(source, library)
+    return ctypes.CDLL(f"{library}")
 
 
 def cache_folder() -> Path:
@@ -62,9 +109,38 @@ def _compile(source: Path, library: Path) -> None:
     """Compile to a temporary name first: several ranks may do this at once."""
     compiler = os.environ.get("CC") or next(filter(shutil.which, ("cc", "gcc", "clang")), None)
     if compiler is None:
-        raise OSError("no C compiler")
+        raise OSError("no C compiler was found")
+    _require_ieee(compiler, library.parent)
     with tempfile.TemporaryDirectory(dir=library.parent) as folder:
         made = Path(folder) / library.name
-        command = [*compiler.split(), *FLAGS, "-o", f"{made}", f"{source}"]
-        subprocess.run(command, check=True, capture_output=True, timeout=SECONDS)
-        made.replace(library)
+        _run([*compiler.split(), *FLAGS, "-shared", "-o", f"{made}", f"{source}"], compiler)
+        # The first one stays: on NFS, a rank whose mapped library is replaced dies of SIGBUS.
+        try:
+            os.link(made, library)
+        except OSError:
+            if not library.exists():  # This file system has no hard links.
+                made.rename(library)
+
+
+@cache
+def _require_ieee(compiler: str, parent: Path) -> None:
+    """Raise unless the compiler's code rounds as NumPy does; a wrapper may overrule our flags.
+
+    The probe has its own process, since fast-math code may turn on flush-to-zero when it is loaded.
+    """
+    with tempfile.TemporaryDirectory(dir=parent) as folder:
+        probe = f"{folder}/probe"
+        _run([*compiler.split(), *FLAGS, "-o", probe, f"{PROBE}"], compiler)
+        _run([probe], f"a check of the floating-point arithmetic of {compiler}")
+
+
+def _run(command: list[str], what: str) -> None:
+    """Run a command; raises OSError with its first error message."""
+    try:
+        done = subprocess.run(command, check=False, capture_output=True, timeout=SECONDS)
+    except subprocess.TimeoutExpired:
+        raise OSError(f"{what} took longer than {SECONDS:.0f} s") from None
+    if done.returncode:
+        lines = done.stderr.decode(errors="replace").strip().splitlines()
+        said = [line for line in lines if "error" in line] or lines
+        raise OSError(f"{what} failed ({said[0] if said else f'exit code {done.returncode}'})")

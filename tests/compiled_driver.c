@@ -1,0 +1,116 @@
+/* Calls every C loop on seeded values and prints a digest of each result, to compare processors.
+ * A NaN's sign differs between processors and means nothing, so all NaNs count as one. */
+
+#include <math.h>
+#include <stdint.h>
+#include <stdio.h>
+#include <string.h>
+
+#define N (3 * 512 + 48)
+
+int gossip_blend(long, float, float, const float *, const float *, float *);
+int gossip_halve(long, const float *, const float *, float *);
+int gossip_difference(long, float, const float *, const float *, float *);
+int gossip_add_difference(long, float, const float *, const float *, const float *, float *);
+int gossip_add_twice(long, const float *, float *, float *);
+int gossip_finite(long, const float *);
+void gossip_write(const float *, long, int, float, const uint32_t *, const float *, float, void *,
+                  uint8_t *, float *);
+void gossip_read(const void *, const uint8_t *, const float *, long, int, float, const uint32_t *,
+                 float *, float *);
+void gossip_scale(const float *, uint8_t *, long, int, int, uint32_t);
+void gossip_unscale(float *, const uint8_t *, long, int, int);
+void gossip_rotate(const float *, uint8_t *, const int64_t *, long, int, const float *,
+                   const float *);
+void gossip_unrotate(float *, const uint8_t *, const int64_t *, long, int, const float *);
+double gossip_pump(int (*)(int, int, intptr_t, int *, void *), intptr_t, int, int, double, double);
+
+static float x[N], r[N], s[N], out[N], mirrors[128];
+static uint32_t factors[512], state = 1;
+static uint8_t message[2 * N];
+static const char *kind;
+
+static uint32_t draw(void) { return state = state * 1664525u + 1013904223u; }
+
+static float near_zero(void) { return (float)((int32_t)draw() >> 8) * 0x1p-23f; }
+
+static void bytes(const char *name, int detail, const void *data, size_t size) {
+    uint64_t digest = 14695981039346656037u;
+    for (size_t i = 0; i < size; i++) digest = (digest ^ ((const uint8_t *)data)[i]) * 1099511628211u;
+    printf("%s %s %d %016llx\n", kind, name, detail, (unsigned long long)digest);
+}
+
+static void floats(const char *name, int detail, const float *values, size_t count) {
+    static float plain[N];
+    for (size_t i = 0; i < count; i++) plain[i] = isnan(values[i]) ? NAN : values[i];
+    bytes(name, detail, plain, 4 * count);
+}
+
+static void mix(void) {
+    float copy[N];
+    floats("blend", gossip_blend(N, 0.3f, 0.7f, x, r, out), out, N);
+    floats("halve", gossip_halve(N, x, r, out), out, N);
+    floats("difference", gossip_difference(N, 0.3f, r, s, out), out, N);
+    floats("add_difference", gossip_add_difference(N, 0.3f, x, r, s, out), out, N);
+    floats("add_twice", gossip_add_twice(N, r, out, copy), copy, N);
+    floats("finite", gossip_finite(N, x), x, N);
+}
+
+static void residues(int bits, float size) {
+    float distances[4] = {size / 32, size / 32, size / 4096, size / 32}, near[N];
+    float reach = (float)(1 << (bits - 1)) - 2.5f;
+    uint32_t heads[8];
+    gossip_write(r, N, bits, 0.3f, factors, distances, reach, heads, message, near);
+    gossip_write(x, N, bits, 0.3f, factors, distances, reach, heads, message, out);
+    floats("write", bits, out, N);
+    gossip_read(heads, message, near, N, bits, 0.3f, factors, distances, out);
+    floats("read", bits, out, N);
+    floats("distances", bits, distances, 4);
+    /* Nobody reads a row with a value that is not finite. */
+    if (!gossip_finite(N, x)) return;
+    bytes("heads", bits, heads, sizeof heads);
+    bytes("residues", bits, message, N * bits / 8);
+}
+
+static void blocks(int bits) {
+    static const float steps[] = {1.596f, .9957f, .586f, .3352f, .1881f, .1041f, .0569f, .0308f};
+    static const int64_t pieces[] = {0, 700, 704, N};
+    gossip_scale(x, message, N, 16, bits, 12345);
+    bytes("scale", bits, message, N / 16 + N * bits / 8);
+    gossip_unscale(out, message, N, 16, bits);
+    floats("unscale", bits, out, N);
+    gossip_rotate(x, message, pieces, 2, bits, mirrors, steps);
+    bytes("rotate", bits, message, sizeof message);
+    gossip_unrotate(out, message, pieces, 2, bits, mirrors);
+    floats("unrotate", bits, out, N);
+}
+
+static int probe(int source, int tag, intptr_t comm, int *found, void *status) {
+    printf("pump %d %d %llx\n", source, tag, (unsigned long long)comm);
+    memset(status, 0, 32);
+    return *found = 0;
+}
+
+int main(void) {
+    static const char *kinds[] = {"usual", "small", "subnormal", "huge", "special"};
+    static const float sizes[] = {1, 0x1p-98f, 0x1p-126f, 0x1.fp127f, 1};
+    static const float special[] = {0.0f, -0.0f, INFINITY, -INFINITY, NAN, 0x1p-149f};
+    for (int i = 0; i < 512; i++) factors[i] = draw() | 1;
+    for (int i = 0; i < 64; i++) {
+        float t = ((float)i + 0.5f) / 128;
+        mirrors[i] = (1 - t * t) / (1 + t * t), mirrors[64 + i] = 2 * t / (1 + t * t);
+    }
+    for (int k = 0; k < 5; k++) {
+        kind = kinds[k];
+        for (int i = 0; i < N; i++) {
+            x[i] = near_zero() * sizes[k];
+            r[i] = x[i] + near_zero() * (sizes[k] / 64);
+            s[i] = near_zero() * sizes[k];
+        }
+        for (int i = 0; k == 4 && i < 6; i++) x[150 * i] = r[150 * i] = s[300 * i] = special[i];
+        mix();
+        for (int bits = 4; bits <= 8; bits += 2) residues(bits, sizes[k]);
+        for (int bits = 2; bits <= 8; bits++) blocks(bits);
+    }
+    return !(gossip_pump(probe, 0x7f1234567890, -1, -2, 1e9, 1e9) >= 0);
+}
