@@ -1,5 +1,7 @@
 # Two pods of two ranks for Kubeflow's MPI operator; each pod is a node.
-#     kubectl apply -f examples/clusters/mpijob.yaml && kubectl logs -f job/gossip-launcher
+#     kubectl apply -f examples/clusters/mpijob.yaml
+#     until kubectl logs -f job/gossip-launcher; do sleep 5; done
+# The operator creates that Job only when all workers are ready, so the first tries fail.
 # The image is that of the project's Dockerfile with openssh-server: see docs/clusters.md.
 apiVersion: kubeflow.org/v2beta1
 kind: MPIJob

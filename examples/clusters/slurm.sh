@@ -10,5 +10,6 @@
 export OMP_NUM_THREADS=${SLURM_CPUS_PER_TASK:-1}
 export GOSSIP_HVD_RECORD_DIR=records-$SLURM_JOB_ID   # written if the job fails
 
-# Hosts and ranks are Slurm's. The options are those of horovodrun.
-exec mpirun --bind-to none --map-by slot --mca pml ob1 --mca btl ^openib python "$@"
+# Hosts and ranks are Slurm's. The settings are those of horovodrun; MPICH ignores the variables.
+export OMPI_MCA_pml=ob1 OMPI_MCA_btl=^openib
+exec mpirun --bind-to none --map-by slot python "$@"

@@ -232,6 +232,7 @@ def run(fault: Fault) -> Seen:
             "TMPDIR": str(temporary),
             "TORCHINDUCTOR_CACHE_DIR": "{folder}/cache",  # PyTorch keeps its cache
             "OMPI_MCA_btl_vader_backing_directory": shared,
+            "OMPI_MCA_btl_sm_backing_directory": shared,  # its name in Open MPI 5
             "GOSSIP_HVD_RECORD_DIR": "{folder}/records",
             "FOLDER": "{folder}",
         }

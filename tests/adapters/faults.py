@@ -286,7 +286,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault(
         "another version of gossip_hvd",
         "import gossip_hvd.job.session\nmark()\n"
-        "if os.environ['OMPI_COMM_WORLD_RANK'] == '1':\n"
+        "if os.getenv('PMIX_RANK', os.getenv('PMI_RANK')) == '1':\n"
         "    gossip_hvd.job.session.__version__ = '9'\n"
         "train(9)",
         1,
@@ -296,7 +296,7 @@ FAULTS: tuple[Fault, ...] = (
         "hosts with different TensorFlow, under Keras",
         "import tensorflow\n"
         "import gossip_hvd.keras as hvd\n"
-        "if os.environ['OMPI_COMM_WORLD_RANK'] == '1':\n"
+        "if os.getenv('PMIX_RANK', os.getenv('PMI_RANK')) == '1':\n"
         "    tensorflow.__version__ = '2.0.0'\n"
         "mark()\n"
         "hvd.init(node_size=1)",
@@ -307,7 +307,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault(
         "hosts with different packages",
         "mark()\n"
-        "if os.environ['OMPI_COMM_WORLD_RANK'] == '1':\n"
+        "if os.getenv('PMIX_RANK', os.getenv('PMI_RANK')) == '1':\n"
         "    torch.__version__ = '1.0'\n"
         "train(9)",
         1,
@@ -316,7 +316,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault(
         "another environment",
         "mark()\n"
-        "if os.environ['OMPI_COMM_WORLD_RANK'] == '1':\n"
+        "if os.getenv('PMIX_RANK', os.getenv('PMI_RANK')) == '1':\n"
         "    os.environ['GOSSIP_HVD_SEED'] = '4'\n"
         "train(9)",
         1,

@@ -41,7 +41,7 @@ def at(owner, name, seconds):
     # Rank 0 makes this call later by `seconds`. Rank 1 is interrupted 2 s after its own call.
     real = getattr(owner, name)
     def call(*arguments):
-        if os.environ["OMPI_COMM_WORLD_RANK"] == "0":
+        if os.getenv("PMIX_RANK", os.getenv("PMI_RANK")) == "0":
             time.sleep(seconds)
         else:
             mark()

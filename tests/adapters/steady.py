@@ -66,7 +66,7 @@ def compare(what, early, late):
         allowed = 8 << 20 if key == "memory" else 0
         grown = late[key] - before
         assert grown <= allowed, f"{what}: {key} grew by {grown}, from {before}"
-    rank = os.environ["OMPI_COMM_WORLD_RANK"]
+    rank = os.getenv("PMIX_RANK", os.getenv("PMI_RANK"))
     print(f"rank {rank}: {what}: {early} -> {late}", flush=True)
 
 for timing in ("atc", "awc"):

@@ -107,7 +107,7 @@ atexit.register(time.sleep, 1)  # Python still runs when MPI has ended.
 import quick_torch
 import gossip_hvd.torch as hvd
 try:
-    hvd.init(node_size=1 + int(os.environ["OMPI_COMM_WORLD_RANK"]))
+    hvd.init(node_size=1 + int(os.getenv("PMIX_RANK", os.getenv("PMI_RANK"))))
 except hvd.ConfigError:
     print("refused")
 """

@@ -59,11 +59,10 @@ def job(bed: Testbed, steps: int, **settings: str) -> Iterator[subprocess.Popen[
         + f"train({steps}, pause=0.05)"
     )
     names = {**SETTINGS, **settings}
+    for prefix in ("OMPI_MCA_oob_tcp", "PRTE_MCA_prte"):  # Open MPI 4.1 and 5
+        names |= {f"{prefix}_keepalive_{name}": f"{value}" for name, value in KEEPALIVE.items()}
     argv = [
-        "mpirun",
-        *(w for k, v in KEEPALIVE.items() for w in ("--mca", f"oob_tcp_keepalive_{k}", str(v))),
-        *("-np", "2", "-H", bed.slots(1), "--bind-to", "none", "-wdir", str(ROOT)),
-        *(word for name in names for word in ("-x", name)),
+        *(*bed.mpirun(1), "-wdir", str(ROOT)),
         *(sys.executable, "-u", "-c", program),
     ]
     environ = {**os.environ, **bed.environment(), **names, "OMP_NUM_THREADS": "1"}

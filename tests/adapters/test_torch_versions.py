@@ -14,8 +14,8 @@ PROGRAM = """
 import os, quick_torch
 import {adapter} as hvd
 import {package}
-if os.environ["OMPI_COMM_WORLD_RANK"] == "1":
-    {package}.__version__ = "0.1"
+if os.getenv("PMIX_RANK", os.getenv("PMI_RANK")) == "1":
+    {package}.__version__ = "99.1"
 else:
     print("mine is", {package}.__version__)
 {start}
@@ -47,8 +47,8 @@ def test_another_version_is_named(package: str, seen: dict[str, Outcome]) -> Non
     assert outcome.code == 1, outcome.text
     (mine,) = (line.split()[-1] for line in outcome.out.splitlines() if "mine is" in line)
     assert (
-        f"ConfigError: init: rank 1 and rank 0 differ in the version of {package}: rank 1 has 0.1, "
-        f"rank 0 has {mine}. Give every rank the same settings and packages."
+        f"ConfigError: init: rank 1 and rank 0 differ in the version of {package}: rank 1 has "
+        f"99.1, rank 0 has {mine}. Give every rank the same settings and packages."
     ) in outcome.err
     assert "started" not in outcome.out
     assert outcome.left == ()
