@@ -23,7 +23,7 @@ compiler = ModuleType("torch._dynamo")
 compiler.disable = disable  # type: ignore[attr-defined]
 compiler.graph_break = lambda: None  # type: ignore[attr-defined]
 compiler.reset = lambda: None  # type: ignore[attr-defined]
-compiler.trace_rules = SimpleNamespace(add=lambda _: None)  # type: ignore[attr-defined]
+compiler.trace_rules = SimpleNamespace(add=lambda _: None, clear_lru_cache=lambda: None)  # type: ignore[attr-defined]
 compiler.skipfiles = compiler.trace_rules  # type: ignore[attr-defined]
 compiler.compiled_autograd = SimpleNamespace(_disable=nullcontext)  # type: ignore[attr-defined]
 compiler.config = SimpleNamespace(error_on_nested_fx_trace=False)  # type: ignore[attr-defined]

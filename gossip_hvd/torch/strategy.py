@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any, TypeVar
+from unittest.mock import patch
 
 import torch
 from lightning_utilities.core.rank_zero import rank_zero_only
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.torch.distributed import init_process_group, wait_for_all
 from gossip_hvd.torch.synced_layers import SyncedLayers
 
 T = TypeVar("T")
@@ -25,6 +30,7 @@ REDUCTIONS = {
     "avg": hvd.Average,
     "max": hvd.Max,
     "min": hvd.Min,
+    "product": hvd.Product,
 }
 
 
@@ -61,7 +67,6 @@ class Gossiping:
     lightning_module: Any
     model: Any
     optimizers: Any
-    parallel_devices: Any
     precision_plugin: Any
     setup_optimizers: Any
     setup_precision_plugin: Any
@@ -91,6 +96,8 @@ class Gossiping:
         rank_zero_only.rank = hvd.rank()
         self._merge, self._options = merge_on_fit_end, options
         self._synced: Any = None
+        self._seed: int | None = None  # of Lightning's DistributedSampler
+        self._sampler_seeds: torch.Generator | None = None  # of other random samplers
 
     def __repr__(self) -> str:
         # A trainer of the other package quotes this in the error with which it refuses it.
@@ -123,27 +130,74 @@ class Gossiping:
         return hvd.size()
 
     @property
+    def num_nodes(self) -> int:
+        """Number of machines; the launcher decides it, not the argument of ``Trainer``."""
+        return hvd.cross_size()
+
+    @num_nodes.setter
+    def num_nodes(self, _: int) -> None:
+        pass
+
+    @property
+    def parallel_devices(self) -> list[torch.device] | None:
+        """The device of each rank of this machine; ranks share GPUs if there are too few."""
+        return self._devices
+
+    @parallel_devices.setter
+    def parallel_devices(self, devices: list[torch.device] | None) -> None:
+        if devices == [torch.device("cuda", 0)]:  # ``devices=1``: one GPU for each rank
+            devices = [torch.device("cuda", i) for i in range(torch.cuda.device_count())] or devices
+        self._devices = devices and [devices[i % len(devices)] for i in range(hvd.local_size())]
+
+    @property
     def root_device(self) -> torch.device:
         """This rank's device: the GPU with the number of its local rank, or the CPU."""
-        devices: list[torch.device] | None = self.parallel_devices
-        if not devices or devices[0].type == "cpu":
-            return torch.device("cpu")
-        return devices[self.local_rank] if len(devices) > 1 else devices[0]
+        return self._devices[self.local_rank] if self._devices else torch.device("cpu")
+
+    # Data -----------------------------------------------------------------------------------
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
         """Arguments of the ``DistributedSampler`` that Lightning adds to data loaders."""
-        return {"num_replicas": self.world_size, "rank": self.global_rank}
+        seed = {} if self._seed is None else {"seed": self._seed}
+        return {"num_replicas": self.world_size, "rank": self.global_rank, **seed}
+
+    def process_dataloader(self, dataloader: Any) -> Any:
+        """Let a random sampler that Lightning divides among the ranks draw alike on all of them."""
+        for owner in (dataloader, getattr(dataloader, "batch_sampler", None)):
+            divided = getattr(getattr(owner, "sampler", None), "dataset", None)
+            sampler: Any = getattr(divided, "_sampler", None)
+            if self._sampler_seeds is not None and getattr(sampler, "generator", True) is None:
+                seed = torch.randint(2**62, (), generator=self._sampler_seeds, device="cpu")
+                sampler.generator = torch.Generator().manual_seed(int(seed))
+        return dataloader
+
+    def _agree_on_seeds(self) -> None:
+        """Ranks must divide the same permutation, also if they were seeded differently."""
+        seeds = hvd.allgather_object((int(os.getenv("PL_GLOBAL_SEED", "0")), torch.initial_seed()))
+        self._seed = seeds[0][0]
+        if self._sampler_seeds is None and len(set(seeds)) > 1:
+            self._sampler_seeds = torch.Generator().manual_seed(seeds[0][1])
 
     # Training -------------------------------------------------------------------------------
+
+    def connect(self, model: Any) -> None:
+        """Give ``torch.distributed`` the job's ranks; Lightning calls this before every run."""
+        super().connect(model)  # type: ignore[misc]
+        init_process_group()
+        if (trainer := model._trainer) is not None:
+            _keep_ranks_independent(trainer)
+            data = trainer._data_connector
+            data.prepare_data = partial(_prepare_data, data)
 
     def setup(self, trainer: Any) -> None:
         """Move the model to its device, load rank 0's weights, distribute the optimizers."""
         assert self.accelerator is not None
         self.accelerator.setup(trainer)
+        self._agree_on_seeds()
         fitting = trainer.state.fn == "fit"
         if fitting and self._layer_sync is not None:
-            # Lightning's own layers need torch.distributed. A plugin of the user stays in place.
+            # Lightning's own layers span all nodes. A plugin of the user stays in place.
             is_lightnings = type(self._layer_sync).__name__ == "TorchSyncBatchNorm"
             self._synced = SyncedLayers() if is_lightnings else self._layer_sync
             self.model = self._synced.apply(self.model)
@@ -195,8 +249,8 @@ class Gossiping:
     # World-wide operations ------------------------------------------------------------------
 
     def barrier(self, name: str | None = None) -> None:
-        """Wait for all ranks."""
-        hvd.barrier()
+        """Wait for all ranks, for at most ``GOSSIP_HVD_SHUTDOWN_TIMEOUT`` seconds."""
+        wait_for_all(name or "barrier")
 
     def broadcast(self, obj: T, src: int = 0) -> T:
         """Return the object of rank ``src`` on every rank."""
@@ -204,14 +258,52 @@ class Gossiping:
 
     def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> Any:
         """Stack the tensors of all ranks in a new first dimension."""
-        with torch.set_grad_enabled(sync_grads and torch.is_grad_enabled()):
-            return hvd.allgather(tensor.unsqueeze(0))
+        if sync_grads or not _is_world(group):  # Lightning sums the gradients, Horovod averages.
+            return super().all_gather(tensor, group, sync_grads)  # type: ignore[misc]
+        return hvd.allgather(tensor.detach().unsqueeze(0))
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
-        """Reduce a tensor over all ranks: its mean, sum, minimum or maximum."""
+        """Reduce a tensor over all ranks: its mean, sum, product, minimum or maximum."""
         if not isinstance(tensor, torch.Tensor):
             return tensor
         name = str(reduce_op or "mean").rpartition(".")[2].lower()
         if name in ("mean", "avg") and not tensor.is_floating_point():
             tensor = tensor.float()
+        if not _is_world(group):
+            op = getattr(torch.distributed.ReduceOp, name.replace("mean", "sum").upper())
+            torch.distributed.all_reduce(tensor := tensor.clone(), op, group)
+            return tensor / group.size() if name == "mean" else tensor
         return hvd.allreduce(tensor, op=REDUCTIONS[name])
+
+
+def _is_world(group: Any) -> bool:
+    return group is None or group is torch.distributed.group.WORLD
+
+
+def _prepare_data(connector: Any) -> None:
+    """Run the hooks ``prepare_data``, and wait for the ranks that do, however long they take."""
+
+    @contextmanager
+    def barrier() -> Iterator[None]:
+        yield
+        wait_for_all("prepare_data", timeout=False)
+
+    # Lightning's barrier would open gloo's ports; old versions have none.
+    module = sys.modules[type(connector).__module__]
+    with barrier(), patch.object(module, "_InfiniteBarrier", barrier, create=True):
+        type(connector).prepare_data(connector)
+
+
+def _keep_ranks_independent(trainer: Any) -> None:
+    """Turn off Lightning's broadcast of SIGTERM, for which all ranks would wait in every step."""
+    trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = _nothing
+    signals = trainer._signal_connector
+    signals._sigterm_notifier_fn = partial(_note_sigterm, signals)
+
+
+def _note_sigterm(signals: Any, *_: Any) -> None:
+    signals.received_sigterm = True
+
+
+def _nothing() -> None:
+    pass

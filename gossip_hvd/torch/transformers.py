@@ -3,8 +3,7 @@
     from gossip_hvd.torch.transformers import Trainer, TrainingArguments    # was: from transformers
 
 Start the program with ``horovodrun -np N`` or ``mpirun``. The trainer gets a ``GossipAccelerator``,
-which divides the data and wraps the optimizer. What the trainer would ask of torch.distributed
-itself is done here.
+which divides the data and wraps the optimizer, and a ``torch.distributed`` group of all ranks.
 """
 
 from __future__ import annotations
@@ -13,21 +12,25 @@ __all__ = ["Trainer", "TrainingArguments"]
 
 from contextlib import AbstractContextManager
 from functools import cached_property, partial
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 import torch
 import transformers
+from accelerate.utils import DistributedType
+from transformers.trainer import TRAINER_STATE_NAME
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.torch.accelerate import GossipAccelerator, hidden_launcher, in_two_turns, tell_ranks
+from gossip_hvd.torch.accelerate import GossipAccelerator, in_two_turns, job_in_states
+from gossip_hvd.torch.distributed import wait_for_all
 
 REFUSED = {
     "deepspeed": "every rank needs the whole model",
     "fsdp": "every rank needs the whole model",
     "parallelism_config": "every rank needs the whole model",
-    "ddp_backend": "ranks talk over MPI, without torch.distributed",
+    "ddp_backend": "ranks talk over MPI",
     "auto_find_batch_size": "one rank would start again without the others",
     "enable_jit_checkpoint": "ranks would save at different steps",
 }
@@ -43,7 +46,7 @@ class TrainingArguments(transformers.TrainingArguments):  # type: ignore[misc]
 
     def __post_init__(self) -> None:
         for name, reason in REFUSED.items():
-            if getattr(self, name):
+            if getattr(self, name, None):
                 raise ConfigError(f"{name} cannot be used with gossip: {reason}. Leave it out.")
         super().__post_init__()
         if (self.accelerator_config.gradient_accumulation_kwargs or {}).get("sync_each_batch"):
@@ -56,11 +59,10 @@ class TrainingArguments(transformers.TrainingArguments):  # type: ignore[misc]
     def _setup_devices(self) -> torch.device:
         if not hvd.is_initialized():
             hvd.init()
-        with hidden_launcher():
+        with job_in_states():
             device: torch.device = super()._setup_devices
-        tell_ranks(self.distributed_state)
         if device.type == "cuda":  # one GPU for each rank, not DataParallel over all
-            device, self._n_gpu = torch.device("cuda", hvd.local_rank()), 1
+            device, self._n_gpu = self.distributed_state.device, 1
             torch.cuda.set_device(device)
         return device
 
@@ -69,6 +71,24 @@ class TrainingArguments(transformers.TrainingArguments):  # type: ignore[misc]
     ) -> AbstractContextManager[None]:
         """The first rank of every host, or of the world, runs the block first, then all others."""
         return in_two_turns((hvd.local_rank() if local else hvd.rank()) == 0)
+
+
+class _Merging(transformers.TrainerCallback):  # type: ignore[misc]
+    """Knows whether the replicas differ, and merges them; the first of a trainer's callbacks."""
+
+    def __init__(self) -> None:
+        self.replicas_differ = False
+
+    def merge(self, model: torch.nn.Module) -> None:
+        if self.replicas_differ:
+            hvd.average_parameters(model, buffers=True)
+            self.replicas_differ = False
+
+    def on_step_end(self, *_: Any, **__: Any) -> None:
+        self.replicas_differ = True
+
+    def on_train_end(self, *_: Any, model: torch.nn.Module, **__: Any) -> None:
+        self.merge(model)
 
 
 class Trainer(transformers.Trainer):  # type: ignore[misc]
@@ -103,8 +123,9 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
                 f"here: from {__name__} import Trainer, TrainingArguments"
             )
         self._gossip_options = gossip
-        self._replicas_differ = False
+        self._merging = _Merging()
         super().__init__(model, args, *more, **named)
+        self.callback_handler.callbacks.insert(0, self._merging)
 
     def create_accelerator_and_postprocess(self) -> None:
         """Make a ``GossipAccelerator``; the trainer has no argument for its accelerator's class."""
@@ -112,50 +133,52 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         with patch("transformers.trainer.Accelerator", ours):
             super().create_accelerator_and_postprocess()
 
-    def get_batch_samples(self, *args: Any, **kwargs: Any) -> Any:
-        """Take the batches of the next step, after which the replicas will differ."""
-        self._replicas_differ = True
-        return super().get_batch_samples(*args, **kwargs)
-
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate the merged model; all ranks must call this."""
-        self._merge()
+        self._merging.merge(self.model)
         # The trainer would subtract the first evaluation's broadcast from every later one's time.
         self.__dict__.pop("model_preparation_time", None)
         return super().evaluation_loop(*args, **kwargs)
 
     def store_flos(self) -> None:
-        """Count the floating-point operations of all ranks."""
-        self.current_flos: float = sum(hvd.allgather_object(self.current_flos))
-        super().store_flos()
-
-    def _merge(self) -> None:
-        if self._replicas_differ:
-            hvd.average_parameters(self.model, buffers=True)
-            self._replicas_differ = False
+        """Count the floating-point operations of all ranks, in double precision."""
+        self.state.total_flos += sum(hvd.allgather_object(self.current_flos))
+        self.current_flos: float = 0
 
     def _maybe_log_save_evaluate(self, tr_loss: torch.Tensor, *args: Any, **kwargs: Any) -> None:
-        if self.control.should_log:
+        # The trainer itself would take the losses after the last log from one rank only.
+        if self.control.should_log or self.control.should_training_stop:
             hvd.allreduce_(tr_loss, name="gossip_hvd.trainer.loss")
         super()._maybe_log_save_evaluate(tr_loss, *args, **kwargs)
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-        self._merge()
+        self._merging.merge(self.model)
         super()._save_checkpoint(*args, **kwargs)
-        # The others may have looked for the best checkpoint before rank 0 had written it.
+        wait_for_all("Trainer saves a checkpoint")
+        # Other hosts may not see rank 0's folder.
         self.state.best_model_checkpoint = hvd.allgather_object(self.state.best_model_checkpoint)[0]
+
+    def _save_rng_state(self, *args: Any, **kwargs: Any) -> None:
+        with self._own_gpu_only():
+            super()._save_rng_state(*args, **kwargs)
+
+    def _load_rng_state(self, *args: Any, **kwargs: Any) -> None:
+        with self._own_gpu_only():
+            super()._load_rng_state(*args, **kwargs)
+
+    def _own_gpu_only(self) -> AbstractContextManager[Any]:
+        """Within it, a checkpoint has the random state of this rank's GPU, not a list of all."""
+        return patch.object(self.args.distributed_state, "distributed_type", DistributedType.NO)
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         super()._load_optimizer_and_scheduler(checkpoint)
-        if checkpoint is not None:
-            self.optimizer.optimizer.gossip.begin_at(self.state.global_step)
+        # Older versions have not read the trainer's state yet.
+        if checkpoint is not None and (path := Path(checkpoint, TRAINER_STATE_NAME)).is_file():
+            step = transformers.TrainerState.load_from_json(path).global_step
+            self.optimizer.optimizer.gossip.begin_at(step)
 
     def _load_best_model(self) -> None:
+        self._merging.merge(self.model)
         super()._load_best_model()
         # Other hosts may not see rank 0's folder.
         hvd.broadcast_parameters(self.model.state_dict(), root_rank=0)
-
-    def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
-        self._merge()
-        hvd.allreduce_(self._tr_loss, name="gossip_hvd.trainer.loss")
-        return super()._finalize_training(*args, **kwargs)

@@ -9,11 +9,9 @@ import warnings
 from collections import UserDict
 
 import torch
-from accelerate.utils import DataLoaderConfiguration
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset, default_collate
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.errors import ConfigError
 from gossip_hvd.torch.accelerate import GossipAccelerator
 
 warnings.simplefilter("ignore")
@@ -100,12 +98,9 @@ class Stream(IterableDataset):
 
 streamed = everything(accelerator.prepare(DataLoader(Stream(), 4)), "number")
 assert streamed == list(range(64)), "a sample of the stream is missing or occurs twice"
-try:
-    GossipAccelerator(dataloader_config=DataLoaderConfiguration(dispatch_batches=True))
-except ConfigError as error:
-    assert "dispatch_batches" in str(error)
-else:
-    raise AssertionError("dispatch_batches was accepted")
+accelerator.dataloader_config.dispatch_batches = True
+dispatched = everything(accelerator.prepare(DataLoader(Stream(), 3)), "number")
+assert dispatched == list(range(64)), "rank 0 has not dispatched every sample once"
 try:
     accelerator.gather({"number": torch.ones(1), "word": "w"})
 except TypeError as error:

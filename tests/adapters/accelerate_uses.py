@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import tempfile
 import traceback
 import warnings
 from typing import Any
+from unittest import mock
 
 import torch
+from accelerate import PartialState, utils
+from accelerate.local_sgd import LocalSGD
+from accelerate.logging import get_logger
+from accelerate.tracking import GeneralTracker, on_main_process
+from impatient import outlast_them, short_timeouts
 from safetensors.torch import load_file
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset, WeightedRandomSampler
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.torch.accelerate import GossipAccelerator
+from gossip_hvd.torch.accelerate import GossipAccelerator, tell_ranks
 
 warnings.simplefilter("ignore")
 accelerator = GossipAccelerator(
@@ -173,6 +180,131 @@ def uneven_inputs() -> None:
     assert_equal(model)
 
 
+def uneven_batches_are_joined() -> None:
+    accelerator.free_memory()
+    model, optimizer, _, _ = prepared()
+    loader, steps = accelerator.prepare(DataLoader(data[:12][0], 4)), 0
+    with accelerator.join_uneven_inputs([model], even_batches=False):
+        for x in loader:
+            optimizer.optimizer.zero_grad()
+            accelerator.backward(model(x).square().mean())
+            optimizer.optimizer.step()
+            steps += 1
+    assert hvd.allgather_object(steps) == [2, 1]
+    assert len(loader) == 2
+    assert_equal(model)
+
+
+def free_functions_and_the_state() -> None:
+    mine = torch.tensor([rank + 1.0])
+    assert utils.gather({"a": mine})["a"].tolist() == [1, 2]
+    assert utils.gather_object([rank]) == [0, 1]
+    assert utils.reduce(mine).item() == 1.5
+    assert accelerator.reduce(mine, "max").item() == 2
+    assert utils.broadcast(mine.clone(), from_process=1).item() == 2
+    assert utils.broadcast_object_list([rank], from_process=1) == [1]
+    assert utils.pad_across_processes(torch.ones(rank + 1)).tolist() == [1, rank]
+    torch.manual_seed(rank)
+    utils.synchronize_rng_states(["torch"])
+    assert len(set(hvd.allgather_object(torch.rand(1).item()))) == 1
+    assert accelerator.use_distributed
+    with PartialState().split_between_processes(torch.arange(3), apply_padding=True) as part:
+        assert part.tolist() == [[0, 1], [2, 2]][rank]
+    where = os.path.join(folder(), "made")
+    with PartialState().main_process_first():
+        assert os.path.exists(where) == bool(rank)
+        os.makedirs(where, exist_ok=True)
+
+
+def decorators_trackers_and_the_logger() -> None:
+    ran = []
+
+    class Tracker(GeneralTracker):
+        name, requires_logging_directory, tracker = "own", False, None
+
+        @on_main_process
+        def log(self, values, step=None):
+            ran.append("tracker")
+
+    with mock.patch.object(accelerator, "trackers", [Tracker()]):
+        accelerator.log({"loss": 1.0})
+    accelerator.on_main_process(ran.append)("main")
+    PartialState().on_local_main_process(ran.append)("local")
+    accelerator.on_last_process(ran.append)("last")
+    accelerator.on_process(ran.append, process_index=1)("second")
+    logger = get_logger("program")
+    with mock.patch.object(logger.logger, "log") as logged:
+        logger.warning("once")
+    assert logged.call_count == (rank == 0)
+    assert ran == [["tracker", "main", "local"], ["last", "second"]][rank], ran
+
+
+def random_samplers_with_different_seeds() -> None:
+    torch.manual_seed(rank)
+    for sampler in (
+        SubsetRandomSampler(range(40)),
+        WeightedRandomSampler([1.0] * 40, 40, replacement=False),
+        SubsetRandomSampler(range(40), torch.Generator().manual_seed(rank)),
+    ):
+        loader = accelerator.prepare(DataLoader(torch.arange(80), 4, sampler=sampler))
+        epochs = [torch.cat([accelerator.gather(x) for x in loader]).tolist() for _ in range(2)]
+        assert [sorted(seen) for seen in epochs] == [list(range(40))] * 2
+        assert epochs[0] != epochs[1]
+
+
+def any_order_in_prepare() -> None:
+    for together in (True, False):
+        accelerator.free_memory()
+        torch.manual_seed(rank)
+        model = torch.nn.Linear(4, 2)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+        given = schedule, optimizer, DataLoader(data, 4), model
+        ready = accelerator.prepare(*given) if together else map(accelerator.prepare, given)
+        schedule, optimizer, loader, same = ready
+        assert same is model, "the model was wrapped"
+        if together:
+            assert set(optimizer.optimizer._parameter_names.values()) == {"0.weight", "0.bias"}
+        assert_equal(model)
+        epoch(model, optimizer, loader, schedule)
+        assert optimizer.optimizer.gossip.round == 2
+        assert_equal(model)
+
+
+def the_main_process_may_take_long() -> None:
+    hvd.barrier()
+    if rank == 0:
+        with accelerator.main_process_first():
+            outlast_them()
+    else:
+        with short_timeouts(), accelerator.main_process_first():
+            pass
+
+
+def each_rank_gets_a_gpu() -> None:
+    for gpus, wanted in ((2, rank), (1, 0)):
+        state = mock.Mock(device=torch.device("cuda"))
+        with mock.patch.multiple(torch.cuda, device_count=lambda n=gpus: n, set_device=mock.Mock()):
+            tell_ranks(state)
+        assert (state.device.index, state.distributed_type) == (wanted, "MULTI_GPU")
+
+
+def what_has_no_effect_is_named() -> None:
+    model, *_ = prepared()
+    with mock.patch.object(logging.getLogger("gossip_hvd"), "warning") as warning:
+        with LocalSGD(accelerator, model, 4) as local:
+            local.step()
+        GossipAccelerator(cpu=True, fsdp_plugin=object(), gradient_accumulation_steps=2)
+    said = str(warning.call_args_list)
+    assert ("'period': 4" in said, "fsdp_plugin" in said) == (rank == 0, rank == 0), said
+    assert warning.call_count == 2 * (rank == 0)
+
+
+def the_program_goes_on_after_end_training() -> None:
+    accelerator.end_training()
+    assert utils.gather_object([rank]) == [0, 1]
+
+
 def split_between_processes() -> None:
     with accelerator.split_between_processes(list(range(2 * size))) as mine:
         assert mine == [2 * rank, 2 * rank + 1], mine
@@ -190,6 +322,15 @@ USES = [
     memory_released,
     uneven_inputs,
     split_between_processes,
+    uneven_batches_are_joined,
+    free_functions_and_the_state,
+    decorators_trackers_and_the_logger,
+    random_samplers_with_different_seeds,
+    any_order_in_prepare,
+    the_main_process_may_take_long,
+    each_rank_gets_a_gpu,
+    what_has_no_effect_is_named,
+    the_program_goes_on_after_end_training,
 ]
 
 wrong = []

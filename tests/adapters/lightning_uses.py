@@ -9,10 +9,14 @@ import sys
 import tempfile
 import traceback
 import warnings
+from contextlib import ExitStack
 from typing import Any
+from unittest import mock
 
 import torch
-from torch.utils.data import DataLoader, TensorDataset
+from impatient import outlast_them, short_timeouts
+from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
+from torchmetrics import CatMetric, MeanMetric
 
 import gossip_hvd.torch as hvd
 
@@ -306,6 +310,83 @@ def exceptions_are_the_users() -> None:
     fitted()
 
 
+def torchmetrics_and_collectives() -> None:
+    class Measured(Model):
+        def __init__(self) -> None:
+            super().__init__()
+            self.mean, self.all = MeanMetric(), CatMetric()
+
+        def validation_step(self, batch, index):
+            self.mean(batch.float())
+            self.all.update(batch[: rank + 1])
+            self.log("mean", self.mean, batch_size=len(batch))
+
+    made, model = trainer(), Measured()
+    (found,) = made.validate(model, DataLoader(torch.arange(8), 4), verbose=False)
+    assert found["mean"] == 3.5
+    assert model.all.compute().tolist() == [0, 1, 3]
+    mine = torch.ones(1, requires_grad=True)
+    assert not model.all_gather(mine).requires_grad
+    (model.all_gather(mine, sync_grads=True) * (rank + 1)).sum().backward()
+    assert mine.grad == 1 + 2
+    assert made.strategy.reduce(torch.tensor(rank + 2), reduce_op="product") == 6
+
+
+def no_step_waits_for_all_ranks() -> None:
+    with mock.patch("torch.distributed.broadcast") as broadcast:
+        made, _ = fitted()
+        made._signal_connector._sigterm_notifier_fn(15, None)
+    assert made.received_sigterm
+    broadcast.assert_not_called()
+
+
+def samplers_with_different_seeds() -> None:
+    class Counting(Model):
+        def training_step(self, batch, index):
+            seen.extend(batch.tolist())
+            return self.net(data[batch][0]).sum()
+
+    for how in ({"shuffle": True}, {"sampler": SubsetRandomSampler(range(32))}):
+        seen: list[int] = []
+        with mock.patch.dict(os.environ, PL_GLOBAL_SEED=f"{rank}"):
+            fitted(Counting(0.001), DataLoader(torch.arange(32), 4, **how), max_epochs=1)
+        assert sorted(i for part in hvd.allgather_object(seen) for i in part) == list(range(32))
+
+
+def prepare_data_may_take_long() -> None:
+    where = os.path.join(folder, "downloaded")
+
+    class Downloading(Model):
+        def prepare_data(self):
+            outlast_them()
+            os.mkdir(where)
+
+        def setup(self, stage):
+            waiting.close()
+            assert os.path.exists(where)
+
+    made = trainer()
+    with ExitStack() as waiting:
+        if rank:
+            waiting.enter_context(short_timeouts())
+        made.validate(Downloading(), verbose=False)
+
+
+def each_rank_gets_a_gpu() -> None:
+    made = trainer()
+    assert (made.num_nodes, made.num_devices) == (1, size)
+    for gpus, asked, wanted in (
+        (4, [0], [0, 1]),
+        (1, [0], [0, 0]),
+        (4, [0, 1, 2, 3], [0, 1]),
+        (4, [3, 1], [3, 1]),
+        (4, [2], [2, 2]),
+    ):
+        with mock.patch("torch.cuda.device_count", return_value=gpus):
+            made.strategy.parallel_devices = [torch.device("cuda", i) for i in asked]
+        assert made.strategy.root_device == torch.device("cuda", wanted[rank])
+
+
 USES = [
     automatic_optimization,
     manual_optimization_of_two_networks,
@@ -325,6 +406,11 @@ USES = [
     inference_mode_off_and_limits,
     awc_and_methods,
     exceptions_are_the_users,
+    torchmetrics_and_collectives,
+    no_step_waits_for_all_ranks,
+    samplers_with_different_seeds,
+    prepare_data_may_take_long,
+    each_rank_gets_a_gpu,
 ]
 
 wrong = []

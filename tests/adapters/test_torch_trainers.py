@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from launch import launch, with_packages
+from nodes import train
 
 pytestmark = pytest.mark.slow
 
@@ -57,6 +58,34 @@ def test_hugging_faces_trainer(tmp_path: Path) -> None:
     done = launch(program, 2, f"{tmp_path}", limit=120, environ=environ)
     assert done.code == 0, done.text
     assert done.out.count("all passed") == 2
+
+
+LOSING = """
+import os, signal, torch
+from accelerate import utils
+import gossip_hvd.torch as hvd
+from gossip_hvd.torch.accelerate import GossipAccelerator
+
+accelerator = GossipAccelerator(cpu=True)
+model = torch.nn.Linear(3, 2)
+model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+for step in range(6):
+    if step == 2 and os.environ["GOSSIP_HVD_NODE"] == "0":
+        os.kill(os.getpid(), signal.SIGKILL)
+    optimizer.zero_grad()
+    accelerator.backward(model(torch.ones(1, 3)).sum())
+    optimizer.step()
+    assert utils.reduce(torch.ones(1), "mean").item() == 1
+    assert accelerator.num_processes == torch.distributed.get_world_size() == hvd.size()
+accelerator.wait_for_everyone()
+accelerator.on_main_process(print)("ranks", utils.gather_object([accelerator.process_index]))
+"""
+
+
+def test_accelerate_follows_a_job_that_loses_a_node() -> None:
+    if importlib.util.find_spec("accelerate") is None:
+        pytest.skip("accelerate is not installed")
+    assert train(["-c", LOSING], limit=120).out.splitlines() == ["ranks [0, 1]"]
 
 
 SYNCED = """

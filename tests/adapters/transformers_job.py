@@ -16,6 +16,7 @@ import tokenizers
 import torch
 import transformers
 from torch.nn.utils import parameters_to_vector
+from transformers.trainer_pt_utils import distributed_concat
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.errors import ConfigError
@@ -118,6 +119,14 @@ def the_example_learns() -> None:
     assert after(row, labels=row).loss < gpt2(0)(row, labels=row).loss
 
 
+def knows_that_it_is_distributed() -> None:
+    trainer = trainer_of("distributed")
+    assert trainer.args.parallel_mode.value == "distributed"
+    assert distributed_concat(torch.tensor([hvd.rank()])).tolist() == [0, 1]
+    trainer.train()
+    assert trainer.model_wrapped is trainer.model
+
+
 def refuses_by_name() -> None:
     with pytest.raises(ConfigError, match="auto_find_batch_size cannot be used"):
         trainer_of("refused", auto_find_batch_size=True)
@@ -132,5 +141,6 @@ if __name__ == "__main__":
     learns_and_resumes_as_one_process()
     evaluates_and_saves_the_merged_model()
     the_example_learns()
+    knows_that_it_is_distributed()
     refuses_by_name()
     print("all passed")
