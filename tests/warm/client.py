@@ -23,7 +23,10 @@ def twin() -> int:
 
 def ask_for_rank(line: socket.socket, address: str, arguments: list[str]) -> bool:
     """Hand over what a new process would inherit; returns whether the rank has started."""
-    order = os.memfd_create("order")
+    if hasattr(os, "memfd_create"):
+        order = os.memfd_create("order")
+    else:  # conda-forge's Python 3.10 is built for an older C library.
+        order = os.open(os.path.dirname(address), os.O_TMPFILE | os.O_RDWR)
     inherited = arguments, dict(os.environ), os.getcwd(), os.sched_getaffinity(0)
     os.pwrite(order, marshal.dumps(inherited), 0)
     to_mpich = [int(os.environ["PMI_FD"])] if "PMI_FD" in os.environ else []
