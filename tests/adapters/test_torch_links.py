@@ -59,7 +59,7 @@ def job(bed: Testbed, steps: int, **settings: str) -> Iterator[subprocess.Popen[
         + f"train({steps}, pause=0.05)"
     )
     names = {**SETTINGS, **settings}
-    for prefix in ("OMPI_MCA_oob_tcp", "PRTE_MCA_prte"):  # Open MPI 4.1 and 5
+    for prefix in ("OMPI_MCA_oob_tcp", "PRTE_MCA_oob_tcp"):  # Open MPI 4.1 and 5
         names |= {f"{prefix}_keepalive_{name}": f"{value}" for name, value in KEEPALIVE.items()}
     argv = [
         *(*bed.mpirun(1), "-wdir", str(ROOT)),
