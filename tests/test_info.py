@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -127,6 +128,9 @@ def test_ranks_that_fail_or_hang_are_reported_with_their_output(
     assert checks._launcher("mpirun", 2)[0].words == "not done after 1 s; it said:\nwaiting"
 
 
+@pytest.mark.skipif(
+    find_spec("mpi4py._mpiabi") is None, reason="this mpi4py is linked to its MPI, unlike the wheel"
+)
 def test_the_cause_of_a_failure_is_shown_and_not_the_launchers_notices(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
