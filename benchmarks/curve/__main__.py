@@ -1,6 +1,6 @@
-"""Measures the time of a step at several rates of the link, with default settings.
+"""Measures the time of a step at several bandwidths and round trips, with default settings.
 
-    python -m benchmarks.curve                      # three rates, three turns: five minutes
+    python -m benchmarks.curve                      # four links, three turns: eight minutes
     python -m benchmarks.curve --against ../before  # gossip_hvd of another checkout too
 
 In each turn every runner is measured once at every point. A step's time is the mean of the slowest
@@ -18,7 +18,7 @@ from dataclasses import astuple, replace
 from itertools import product
 from pathlib import Path
 
-from benchmarks.curve.points import RUNNERS, Point
+from benchmarks.curve.points import OURS, RUNNERS, Point, tcp
 from benchmarks.curve.report import BEFORE, Curve, Row
 from benchmarks.race.__main__ import RESULTS, about
 from benchmarks.race.contenders import Contender
@@ -28,6 +28,7 @@ from benchmarks.testbed import Testbed, TestbedError, exit_on_sigterm
 FIGURES = {
     "cpu": "Processor time of a rank in a step, ms",
     "optimizer": "In optimizer.step(), ms",
+    "worst": "The longest step, the first ones included, ms (× the limit of a step)",
     "step": "A step, ms ± half the range of the turns (× its limit)",
 }
 
@@ -36,55 +37,85 @@ def main() -> None:
     """Measure, print the tables, and save them if that is asked for."""
     asked = _parser().parse_args()
     sizes = [round(1e6 * megabytes) for megabytes in asked.megabytes]
-    points = [Point(*one) for one in product(asked.rates, asked.compute, sizes, asked.layers)]
+    jobs = product(asked.rates, asked.compute, sizes, asked.layers)
+    points = [Point(megabits, *job, round_trip) for (megabits, round_trip), *job in jobs]
     rows: list[Row] = []
-    with Testbed(asked.hosts) as bed:
-        for turn in range(asked.turns):
-            print(f"turn {turn + 1} of {asked.turns}", flush=True)
-            rows += _turn(bed, asked, points)
+    for turn in range(asked.turns):
+        print(f"turn {turn + 1} of {asked.turns}", flush=True)
+        rows += _turn(asked, points)
     curve = Curve(rows)
     for figure, heading in FIGURES.items():
         print("", heading, *curve.table(figure), sep="\n")
     if asked.save:
         saved = json.dumps({"about": about("curve"), "rows": rows})
         (RESULTS / f"{asked.save}.json").write_text(saved.replace("}, ", "},\n") + "\n")
-    if asked.save and 2 < len(points) == len(asked.rates):
+    one_kind = len({p.megabits for p in points}) == 1 or not any(p.round_trip for p in points)
+    if asked.save and one_kind and 2 < len(points) == len(asked.rates):
         job = f"{asked.megabytes[0]:g} MB of weights, {asked.compute[0]:g} s of computation"
+        job += f", {points[0].megabits} Mbit/s" if points[-1].round_trip else ""
         curve.draw(f"{asked.hosts} hosts, {job}", RESULTS / f"{asked.save}.png")
 
 
-def _turn(bed: Testbed, asked: argparse.Namespace, points: list[Point]) -> Iterator[Row]:
-    """One launch of each library."""
-    jobs = dict.fromkeys(replace(point, megabits=0) for point in points)
-    yield from _measured(bed, asked, [(job, "alone") for job in jobs])
-    for library in dict.fromkeys(RUNNERS[name].library for name in asked.runners):
-        runs = [(p, n) for p, n in product(points, asked.runners) if RUNNERS[n].library == library]
-        yield from _measured(bed, asked, runs)
-        if library == "gossip" and asked.against:
-            for row in _measured(bed, asked, runs, "--checkout", f"{asked.against.resolve()}"):
-                yield {**row, "runner": row["runner"] + BEFORE}
+def _turn(asked: argparse.Namespace, points: list[Point]) -> Iterator[Row]:
+    """One launch of each library for each round trip."""
+    jobs = dict.fromkeys(replace(point, megabits=0, round_trip=0.0) for point in points)
+    yield from _measured(asked, [(job, "alone") for job in jobs])
+    for round_trip in dict.fromkeys(point.round_trip for point in points):
+        bounds = [tcp(RUNNERS[name].bits) for name in asked.runners if round_trip]
+        names = list(dict.fromkeys([*bounds, *asked.runners]))
+        every = list(product((p for p in points if p.round_trip == round_trip), names))
+        for library in dict.fromkeys(RUNNERS[name].library for name in names):
+            runs = [(point, name) for point, name in every if RUNNERS[name].library == library]
+            yield from _measured(asked, runs)
+            if library in OURS and asked.against:
+                for row in _measured(asked, runs, "--checkout", f"{asked.against.resolve()}"):
+                    yield {**row, "runner": row["runner"] + BEFORE}
 
 
 def _measured(
-    bed: Testbed, asked: argparse.Namespace, runs: list[tuple[Point, str]], *more: str
+    asked: argparse.Namespace, runs: list[tuple[Point, str]], *more: str
 ) -> Iterator[Row]:
-    """The figures of the slowest rank, for runs of one library."""
-    library = RUNNERS[runs[0][1]].library
-    plain = json.dumps([point.run(RUNNERS[name], asked.seconds) for point, name in runs])
-    contender = Contender(library, library, "curve", ("--library", library, "--runs", plain, *more))
-    limit = len(runs) * (120.0 + 10 * asked.seconds)
-    ranks = launch(bed, Bench(asked.hosts, asked.ranks_per_host), contender, timeout=limit)
+    """The figures of the slowest rank, for runs of one library with one round trip."""
+    library, round_trip = RUNNERS[runs[0][1]].library, runs[0][0].round_trip
+    plain = [point.run(RUNNERS[name], asked.seconds, asked.steps) for point, name in runs]
+    arguments = ["--library", library, "--runs", json.dumps(plain), *more]
+    if asked.begin_with and round_trip:
+        arguments += ["--begin-with", json.dumps(asked.begin_with)]
+    contender = Contender(library, library, "curve", (*arguments,), survives=library == "elastic")
+    limit = len(runs) * (120.0 + 10 * asked.seconds + 10 * asked.steps)
+    first = asked.begin_with[1] if asked.begin_with else round_trip
+    distant = {"round_trip": first, "loss": asked.loss} if round_trip else {}
+    with Testbed(asked.hosts, congestion=asked.congestion, **distant) as bed:
+        for host in bed.hosts if asked.one_far and round_trip else ():
+            bed.latency(host, round_trip * (host == bed.hosts[-1]))
+        ranks = launch(bed, Bench(asked.hosts, asked.ranks_per_host), contender, timeout=limit)
     for (point, name), *found in zip(runs, *(rank["results"] for rank in ranks), strict=True):
         slowest = max(found, key=lambda figures: figures["step"])
         rounded = {figure: round(seconds, 6) for figure, seconds in slowest.items()}
         yield {"point": astuple(point), "runner": name, **rounded}
 
 
+def _link(text: str) -> tuple[int, float]:
+    megabits, _, round_trip = text.partition("@")
+    return int(megabits), float(round_trip or 0)
+
+
 def _parser() -> argparse.ArgumentParser:
     made = argparse.ArgumentParser(prog="python -m benchmarks.curve", description=__doc__)
     made.formatter_class = argparse.RawDescriptionHelpFormatter
     add = made.add_argument
-    add("--rates", type=int, nargs="+", default=[0, 1000, 200], help="Mbit/s; 0 for no limit")
+    add(
+        "--rates",
+        type=_link,
+        nargs="+",
+        default=[*map(_link, ("0", "1000", "200", "1000@40"))],
+        metavar="MBIT[@MS]",
+        help="Mbit/s, 0 for no limit, and milliseconds of a round trip",
+    )
+    add("--loss", type=float, default=0.0, help="part of the packets, on links with a round trip")
+    add("--congestion", help="TCP's congestion control, such as cubic; by default the system's")
+    add("--one-far", action="store_true", help="only the last host has the round trip")
+    add("--begin-with", type=_link, metavar="MBIT[@MS]", help="the link until the clock starts")
     add("--compute", type=float, nargs="+", default=[0.2], help="seconds of sleep in a step")
     add("--megabytes", type=float, nargs="+", default=[34.0], help="of the model in float32")
     add("--layers", type=int, nargs="+", default=[8], help="tensors of the model")
@@ -93,7 +124,8 @@ def _parser() -> argparse.ArgumentParser:
     add("--hosts", type=int, default=2)
     add("--ranks-per-host", type=int, default=1)
     add("--turns", type=int, default=3)
-    add("--seconds", type=float, default=2.0, help="of each measurement; two steps at least")
+    add("--seconds", type=float, default=2.0, help="of each measurement")
+    add("--steps", type=int, default=2, help="of each measurement, at least")
     add("--against", type=Path, metavar="CHECKOUT", help="another version of gossip_hvd")
     add("--save", metavar="STEM", help="file name under benchmarks/results")
     return made

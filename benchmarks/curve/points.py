@@ -1,4 +1,4 @@
-"""What is measured: who trains, at which rate, with how much computation, on which model."""
+"""What is measured: who trains, on which link, with how much computation, on which model."""
 
 from __future__ import annotations
 
@@ -7,6 +7,12 @@ from typing import Any
 
 PAYLOAD = 1448 / 1514
 """The part of a full Ethernet frame that is TCP's data."""
+
+OURS = ("gossip", "elastic")
+"""The libraries that are gossip_hvd: over MPI, and as a fault-tolerant job over sockets."""
+
+STEADY = 4
+"""Steps that are not counted on a link with latency, where TCP's slow start takes long."""
 
 
 @dataclass(frozen=True)
@@ -18,17 +24,19 @@ class Runner:
         library: see ``benchmarks.race.programs.curve``.
         options: of its optimizer.
         bits: of each value on the wire.
+        operation: what is timed in place of a step: ``"broadcast"`` or ``"average"`` of the model.
     """
 
     title: str
     library: str = "gossip"
     options: dict[str, Any] = field(default_factory=dict)
     bits: float = 32
+    operation: str | None = None
 
     @property
     def waits(self) -> bool:
         """Whether it exchanges after the computation, not during it."""
-        return self.library == "gossip" and self.options.get("timing", "atc") == "atc"
+        return self.library in OURS and self.options.get("timing", "atc") == "atc"
 
 
 def _narrow(timing: str, bits: int) -> Runner:
@@ -46,7 +54,27 @@ RUNNERS = {
     "awc-one-peer": Runner("… one peer", options={"timing": "awc", "method": "gossip"}),
     "awc-16": Runner("… 16 bits", options={"timing": "awc", "wire_dtype": "bfloat16"}, bits=16),
     **{f"{when}-{bits}": _narrow(when, bits) for when in ("atc", "awc") for bits in (8, 6, 4)},
+    "accurate": Runner("gossip_hvd, quantized all-reduce", options={"recipe": "accurate"}, bits=7),
+    "elastic-atc": Runner("gossip_hvd, fault-tolerant, ATC", "elastic"),
+    "elastic-awc": Runner("gossip_hvd, fault-tolerant, AWC", "elastic", {"timing": "awc"}),
+    **{
+        f"{prefix}{operation}": Runner(f"{title}, {operation}", library, operation=operation)
+        for prefix, title, library in (
+            ("", "gossip_hvd", "gossip"),
+            ("elastic-", "gossip_hvd, fault-tolerant", "elastic"),
+            ("horovod-", "Horovod", "horovod"),
+        )
+        for operation in ("broadcast", "average")
+    },
 }
+
+
+def tcp(bits: float) -> str:
+    """The name of the runner that only exchanges a model of so many bits over plain sockets."""
+    return f"tcp-{int(bits)}"
+
+
+RUNNERS |= {tcp(r.bits): Runner("bare TCP", "tcp", bits=r.bits) for r in RUNNERS.values() if r.bits}
 
 
 @dataclass(frozen=True)
@@ -58,21 +86,28 @@ class Point:
         compute: seconds of sleep in a step.
         nbytes: of the model.
         layers: its tensors.
+        round_trip: milliseconds between two hosts.
     """
 
     megabits: int
     compute: float
     nbytes: int
     layers: int
+    round_trip: float = 0.0
 
     def wire(self, bits: float) -> float:
         """Seconds in which the link carries the model once."""
         return self.nbytes / 4 * bits / PAYLOAD / (self.megabits * 1e6) if self.megabits else 0.0
 
-    def run(self, runner: Runner, seconds: float) -> dict[str, Any]:
-        """What the ranks need to know, to measure for about so many seconds."""
+    def run(self, runner: Runner, seconds: float, least: int) -> dict[str, Any]:
+        """What the ranks need to know, to measure for about so many seconds and ``least`` steps."""
         step = max(self.compute + self.nbytes / 5e8, self.wire(runner.bits), 0.01)
-        steps = max(2, round(seconds / step))
+        steps = max(least, round(seconds / step))
         # The first round of a narrow wire travels in full.
         warm_up = 3 if step < 0.5 or runner.bits < 16 else 1
-        return {**asdict(self), "options": runner.options, "steps": steps, "warm_up": warm_up}
+        warm_up = STEADY if self.round_trip else warm_up
+        if runner.operation:
+            steps, warm_up = 3, 1
+        elif runner.library == "tcp":
+            steps = min(steps, 7)
+        return {**asdict(self), **asdict(runner), "steps": steps, "warm_up": warm_up}

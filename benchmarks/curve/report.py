@@ -8,13 +8,16 @@ from pathlib import Path
 from statistics import mean
 from typing import Any
 
-from benchmarks.curve.points import RUNNERS, Point
+from benchmarks.curve.points import RUNNERS, Point, tcp
 
 Row = dict[str, Any]
 """One turn of one runner at one point."""
 
 BEFORE = " before"
 """Ends the name of a runner of another checkout."""
+
+BOUNDS = ("alone", "tcp")
+"""The libraries from which limits are computed."""
 
 UNLIMITED = 25_000
 """Where a link without a limit is drawn, in Mbit/s."""
@@ -43,22 +46,31 @@ class Curve:
         return mean(row[figure] for row in self.turns[point][name])
 
     def limit(self, point: Point, name: str) -> float:
-        """Seconds of a step: the longer of computation and wire, or their sum under ATC."""
+        """Seconds of a step: the longer of computation and wire, or their sum under ATC.
+
+        On a link with latency the wire's time is that of bare TCP, as it was measured.
+        """
         runner = RUNNERS[name.removesuffix(BEFORE)]
         alone, exchange, mixing = (
             self.mean(point, "alone", figure) for figure in ("step", "exchange", "mixing")
         )
         work = exchange * runner.bits / 32 + mixing if runner.bits else 0.0
         wire = max(point.wire(runner.bits), work)
+        if tcp(runner.bits) in self.turns[point]:
+            wire = self.mean(point, tcp(runner.bits))
+        if runner.operation:
+            return wire
         return alone + wire if runner.waits or not point.compute else max(alone, wire)
 
     def table(self, figure: str = "step") -> Iterator[str]:
         """Lines of Markdown: milliseconds ± half the range of the turns (× the limit)."""
         names = list(dict.fromkeys(name for found in self.turns.values() for name in found))
-        yield f"| Mbit/s | compute, s | MB / tensors | {' | '.join(names)} |"
-        yield "|--:" * (3 + len(names)) + "|"
-        for point in sorted(self.turns, key=lambda p: (p.compute, -(p.megabits or UNLIMITED))):
-            job = f"{point.compute:g} | {point.nbytes / 1e6:g} / {point.layers}"
+        yield f"| Mbit/s | round trip, ms | compute, s | MB / tensors | {' | '.join(names)} |"
+        yield "|--:" * (4 + len(names)) + "|"
+        order = sorted(self.turns, key=lambda p: (-(p.megabits or UNLIMITED), p.round_trip))
+        for point in sorted(order, key=lambda point: point.compute):
+            size = f"{point.nbytes / 1e6:g} / {point.layers}"
+            job = f"{point.round_trip:g} | {point.compute:g} | {size}"
             cells = " | ".join(self._cell(point, name, figure) for name in names)
             yield f"| {point.megabits or 'no limit'} | {job} | {cells} |"
 
@@ -70,30 +82,35 @@ class Curve:
         text = f"{mean(times):.{digits}f}"
         if len(times) > 1:
             text += f" ±{(max(times) - min(times)) / 2:.{digits}f}"
-        if figure == "step" and name != "alone":
-            text += f" ({self.mean(point, name) / self.limit(point, name):.2f})"
+        if figure in ("step", "worst") and RUNNERS[name.removesuffix(BEFORE)].library not in BOUNDS:
+            text += f" ({self.mean(point, name, figure) / self.limit(point, name):.2f})"
         return text
 
     def draw(self, title: str, path: Path) -> None:
-        """Draw the step against the rate; all points must have the same job."""
+        """Draw the step against the round trip, or else the rate; all must have the same job."""
         from matplotlib.figure import Figure
 
         figure = Figure((8, 4.4), layout="constrained")
         axes = figure.add_subplot(xscale="log", yscale="log", title=title)
         points = sorted(self.turns, key=lambda point: point.megabits or UNLIMITED)
-        rates = [point.megabits or UNLIMITED for point in points]
+        rates: list[float] = [point.megabits or UNLIMITED for point in points]
+        labels = [f"{p.megabits:,}" if p.megabits else "no limit" for p in points]
+        meaning = "link of each host, Mbit/s"
+        if distant := sorted((p for p in points if p.round_trip), key=lambda p: p.round_trip):
+            points, rates = distant, [point.round_trip for point in distant]
+            labels, meaning = [f"{ms:g}" for ms in rates], "round trip, ms"
         for name, colour in COLOURS.items():
             if all(name in self.turns[point] for point in points):
                 steps = [self.mean(point, name) for point in points]
                 axes.plot(rates, steps, "o-", color=colour, label=RUNNERS[name].title, markersize=4)
         limits = [self.limit(point, "awc") for point in points]
-        axes.plot(rates, limits, "k:", label="the limit in float32")
-        axes.set_xticks(rates, [f"{p.megabits:,}" if p.megabits else "no limit" for p in points])
+        axes.plot(rates, limits, "k:", label="lower bound in float32")
+        axes.set_xticks(rates, labels)
         low, high = axes.get_ylim()
         ticks = [t for t in (0.02, 0.05, 0.1, 0.2, 0.3, 0.5, 1, 2, 5, 10, 20) if low <= t <= high]
         axes.set_yticks(ticks, [f"{tick:g}" for tick in ticks])
         axes.minorticks_off()
-        axes.set(xlabel="link of each host, Mbit/s", ylabel="seconds a step")
+        axes.set(xlabel=meaning, ylabel="seconds a step")
         axes.grid(alpha=0.25)
         axes.legend(frameon=False)
         figure.savefig(path, dpi=120)

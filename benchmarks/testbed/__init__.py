@@ -5,7 +5,8 @@
 
 A host is a network namespace. Its link to a common bridge has a limited rate. A replacement of ssh
 lets `mpirun -H` and `horovodrun -H` start ranks on all hosts. This needs root, iproute2, and a
-kernel with network namespaces, veth, bridge and tbf; `refusal` returns what is missing.
+kernel with network namespaces, veth, bridge and tbf; `refusal` returns what is missing. Latency and
+packet loss also need a C compiler and /dev/net/tun (see cable.c).
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
@@ -31,6 +33,9 @@ QUEUE, BURST = 10_000_000, 256_000
 
 NAME, NETWORK = "gh", 1
 """The default prefix of the hosts' names, and the default third number of their addresses."""
+
+CABLES = Path("/run/gossip-testbed")
+"""Has a file for each host with latency, from which its cable reads delay and loss."""
 
 FIRST_ADDRESS = 10
 MAX_HOSTS = 200
@@ -74,6 +79,9 @@ class Testbed:
         rate: the rate of every link, such as ``"200mbit"``; None for no limit.
         name: prefix of the hosts' names; at most 8 letters.
         network: third number of the addresses 10.77.network.x.
+        round_trip: milliseconds between any two hosts; None for the kernel's microseconds.
+        loss: the part of the packets of each host that are lost; needs a ``round_trip``.
+        congestion: TCP's congestion control, such as ``"cubic"``; None for the system's.
     """
 
     __test__ = False
@@ -85,7 +93,13 @@ class Testbed:
         *,
         name: str = NAME,
         network: int = NETWORK,
+        round_trip: float | None = None,
+        loss: float = 0.0,
+        congestion: str | None = None,
     ) -> None:
+        if not 0 <= loss < 1 or (round_trip or 0) < 0 or (loss and round_trip is None):
+            raise TestbedError("expected a round trip of 0 ms or more, and a loss from 0 to 1.")
+        self._round_trip, self._loss, self._congestion = round_trip, loss, congestion
         if not re.fullmatch(r"[a-z]{1,8}", name) or name == "g":
             raise TestbedError(f"name={name!r}: expected 1 to 8 lower-case letters, and not 'g'.")
         if hosts is not None and not 1 <= hosts <= MAX_HOSTS:
@@ -125,6 +139,7 @@ class Testbed:
             if space in _spaces():
                 _ip("netns", "del", space)
             shutil.rmtree(Path("/etc/netns") / space, ignore_errors=True)
+            (CABLES / space).unlink(missing_ok=True)  # This ends its cable.
 
     def __enter__(self) -> Testbed:
         return self.up()
@@ -250,6 +265,15 @@ class Testbed:
         _shape(host, LINK, rate)
         _shape(self._switch, self._port(host), rate)
 
+    def latency(self, host: str, milliseconds: float) -> None:
+        """Set how much a host's link adds to every round trip; that of two hosts is their sum."""
+        settings = CABLES / self._require(host)
+        if not settings.exists():
+            raise TestbedError(
+                f"{host} has no latency to change: make the hosts with a round trip."
+            )
+        _set_cable(settings, milliseconds, float(settings.read_text().split()[1]))
+
     # Implementation --------------------------------------------------------------------------
 
     @property
@@ -275,10 +299,13 @@ class Testbed:
     def _add(self, host: str) -> None:
         switch, port = self._switch, self._port(host)
         _ip("netns", "add", host)
-        _ip(
-            *("link", "add", LINK, "netns", host, "type", "veth"),
-            *("peer", "name", port, "netns", switch),
-        )
+        if self._round_trip is None:
+            _ip(
+                *("link", "add", LINK, "netns", host, "type", "veth"),
+                *("peer", "name", port, "netns", switch),
+            )
+        else:
+            self._lay_cable(host, self._round_trip / 2)
         _ip("-n", host, "addr", "add", f"{self.address(host)}/24", "dev", LINK)
         for space, link in ((host, "lo"), (host, LINK), (switch, port)):
             _ip("-n", space, "link", "set", link, "up")
@@ -286,6 +313,29 @@ class Testbed:
         if self._rate:
             _shape(host, LINK, self._rate)
             _shape(switch, port, self._rate)
+        if self._congestion:
+            _ip(
+                "-n", host, "route", "change", self.subnet, "dev", LINK, "congctl", self._congestion
+            )
+
+    def _lay_cable(self, host: str, milliseconds: float) -> None:
+        switch, port = self._switch, self._port(host)
+        CABLES.mkdir(exist_ok=True)
+        _set_cable(CABLES / host, milliseconds, self._loss)
+        with tempfile.TemporaryDirectory() as folder:
+            program, source = f"{folder}/cable", Path(__file__).with_name("cable.c")
+            _said("cc", "-O2", "-fno-strict-aliasing", "-o", program, f"{source}")
+            _ip("netns", "exec", switch, program, LINK, port, f"{CABLES / host}")
+        _ip("-n", switch, "link", "set", LINK, "netns", host)
+        for space, link in ((host, LINK), (switch, port)):
+            _ip("-n", space, "link", "set", link, "txqueuelen", "20000")
+
+
+def _set_cable(settings: Path, milliseconds: float, loss: float) -> None:
+    """Each direction has half of the delay; the cable never reads half a file."""
+    written = settings.with_suffix(".new")
+    written.write_text(f"{milliseconds / 2e3} {loss}\n")
+    written.replace(settings)
 
 
 def _shape(space: str, link: str, rate: str | None) -> None:
@@ -315,7 +365,7 @@ def _said(*words: str) -> str:
     try:
         return subprocess.run(words, capture_output=True, text=True, check=True).stdout
     except FileNotFoundError:
-        raise TestbedError(f"{words[0]!r} is missing: install iproute2.") from None
+        raise TestbedError(f"{words[0]!r} is missing: install iproute2 and gcc.") from None
     except subprocess.CalledProcessError as error:
         raise TestbedError(f"`{shlex.join(words)}` failed: {error.stderr.strip()}") from None
 

@@ -18,6 +18,9 @@ def parser() -> argparse.ArgumentParser:
     up = commands.add_parser("up", help="make N hosts, and remove earlier ones")
     up.add_argument("hosts", type=int, metavar="N")
     up.add_argument("--rate", help="rate of every link in each direction, such as 200mbit")
+    up.add_argument("--round-trip", type=float, metavar="MS", help="between any two hosts")
+    up.add_argument("--loss", type=float, default=0.0, help="part of the packets, such as 0.001")
+    up.add_argument("--congestion", help="TCP's congestion control, such as cubic")
     commands.add_parser("down", help="end all processes on the hosts, and remove the hosts")
     commands.add_parser("status", help="list the hosts")
     run = commands.add_parser(
@@ -30,6 +33,9 @@ def parser() -> argparse.ArgumentParser:
     rate = commands.add_parser("rate", help="set the rate of one host's link")
     rate.add_argument("host")
     rate.add_argument("rate")
+    latency = commands.add_parser("latency", help="set what one host's link adds to a round trip")
+    latency.add_argument("host")
+    latency.add_argument("milliseconds", type=float)
     return made
 
 
@@ -38,9 +44,8 @@ def main() -> int:
     asked = parser().parse_args()
     if reason := refusal():
         raise TestbedError(reason)
-    hosts = asked.hosts if asked.command == "up" else None
-    rate = asked.rate if asked.command == "up" else None
-    bed = Testbed(hosts, rate, name=asked.name, network=asked.network)
+    new = ("hosts", "rate", "round_trip", "loss", "congestion") if asked.command == "up" else ()
+    bed = Testbed(**{name: getattr(asked, name) for name in ("name", "network", *new)})
     match asked.command:
         case "up":
             bed.up()
@@ -53,12 +58,12 @@ def main() -> int:
         case "run":
             command = bed.command(asked.argv, asked.on)
             os.execvpe(command[0], command, {**os.environ, **bed.environment()})
-        case "cut":
-            bed.cut(asked.host)
-        case "mend":
-            bed.mend(asked.host)
+        case "cut" | "mend":
+            getattr(bed, asked.command)(asked.host)
         case "rate":
             bed.rate(asked.host, asked.rate)
+        case "latency":
+            bed.latency(asked.host, asked.milliseconds)
     return 0
 
 

@@ -1,4 +1,4 @@
-"""Measures many points of the curve in one launch of one library; rank 0 sets the links' rate."""
+"""Measures many points of the curve in one launch of one library; rank 0 sets the links."""
 
 import argparse
 import gc
@@ -12,12 +12,16 @@ import numpy as np
 import torch
 
 from benchmarks.race.model import Rank, SleepingModel
+from benchmarks.race.streams import Streams
 from benchmarks.testbed import Testbed
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--library", choices=["alone", "gossip", "horovod", "ddp"])
+    parser.add_argument(
+        "--library", choices=["alone", "tcp", "gossip", "elastic", "horovod", "ddp"]
+    )
     parser.add_argument("--runs", type=json.loads, help="see benchmarks.curve.points.Point.run")
+    parser.add_argument("--begin-with", type=json.loads, help="Mbit/s and ms of the first steps")
     parser.add_argument("--checkout", help="take gossip_hvd from this folder")
 
 
@@ -26,10 +30,12 @@ library = me.arguments.library
 torch.set_num_threads(1)
 if me.arguments.checkout:
     sys.path.insert(0, me.arguments.checkout)
-if library == "gossip":
+ours = library in ("gossip", "elastic")
+if ours:
     import gossip_hvd.torch as hvd
 
     hvd.init()
+    me.rank, me.size = hvd.rank(), hvd.size()  # MPI counts only one host if that is a job.
 
 # Only now, since gossip_hvd makes its settings before MPI starts.
 from mpi4py import MPI  # noqa: E402
@@ -43,14 +49,22 @@ elif library == "ddp":
     torch.distributed.init_process_group("gloo", rank=me.rank, world_size=me.size)
 
 
-def set_rate(megabits: int) -> None:
-    """Change all links; 0 for no limit."""
-    world.Barrier()
-    if not me.rank:
-        bed = Testbed()
-        for host in bed.hosts:
-            bed.rate(host, f"{megabits}mbit" if megabits else None)
-    world.Barrier()
+barrier = hvd.barrier if library == "elastic" else world.Barrier
+
+
+def change_links(megabits: int, round_trip: float | None = None) -> None:
+    """Change all links on rank 0; 0 for no limit."""
+    bed = Testbed()
+    for host in () if me.rank else bed.hosts:
+        bed.rate(host, f"{megabits}mbit" if megabits else None)
+        if round_trip is not None:
+            bed.latency(host, round_trip / 2)
+
+
+def set_links(megabits: int, round_trip: float | None = None) -> None:
+    barrier()
+    change_links(megabits, round_trip)
+    barrier()
 
 
 def wrapped(model: torch.nn.Module, options: dict[str, Any]) -> tuple[Any, Any]:
@@ -65,23 +79,53 @@ def wrapped(model: torch.nn.Module, options: dict[str, Any]) -> tuple[Any, Any]:
     return model, hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
 
 
-def measured(run: dict[str, Any]) -> dict[str, float]:
-    """Mean seconds of a step, of its call of the optimizer, and of the processor."""
-    set_rate(run["megabits"])
-    model = SleepingModel(run["nbytes"], run["compute"], run["layers"])
-    model, optimizer = wrapped(model, run["options"])
-    x, stepping = torch.zeros(1), []
-    for step in range(-run["warm_up"], run["steps"]):
-        if not step:
-            begin, used = time.monotonic(), time.process_time()
-        model(x).backward()
-        stepping.append(seconds_of(optimizer.step))
+def one_step(run: dict[str, Any]) -> tuple[Callable[[], float], Callable[[], object]]:
+    """What takes a step and returns the seconds that count for the optimizer; what ends a run."""
+    if library == "tcp":
+        streams = Streams(world, me.arguments.ranks_per_host, run)
+        return streams.exchange, streams.close
+    plain = SleepingModel(run["nbytes"], run["compute"], run["layers"])
+    model, optimizer = wrapped(plain, run["options"])
+
+    def train() -> float:
+        model(torch.zeros(1)).backward()
+        seconds = seconds_of(optimizer.step)
         optimizer.zero_grad()
-    sums = time.monotonic() - begin, sum(stepping[run["warm_up"] :]), time.process_time() - used
-    if library == "gossip":
-        set_rate(0)
-        optimizer.gossip.drain()
-    return {n: s / run["steps"] for n, s in zip(("step", "optimizer", "cpu"), sums, strict=True)}
+        return seconds
+
+    def broadcast() -> float:
+        hvd.broadcast_parameters(model.state_dict(), root_rank=0)
+        return seconds_of(barrier)  # The root is done before its data have arrived.
+
+    def average() -> float:
+        if ours:
+            hvd.average_parameters(model)
+        else:
+            hvd.grouped_allreduce_([parameter.data for parameter in model.parameters()])
+        return seconds_of(barrier)
+
+    step = {None: train, "broadcast": broadcast, "average": average}[run["operation"]]
+    return step, optimizer.gossip.drain if ours else lambda: None
+
+
+def measured(run: dict[str, Any]) -> dict[str, float]:
+    """Mean seconds of a step, of its call of the optimizer and of the processor; the longest."""
+    first = me.arguments.begin_with
+    set_links(*first or [run["megabits"]])
+    step, finish = one_step(run)
+    times = []
+    for number in range(-run["warm_up"], run["steps"]):
+        if not number:
+            if first:
+                change_links(run["megabits"], run["round_trip"])
+            used = time.process_time()
+        begin, part = time.monotonic(), step()
+        times.append((part if library == "tcp" else time.monotonic() - begin, part))
+    cpu = (time.process_time() - used) / run["steps"]
+    set_links(0)
+    finish()
+    whole, optimizer = np.mean(times[run["warm_up"] :], axis=0).tolist()
+    return {"step": whole, "optimizer": optimizer, "cpu": cpu, "worst": max(times)[0]}
 
 
 def seconds_of(call: Callable[[], object]) -> float:
@@ -99,7 +143,7 @@ def least_work(nbytes: int) -> dict[str, float]:
         "exchange": lambda: world.Sendrecv(mine, to, 0, theirs, source),
         "mixing": lambda: np.add(mine, theirs, out=mine),
     }
-    set_rate(0)
+    set_links(0)
     times = np.median([[seconds_of(call) for call in calls.values()] for _ in range(15)], axis=0)
     return dict(zip(calls, times.tolist(), strict=True))
 
@@ -111,5 +155,5 @@ for one in me.arguments.runs:
 me.save({"results": results})
 if library == "ddp":
     torch.distributed.destroy_process_group()
-elif library != "alone":
+elif library not in ("alone", "tcp"):
     hvd.shutdown()
