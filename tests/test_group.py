@@ -126,8 +126,20 @@ def test_broadcast(me: Rank) -> None:
         for length in LENGTHS:
             for root in range(me.size):
                 found = values(me.rank, length, "uint8")
-                group.broadcast(found, root)
+                group.broadcast([found], root)
                 assert np.array_equal(found, values(root, length, "uint8"))
+
+
+@on_ranks(JOBS, bare=True)
+def test_a_broadcast_of_many_arrays_shows_its_progress(me: Rank) -> None:
+    lengths = (*LENGTHS, 3_000_001)
+    for group, hosts in zip(groups(me), HOSTS[me.size], strict=True):
+        found, root = [values(me.rank, length, "uint8") for length in lengths], me.size // 2
+        group.broadcast(found, root)
+        for array, length in zip(found, lengths, strict=True):
+            assert np.array_equal(array, values(root, length, "uint8"))
+        if len(set(hosts)) == me.size > 1:
+            assert group.moved > 40
 
 
 @on_ranks(JOBS, bare=True)
@@ -198,7 +210,7 @@ def check_all_operations(me: Rank, group: Group) -> None:
         group.allreduce(mine, "sum")
         assert np.array_equal(mine, expected)
     data = values(me.rank, 3001, "uint8")
-    group.broadcast(data, me.size - 1)
+    group.broadcast([data], me.size - 1)
     assert np.array_equal(data, values(me.size - 1, 3001, "uint8"))
 
 

@@ -52,6 +52,10 @@ class Executor:
         self.sets: dict[int, tuple[int, ...]] = {0: tuple(range(world.size))}
         self._groups: dict[int, Group] = {0: Group(*world.whole())}
 
+    def moved(self) -> int:
+        """A number that changes while a long operation makes progress."""
+        return sum(group.moved for group in list(self._groups.values()))
+
     def free(self) -> None:
         """Free all communicators; collective."""
         for number in sorted(self._groups):
@@ -192,7 +196,7 @@ class Executor:
         for source, target in zip(inputs, outputs, strict=True):
             if group.rank == root and source is not target:
                 np.copyto(target, source)
-            group.broadcast(target.view(np.uint8), root)
+        group.broadcast([target.view(np.uint8) for target in outputs], root)
         return outputs
 
     def _only_agree(self, response: Response, asked: Asked | None) -> list[Array]:

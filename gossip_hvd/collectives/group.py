@@ -9,6 +9,9 @@ Large arrays go around a ring of hosts in n chunks. Each chunk is reduced inside
 before it leaves, so that links seldom wait for memory. Small arrays are reduced in one step over
 all ranks. MPI does the additions if it knows the dtype; otherwise ``arithmetic`` does.
 
+A large broadcast flows through a chain of hosts in small messages, which need no handshake: it
+takes the time of its bytes and one trip along the chain, however many arrays it has.
+
 Calls block, release the interpreter lock, and must come from one thread. Hosts are physical:
 virtual nodes of one machine are one host.
 """
@@ -25,6 +28,7 @@ import numpy as np
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.collectives.arithmetic import combine
+from gossip_hvd.transport import EAGER
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -38,6 +42,12 @@ LARGE = 1 << 18
 LARGEST = 1 << 30
 """Bytes that one call of MPI takes at once: it counts in 31 bits."""
 
+BATCH = 1 << 26
+"""Bytes that are reduced or broadcast between hosts at once; the end of each counts as progress."""
+
+CONFIRMED = 16
+"""One of so many messages of a chain is complete only when it has arrived, which shows progress."""
+
 
 class Group:
     """The ranks of one process set.
@@ -50,11 +60,13 @@ class Group:
     Attributes:
         rank: this rank's position among them.
         size: how many they are.
+        moved: a number that grows while a long operation makes progress.
     """
 
     def __init__(self, mpi: Any, comm: MPI.Intracomm, hosts: Sequence[str]) -> None:
         self._mpi, self._comm, self._hosts = mpi, comm, tuple(hosts)
         self.rank, self.size = comm.Get_rank(), comm.Get_size()
+        self.moved = 0
         names = list(dict.fromkeys(hosts))
         self._host_count = len(names)
         self._host_of = [names.index(name) for name in hosts]
@@ -107,7 +119,10 @@ class Group:
         if not self._mpi_reduces(values, op):
             # In one call a rank receives its share from every rank of its host.
             step = max(1, step * self._share_count // (max(self._local_rank_of) + 1))
+        if self._host_count > 1:
+            step = min(step, BATCH // values.itemsize)
         for start in range(0, values.size, step):
+            self.moved += 1
             part = values[start : start + step]
             if self._mpi_reduces(values, op) and (small or self._host_count == 1):
                 self._comm.Allreduce(self._mpi.IN_PLACE, part, self._operation(op))
@@ -188,6 +203,7 @@ class Group:
         ]
         yield
         self._mpi.Request.Waitall(requests)
+        self.moved += 1
 
     def _shares(self, length: int) -> list[int]:
         """Where the share of each rank of this host starts, and the end."""
@@ -244,7 +260,7 @@ class Group:
         """Every rank's rows, by rank.
 
         One ring over all ranks, so that each row enters each host once. If this is too much for one
-        call of MPI, each rank broadcasts its rows in pieces.
+        call of MPI, each rank broadcasts its rows.
 
         Args:
             rows: this rank's, as bytes.
@@ -253,12 +269,12 @@ class Group:
         """
         cuts = _ends(count * width for count in counts)
         out = np.empty(cuts[-1], np.uint8)
-        if out.size <= LARGEST:
+        if out.size <= (LARGEST if self._host_count == 1 else min(LARGEST, BATCH)):
             self._comm.Allgatherv([rows, self._mpi.BYTE], [out, _table(cuts), self._mpi.BYTE])
             return out
         out[cuts[self.rank] : cuts[self.rank + 1]] = rows
         for rank, (start, stop) in enumerate(pairwise(cuts)):
-            self._broadcast_pieces(out[start:stop], rank)
+            self.broadcast([out[start:stop]], rank)
         return out
 
     def alltoall(self, rows: Bytes, width: int, splits: Sequence[Sequence[int]]) -> Bytes:
@@ -273,7 +289,7 @@ class Group:
         receives = _ends(row[self.rank] * width for row in splits)
         out = np.empty(receives[-1], np.uint8)
         most = max(map(sum, (*splits, *zip(*splits, strict=True))))  # the same on all ranks
-        if most * width <= LARGEST:
+        if most * width <= (LARGEST if self._host_count == 1 else min(LARGEST, BATCH)):
             self._comm.Alltoallv(
                 [rows, _table(sends), self._mpi.BYTE], [out, _table(receives), self._mpi.BYTE]
             )
@@ -285,44 +301,67 @@ class Group:
 
     def _exchange(self, leaving: Sequence[Bytes], coming: Sequence[Bytes]) -> None:
         """One array to each rank and one from each, by rank, each of any size."""
-        requests = []
+        requests, comm, most = [], self._comm, min(LARGEST, BATCH)
         for distance in range(1, self.size):
             source, target = (self.rank - distance) % self.size, (self.rank + distance) % self.size
-            requests += [self._comm.Irecv(self._raw(p), source) for p in _pieces(coming[source])]
-            requests += [self._comm.Isend(self._raw(p), target) for p in _pieces(leaving[target])]
+            requests += [comm.Irecv(self._raw(p), source) for p in _pieces(coming[source], most)]
+            requests += [comm.Isend(self._raw(p), target) for p in _pieces(leaving[target], most)]
         coming[self.rank][...] = leaving[self.rank]
-        self._mpi.Request.Waitall(requests)
+        self._complete(requests)
 
-    def broadcast(self, data: Bytes, root: int) -> None:
-        """Overwrite ``data`` with that of the rank at position ``root``."""
-        if self.size == 1 or not data.size:
+    def _complete(self, requests: Iterable[MPI.Request]) -> None:
+        for request in requests:
+            request.Wait()
+            self.moved += 1
+
+    def broadcast(self, arrays: Sequence[Bytes], root: int) -> None:
+        """Overwrite these arrays with those of the rank at position ``root``."""
+        arrays = [array for array in arrays if array.size and self.size > 1]
+        if self._host_count == 1 or (len(arrays) == 1 and arrays[0].size <= EAGER):
+            for part in (part for array in arrays for part in _pieces(array, LARGEST)):
+                self._comm.Bcast(self._raw(part), root)
             return
-        if data.size * self.size <= SMALL or self._host_count == 1 or self._share_count == 1:
-            self._broadcast_pieces(data, root)
-            return
-        for part in _pieces(data):
-            self._broadcast(part, root)
+        batch: list[Bytes] = []
+        free = most = min(LARGEST, BATCH)
+        for part in (part for array in arrays for part in _pieces(array, most)):
+            if part.size > free:
+                self._broadcast(batch, root)
+                batch, free = [], most
+            batch.append(part)
+            free -= part.size
+        self._broadcast(batch, root)
 
-    def _broadcast_pieces(self, data: Bytes, root: int) -> None:
-        for part in _pieces(data):
-            self._comm.Bcast(self._raw(part), root)
-
-    def _broadcast(self, data: Bytes, root: int) -> None:
-        """Scatter in the root's host, broadcast shares across hosts, all-gather in each host."""
-        cuts = self._shares(data.size)
-        counts = [b - a for a, b in pairwise(cuts)]
+    def _broadcast(self, arrays: Sequence[Bytes], root: int) -> None:
+        """Scatter in the root's host, pass the shares from host to host, all-gather in each."""
         place, host = self._local_rank_of[root], self._host_of[root]
-        me = self._inside.Get_rank()
-        share = data[cuts[me] : cuts[me + 1]]
-        if self._host_of[self.rank] == host:
+        me, shares = self._inside.Get_rank(), []
+        for data in arrays:
+            cuts = self._shares(data.size)
+            shares.append(data[cuts[me] : cuts[me + 1]])
+            if self._host_of[self.rank] != host:
+                continue
             if me == place:
-                everything = [data, counts, cuts[:-1], self._mpi.BYTE]
-                self._inside.Scatterv(everything, self._mpi.IN_PLACE, place)
+                self._inside.Scatterv([data, _table(cuts), self._mpi.BYTE], self._mpi.IN_PLACE, me)
             else:
-                self._inside.Scatterv(None, [share, self._mpi.BYTE], place)
+                self._inside.Scatterv(None, self._raw(shares[-1]), place)
         if self._across != self._mpi.COMM_NULL:
-            self._across.Bcast([share, self._mpi.BYTE], host)
-        self._gather(self._inside, data, cuts)
+            self._relay([part for share in shares for part in _pieces(share, EAGER)], host)
+        for data in arrays:
+            self._gather(self._inside, data, self._shares(data.size))
+        self.moved += 1
+
+    def _relay(self, parts: Sequence[Bytes], first: int) -> None:
+        """Receive each part from the host before this one, and pass it on; ``first`` has them."""
+        comm, hosts, me = self._across, self._across.Get_size(), self._across.Get_rank()
+        before, after = (me - 1) % hosts, (me + 1) % hosts
+        receives = [] if me == first else [comm.Irecv(self._raw(p), before) for p in parts]
+        sends = []
+        for i, part in enumerate(parts):
+            self._complete(receives[i : i + 1])
+            if after != first:
+                send = comm.Isend if (i + 1) % CONFIRMED else comm.Issend
+                sends.append(send(self._raw(part), after))
+        self._complete(sends)
 
     def reduce_scatter(self, rows: Array, cuts: Sequence[int], op: str) -> Array:
         """This rank's part of the reduction of a 1-D array over all ranks.
@@ -376,6 +415,6 @@ def _table(cuts: Sequence[int]) -> tuple[list[int], list[int]]:
     return [b - a for a, b in pairwise(cuts)], list(cuts[:-1])
 
 
-def _pieces(data: Bytes) -> Iterator[Bytes]:
-    """Successive pieces, each small enough for one call."""
-    return (data[start : start + LARGEST] for start in range(0, data.size, LARGEST))
+def _pieces(data: Bytes, size: int) -> Iterator[Bytes]:
+    """Successive pieces of up to so many bytes."""
+    return (data[start : start + size] for start in range(0, data.size, size))

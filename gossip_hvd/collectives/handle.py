@@ -24,6 +24,7 @@ class Handle:
         rank: this rank.
         known_by: returns the ranks that know which ranks it waits for.
         work: called by ``wait``, which may do work for the operation itself; None to only wait.
+        moved: returns a number that changes while data travel, of this or of earlier operations.
 
     Attributes:
         request: what was asked for.
@@ -37,7 +38,9 @@ class Handle:
         rank: int,
         known_by: Callable[[], tuple[int, ...]],
         work: Callable[[Handle], None] | None = None,
+        moved: Callable[[], int] = int,
     ) -> None:
+        self._moved = moved
         self.request, self._rank, self._known_by, self._work = request, rank, known_by, work
         self.results: list[Array] = []
         self.response: Response | None = None
@@ -77,8 +80,8 @@ class Handle:
         return Facts(text, known_by=self._known_by())
 
     def moved(self) -> int:
-        """Always 0: no progress can be seen before the end."""
-        return 0
+        """A number that changes with every progress."""
+        return self._moved()
 
     def finish(self, response: Response, results: list[Array]) -> None:
         """Finish the operation and wake up all waiting threads."""

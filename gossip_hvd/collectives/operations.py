@@ -101,7 +101,8 @@ class Operations(NamedOperations):
     ) -> Handle:
         kind, name = request.kind, request.name
         awaited = awaited and is_small(request)
-        handle = Handle(request, self.rank, self._known_by, self._help if awaited else None)
+        work = self._help if awaited else None
+        handle = Handle(request, self.rank, self._known_by, work, self._executor.moved)
         asked = Asked(handle, list(inputs), outputs)
         key = request.members, name
         with self._lock:

@@ -14,6 +14,12 @@ from gossip_hvd.buffer.memory import Bytes
 PAUSE = 2e-4
 """Seconds between two tests of transfers while none of them makes progress."""
 
+FAR = 2e-3
+"""Seconds of a round trip from which handshakes cost more than it takes to avoid them."""
+
+EAGER = 65_000
+"""Bytes that Open MPI sends over TCP without a handshake."""
+
 
 class Wire(Protocol):
     """Point-to-point messages between the ranks of one job; never blocks.
@@ -23,6 +29,18 @@ class Wire(Protocol):
     """
 
     rank: int
+
+    @property
+    def round_trip(self) -> float:
+        """Seconds to the farthest peer and back, while the links are idle."""
+
+    @property
+    def fragment(self) -> int:
+        """Bytes of the messages into which all data between nodes are cut; equal on all ranks.
+
+        Both ends then cut alike without a word, so a sender need not wait for the first request.
+        0 if the receiver chooses the sizes.
+        """
 
     def send(self, peer: int, tag: int, data: Bytes) -> Any:
         """Start to send ``data`` to world rank ``peer``; returns a handle."""
