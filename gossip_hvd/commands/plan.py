@@ -38,7 +38,8 @@ SEGMENTS = 10_000
 ROWS = 10
 """Of the table, without ``--all``."""
 
-OF_COSTS = ("model_mb", "compute_ms", "local", "bandwidth", "latency", "pcie", "late", "measured")
+OF_LINKS = ("bandwidth", "latency", "round_trip", "pcie", "measured")
+OF_COSTS = ("model_mb", "compute_ms", "local", "late", *OF_LINKS)
 OF_PEERS = ("method", "nodes", "rounds", "segments", "seed")
 """In the first release ``plan`` had only these arguments, and did what ``peers`` does."""
 
@@ -51,7 +52,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--model-mb", type=megabytes, help="megabytes of weights, in float32 (required)")
     add("--compute-ms", type=milliseconds, help="a step without other machines (required)")
     add("--bandwidth", help="of a machine's link, such as 25gbit (default 10gbit)")
-    add("--latency", help="between two machines, such as 30us (default 50us)")
+    delay = parser.add_mutually_exclusive_group().add_argument
+    delay("--latency", help="one way between two machines, such as 30us (default 50us)")
+    delay("--round-trip", help="twice the latency, as ping prints it, such as 50ms")
     add("--pcie", help="between a rank's GPU and its host, such as 25GB/s (default: no GPUs)")
     add(
         "--segments",
@@ -124,6 +127,8 @@ def _asked(given: argparse.Namespace) -> tuple[Job, Speeds]:
         speeds = dataclasses.replace(speeds, bandwidth=link.bandwidth)
     if given.latency is not None:
         speeds = dataclasses.replace(speeds, latency=seconds(given.latency))
+    if given.round_trip is not None:
+        speeds = dataclasses.replace(speeds, latency=seconds(given.round_trip) / 2)
     compute = given.compute_ms / 1e3
     late = chance_and_time(given.late) if given.late is not None else (0.05, compute)
     nbytes, segments = round(given.model_mb * MB), given.segments or 16

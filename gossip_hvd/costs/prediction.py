@@ -16,8 +16,15 @@ from gossip_hvd.costs.job import Job
 from gossip_hvd.costs.loads import Load, load_of
 from gossip_hvd.costs.pace import Beat, Times, pace
 from gossip_hvd.costs.rounds import Course
-from gossip_hvd.costs.speeds import Speeds, exchange_seconds, merge_seconds, transfer_seconds
+from gossip_hvd.costs.speeds import (
+    Speeds,
+    exchange_seconds,
+    latency_seconds,
+    merge_seconds,
+    transfer_seconds,
+)
 from gossip_hvd.engine.cells import largest_cell
+from gossip_hvd.engine.choice import pipelined
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import Round
 from gossip_hvd.methods.split_allreduce import splits
@@ -230,12 +237,15 @@ def beat_of(
     if not loads:
         return Beat(0.0)
     merging = merge_seconds(loads[-1], job, speeds)
-    seconds = 0.0
+    seconds = latency = 0.0
     for load in loads:
         work = exchange_seconds(load, job, speeds)
         work += merging if load is loads[-1] and not hidden else 0.0
         link = transfer_seconds(load, job, speeds, wire_dtype)
-        seconds += 2 * speeds.latency + max(link, work)
+        seconds += max(link, work)
+        latency += latency_seconds(load, speeds, wire_dtype)
+    follows = hidden and speeds.far and len(loads) == 1
+    seconds = pipelined(job.compute, seconds, latency) if follows else seconds + latency
     return Beat(seconds, hidden=hidden, merging=merging if hidden else 0.0)
 
 

@@ -8,9 +8,15 @@ import numpy as np
 
 from gossip_hvd.costs.job import Job
 from gossip_hvd.costs.loads import Load
+from gossip_hvd.engine.widths import NARROW
+from gossip_hvd.transport import FAR
+from gossip_hvd.transport.tuning import CONNECTIONS
 
 PAYLOAD = 0.94
 """The part of a link's bits that carries data: the rest is headers of Ethernet, IP and TCP."""
+
+TCP_WINDOW = 3e6
+"""Bytes that one TCP connection carries in a round trip, with Linux's default buffers."""
 
 SOURCES, LONGER = (1, 3, 5), (1.0, 1.08, 1.33)
 """How many times longer an exchange with so many nodes at once takes than with one.
@@ -50,6 +56,11 @@ class Speeds:
         """The speeds of nodes whose links carry ``bits`` per second in each direction."""
         return cls(bits / 8 * PAYLOAD, latency)
 
+    @property
+    def far(self) -> bool:
+        """Whether the first bytes of a stage are sent without waiting for their request."""
+        return 2 * self.latency >= FAR
+
 
 def transfer_seconds(load: Load, job: Job, speeds: Speeds, wire_dtype: str | None = None) -> float:
     """Seconds that the bytes of a stage need on the link, if no processor delays them.
@@ -62,7 +73,18 @@ def transfer_seconds(load: Load, job: Job, speeds: Speeds, wire_dtype: str | Non
     """
     moved = load.on_wire(max(load.sent, load.received), job, wire_dtype)
     waits = 1.0 if load.exact else float(np.interp(load.sources, SOURCES, LONGER))
-    return moved / speeds.bandwidth * waits
+    windows = moved / (CONNECTIONS * TCP_WINDOW * job.ranks * max(1, load.sources))
+    return max(moved / speeds.bandwidth * waits, windows * 2 * speeds.latency)
+
+
+def latency_seconds(load: Load, speeds: Speeds, wire_dtype: str | None = None) -> float:
+    """Seconds that a stage waits for messages to cross the link, beside the time of their bytes.
+
+    The data cross it once. Between near nodes their request does so before; on a quantized wire the
+    receiver's answer does so afterwards.
+    """
+    answered = wire_dtype in NARROW and not load.exact
+    return speeds.latency * (2 if answered or not speeds.far else 1)
 
 
 def exchange_seconds(load: Load, job: Job, speeds: Speeds) -> float:

@@ -4,7 +4,8 @@ The answer is the first of ``CHOICES`` whose step is nearly as short as the shor
 
     step = compute + part · t   under ATC,   compute + part · max(0, t − compute)   under AWC,
 
-where t is the time of an exchange on that wire, and ``part`` of all steps have one.
+where t is the time of an exchange on that wire, and ``part`` of all steps have one. Fewer bits do
+not shorten the latency in t, and add the trip of the receiver's answer.
 """
 
 from __future__ import annotations
@@ -46,6 +47,14 @@ CHOICES = (
 """What changes learning least comes first: 8 bits move replicas apart less than AWC does."""
 
 
+def pipelined(compute: float, transfer: float, latency: float) -> float:
+    """Seconds from one delayed exchange to the next, if each chunk is sent again once it is merged.
+
+    Two rounds are then under way at a time, so a round has two steps for its bytes and its latency.
+    """
+    return max(transfer, latency, (min(compute, transfer + latency) + transfer + latency) / 2)
+
+
 class Times(NamedTuple):
     """What a rank has measured.
 
@@ -55,6 +64,7 @@ class Times(NamedTuple):
         part: of the rounds that mix, 0 to 1.
         values: how many it receives in such a round.
         bits: of each value in memory.
+        latency: seconds of one way to the farthest peer, if that counts.
     """
 
     compute: float
@@ -62,15 +72,21 @@ class Times(NamedTuple):
     part: float
     values: float
     bits: float
+    latency: float = 0.0
 
     def step(self, choice: Choice, measured: Choice) -> float:
         """Seconds of a step with this choice, if the times were ``measured`` with that one."""
-        seconds = self.exchange
+        before, latency = (
+            self.latency * (1 + (c.wire_dtype in WIDTHS)) for c in (measured, choice)
+        )
+        seconds = max(0.0, self.exchange - before)
         if choice.wire_dtype and choice.wire_dtype != measured.wire_dtype:
             narrow = seconds * WIDTHS[choice.wire_dtype].bits / self.bits
             seconds = max(narrow, self.values / NARROWING, BRIEF)
-        hidden = self.compute if choice.timing == "awc" else 0.0
-        return self.compute + self.part * max(0.0, seconds - hidden)
+        if choice.timing != "awc":
+            return self.compute + self.part * (seconds + latency)
+        seconds = pipelined(self.compute, seconds, latency)
+        return self.compute + self.part * max(0.0, seconds - self.compute)
 
 
 def possible(asked: Choice, timings: Sequence[str]) -> list[Choice]:

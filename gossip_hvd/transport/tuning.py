@@ -1,0 +1,149 @@
+"""The settings that this library gives Open MPI before it starts; a user's own settings win.
+
+Other implementations of MPI ignore them. Socket buffers are left to the kernel's autotuning: the
+exchange limits the bytes in flight itself.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import socket
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+PREFIX = "OMPI_MCA_"
+
+DEFAULTS = {
+    # No PUT: its control messages queue behind bulk data of the other direction.
+    "btl_tcp_flags": "9",
+    # Waiting ranks yield their core, since several ranks often share one.
+    "mpi_yield_when_idle": "1",
+}
+
+CONNECTIONS = 9
+"""TCP connections between two ranks. One carries about 3 MB in a round trip with Linux's default
+buffers, so these fill 1 Gbit/s at 200 ms. Their number is odd, since Open MPI moves on by two with
+every message."""
+
+SOCKETS = 256
+"""Connections of one rank to all others, at most; a process may often have only 1,024 files."""
+
+FILE_VARIABLES = (
+    "mca_base_param_files",
+    "mca_param_files",
+    "mca_base_param_file_prefix",
+    "mca_base_envar_file_prefix",
+)
+"""The settings that name further files of settings, among them those of ``-am`` and ``-tune``."""
+
+SETTING = re.compile(r"^\s*(?:--?mca\s+(\S+)\s+(\S+)|(\w[^\s=]*)\s*=\s*(.*?))\s*$", re.MULTILINE)
+
+OURS = "gossip_hvd"
+
+
+class Setting(NamedTuple):
+    """A value, and who has chosen it: ``OURS``, ``"environment"`` or the path of a file."""
+
+    value: str
+    source: str
+
+
+def settings(environ: Mapping[str, str] = os.environ) -> dict[str, Setting]:
+    """By variable, the settings that this library would make, or what the user has set for them."""
+    wanted = dict(DEFAULTS)
+    if (links := _links(environ)) > 1:
+        wanted["btl_tcp_links"] = f"{links}"
+    given = _given(environ)
+    return {PREFIX + name: given.get(name, Setting(value, OURS)) for name, value in wanted.items()}
+
+
+def connections(environ: Mapping[str, str] = os.environ) -> int:
+    """How many TCP connections Open MPI may open between two ranks, over all interfaces."""
+    given = _given(environ).get("btl_tcp_links")
+    links = int(given.value) if given and given.value.isdecimal() else _links(environ)
+    return links * len(_interfaces()) if links > 1 else 1
+
+
+@contextmanager
+def applied() -> Iterator[None]:
+    """Start MPI within this."""
+    ours = {name: one.value for name, one in settings(os.environ).items() if one.source == OURS}
+    # A job that this process starts later would not open its connections safely; see ``paths``.
+    temporary = {}
+    if links := ours.pop(f"{PREFIX}btl_tcp_links", None):
+        temporary = {f"{PREFIX}btl_tcp_links": links, **_equal_links(int(links))}
+    os.environ.update(ours | temporary)
+    try:
+        yield
+    finally:
+        for name in temporary:
+            del os.environ[name]
+
+
+def _links(environ: Mapping[str, str]) -> int:
+    """Connections for each interface, by what the launcher says of the job; equal on all ranks."""
+    size = _number(environ, "OMPI_COMM_WORLD_SIZE") or _number(environ, "SLURM_STEP_NUM_TASKS")
+    if size < 2 or size == _number(environ, "OMPI_COMM_WORLD_LOCAL_SIZE"):
+        return 1
+    return next(n for n in range(CONNECTIONS, 0, -2) if n == 1 or n * size <= SOCKETS)
+
+
+def _equal_links(links: int) -> dict[str, str]:
+    """Open MPI ranks all but the first connection as slower, and sends no eager message on them."""
+    given = _given(os.environ)
+    if any(name.startswith("btl_tcp_latency") for name in given):
+        return {}
+    return {
+        f"{PREFIX}btl_tcp_latency_{interface}:{link}": "100"
+        for interface in _interfaces()
+        for link in range(links)
+    }
+
+
+def _interfaces() -> list[str]:
+    """The network interfaces, without the many that lead to containers and have no address."""
+    names = (name for _, name in socket.if_nameindex())
+    return [name for name in names if not name.startswith(("veth", "cali", "lxc"))]
+
+
+def _number(environ: Mapping[str, str], name: str) -> int:
+    text = environ.get(name, "").strip()
+    return int(text) if text.isdecimal() else 0
+
+
+def _given(environ: Mapping[str, str]) -> dict[str, Setting]:
+    """All that the user or the administrator has set; the environment beats the files."""
+    found: dict[str, Setting] = {}
+    for path in _files(environ):
+        with suppress(OSError):
+            for match in SETTING.finditer(path.read_text(errors="replace")):
+                name, value = match[1] or match[3], match[2] or match[4]
+                found.setdefault(name, Setting(value, f"{path}"))
+    return found | {
+        name.removeprefix(PREFIX): Setting(value, "environment")
+        for name, value in environ.items()
+        if name.startswith(PREFIX)
+    }
+
+
+def _files(environ: Mapping[str, str]) -> Iterator[Path]:
+    """The files from which Open MPI reads settings, the strongest first."""
+    for name in FILE_VARIABLES:
+        yield from map(Path, filter(None, re.split("[:,]", environ.get(PREFIX + name, ""))))
+    if home := environ.get("HOME"):
+        yield Path(home, ".openmpi", "mca-params.conf")
+    if folder := environ.get("OPAL_SYSCONFDIR"):
+        folders = [Path(folder)]
+    else:
+        launcher = shutil.which("mpirun", path=environ.get("PATH"))
+        installed = Path(launcher).resolve().parents[1] if launcher else sys.prefix
+        prefix = Path(environ.get("OPAL_PREFIX") or installed)
+        # Distributions install under /usr, and keep their settings under /etc.
+        packaged = prefix == Path("/usr") or prefix.parent == Path("/usr/lib64")
+        folders = [prefix / "etc", *(Path("/etc").glob("openmpi*") if packaged else ())]
+    yield from (folder / "openmpi-mca-params.conf" for folder in folders)
