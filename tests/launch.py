@@ -18,7 +18,7 @@ from pathlib import Path
 import warm
 from cores import cores_for
 
-from gossip_hvd.transport.implementations import HOROVODRUN_BINDING, MPIRUN
+from gossip_hvd.transport.implementations import HOROVODRUN_BINDING, MPICH_YIELDS, MPIRUN
 
 MARK = "GOSSIP_TEST_LAUNCH"
 """Every process of a launch inherits this variable, so that all of them can be found."""
@@ -49,6 +49,7 @@ HIDDEN = ("matplotlib", "pandas", "scipy", "sklearn", "transformers")
 QUIET = {
     **MPIRUN,
     "OMPI_MCA_mpi_yield_when_idle": "1",
+    **MPICH_YIELDS,
     "OMP_NUM_THREADS": "1",
     # By default the thread of every Horovod wakes up each millisecond, also while its job waits.
     "HOROVOD_CYCLE_TIME": "5",

@@ -7,9 +7,9 @@ import os
 import subprocess
 import sys
 from importlib.machinery import ModuleSpec
-from importlib.util import find_spec
 from pathlib import Path
 
+import mpi4py
 import pytest
 
 from gossip_hvd.cli import main
@@ -129,7 +129,8 @@ def test_ranks_that_fail_or_hang_are_reported_with_their_output(
 
 
 @pytest.mark.skipif(
-    find_spec("mpi4py._mpiabi") is None, reason="this mpi4py is linked to its MPI, unlike the wheel"
+    not list(Path(mpi4py.__file__).parent.glob("MPI.openmpi.*")),
+    reason="this mpi4py is linked to its MPI, unlike the wheel",
 )
 def test_the_cause_of_a_failure_is_shown_and_not_the_launchers_notices(
     monkeypatch: pytest.MonkeyPatch,

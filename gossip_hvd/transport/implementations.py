@@ -43,6 +43,9 @@ MPIRUN = {
 MPICH does all this by default.
 """
 
+MPICH_YIELDS = {"MPIR_CVAR_ENABLE_HEAVY_YIELD": "1"}
+"""Open MPI's ``mpi_yield_when_idle``: otherwise a waiting rank spins for its whole time slice."""
+
 OF_AN_ALLOCATION = (
     r"OMPI_MCA_orte_default_hostfile|PRTE_MCA_prte_default_hostfile|PBS_ENVIRONMENT"
     r"|SLURM_(JOBID|NODELIST|STEP.*)|HYDRA_(HOST_FILE|RMK|BOOTSTRAP.*|LAUNCHER.*)"
