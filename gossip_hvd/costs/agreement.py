@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,6 +28,9 @@ DRAWS = 512
 
 FEW, MANY = 4, 32
 """Rounds that are looked at: for random peers, whose mean soon depends on few modes; for others."""
+
+CROWD = 32
+"""With more peers, their part in all modes is computed at once, by a Fourier transform."""
 
 GONE = 1e-9
 """A round that leaves less than this part of a disagreement has ended it."""
@@ -146,7 +149,14 @@ def _mix(
         (slots[slot] if message is None else message).copy()
         for slots, message in zip(parts, messages, strict=True)
     ]
-    came = [(sent[0] + 1j * sent[1]) * np.exp(2j * np.pi * t.peer * turns) for t in receives]
+    if len(receives) > CROWD and not note.size:
+        # Peers count by their weights, so one with the sum of these can stand for all.
+        row = np.bincount([t.peer for t in receives], [t.weight for t in receives], state.nodes)
+        receives = [replace(receives[0], weight=float(row.sum()))]
+        factors = [np.fft.rfft(row)[1:].conj() / row.sum()]
+    else:
+        factors = [np.exp(2j * np.pi * t.peer * turns) for t in receives]
+    came = [(sent[0] + 1j * sent[1]) * factor for factor in factors]
     peers = tuple(t.peer for t in receives)
     for slots, own, part in zip(parts, sent, ("real", "imag"), strict=True):
         received = [np.ascontiguousarray(getattr(values, part)) for values in came]

@@ -133,6 +133,11 @@ class Complete(Fixed):
         [0.25, 0.25, 0.25, 0.25]
     """
 
+    def check(self, n: int, seed: int = 0, rounds: int | None = None, segments: int = 1) -> None:
+        """All n² weights are 1/n, so none is looked at; those of a subclass may differ."""
+        if type(self) is not Complete:
+            super().check(n, seed, rounds, segments)
+
     def _meeting(self, me: int, n: int) -> Meeting:
         return mutual(tuple((peer, 1.0 / n) for peer in range(n) if peer != me))
 
