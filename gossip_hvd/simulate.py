@@ -286,6 +286,28 @@ class Simulation:
         """
         self.run([engine.average(slot) for engine in self.engines])
 
+    def broadcast(self, root: int = 0) -> None:
+        """Give every node the weights of one node, as ``broadcast_parameters`` does.
+
+        Args:
+            root: number of the node.
+
+        Example:
+            >>> from gossip_hvd.methods import Gossip
+            >>> from gossip_hvd.simulate import Simulation
+            >>> simulation = Simulation.of_vector(4, Gossip("ring"))
+            >>> simulation.fill([[0], [3], [6], [9]])
+            >>> simulation.broadcast(2)
+            >>> simulation.nodes()[:, 0]
+            array([6., 6., 6., 6.], dtype=float32)
+        """
+        origins = {engine.edits.origins[0] for engine in self.engines if engine.edits}
+        edited = self.engines[self.cluster.nodes[root][0]].edited or len(origins) > 1
+        self.run([engine.before_broadcast(edited=edited, whole=True) for engine in self.engines])
+        self.fill(self.nodes()[[root] * len(self.cluster.nodes)])
+        for engine in self.engines:
+            engine.after_broadcast()
+
     def run(self, operations: Sequence[Steps], patience: int = 500) -> None:
         """Run operations of the engines, one for each rank, until all are complete.
 

@@ -15,6 +15,7 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
 from typing import Any, NamedTuple
 
+from gossip_hvd.adapter import effects
 from gossip_hvd.adapter.first_rounds import FirstRounds
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.layout import Layout
@@ -62,6 +63,7 @@ class Model:
         current: the running session.
         method: how the nodes train together.
         options: how the engine runs the method.
+        arguments: what else the program has given; None for the defaults.
 
     Attributes:
         adapter: its callbacks, if it has any.
@@ -76,8 +78,15 @@ class Model:
     ended = False
     merging = "hvd.average_parameters(model)"
 
-    def __init__(self, current: Session, method: Method, options: EngineOptions) -> None:
+    def __init__(
+        self,
+        current: Session,
+        method: Method,
+        options: EngineOptions,
+        arguments: effects.Arguments | None = None,
+    ) -> None:
         self.session, self.method, self.options = current, method, options
+        self._arguments = arguments or effects.Arguments()
         self.number, self.skipped = next(_counter), 0
         self.key = f"gossip_hvd.{self.number}"
         asked = Choice(options.timing, options.wire_dtype)
@@ -121,7 +130,7 @@ class Model:
         if self.delegated:
             return 1.0
         if summed:  # A sum counts ranks by itself; all-reduce takes the mean of the nodes' sums.
-            return len(cluster.nodes) if self.method.name in ALLREDUCES else 1.0
+            return len(cluster.nodes) if self.method.needs.replicated else 1.0
         return cluster.gradient_scale(self.session.node)
 
     def build(self, layout: Layout, memory: Memory, state: Mapping[str, Any] | None = None) -> None:
@@ -141,6 +150,21 @@ class Model:
             self.engine.resume(before)
         elif not (current.world.rank or self.engine.alone):
             self._first = FirstRounds()
+            self._warn_of_options(layout)
+
+    def _warn_of_options(self, layout: Layout) -> None:
+        """Name each option that lacks its effect."""
+        method, options, given = self.method, self.options, self._arguments
+        siblings = max(self.session.cluster.node_sizes) > 1
+        for sentence in (
+            *effects.of_rounds(method, options, given.segments, {f.dtype for f in layout.fields}),
+            *(
+                effects.of_world(options)
+                if self.delegated
+                else effects.of_horovod(method, options, given, siblings=siblings)
+            ),
+        ):
+            log.warning("gossip_hvd: %s", sentence)
 
     def _engine(self, layout: Layout, memory: Memory, progress: ThreadProgress | None) -> Engine:
         chosen = self.options
@@ -158,6 +182,7 @@ class Model:
                 sending=chosen.traffic(),
                 nan_policy=chosen.nan_policy,
                 record=self._record,
+                fp16=self._arguments.compression == "fp16",
             )
 
         return self._new_engine(
@@ -197,6 +222,23 @@ class Model:
     def replaced(self) -> None:
         """The program has set other weights: exchanges under way are not merged."""
         self.engine.replaced()
+
+    def standing(self) -> tuple[bool, float] | None:
+        """``Engine.edited`` and the origin of the method's state; None if a broadcast ends it."""
+        if self.engine.edits is None:
+            return None
+        self.run(iter(()))  # The adapter may know of a load.
+        return self.engine.edited, self.engine.edits.origins[0]
+
+    def after_broadcast(self) -> None:
+        """This rank has another rank's weights now; see ``Engine.before_broadcast``."""
+
+        def steps() -> Steps:
+            self.engine.after_broadcast()
+            yield from ()
+
+        if self.engine.edits is not None:
+            self.run(steps())  # The adapter notes the weights, as after any round.
 
     def count_step(self) -> None:
         """Count a whole step, also a skipped one as other nodes do; a SIGTERM ends the job here."""

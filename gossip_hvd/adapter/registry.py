@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import functools
 import weakref
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from typing import Protocol
 
 from gossip_hvd.adapter.model import Model
@@ -62,6 +64,37 @@ def everywhere(ranks: Gatherer, what: str, *, but_broken: bool = False) -> list[
     mine = {n: one for n, one in _running.items() if not (but_broken and one.model.broken)}
     common = set(mine).intersection(*gather_values(ranks, sorted(mine), what))
     return [mine[number] for number in sorted(common)]
+
+
+@contextmanager
+def broadcasting(
+    ranks: Gatherer, what: str, root: int, sent: Callable[[Adapter], Collection[bool]]
+) -> Iterator[None]:
+    """Around a broadcast of tensors: finishes all rounds, and keeps or restarts methods' states.
+
+    Args:
+        ranks: all ranks; every one of them must call.
+        what: the call, for errors.
+        root: the rank whose values are kept.
+        sent: for each tensor that a model trains, whether it is among them.
+    """
+    models = [(one.model, sent(one)) for one in everywhere(ranks, what)]
+    every: list[list[tuple[bool, float] | None]] = []
+    if any(model.engine.edits for model, _ in models):
+        mine = [model.standing() if any(some) else None for model, some in models]
+        mine = [one and (one[0] and ranks.rank == root, one[1]) for one in mine]
+        every = gather_values(ranks, mine, f"{what}.edits")
+    for i, (model, some) in enumerate(models):
+        if not any(some):
+            model.drain()
+            continue
+        found = [one for of_rank in every if (one := of_rank[i])]
+        edited = any(edited for edited, _ in found) or len({origin for _, origin in found}) > 1
+        model.run(model.engine.before_broadcast(edited=edited, whole=all(some)))
+    yield
+    for model, some in models:
+        if any(some):
+            model.after_broadcast()
 
 
 def _close_all(current: Session) -> None:

@@ -30,6 +30,9 @@ weak directions would magnify this until nodes step with different gradients."""
 UNUSED = 0
 """The place in the timely vector that is not zero if a node has not stepped since the last one."""
 
+REPLACED = 1
+"""The same if the program has given a node other weights, perhaps with a new mask."""
+
 
 @dataclass(frozen=True, slots=True)
 class Tensor:
@@ -60,8 +63,9 @@ class Matrix(Tensor):
         late: its place in the late vector.
         directions: of its gradients.
         given: the factors of the timely part that the last step was given.
-        free: the values whose mean gradient has not always been zero. Only these get a timely part,
-            so that weights stay as they are if the program masks their gradients.
+        free: the values whose mean gradient has not always been zero since the weights were set.
+            Only these get a timely part, so that weights stay as they are if the program masks
+            their gradients.
     """
 
     late: slice
@@ -126,9 +130,11 @@ class Split:
 
     # One round ---------------------------------------------------------------------------------
 
-    def take(self, memory: Memory, timely: Array, late: Array, *, stepped: bool) -> None:
+    def take(
+        self, memory: Memory, timely: Array, late: Array, *, stepped: bool, replaced: bool = False
+    ) -> None:
         """Fill a node's two vectors; ``stepped`` says whether its last gradient had a step."""
-        timely[UNUSED] = not stepped
+        timely[UNUSED], timely[REPLACED] = not stepped, replaced
         with np.errstate(over="ignore", invalid="ignore"):
             for tensor in self._small:
                 timely[tensor.timely] = tensor.read(memory, self._slot)
@@ -146,6 +152,8 @@ class Split:
         """
         stepped, finite = not timely[UNUSED], bool(np.isfinite(timely).all())
         owed = self.calm.overlaps and stepped
+        for matrix in self.matrices if timely[REPLACED] else ():
+            matrix.free[...] = False
         trained = [bool(timely[matrix.timely].any()) for matrix in self.matrices]
         self.calm.count(trained, stepped=stepped, finite=finite)
         with np.errstate(over="ignore", invalid="ignore"):

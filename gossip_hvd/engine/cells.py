@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from gossip_hvd.buffer.formats import Format
+from gossip_hvd.buffer.formats import Format, Halves
 from gossip_hvd.buffer.layout import ALIGN, LARGEST_MESSAGE, Cell, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, accumulator, dtype_of
@@ -16,7 +16,7 @@ from gossip_hvd.buffer.residues import WIDTHS, Width
 from gossip_hvd.buffer.rotated import RotatedBlocks
 from gossip_hvd.buffer.scaled import Scaled
 from gossip_hvd.engine.widths import wire_of
-from gossip_hvd.methods.plan import WEIGHTS, Stage, Transfer
+from gossip_hvd.methods.plan import HALF, WEIGHTS, Stage, Transfer
 from gossip_hvd.transport.exchange import Message
 
 Key = tuple[str, int]
@@ -98,6 +98,8 @@ def format_of(stage: Stage, layout: Layout, cells: Sequence[Cell]) -> Format | N
     """The format of one message for neighbouring cells; None unless the stage is a rounded mean."""
     if not (stage.bits and cells):
         return None
+    if stage.bits == HALF:
+        return Halves("bfloat16" if cells[0].dtype == "bfloat16" else "float16")
     if stage.rotated:
         return RotatedBlocks(stage.bits, layout, cells)
     return Scaled(stage.bits, dtype_of(cells[0].dtype).itemsize)

@@ -6,13 +6,17 @@ Every operation is a generator that yields the flight it waits for. A caller may
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Generator, Iterable, Sequence
 
 import numpy as np
 
+from gossip_hvd.buffer.layout import Cell
+from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine import hooks
 from gossip_hvd.engine.calendar import ROUNDS, Calendar, Order
 from gossip_hvd.engine.deferred import Deferred
+from gossip_hvd.engine.edits import Edits, sample_of
 from gossip_hvd.engine.flight import Flight
 from gossip_hvd.engine.lane import Lane
 from gossip_hvd.engine.lowering import Posted
@@ -22,8 +26,10 @@ from gossip_hvd.engine.seat import Seat
 from gossip_hvd.engine.vote import Vote
 from gossip_hvd.failures.waits import Subject
 from gossip_hvd.methods.contract import Method, State
-from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS, Round, damped, exact_mean
+from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS, Round, damped, exact_mean, halved
 from gossip_hvd.methods.staleness import damping
+
+log = logging.getLogger("gossip_hvd")
 
 
 class Engine:
@@ -42,6 +48,8 @@ class Engine:
     Attributes:
         calendar: which rounds have run, which are owed, and what follows from an event.
         loss: of this node, equal on all its ranks; for methods with ``needs_loss``.
+        edits: notices that the program has changed the weights; None if the method keeps nothing
+            but differences between nodes.
     """
 
     seat: Seat
@@ -79,6 +87,9 @@ class Engine:
         seat.lanes += [Lane() for _ in range(self.calendar.beside + 1 - len(seat.lanes))]
         self._flying.clear()
         self._sequence = 0
+        self.edits = Edits(seat.layout) if self.method.anchored else None
+        self._unpruned = False
+        self._overwritten: list[tuple[Cell, Array]] | None = None
 
     @property
     def timing(self) -> str:
@@ -123,6 +134,7 @@ class Engine:
         Returns:
             The operation that runs it, if the local step needs its result; otherwise None.
         """
+        self._notice_edit()
         orders = list(self.calendar.orders("reduced"))
         while orders and orders[0].action not in ROUNDS:
             self._do(orders.pop(0))
@@ -130,12 +142,22 @@ class Engine:
 
     def before_step(self) -> None:
         """The optimizer is about to step."""
+        self._unpruned = bool(self.method.arrays)
         for order in self.calendar.orders("before_step"):
             self._do(order)
 
     def after_step(self) -> Steps:
         """The optimizer has stepped, or leaves the step out: run the rounds that are due."""
-        yield from self._carry_out(self.calendar.orders("after_step"))
+        orders = list(self.calendar.orders("after_step"))
+        if orders and orders[0].action == "after_step":  # The method's hook completes the step.
+            self._do(orders.pop(0))
+        # Rounds on a copy change nothing: the next reduction looks for an edit.
+        watched = self.edits if self.deferred is None else None
+        if watched and (now := self._sample()) is not None:
+            watched.stepped(now)
+        yield from self._carry_out(orders)
+        if watched and WEIGHTS in self.method.writes:
+            self._note_mixing()
 
     def step_failed(self) -> bool:
         """The local step has raised; returns whether the method had changed the weights for it."""
@@ -144,12 +166,98 @@ class Engine:
 
     def run_owed(self) -> Steps:
         """Run every round that is owed, even if staleness allows to wait: peers may need it."""
+        if changes := bool(self.owed) and self.deferred is None:
+            self._notice_edit()
         yield from self._carry_out(self.calendar.due(awaited=True))
+        if changes:
+            self._note_mixing()
 
     def replaced(self) -> None:
         """The program has replaced the weights: forget what belongs to the old ones."""
         for order in self.calendar.orders("replaced"):
             self._do(order)
+
+    # Weights that change from outside; the rule is in ``methods/contract.py`` --------------------
+
+    @property
+    def edited(self) -> bool:
+        """Whether the method's state may belong to other weights than this rank has now."""
+        if self.edits is None or not self.calendar.begun:
+            return True
+        now = self._sample()
+        if now is None or not self.edits.known:
+            return self.method.anchored
+        return bool(self.edits.found(now, surely=False)[0])
+
+    def before_broadcast(self, *, edited: bool, whole: bool) -> Steps:
+        """One rank's weights are about to replace those of all others; all ranks must call.
+
+        Args:
+            edited: whether ``edited`` is true on that rank, or ``edits.origins`` differ between
+                ranks: anchors that have begun apart are not made equal with the weights.
+            whole: whether all weights are sent, and not only some tensors.
+        """
+        self._overwritten = None
+        if self.edits is None:
+            edited = whole
+        if edited:
+            self.replaced()
+        elif whole:
+            self._leave_out()
+        for flight in self._flying:
+            flight.apart = flight.ignored
+        yield from self._drain()
+        if whole and not edited and self.calendar.begun:
+            cells = list(self.seat.share_cells()) if self.method.arrays else []
+            self._values.memory.load([WEIGHTS] if cells else [])
+            self._overwritten = [(cell, self._values.of(WEIGHTS, cell).copy()) for cell in cells]
+
+    def after_broadcast(self) -> None:
+        """This rank has the weights that were sent."""
+        cells, self._overwritten = self._overwritten, None
+        if cells:
+            self._values.memory.load([WEIGHTS])
+            hooks.copied(self._values, cells, self.method, self.state, self.number)
+        self._note_mixing()
+
+    def _leave_out(self) -> None:
+        """Merge nothing of the exchanges under way, nor what has been merged into a copy."""
+        if self.deferred is not None:
+            self._values.memory = self.deferred.under
+        for flight in self._flying:
+            flight.ignored = True
+        self.state = self.method.levelled(self.state)
+
+    def _sample(self) -> Array | None:
+        """Of the program's weights, as one row; None if no edits are looked for now."""
+        if self.edits is None or self.alone:
+            return None
+        memory = self.deferred.under if self.deferred is not None else self._values.memory
+        if (found := sample_of(memory, self.seat.layout, self.edits.places)) is None:
+            self.edits.restore({})
+            return None
+        return found[None]
+
+    def _notice_edit(self) -> None:
+        if self.edits and (now := self._sample()) is not None and self.edits.notice(now)[0]:
+            log.info(
+                "gossip_hvd: rank %d: the program has changed the weights before round %d, so "
+                "method %r starts again from them.",
+                *(self.seat.rank, self.calendar.reductions, self.method.name),
+            )
+            self.replaced()
+
+    def _note_mixing(self, *, or_back: bool = False) -> None:
+        if self.edits and (now := self._sample()) is not None:
+            self.edits.mixed(now, or_back=or_back)
+
+    def _prune(self, plan: Round) -> None:
+        """Before the first exchange or merge of a step; the weights are loaded."""
+        if self._unpruned and plan.stages and self.calendar.stepping is not None:
+            self._unpruned = False
+            hooks.prune(self.seat)
+
+    # Orders ------------------------------------------------------------------------------------
 
     def _carry_out(self, orders: Iterable[Order]) -> Steps:
         late = False
@@ -166,12 +274,10 @@ class Engine:
         self.calendar = self.calendar.done(order)
         if order.action == "begin":
             hooks.begin(self.seat, self.method, self.state, order.number)
+            if self.edits and (now := self._sample()) is not None:
+                self.edits.begins(now)
         elif order.action == "forget":
-            if self.deferred is not None:
-                self._values.memory = self.deferred.under
-            for flight in self._flying:
-                flight.ignored = True
-            self.state = self.method.levelled(self.state)
+            self._leave_out()
         elif order.action in self.method.hooks and not self.alone:
             reported(self.method, self._values.rates, self.loss, self.timing)  # Raises if missing.
             hooks.call(order.action, self.seat, self.method, self.state, order.number)
@@ -212,8 +318,15 @@ class Engine:
 
     def drain(self) -> Steps:
         """Run every round that is owed, and merge those in flight."""
+        if changes := self.edits is not None and (self.owes_weights or self.deferred is not None):
+            self._notice_edit()
+        yield from self._drain()
+        if changes:
+            self._note_mixing()
+
+    def _drain(self) -> Steps:
         self.commit()
-        yield from self.run_owed()
+        yield from self._carry_out(self.calendar.due(awaited=True))
         yield from self._bring_in(self._flying)
 
     def discard(self) -> Steps:
@@ -234,12 +347,14 @@ class Engine:
         yield from self.together(lambda: self._average(slot))
 
     def _average(self, slot: str) -> Steps:
+        self._notice_edit()
         self._values.memory.load([slot])
         # The method knows how much each node counts in the mean of the weights.
         method = self.method if slot == WEIGHTS else Method()
         yield from self.mean_of(self.seat, slot, method)
         self.state = method.levelled(self.state)
         self._values.memory.save([slot])
+        self._note_mixing(or_back=True)
 
     def mean_of(self, seat: Seat, slot: str, method: Method) -> Steps:
         """Replace a slot of the seat's memory by its mean over nodes; drain first."""
@@ -304,6 +419,7 @@ class Engine:
         # The round is sent.
         written = self.method.writes if ahead is None else ()
         self._values.memory.load((*written, *self.method.reads))
+        self._prune(plan)
         following = Flight(
             self.seat,
             self.method,
@@ -330,7 +446,7 @@ class Engine:
 
     def _plan(self, number: int) -> Round:
         plan = self.method.plan(self.state, number, self.seat.node)
-        return damped(plan, damping(self.calendar.beside))
+        return damped(halved(plan) if self.seat.fp16 else plan, damping(self.calendar.beside))
 
     def _leave(self, flight: Flight) -> None:
         """Leave a flight under way during the next computation."""
@@ -342,6 +458,7 @@ class Engine:
         self._progress.release(flight)
         self._flying.remove(flight)
         self._values.memory.load(self.method.writes)
+        self._prune(flight.round)
         flight.land()
         if not flight.own_note.size:
             self._finish(flight)

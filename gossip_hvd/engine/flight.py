@@ -63,6 +63,8 @@ class Flight:
     Attributes:
         ignored: whether the weights were replaced meanwhile. Then the messages still arrive, since
             peers need theirs, but nothing is mixed.
+        apart: whether the ranks of the node may have different weights, as before a broadcast of
+            what one has loaded. Then none takes the others' shares.
     """
 
     def __init__(
@@ -81,7 +83,7 @@ class Flight:
     ) -> None:
         self.seat, self.method, self.state, self.round = seat, method, state, round_
         self.sequence, self.late, self.lane = sequence, late, lane or seat.lanes[0]
-        self.done = self.finished = self.ignored = self._landing = False
+        self.done = self.finished = self.ignored = self.apart = self._landing = False
         self.notes: dict[int, Array] = {}
         note = again.note if again else method.note(state, round_.number, context or Context())
         self.own_note, self._again = np.asarray(note, np.float64), again
@@ -209,7 +211,7 @@ class Flight:
     def _open_gather(self) -> None:
         """Start to receive the siblings' cells, and to send them the cells that are final."""
         if self.seat.siblings:
-            self._gather = Gather(self.seat, self.round, self.sequence)
+            self._gather = Gather(self.seat, self.round, self.sequence, discards=self.apart)
             self._gather.release_all(self.round.stages[-1].grid, but=self._open.keys())
 
     # One stage -------------------------------------------------------------------------------

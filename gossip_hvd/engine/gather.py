@@ -44,10 +44,11 @@ class Gather:
         seat: this rank's.
         round_: its transfers tell which units change.
         sequence: of the flight.
+        discards: whether this rank keeps its own values, and only lets the siblings' arrive.
     """
 
-    def __init__(self, seat: Seat, round_: Round, sequence: int) -> None:
-        self._seat, self._sequence = seat, sequence
+    def __init__(self, seat: Seat, round_: Round, sequence: int, *, discards: bool = False) -> None:
+        self._seat, self._sequence, self._discards = seat, sequence, discards
         touched = dict.fromkeys(
             (stage.grid, t.slot, t.unit)
             for stage in round_.stages
@@ -66,7 +67,7 @@ class Gather:
                     continue
                 tag = self._tag(grid, slot, cell)
                 data = seat.values.memory.stretch(slot, cell.start, cell.stop)
-                if data is None:  # its memory comes with the receive
+                if data is None or discards:  # its memory comes with the receive
                     piece = ScatteredCell(holder, tag, NOTHING, cell.index, slot=slot, place=cell)
                     self._pieces.append(piece)
                 else:
@@ -85,8 +86,9 @@ class Gather:
         """Poll the messages."""
         for _, message in self._exchange.poll():
             if isinstance(message, ScatteredCell):
-                cell = message.place
-                self._seat.values.memory.write(message.slot, cell.start, cell.stop, message.data)
+                cell, memory = message.place, self._seat.values.memory
+                if not self._discards:
+                    memory.write(message.slot, cell.start, cell.stop, message.data)
                 self._window += cell.nbytes
         self._receive_pieces()
 

@@ -1,9 +1,17 @@
-"""Calls what a method does on one rank without an exchange: its first values, and its hooks."""
+"""What happens to a method on one rank without an exchange: first values, hooks, other weights."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+import numpy as np
+
+from gossip_hvd.buffer.layout import Cell
+from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.seat import Seat
-from gossip_hvd.methods.contract import Method, State
+from gossip_hvd.engine.values import Values
+from gossip_hvd.methods.contract import Arrival, Context, Method, State
+from gossip_hvd.methods.plan import WEIGHTS, Stage
 
 
 def begin(seat: Seat, method: Method, state: State, number: int) -> None:
@@ -25,3 +33,31 @@ def call(name: str, seat: Seat, method: Method, state: State, number: int) -> No
     with values.whole(method.writes) as parts:
         getattr(method, name)(state, number, parts)
     values.memory.save(method.writes)
+
+
+def prune(seat: Seat) -> None:
+    """Clear the method's arrays where a weight is zero, or they would bring a pruned one back."""
+    values, share, layout = seat.values, seat.share, seat.layout
+    for field, offset in zip(layout.fields, layout.offsets, strict=True):
+        start, stop = max(offset, share.start), min(offset + field.nbytes, share.stop)
+        if start < stop:
+            weights = values.of(WEIGHTS, Cell(-1, -1, start, stop, field.dtype))
+            for array in values.arrays.values() if (zero := weights == 0).any() else ():
+                array[start - share.start : stop - share.start].view(weights.dtype)[zero] = 0
+
+
+def copied(
+    values: Values,
+    cells: Sequence[tuple[Cell, Array]],
+    method: Method,
+    state: State,
+    number: int,
+) -> None:
+    """Show the method a broadcast as an average's last stage; ``cells`` have the old weights."""
+    note = np.asarray(method.note(state, number, Context()), np.float64)
+    stage = Stage((), (), "parts", "copy")
+    for cell, old in cells:
+        with values.opened(cell) as slots:
+            new, slots[WEIGHTS] = slots[WEIGHTS], old
+            arrival = Arrival(stage, WEIGHTS, 0, (0,), (1.0,), old, [new], {0: note}, note, number)
+            method.apply(state, arrival, slots)

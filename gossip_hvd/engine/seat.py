@@ -40,6 +40,7 @@ class Seat:
         record: the last events.
         cell: bytes in memory of the largest cell, if a resumed job had smaller ones; else None.
         large: bytes from which a field has cells of its own in a mean.
+        fp16: whether an exact mean of gradients travels as float16.
         node: this rank's node.
         index: its place in the node.
         ranks: the number of ranks in the node.
@@ -63,6 +64,7 @@ class Seat:
     record: Recorder = field(default_factory=Recorder)
     cell: int | None = None
     large: int = LARGE
+    fp16: bool = False
 
     def __post_init__(self, memory: Memory) -> None:
         sizes = self.cluster.node_sizes

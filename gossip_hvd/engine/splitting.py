@@ -17,6 +17,7 @@ from gossip_hvd.buffer.layout import LARGE_IF_ROUNDED
 from gossip_hvd.buffer.memory import Bytes, PlainMemory
 from gossip_hvd.buffer.split import AGREEMENT, Split, flat_layout
 from gossip_hvd.engine.calendar import Order
+from gossip_hvd.engine.edits import Edits
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.flight import Flight
 from gossip_hvd.engine.progress import CallerProgress, Steps
@@ -70,6 +71,7 @@ class SplittingEngine(Engine):
         self._own = np.zeros(split.late_size, np.float32)
         self._flight: Flight | None = None
         self._stepped, self._waited, self._warned = False, 0, False
+        self.edits, self._replaced = Edits(seat.layout, masks=True), False
 
     @property
     def in_flight(self) -> bool:
@@ -84,7 +86,7 @@ class SplittingEngine(Engine):
     def replaced(self) -> None:
         """The late part belongs to the old weights, as if its gradient had had no step."""
         super().replaced()
-        self._stepped = False
+        self._stepped, self._replaced = False, True
 
     def poll(self) -> None:
         """Poll the late mean once, unless a thread does it."""
@@ -110,8 +112,9 @@ class SplittingEngine(Engine):
             yield from self._wait(timely.post(self.state, order.number, self._next_sequence()))
             self.split.agree(timely.values)
         memory.load([GRADIENTS])
-        self.split.take(memory, timely.values, self._own, stepped=self._stepped)
-        self._stepped = False
+        told = {"stepped": self._stepped, "replaced": self._replaced}
+        self.split.take(memory, timely.values, self._own, **told)
+        self._stepped = self._replaced = False
         yield from self._wait(timely.post(self.state, order.number, self._next_sequence()))
         self.split.give(memory, timely.values, late.values)
         self._send_late()
@@ -157,14 +160,15 @@ class SplittingEngine(Engine):
         stepped = np.array([self._stepped], np.uint8)
         axes = np.array([n for matrix in self.split.matrices for n in matrix.field.shape], np.int64)
         common = {"axes": axes.view(np.uint8), "common": self.split.saved()}
-        return {**common, "sent": sent, "stepped": stepped}
+        replaced = {"replaced": np.ones(1, np.uint8)} if self._replaced else {}
+        return {**common, "sent": sent, "stepped": stepped, **replaced}
 
     def restore(self, saved: dict[str, Bytes]) -> None:
         """Go on from these entries of ``saved``, and send the late mean again; all ranks must call.
 
         If a rank lacks its own entries, no step gets that mean.
         """
-        self._own[...], self._stepped = 0, False
+        self._own[...], self._stepped, self._replaced = 0, False, "replaced" in saved
         if "common" in saved:
             self.split.restore(saved["common"])
         if "sent" in saved:

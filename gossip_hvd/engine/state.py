@@ -67,6 +67,7 @@ class Saved:
         chosen: what ``"auto"`` had chosen; None if nothing.
         cell: see ``Seat``; a narrow wire rounds cell by cell, so a job goes on with its own.
         split: what ``SplittingEngine.saved`` returned, as far as it is of use here.
+        edits: what ``Edits.saved`` returned; empty if that is not known.
     """
 
     round: int
@@ -82,6 +83,7 @@ class Saved:
     chosen: Choice | None
     cell: int | None
     split: dict[str, Bytes]
+    edits: dict[str, Bytes]
 
 
 def plain_state(engine: Engine) -> dict[str, Any]:
@@ -103,6 +105,7 @@ def plain_state(engine: Engine) -> dict[str, Any]:
         **({"cell": seat.cell} if seat.cell else {}),
         **({"chosen": chosen._asdict()} if (chosen := choice_of(engine)) else {}),
         **({"split": engine.saved()} if isinstance(engine, SplittingEngine) else {}),
+        **({"edits": engine.edits.saved()} if engine.edits else {}),
         "state": asdict(engine.state),
         "mass": engine.method.mass(engine.state, engine.number),
         "begun": engine.calendar.begun,
@@ -144,6 +147,8 @@ def set_state(engine: Engine, saved: Saved) -> None:
     # With another wire or other cells the distances are unknown again, as in the first round.
     rows, known = engine.seat.distances.rows, saved.distances
     rows[...] = known.view(np.float32) if known.nbytes == rows.nbytes else np.inf
+    if engine.edits:
+        engine.edits.restore(saved.edits)
     if saved.deferred:
         engine.defer()
         deferred = engine.deferred
@@ -246,6 +251,7 @@ def checked(plain: Any, engine: Engine) -> Saved:
         choice_of(engine),
         _cell(plain) or (posted.cell if posted else None),
         _split(plain, engine, own=own),
+        _edits(plain if own else {}, engine),
     )
 
 
@@ -302,8 +308,19 @@ def _split(plain: Mapping[str, Any], engine: Engine, *, own: bool) -> dict[str, 
     theirs, mine = take(plain, "split", Mapping), engine.saved()
     if not np.array_equal(take(theirs, "axes", np.ndarray), mine["axes"]):
         return {}
-    names = mine if own else ["common"]
-    return {n: as_bytes(theirs.get(n), mine[n].nbytes, f"split[{n!r}]") for n in names}
+    names = ["axes", "common", "sent", "stepped"] if own else ["common"]
+    sizes = {n: mine[n].nbytes for n in names} | ({"replaced": 1} if "replaced" in theirs else {})
+    return {n: as_bytes(theirs.get(n), size, f"split[{n!r}]") for n, size in sizes.items()}
+
+
+def _edits(plain: Mapping[str, Any], engine: Engine) -> dict[str, Bytes]:
+    """The entry ``edits``, which states of earlier versions lack."""
+    if "edits" not in plain or engine.edits is None:
+        return {}
+    if isinstance(engine, SplittingEngine) and not _split(plain, engine, own=True):
+        return {}
+    theirs, sizes = take(plain, "edits", Mapping), engine.edits.sizes
+    return {n: as_bytes(theirs[n], sizes[n], f"edits[{n!r}]") for n in sizes if n in theirs}
 
 
 def _distances(plain: Mapping[str, Any]) -> Bytes:

@@ -17,11 +17,11 @@ Reference: Sergeev, Del Balso, "Horovod: fast and easy distributed deep learning
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar
 
 from gossip_hvd.methods.contract import Method, Moment, State
-from gossip_hvd.methods.needs import Needs
+from gossip_hvd.methods.needs import NO_GOSSIP, Needs
 from gossip_hvd.methods.plan import GRADIENTS, Round, exact_mean
 from gossip_hvd.methods.registry import registered
 
@@ -49,7 +49,7 @@ class AllReduce(Method):
     @property
     def needs(self) -> Needs:
         """The step needs the result, so nothing can be merged later."""
-        return Needs(timings=("atc",), writes=(GRADIENTS,))
+        return replace(NO_GOSSIP, timings=("atc",), writes=(GRADIENTS,), averages=(GRADIENTS,))
 
     def when(self, number: int) -> Moment:
         return "reduction"

@@ -72,7 +72,7 @@ class Ceca(Method):
     @property
     def needs(self) -> Needs:
         """The other copy, as its difference from the weights."""
-        return Needs(arrays=(OTHERS,))
+        return Needs(arrays=(OTHERS,), segmented=False)
 
     def start(self, nodes: int, segments: int, seed: int) -> State:
         Schedule(self.ports).require(nodes)

@@ -14,6 +14,17 @@ The calls in one training step (rounds whose ``when`` is ``"reduction"`` run bet
     6  apply, once for each cell that arrived   the cell's owner
     7  finish                                   the new state
     8  end_step                                 whole slots
+
+One rule says what becomes of a method's state when weights change from outside; the engine keeps
+it, and a method needs no code for it (docs/methods.md, "When weights change from outside"):
+
+    the nodes are made equal     an average or a broadcast. Anchors and outer momentum go on:
+                                 ``apply`` gets the new weights by the rule "mean" or "copy", and
+                                 ``levelled`` follows. After a broadcast, the arrays of a method
+                                 without ``begin`` are zero: they hold differences between nodes.
+    the weights get new values   a load or an edit. The method starts again from them: arrays are
+                                 zero, then ``levelled`` and ``begin``; nothing late arrives.
+    a weight is set to zero      a mask. Its entry of every array is zero before the next exchange.
 """
 
 from __future__ import annotations
@@ -187,6 +198,11 @@ class Method:
     no_scaler = _need(lambda needs: needs.no_scaler)
     early_rate = _need(lambda needs: needs.early_rate)
     phased = _need(lambda needs: needs.phased)
+
+    @property
+    def anchored(self) -> bool:
+        """Whether its arrays begin as copies of the weights, from which it measures progress."""
+        return bool(self.arrays) and "begin" in self.hooks
 
     @property
     def linear(self) -> bool:

@@ -78,6 +78,7 @@ class DecentLaM(OverGraph):
             rate=True,
             no_scaler=True,
             early_rate=True,
+            late=False,
         )
 
     def when(self, number: int) -> Moment:

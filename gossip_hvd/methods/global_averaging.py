@@ -39,15 +39,20 @@ from typing import ClassVar
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.contract import Context, State
-from gossip_hvd.methods.needs import Needs
+from gossip_hvd.methods.needs import Needs, union
 from gossip_hvd.methods.over import Over, OverState
-from gossip_hvd.methods.plan import Round, exact_mean
+from gossip_hvd.methods.plan import WEIGHTS, Round, exact_mean
 from gossip_hvd.methods.registry import registered
 
 
 @dataclass(frozen=True)
 class Averaging(Over):
     """The common part of all methods with exact averages: when they are due, and what follows."""
+
+    @property
+    def needs(self) -> Needs:
+        base = super().needs
+        return replace(base, averages=union(base.averages, (WEIGHTS,)))
 
     def due(self, state: State, number: int) -> bool:
         """Whether round ``number`` is an exact average."""
@@ -89,6 +94,14 @@ class GossipPGA(Averaging):
     name: ClassVar[str] = "gossip_pga"
 
     period: float = 6
+
+    @property
+    def needs(self) -> Needs:
+        """With a period of 1 no round is left for the base."""
+        needs = super().needs
+        if self.period == 1:
+            return replace(needs, gossips=(), averages=(WEIGHTS,), quantized=False, late=False)
+        return needs
 
     def start(self, nodes: int, segments: int, seed: int) -> State:
         require_period(self, self.period)

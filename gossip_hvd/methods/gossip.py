@@ -154,7 +154,10 @@ class OverGraph(Method):
 
     @property
     def needs(self) -> Needs:
-        return Needs(phased=isinstance(self.peers, Mapping) and len(self.peers) > 1)
+        return Needs(
+            phased=isinstance(self.peers, Mapping) and len(self.peers) > 1,
+            segmented=topology_of(self.topology).segmented,
+        )
 
     def topology_at(self, number: int) -> Topology:
         """The graph of round ``number``."""
@@ -220,7 +223,8 @@ class Gossip(OverGraph):
 
     @property
     def needs(self) -> Needs:
-        return replace(super().needs, linear=True)
+        needs = super().needs
+        return replace(needs, linear=True, segmented=needs.segmented or self.stream != 1)
 
     def start(self, nodes: int, segments: int, seed: int) -> State:
         require_stream(self, self.stream)

@@ -83,11 +83,12 @@ class GossipGraD(History, Method):
     @property
     def needs(self) -> Needs:
         """What is exchanged is written; averaged gradients are needed before the step."""
+        plain = Needs(linear=True, segmented=False)
         if self.payload == "gradients":
-            return Needs(timings=("atc",), writes=(GRADIENTS,), linear=True, no_scaler=True)
+            return replace(plain, timings=("atc",), writes=(GRADIENTS,), no_scaler=True, late=False)
         if self.payload == "weights":
-            return Needs(linear=True)
-        return replace(super().needs, writes=(WEIGHTS, *self.history), linear=True)
+            return plain
+        return replace(plain, writes=(WEIGHTS, *self.history), optimizers=super().needs.optimizers)
 
     def when(self, number: int) -> Moment:
         """Gradients are exchanged before the local step, weights after it."""

@@ -90,7 +90,12 @@ class AveragedMomentum(History, Over):
     @property
     def needs(self) -> Needs:
         base = super().needs
-        return replace(base, writes=union(base.writes, self.history))
+        return replace(
+            base,
+            writes=union(base.writes, self.history),
+            gossips=base.gossiped and union(base.gossiped, self.history),
+            averages=base.averages and union(base.averages, self.history),
+        )
 
     def start(self, nodes: int, segments: int, seed: int) -> State:
         require_weights(self, self.inner)

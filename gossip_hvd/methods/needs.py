@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from gossip_hvd.methods.plan import WEIGHTS
+from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +33,14 @@ class Needs:
             must be set before backward, and the optimizer must not maximize.
         phased: whether later rounds follow other rules than the first. Then a run that starts
             again from round 0 differs from one that continues.
+        gossips: the slots that rounds with the rule ``"mix"`` send, which ``wire_dtype`` rounds;
+            None for all of ``writes``.
+        averages: the slots that some rounds all-reduce in full precision.
+        quantized: whether some rounds all-reduce gradients in bits that the method chooses.
+        late: whether some exchange travels during the next step under ``"awc"``.
+        segmented: whether segments have different peers or turns.
+
+    The last five say which options have an effect; a program that gives another one is warned.
     """
 
     timings: tuple[str, ...] = ("atc", "awc")
@@ -48,6 +56,30 @@ class Needs:
     no_scaler: bool = False
     early_rate: bool = False
     phased: bool = False
+    gossips: tuple[str, ...] | None = None
+    averages: tuple[str, ...] = ()
+    quantized: bool = False
+    late: bool = True
+    segmented: bool = True
+
+    @property
+    def gossiped(self) -> tuple[str, ...]:
+        """The slots that rounds with the rule ``"mix"`` send."""
+        return self.writes if self.gossips is None else self.gossips
+
+    @property
+    def exchanges(self) -> bool:
+        """Whether anything is ever sent to another node."""
+        return bool(self.gossiped or self.averages or self.quantized)
+
+    @property
+    def replicated(self) -> bool:
+        """Whether all nodes step with one gradient in every round, and so stay equal."""
+        return self.writes == (GRADIENTS,) and not self.gossiped
+
+
+NO_GOSSIP = Needs(gossips=(), late=False, segmented=False)
+"""The needs of a method none of whose rounds has the rule ``"mix"``."""
 
 
 def union(*names: Iterable[str]) -> tuple[str, ...]:

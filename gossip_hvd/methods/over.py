@@ -12,7 +12,7 @@ from typing import ClassVar
 
 from gossip_hvd.methods.contract import Method, State
 from gossip_hvd.methods.delegating import Delegating
-from gossip_hvd.methods.needs import Needs
+from gossip_hvd.methods.needs import NO_GOSSIP, Needs
 from gossip_hvd.methods.plan import Round
 from gossip_hvd.methods.registry import method_of, registered
 
@@ -29,6 +29,10 @@ class Silent(Method):
     """
 
     name: ClassVar[str] = "none"
+
+    @property
+    def needs(self) -> Needs:
+        return NO_GOSSIP
 
     def plan(self, state: State, number: int, me: int) -> Round:
         return Round(number)
@@ -67,7 +71,9 @@ class Over(Delegating):
     @cached_property
     def _inner_needs(self) -> Needs:
         """A base that mixes in its own way is not linear, whatever needs it has inherited."""
-        return replace(self.inner.needs, linear=self.inner.linear)
+        needs = self.inner.needs
+        # Only rounds after the step are late below another method.
+        return replace(needs, linear=self.inner.linear, late=needs.late and bool(needs.gossiped))
 
     def delegate(self, number: int) -> tuple[Method, int]:
         return self.inner, number

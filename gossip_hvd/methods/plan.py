@@ -106,6 +106,18 @@ def damped(round_: Round, factor: float) -> Round:
     return replace(round_, stages=tuple(stages))
 
 
+HALF = 16
+"""The ``bits`` of a stage whose values travel as float16."""
+
+
+def halved(round_: Round) -> Round:
+    """The same round; an exact mean of gradients travels as float16 (``Compression.fp16``)."""
+    stages = round_.stages
+    if all(s.grid == "parts" and not s.bits for s in stages) and round_.slots == (GRADIENTS,):
+        return replace(round_, stages=tuple(replace(s, bits=HALF) for s in stages))
+    return round_
+
+
 def exact_mean(number: int, me: int, nodes: int, slot: str = WEIGHTS) -> Round:
     """The round after which every node has the mean over all nodes, the same bits everywhere.
 

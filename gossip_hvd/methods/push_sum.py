@@ -98,7 +98,7 @@ class SGP(OverGraph):
     @property
     def needs(self) -> Needs:
         """Hooks around the local step, which changes x and not z."""
-        return replace(super().needs, hooks=("before_step", "after_step"))
+        return replace(super().needs, hooks=("before_step", "after_step"), segmented=False)
 
     def start(self, nodes: int, segments: int, seed: int) -> State:
         super().start(nodes, segments, seed)

@@ -92,6 +92,7 @@ class QuasiGlobal(History, Over):
             replicas=union(base.replicas, (START,), (TRACKED[slot] for slot in self.history)),
             hooks=union(base.hooks, ("before_step", "end_step")),
             rate=True,
+            gossips=base.gossiped,
         )
 
     def start(self, nodes: int, segments: int, seed: int) -> State:

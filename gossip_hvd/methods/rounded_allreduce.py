@@ -28,6 +28,7 @@ from typing import ClassVar
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.allreduce import AllReduce
 from gossip_hvd.methods.contract import State
+from gossip_hvd.methods.needs import Needs
 from gossip_hvd.methods.plan import Round
 from gossip_hvd.methods.registry import registered
 
@@ -51,6 +52,10 @@ class RoundedAllReduce(AllReduce):
     name: ClassVar[str] = "rounded_allreduce"
 
     bits: int = 7
+
+    @property
+    def needs(self) -> Needs:
+        return replace(super().needs, averages=(), quantized=True)
 
     def start(self, nodes: int, segments: int, seed: int) -> State:
         if self.bits not in range(2, 9):

@@ -96,6 +96,11 @@ class Schedule(Delegating):
             no_scaler=any(n.no_scaler for n in needs),
             early_rate=any(n.early_rate for n in needs),
             phased=len(needs) > 1 or any(n.phased for n in needs),
+            gossips=union(*(n.gossiped for n in needs)),
+            averages=union(*(n.averages for n in needs)),
+            quantized=any(n.quantized for n in needs),
+            late=any(n.late and n.gossiped for n in needs),
+            segmented=any(n.segmented and n.gossiped for n in needs),
         )
 
     def delegate(self, number: int) -> tuple[Method, int]:

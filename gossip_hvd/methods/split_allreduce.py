@@ -74,7 +74,7 @@ class SplitAllReduce(RoundedAllReduce):
     @property
     def needs(self) -> Needs:
         """The step needs a part of the result only."""
-        return replace(super().needs, timings=("atc", "awc"))
+        return replace(super().needs, timings=("atc", "awc"), late=True)
 
     def start(self, nodes: int, segments: int, seed: int) -> State:
         for name in ("directions", "warm_up"):

@@ -7,7 +7,10 @@ from typing import TypeVar
 
 import numpy as np
 
+from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.engine import hooks
 from gossip_hvd.engine.calendar import Calendar, Event, Order
+from gossip_hvd.engine.edits import Edits
 from gossip_hvd.engine.reports import reported
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.contract import Context, Method, State
@@ -75,12 +78,33 @@ class VectorRounds:
         self._together, self._ranks = Together(method), np.array(cluster.node_sizes)
         split = split_for(method, layout, nodes, timing, staleness)
         self._splitting = split and VectorSplitting(cluster, method, split, clock)
+        watched = (method.anchored or split is not None) and nodes > 1
+        self._edits = Edits(layout, nodes, masks=split is not None) if watched else None
+        self._starts = np.array(layout.offsets) // table.dtype.itemsize
+        self._restarts, self._unpruned = np.zeros(nodes, bool), np.zeros(nodes, bool)
+        self._ignored: dict[VectorFlight, Array] = {}
 
     def follow(self, event: Event) -> None:
         """Carry out what follows from an event; see ``Calendar.orders``."""
         if self._splitting and event == "after_step":
             self._splitting.stepped |= self.calendar.stepping is not None
-        self._carry_out(self.calendar.orders(event))
+        orders = list(self.calendar.orders(event))
+        if event == "reduced":
+            self._notice_edit()
+            if self._restarts.any():
+                self._begin(self.calendar.reductions, self._restarts)
+        elif event == "before_step":
+            self._unpruned[...] = bool(self.method.arrays)
+        elif event == "replaced":
+            self._replace(np.ones_like(self._restarts))
+            return
+        elif self._edits:
+            if orders and orders[0].action == "after_step":
+                self._carry_out([orders.pop(0)])
+            self._edits.stepped(self._sample())
+        self._carry_out(orders)
+        if event == "after_step" and WEIGHTS in self.method.writes:
+            self._note_mixing()
 
     def _carry_out(self, orders: Iterable[Order]) -> None:
         for order in orders:
@@ -91,24 +115,95 @@ class VectorRounds:
                 continue
             self.calendar = self.calendar.done(order)
             if order.action == "begin":
-                self._begin(order.number)
+                self._begin(order.number, np.ones_like(self._restarts))
             elif order.action in self.method.hooks:
                 self._hook(order)
 
     def drain(self) -> None:
         """Run every round that is owed, and merge those in flight."""
+        mixes = any(plan.stages for flight in self._flying for plan in flight.plans)
+        if changes := mixes or bool(self.calendar.owed):
+            self._notice_edit()
+        self._drain()
+        if changes:
+            self._note_mixing()
+
+    def _drain(self) -> None:
         self._carry_out(self.calendar.due(awaited=True))
         self._bring_in(self._flying)
 
     def average(self, slot: str) -> None:
         """Replace a slot by its exact mean over nodes."""
         self.drain()
+        self._notice_edit()
         # The method knows how much each node counts in the mean of the weights.
         method = self.method if slot == WEIGHTS else Method()
         plan = exact_mean(self.calendar.posted, 0, len(self.states), slot)
         if plan.stages:
             self._mean(method, plan, self._contexts())
         self.states = shared(map(self.method.levelled, self.states))
+        self._note_mixing(or_back=True)
+
+    # Weights that change from outside, as in ``Engine`` ----------------------------------------
+
+    def broadcast(self, root: int) -> None:
+        """Give all nodes the weights of one."""
+        everybody, table = np.ones_like(self._restarts), self.table
+        if self._edits is None or self._restarts[root] or not self.calendar.begun:
+            edited = True
+        else:
+            apart = len(set(self._edits.origins)) > 1
+            edited = apart or bool(self._edits.found(self._sample(), surely=False)[root])
+        (self._replace if edited else self._leave_out)(everybody)
+        self._drain()
+        old = table[WEIGHTS].copy()
+        table[WEIGHTS][...] = old[root]
+        for node in np.flatnonzero(~self._restarts).tolist() if self.method.arrays else ():
+            cells, state = [(table.everything, old[node])], self.states[node]
+            hooks.copied(table.node(node), cells, self.method, state, self.calendar.posted)
+        self._note_mixing()
+
+    def _replace(self, nodes: Array) -> None:
+        """These nodes start again from their weights."""
+        self._leave_out(nodes)
+        self._restarts |= nodes
+        if self._splitting:
+            self._splitting.stepped, self._splitting.replaced = False, True
+        if self.calendar.owed:
+            self._begin(self.calendar.posted, nodes)
+
+    def _leave_out(self, nodes: Array) -> None:
+        for flight in self._flying:
+            self._ignored[flight] = self._ignored.get(flight, False) | nodes
+        pairs = zip(self.states, nodes, strict=True)
+        self.states = shared(self.method.levelled(s) if chosen else s for s, chosen in pairs)
+
+    def _sample(self) -> Array:
+        assert self._edits is not None
+        places = zip(self._starts, self._edits.places, strict=True)
+        columns = np.concatenate([start + some for start, some in places])
+        with np.errstate(over="ignore"):
+            return self.table[WEIGHTS][:, columns].astype(np.float32)
+
+    def _notice_edit(self) -> None:
+        if self._edits and (found := self._edits.notice(self._sample())).any():
+            self._replace(found)
+
+    def _note_mixing(self, *, or_back: bool = False) -> None:
+        if self._edits:
+            self._edits.mixed(self._sample(), or_back=or_back)
+
+    def _prune(self, plans: Sequence[Round]) -> None:
+        """Clear the method's arrays where a weight is zero; see ``hooks.prune``."""
+        if self.calendar.stepping is None or not self._unpruned.any():
+            return
+        nodes = self._unpruned & [bool(plan.stages) for plan in plans]
+        self._unpruned &= ~nodes
+        for start, field in zip(self._starts, self.table.layout.fields, strict=True):
+            columns = slice(start, start + field.size)
+            if nodes.any() and (zero := self.table[WEIGHTS][:, columns] == 0).any():
+                for array in self.table.arrays.values():
+                    array[:, columns][zero & nodes[:, None]] = 0
 
     # One round -------------------------------------------------------------------------------
 
@@ -125,9 +220,11 @@ class VectorRounds:
         if self._splitting:
             self.sent += sum(m.sent for m in self._splitting.run(self._new_turn(method, contexts)))
         elif is_mean(first, len(self.states)):
+            self._prune([first])
             self._finish(self._mean(method, first, contexts))
         else:
             plans = [first, *map(self._plan, range(1, len(self.states)))]
+            self._prune(plans)
             flight = VectorFlight(
                 self._new_turn(method, contexts), plans, self._segments, late=late
             )
@@ -157,10 +254,19 @@ class VectorRounds:
         """Merge these exchanges, the oldest first."""
         for flight in tuple(flights):
             self._flying.remove(flight)
+            self._prune(flight.plans)
+            # Nodes that leave the exchange out get back what they have now.
+            out = np.flatnonzero(self._ignored.pop(flight, False))
+            every = (*self.table.slots.values(), *self.table.arrays.values())
+            kept, states = [(array, array[out]) for array in every], self.states
             flight.merge()
             if self.clock is not None:
                 self.clock.merged(flight.turn.number)
             self._finish(flight)
+            for array, rows in kept:
+                array[out] = rows
+            for node in out:
+                self.states[node] = states[node]
 
     def _finish(self, done: VectorFlight | Mean) -> None:
         """Pass the notes to the method."""
@@ -190,14 +296,17 @@ class VectorRounds:
 
     # Hooks -----------------------------------------------------------------------------------
 
-    def _begin(self, number: int) -> None:
-        """Give the method's own arrays their first values."""
+    def _begin(self, number: int, nodes: Array) -> None:
+        """Give the method's own arrays on these nodes their first values."""
         for array in (*self.table.arrays.values(), *self.table.replicas.values()):
-            array[...] = 0
+            array[nodes] = 0
         if "begin" in self.method.hooks and len(self.states) > 1:
-            for node, state in enumerate(self.states):
+            for node in np.flatnonzero(nodes).tolist():
                 with self.table.node(node).opened(self.table.everything) as slots:
-                    self.method.begin(state, number, slots)
+                    self.method.begin(self.states[node], number, slots)
+        if self._edits:
+            self._edits.begins(self._sample(), nodes)
+        self._restarts = self._restarts & ~nodes
 
     def _hook(self, order: Order) -> None:
         """Call a hook of the method on the whole model of each node."""

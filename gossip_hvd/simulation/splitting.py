@@ -45,10 +45,12 @@ class VectorSplitting:
 
     Attributes:
         stepped: whether the last gradient has had a step.
+        replaced: whether a node has got other weights since.
     """
 
     def __init__(self, cluster: Cluster, method: Method, split: Split, clock: Clock | None) -> None:
-        self._split, self._clock, self.stepped = split, clock, False
+        self._split, self._clock = split, clock
+        self.stepped = self.replaced = False
         self._timely = FlatMeans(cluster, TIMELY, split.timely_size)
         self._late = FlatMeans(cluster, method, split.late_size)
 
@@ -63,8 +65,8 @@ class VectorSplitting:
             split.agree(timely.values[0])
         for node in range(table.nodes):
             own = timely.values[node], late.values[node]
-            split.take(table.node(node).memory, *own, stepped=self.stepped)
-        self.stepped = False
+            split.take(table.node(node).memory, *own, stepped=self.stepped, replaced=self.replaced)
+        self.stepped = self.replaced = False
         means += timely.mean(turn), late.mean(turn)
         split.give(first, timely.values[0], before)
         if not split.calm.overlaps:

@@ -250,3 +250,20 @@ class VectorSimulation:
             array([4.5, 4.5, 4.5, 4.5], dtype=float32)
         """
         self.rounds.average(slot)
+
+    def broadcast(self, root: int = 0) -> None:
+        """Give every node the weights of one node, as ``broadcast_parameters`` does.
+
+        Args:
+            root: number of the node.
+
+        Example:
+            >>> from gossip_hvd.methods import Gossip
+            >>> from gossip_hvd.simulate import VectorSimulation
+            >>> simulation = VectorSimulation.of_vector(4, Gossip("ring"))
+            >>> simulation.values()[:, 0] = [0, 3, 6, 9]
+            >>> simulation.broadcast(2)
+            >>> simulation.values()[:, 0]
+            array([6., 6., 6., 6.], dtype=float32)
+        """
+        self.rounds.broadcast(root)

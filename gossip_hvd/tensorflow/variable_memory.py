@@ -100,6 +100,11 @@ class TensorFlowMemory(PlainMemory):
                 for i, variable in self.variables(slot).items():
                     variable.assign(_aligned_copy(self._places[slot][i]))
 
+    @property
+    def readable(self) -> bool:
+        """False within a training step whose graph has not handed over the weights."""
+        return not self._given or WEIGHTS in self._given
+
     def variables(self, slot: str) -> dict[int, Any]:
         """TensorFlow's variables of a slot, by position in the layout."""
         return {i: v for i, v in enumerate(self._variables[slot]) if v is not None}

@@ -108,6 +108,11 @@ class Topology(ABC):
     stochastic: Stochastic = "doubly"
     """Which sums of W are one: those of rows and columns, of columns (push-sum), or of rows."""
 
+    @property
+    def segmented(self) -> bool:
+        """Whether segments may have different peers in one round."""
+        return True
+
     def plan(
         self, me: int, n: int, seed: int, round: int, segments: int | Sequence[int]
     ) -> list[Meeting]:
@@ -240,6 +245,11 @@ class Periodic(Topology):
     """
 
     stagger: bool = False
+
+    @property
+    def segmented(self) -> bool:
+        """Only with `stagger`."""
+        return self.stagger
 
     @abstractmethod
     def _at(self, me: int, n: int, place: int) -> Meeting:

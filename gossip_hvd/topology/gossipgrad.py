@@ -78,6 +78,11 @@ class Rotated(Topology):
 
     inner: Periodic = field(default_factory=Dissemination)
 
+    @property
+    def segmented(self) -> bool:
+        """As the inner topology."""
+        return self.inner.segmented
+
     def _refusal(self, n: int) -> str | None:
         return self.inner._refusal(n)
 

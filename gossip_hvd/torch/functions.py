@@ -9,7 +9,7 @@ import cloudpickle  # type: ignore[import-untyped]  # Horovod needs it too
 import numpy as np
 import torch
 
-from gossip_hvd.adapter.registry import everywhere
+from gossip_hvd.adapter.registry import Adapter, broadcasting
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import Gatherer, require_agreement
 from gossip_hvd.torch.operations.handles import begin, synchronize
@@ -80,6 +80,9 @@ def allgather_object(obj: T, name: str | None = None) -> list[T]:
 def broadcast_parameters(params: Tensors, root_rank: int) -> None:
     """Overwrite a model's tensors with those of one rank, so that all ranks start equal.
 
+    During training, what other nodes have learned since their last exchange is lost. The method's
+    state goes on, unless the root's weights have been loaded or edited (see docs/methods.md).
+
     Args:
         params: a ``state_dict()``, or an iterable of tensors or of (name, tensor). Names, shapes
             and dtypes must be the same on all ranks.
@@ -97,13 +100,15 @@ def broadcast_parameters(params: Tensors, root_rank: int) -> None:
     facts = {f"tensor {n!r}": f"{tuple(t.shape)} {t.dtype}" for n, t in tensors}
     facts["the number of tensors"] = str(len(tensors))
     places = {tensor.data_ptr() for _, tensor in tensors}
-    for adapter in everywhere(_all_ranks(), "broadcast_parameters.models"):
-        if isinstance(adapter, Training) and adapter.parameters.lie_in(places):
-            adapter.model.replaced()
-        adapter.model.drain()
-    require_agreement(_all_ranks(), "broadcast_parameters", facts)
-    values = [tensor for _, tensor in tensors]
-    broadcast_tensors(values, root_rank, "broadcast_parameters", global_process_set)
+
+    def sent(adapter: Adapter) -> list[bool]:
+        trained = adapter.parameters.exchanged if isinstance(adapter, Training) else ()
+        return [p.data_ptr() in places for p in trained if p.numel()]
+
+    with broadcasting(_all_ranks(), "broadcast_parameters.models", root_rank, sent):
+        require_agreement(_all_ranks(), "broadcast_parameters", facts)
+        values = [tensor for _, tensor in tensors]
+        broadcast_tensors(values, root_rank, "broadcast_parameters", global_process_set)
     session.current().notices.levels()
 
 

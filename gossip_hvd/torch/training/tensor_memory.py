@@ -17,6 +17,7 @@ import torch
 
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import Bytes, FieldMemory
+from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.torch.operations import compat
@@ -130,6 +131,8 @@ class TorchMemory(FieldMemory):
     _device = torch.device("cpu")
     """Where rounds use the tensors."""
 
+    _places: Sequence[Array] = ()
+
     def __init__(
         self,
         layout: Layout,
@@ -174,6 +177,19 @@ class TorchMemory(FieldMemory):
                     self._unstage(slot, self._parameters[i], values)
                 if slot == WEIGHTS:
                     _tell_autograd(self._parameters)
+
+    def sample(self, places: Sequence[Array]) -> Array:
+        """The weights at these places of each field, in float32; only they leave a GPU."""
+        if self._places is not places:
+            self._places, self._indices = places, [torch.from_numpy(some) for some in places]
+        parts, device = [], self._parameters[0].device
+        for i, tensor in enumerate(self._parameters):
+            self._require_form(WEIGHTS, i, tensor)
+            self._indices[i] = index = self._indices[i].to(tensor.device)
+            values = flat(tensor if _dense(tensor) else tensor.detach().contiguous())
+            parts.append(values.index_select(0, index).to(device, torch.float32))
+        found: Array = torch.cat(parts).cpu().numpy()
+        return found
 
     def _tensors(self, slot: str) -> list[torch.Tensor | None]:
         if slot == WEIGHTS:

@@ -7,10 +7,12 @@ import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+import horovod.torch as horovod
 import numpy as np
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from gossip_hvd.adapter.effects import Arguments
 from gossip_hvd.adapter.front import Gossip
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.old_members import forward
@@ -87,7 +89,9 @@ class TorchGossip(Trained):
         }
         run_all_owed()
         require_agreement(current.world, "DistributedOptimizer", facts)
-        self._model = Model(current, method, options)
+        how = reduction.compression, reduction.op, reduction.gradient_predivide_factor
+        given = Arguments.of(horovod, *how, reduction.groups, segments)
+        self._model = Model(current, method, options, given)
         require_own_cards(current, (p for _, p in named), world=self._model.delegated)
         # From now on its reductions and steps are followed.
         self._training = Training(self._model, wrapped, named, reduction, segments, copies)

@@ -6,10 +6,12 @@ import functools
 import logging
 from collections.abc import Iterable, Mapping, Sequence
 
+import numpy as np
 import torch
 
 from gossip_hvd.buffer import blocks
 from gossip_hvd.buffer.layout import Layout
+from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method
@@ -144,6 +146,14 @@ class MemoryWithCopies(TorchMemory):
         for copy in self._copies if WEIGHTS in slots else ():
             copy.load()
         super().load(slots)
+
+    def sample(self, places: Sequence[Array]) -> Array:
+        """Zeros for the copies, which change with the optimizer's state and not with the model."""
+        copies = {id(copy.tensor) for copy in self._copies}
+        are_copies = [id(tensor) in copies for tensor in self._parameters]
+        found = super().sample(places)
+        found[np.repeat(are_copies, [some.size for some in places])] = 0
+        return found
 
     def save(self, slots: Iterable[str]) -> None:
         """Give the optimizer its mixed copies."""

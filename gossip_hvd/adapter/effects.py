@@ -1,0 +1,150 @@
+"""Finds the options that change nothing, from what the method declares in its ``Needs``."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.engine.choice import AUTO
+from gossip_hvd.engine.widths import narrow_slots
+from gossip_hvd.methods import Method
+from gossip_hvd.methods.needs import Needs
+from gossip_hvd.methods.plan import GRADIENTS, MOMENTUM, WEIGHTS
+
+
+@dataclass(frozen=True)
+class Arguments:
+    """What a program has given beside ``EngineOptions``; the defaults are those of an optimizer.
+
+    Attributes:
+        compression: ``"none"``, ``"fp16"``, or the name of the program's own class.
+        summed: whether ``op`` is ``Sum``.
+        predivide: ``gradient_predivide_factor``.
+        grouped: whether there are ``groups``.
+        segments: as given.
+    """
+
+    compression: str = "none"
+    summed: bool = False
+    predivide: float = 1.0
+    grouped: bool = False
+    segments: object = "blocks"
+
+    @classmethod
+    def of(
+        cls, hvd: Any, compression: Any, op: Any, predivide: float, groups: Any, segments: object
+    ) -> Arguments:
+        """From the arguments themselves, and Horovod's module for their framework."""
+        kind = compression if isinstance(compression, type) else type(compression)
+        known = {hvd.Compression.none: "none", hvd.Compression.fp16: "fp16"}
+        return cls(known.get(kind, kind.__name__), op == hvd.Sum, predivide, bool(groups), segments)
+
+
+def of_rounds(
+    method: Method, options: EngineOptions, segments: object, dtypes: Collection[str]
+) -> Iterator[str]:
+    """A sentence for each option of the exchange between nodes that lacks its effect.
+
+    Args:
+        method: how the nodes train together.
+        options: as given.
+        segments: as given.
+        dtypes: of the model's weights.
+    """
+    needs, idle = method.needs, f"has no effect with method {method.name!r}"
+    for option, why in _reasons(needs, options).items():
+        if why and (value := getattr(options, option)) != getattr(EngineOptions(), option):
+            yield f"{option} {value!r} {idle}: {why}."
+    if options.wire_dtype is not None and (why := _wire(method, options.wire_dtype, dtypes)):
+        yield f"wire_dtype {options.wire_dtype!r} {why}."
+    if segments != "blocks" and not (needs.gossiped and needs.segmented):
+        yield f"segments {idle}: no segment has peers of its own."
+
+
+def _reasons(needs: Needs, options: EngineOptions) -> dict[str, str]:
+    """By option, why only its default makes sense; empty if other values have their effect."""
+    silent = "" if needs.exchanges else "it sends nothing"
+    waits = "" if needs.late else silent or "a step waits for each of its exchanges"
+    timing = waits
+    if needs.replicated and not needs.late:
+        timing += "; recipe='accurate' with timing='awc' overlaps an all-reduce"
+    elif needs.late and not needs.gossiped and options.timing == AUTO:
+        timing = "it overlaps only with timing='awc'"
+    unchecked = silent or "gradients are never checked" * (needs.writes == (GRADIENTS,))
+    return {
+        "timing": timing,
+        "staleness": waits,
+        "progress": waits or "it needs timing='awc'" * (options.timing == "atc"),
+        "nan_policy": unchecked * (options.nan_policy == "skip"),
+        "chunk_bytes": silent,
+        "asks": silent,
+    }
+
+
+def _wire(method: Method, wire: str, dtypes: Collection[str]) -> str:
+    """The end of a sentence about a wire; empty if it does what it says."""
+    gossiped, narrow = method.needs.gossiped, narrow_slots(wire)
+    idle = f"has no effect with method {method.name!r}"
+    if not gossiped:
+        return f"{idle}: {_width_of_means(method)}"
+    rounds = not {"float32", "float64"}.isdisjoint(dtypes)
+    if not (rounds or wire == AUTO or (narrow and WEIGHTS in gossiped)):
+        return f"{idle}: the model's values have 16 bits already, and only weights get fewer"
+    if narrow and WEIGHTS not in gossiped:
+        return f"acts as 'bfloat16' with method {method.name!r}, which sends gradients"
+    if MOMENTUM in narrow and MOMENTUM not in gossiped:
+        return f"acts as {narrow[WEIGHTS]!r} with method {method.name!r}, which sends no momentum"
+    return ""
+
+
+def _width_of_means(method: Method) -> str:
+    """What decides the bytes of a method without gossip."""
+    needs = method.needs
+    if needs.quantized:
+        return "its option bits says how gradients are quantized"
+    if GRADIENTS in needs.averages:
+        return "for fewer bytes use compression=hvd.Compression.fp16, or recipe='accurate'"
+    if needs.averages:
+        return "it averages in full precision; method 'gossip_diloco' takes a wire_dtype"
+    return "it sends nothing"
+
+
+def of_horovod(
+    method: Method, options: EngineOptions, given: Arguments, *, siblings: bool
+) -> Iterator[str]:
+    """A sentence for each of Horovod's arguments that does less between nodes than it does there.
+
+    Args:
+        method: how the nodes train together.
+        options: as given.
+        given: the arguments.
+        siblings: whether some node has several ranks.
+    """
+    needs, name = method.needs, f"method {method.name!r}"
+    alone = "it concerns the ranks of a node, and every node has one rank"
+    halved = given.compression == "fp16" and GRADIENTS in needs.averages
+    quantized = options.wire_dtype is not None if needs.gossiped else needs.quantized
+    reached = (halved and not needs.gossiped) or (quantized and (siblings or halved))
+    if given.compression != "none" and not reached:
+        what = "the gossip rounds" if halved else "what is sent between nodes"
+        advice = _width_of_means(method)
+        if needs.gossiped:
+            advice = "wire_dtype does, for example wire_dtype='bfloat16'"
+        yield f"compression {given.compression} does not shrink {what} with {name}: {advice}."
+    if siblings:
+        return
+    if given.summed and not needs.replicated:
+        yield f"op=Sum has no effect with {name}: {alone}. Scale the learning rate instead."
+    if given.predivide != 1.0:
+        yield f"gradient_predivide_factor has no effect: {alone}."
+    if given.grouped:
+        yield f"groups has no effect: {alone}."
+
+
+def of_world(options: EngineOptions) -> Iterator[str]:
+    """The options that all-reduce has, unless Horovod itself averages over all ranks."""
+    for option in ("chunk_bytes", "asks"):
+        if getattr(options, option) is not None:
+            yield f"{option} has no effect in scope 'world', where Horovod sends the gradients."

@@ -1,0 +1,168 @@
+"""Notices that the program has given the weights other values between two steps.
+
+Nothing tells a library of ``model.load_state_dict`` or ``weight.data.mul_(mask)``. A method with an
+anchor would take such a jump for progress, and its outer momentum would repeat it. So a sample of
+every tensor is compared with what the last step has left. An edit counts if it is larger than a
+few steps, and than the edit and the mixing before it. So clipping, weight decay by hand and weights
+that were swapped out and in again do not count: they are a part of the step.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Sequence
+
+import ml_dtypes
+import numpy as np
+
+from gossip_hvd.buffer.layout import Layout
+from gossip_hvd.buffer.memory import Bytes, Memory
+from gossip_hvd.buffer.mixing import Array, dtype_of
+from gossip_hvd.methods.plan import WEIGHTS
+
+VALUES = 256
+"""Of each tensor."""
+
+STEPS = 4
+"""An edit of up to so many steps, or units in the last place, is a part of the step."""
+
+DECAY = 0.9
+"""How much of a step's size is still expected one step later."""
+
+GOLDEN = (5**0.5 - 1) / 2
+
+
+def places_in(size: int) -> Array:
+    """Which values of a tensor are sampled: one in each equal part, in no fixed column."""
+    if size <= VALUES:
+        return np.arange(size)
+    parts = np.arange(VALUES)
+    return ((parts + parts * GOLDEN % 1) * (size / VALUES)).astype(np.int64)
+
+
+def sample_of(memory: Memory, layout: Layout, places: Sequence[Array]) -> Array | None:
+    """The weights at these places of each field, in float32; None if they cannot be read now.
+
+    A memory with a method ``sample`` reads them itself, and need not copy the model from a GPU.
+    One that is not ``readable`` would have to.
+    """
+    own: Callable[[Sequence[Array]], Array] | None = getattr(memory, "sample", None)
+    if own is not None:
+        return own(places)
+    if not getattr(memory, "readable", True):
+        return None
+    memory.load([WEIGHTS])
+    found = [np.empty(0, np.float32)]
+    for field, start, some in zip(layout.fields, layout.offsets, places, strict=True):
+        if some.size:
+            values = memory.stretch(WEIGHTS, start, start + field.nbytes)
+            assert values is not None
+            with np.errstate(over="ignore"):
+                found.append(values.view(dtype_of(field.dtype))[some].astype(np.float32))
+    return np.concatenate(found)
+
+
+class Edits:
+    """Follows the sampled weights of some nodes; every sample has a row for each of them.
+
+    Args:
+        layout: of the model.
+        nodes: how many.
+        masks: whether new zeros count too, however small these weights were.
+
+    Attributes:
+        places: which values of each field are sampled.
+        sizes: bytes of each entry that ``saved`` may have.
+    """
+
+    def __init__(self, layout: Layout, nodes: int = 1, *, masks: bool = False) -> None:
+        self.places = [places_in(field.size) for field in layout.fields]
+        self._masks = masks
+        coarsest = (float(ml_dtypes.finfo(dtype_of(f.dtype)).eps) for f in layout.fields)
+        self._rounding = STEPS * max([float(np.finfo(np.float32).eps), *coarsest])
+        self._numbers = np.zeros((5, nodes), np.float32)
+        self._seen: list[Array] = []
+        sample = 4 * nodes * sum(some.size for some in self.places)
+        self.sizes = {"numbers": self._numbers.nbytes, "seen": sample, "averaged": sample}
+
+    def found(self, now: Array, *, surely: bool = True) -> Array:
+        """For each node, whether the program has edited its weights since they were last seen.
+
+        Args:
+            now: the sample.
+            surely: say no unless steps have been seen. A gradient tape takes its step between
+                two rounds, where it looks like an edit.
+        """
+        step, edit, mixing, zeroed, _ = self._numbers
+        if not self._seen:
+            return np.zeros(len(step), bool)
+        large = self._edit(now) > STEPS * np.maximum(step, edit) + mixing
+        found: Array = large & (step > 0) if surely else large
+        return found | (self._zeroed(now) & (zeroed == 0)) if self._masks else found
+
+    def notice(self, now: Array) -> Array:
+        """As ``found``; these are the weights from now on."""
+        found = self.found(now)
+        if self._seen:
+            self._numbers[1], self._numbers[3] = self._edit(now), self._zeroed(now)
+        self._seen = [now]
+        return found
+
+    def stepped(self, now: Array) -> None:
+        """The optimizer has changed the weights."""
+        if self._seen:
+            step = _largest(now, self._seen[-1])
+            self._numbers[0] = np.maximum(step, np.float32(DECAY) * self._numbers[0])
+        self._numbers[2], self._seen = 0, [now]
+
+    def mixed(self, now: Array, *, or_back: bool = False) -> None:
+        """The library has changed them; ``or_back`` if the program may put the old ones back."""
+        if self._seen:
+            self._numbers[2] = np.maximum(self._numbers[2], _largest(now, self._seen[-1]))
+        self._seen = [*self._seen[: int(or_back)], now]
+
+    def begins(self, now: Array, nodes: Array | slice = slice(None)) -> None:
+        """The method's state on these nodes begins with these weights."""
+        self._numbers[4, nodes] = [zlib.crc32(row.tobytes()) >> 8 for row in now[nodes]]
+
+    @property
+    def origins(self) -> list[float]:
+        """A checksum of the weights with which each node's state has begun."""
+        found: list[float] = self._numbers[4].tolist()
+        return found
+
+    @property
+    def known(self) -> bool:
+        """Whether weights have been seen."""
+        return bool(self._seen)
+
+    def _edit(self, now: Array) -> Array:
+        found: Array = np.min([_largest(now, then, self._rounding) for then in self._seen], axis=0)
+        return found
+
+    def _zeroed(self, now: Array) -> Array:
+        found: Array = ((now == 0) & (self._seen[-1] != 0)).any(axis=1)
+        return found
+
+    # Checkpoints -------------------------------------------------------------------------------
+
+    def saved(self) -> dict[str, Bytes]:
+        """Copies of all that is kept, as bytes."""
+        kept = zip(self.sizes, (self._numbers, *self._seen), strict=False)
+        return {name: array.flatten().view(np.uint8) for name, array in kept}
+
+    def restore(self, saved: dict[str, Bytes]) -> None:
+        """Go on from the result of ``saved``; without entries, as if nothing had been seen."""
+        arrays = {name: data.view(np.float32).copy() for name, data in saved.items()}
+        self._numbers.flat = arrays.pop("numbers", 0)
+        self._seen = [array.reshape(self._numbers.shape[1], -1) for array in arrays.values()]
+
+
+def _largest(now: Array, then: Array, rounding: float = 0.0) -> Array:
+    """Each row's largest finite change, beyond this relative rounding."""
+    with np.errstate(over="ignore", invalid="ignore"):
+        change = np.abs(now - then)
+        if rounding:
+            change -= np.float32(rounding) * np.abs(then)
+    found: Array = np.max(change, axis=1, where=np.isfinite(change), initial=0)
+    return found
