@@ -98,7 +98,9 @@ class Edits:
             return np.zeros(len(step), bool)
         large = self._edit(now) > STEPS * np.maximum(step, edit) + mixing
         found: Array = large & (step > 0) if surely else large
-        return found | (self._zeroed(now) & (zeroed == 0)) if self._masks else found
+        if self._masks:
+            found |= self._zeroed(now) & (zeroed == 0) & (step > 0)
+        return found
 
     def notice(self, now: Array) -> Array:
         """As ``found``; these are the weights from now on."""
