@@ -1,7 +1,7 @@
 """The settings that this library gives Open MPI before it starts; a user's own settings win.
 
-Other implementations of MPI ignore them. Socket buffers are left to the kernel's autotuning: the
-exchange limits the bytes in flight itself.
+MPICH is only told to yield. Socket buffers are left to the kernel's autotuning: the exchange
+limits the bytes in flight itself.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
+
+from gossip_hvd.transport.implementations import MPICH_YIELDS
 
 PREFIX = "OMPI_MCA_"
 
@@ -78,6 +80,8 @@ def applied() -> Iterator[None]:
     if links := ours.pop(f"{PREFIX}btl_tcp_links", None):
         temporary = {f"{PREFIX}btl_tcp_links": links, **_equal_links(int(links))}
     os.environ.update(ours | temporary)
+    for name, value in MPICH_YIELDS.items():
+        os.environ.setdefault(name, value)
     try:
         yield
     finally:
