@@ -56,17 +56,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except GossipError as error:
         print(f"gossip_hvd: {error}", file=sys.stderr)
         return 2
-    except (KeyboardInterrupt, OSError) as error:
+    except (KeyboardInterrupt, OSError, MemoryError) as error:
         if launched():
             raise  # so that all ranks end
         return _code_of(error)
     return code
 
 
-def _code_of(error: KeyboardInterrupt | OSError) -> int:
+def _code_of(error: KeyboardInterrupt | OSError | MemoryError) -> int:
     """The exit code after an error that is not ours; says what has happened."""
     if isinstance(error, KeyboardInterrupt):
         return 130
+    if isinstance(error, MemoryError):
+        print(f"gossip_hvd: out of memory: ask for a smaller size. {error}", file=sys.stderr)
+        return 2
     if isinstance(error, BrokenPipeError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python flushes at its end.
         return 1

@@ -8,10 +8,17 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from gossip_hvd.errors import ConfigError
 from gossip_hvd.quantities import read_size, read_time
 
 MOST = 10**6
-"""Nodes, ranks, rounds or steps; with more, a command would run for days."""
+"""Of anything that is counted, unless its command has a lower limit."""
+
+SEGMENTS = 10_000
+"""The most segments; a plan for more would take minutes."""
+
+PROCESSES = 1024
+"""The most ranks that a command starts on one machine."""
 
 
 def whole(least: int = 1, most: int = MOST) -> Callable[[str], int]:
@@ -27,6 +34,30 @@ def whole(least: int = 1, most: int = MOST) -> Callable[[str], int]:
         return value
 
     return read
+
+
+def require_at_most(count: int, most: int, what: str, remedy: str) -> None:
+    """Refuse a size that follows from several arguments.
+
+    Raises:
+        ConfigError: states the limit.
+    """
+    if count > most:
+        raise ConfigError(f"{count:,} {what}: the limit is {most:,}. {remedy}")
+
+
+def require_memory(nbytes: float, what: str, remedy: str) -> None:
+    """Refuse what needs more bytes than this machine has.
+
+    Raises:
+        ConfigError: states both.
+    """
+    there = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    if nbytes > there:
+        raise ConfigError(
+            f"{what} would take {nbytes / 1e9:,.1f} GB of memory or more: the limit is this "
+            f"machine's {there / 1e9:,.1f} GB. {remedy}"
+        )
 
 
 def amount(least: float = 0.0, most: float = 1e9) -> Callable[[str], float]:

@@ -8,7 +8,16 @@ import shutil
 import sys
 from pathlib import Path
 
-from gossip_hvd.commands.arguments import home_path, megabytes, milliseconds, refusal, whole
+from gossip_hvd.commands.arguments import (
+    PROCESSES,
+    home_path,
+    megabytes,
+    milliseconds,
+    refusal,
+    require_at_most,
+    require_memory,
+    whole,
+)
 from gossip_hvd.commands.tables import console, show
 from gossip_hvd.costs.units import counted, in_words
 from gossip_hvd.errors import ConfigError
@@ -28,6 +37,9 @@ HELP = "measure the links of this cluster and the steps of the main methods"
 EXAMPLE = "horovodrun -np 8 -H a:4,b:4 python -m gossip_hvd bench --model-mb 350 --compute-ms 120"
 PRINT = Path("-")
 
+LONGEST = 600_000
+"""Milliseconds of computation in a step."""
+
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's arguments."""
@@ -42,10 +54,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=milliseconds,
         help="of a step without other machines (default: as long)",
     )
-    add("--steps", type=whole(0), default=6, help="of each method; 0 for links only (default 6)")
+    add(
+        "--steps",
+        type=whole(0, 10_000),
+        default=6,
+        help="of each method; 0 for links only (default 6)",
+    )
     add(
         "--ranks",
-        type=whole(2),
+        type=whole(2, PROCESSES),
         default=4,
         help="on this machine, if no launcher starts them (default 4)",
     )
@@ -100,6 +117,11 @@ def _asked(given: argparse.Namespace) -> BenchOptions:
     """What to measure."""
     compute = None if given.compute_ms is None else given.compute_ms / 1e3
     nbytes = None if given.model_mb is None else max(4, round(given.model_mb * 1e6))
+    longest = round(given.compute_ms or 0)
+    require_at_most(longest, LONGEST, "ms of computation", "Give a smaller --compute-ms.")
+    if nbytes is not None and given.steps:  # Each rank has weights, and as much for messages.
+        ranks = 1 if launched() else given.ranks
+        require_memory(2 * ranks * nbytes, "bench", "Give a smaller --model-mb.")
     return BenchOptions(nbytes, compute, given.steps)
 
 

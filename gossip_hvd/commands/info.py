@@ -7,7 +7,7 @@ import dataclasses
 import time
 from collections.abc import Iterator
 
-from gossip_hvd.commands.arguments import whole
+from gossip_hvd.commands.arguments import PROCESSES, whole
 from gossip_hvd.floors import too_old
 from gossip_hvd.info.check import Finding, check, summary
 from gossip_hvd.info.launch import nodes_of, this_machine
@@ -26,7 +26,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's arguments."""
     parser.add_argument("--check", action="store_true", help="also run a self-test on a few ranks")
     parser.add_argument(
-        "--ranks", type=whole(2), default=2, help="ranks of the self-test (default 2)"
+        "--ranks", type=whole(2, PROCESSES), default=2, help="ranks of the self-test (default 2)"
     )
     parser.add_argument("--json", action="store_true", help="print JSON")
 

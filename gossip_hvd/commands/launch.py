@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 
-from gossip_hvd.commands.arguments import home_path, whole
+from gossip_hvd.commands.arguments import PROCESSES, home_path, whole
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.launching.hostfile import read_hostfile
 from gossip_hvd.launching.hosts import Host, ranks_of, read_hosts
@@ -31,7 +31,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     where("-H", "--hosts", "--host", help="one for each node, such as a,user@b or a:4,b:4")
     where("--hostfile", type=home_path, metavar="FILE", help="a host a line, such as: a slots=4")
     add = parser.add_argument
-    add("--ranks", type=whole(), help="processes of each node (default 1)")
+    add("--ranks", type=whole(most=PROCESSES), help="processes of each node (default 1)")
     add("--port", type=whole(most=65_535), help="the first port; by default a random one")
     add("--restart", type=whole(0), default=0, metavar="N", help="start a lost node again, N times")
     add("--join", metavar="JOB", help="join a running job, whose launch has printed this option")

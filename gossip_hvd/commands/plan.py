@@ -11,13 +11,22 @@ from typing import Any
 
 from gossip_hvd.adapter.options import WIRE_DTYPES, EngineOptions
 from gossip_hvd.commands import peers
-from gossip_hvd.commands.arguments import home_path, megabytes, milliseconds, whole
+from gossip_hvd.commands.arguments import (
+    SEGMENTS,
+    home_path,
+    megabytes,
+    milliseconds,
+    require_at_most,
+    whole,
+)
 from gossip_hvd.commands.tables import console, show
 from gossip_hvd.costs import Advice, Job, Measured, Prediction, Speeds, Study, advise
 from gossip_hvd.costs.advice import METHODS as ADVISED
 from gossip_hvd.costs.advice import passed_over
+from gossip_hvd.costs.job import NODES, RANKS
 from gossip_hvd.costs.units import bits_per_second, chance_and_time, counted, in_words, seconds
 from gossip_hvd.costs.wires import BITS
+from gossip_hvd.engine.collector import collector_paused
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.methods import METHODS, method_of
 from gossip_hvd.plain import as_json
@@ -32,8 +41,8 @@ EXAMPLE = (
 )
 MB = 1e6
 
-SEGMENTS = 10_000
-"""The most segments; a plan for more would take minutes."""
+PAIRS = 2_000_000
+"""The most nodes times segments: on a complete graph a node has so many transfers in a round."""
 
 ROWS = 10
 """Of the table, without ``--all``."""
@@ -47,8 +56,8 @@ OF_PEERS = ("method", "nodes", "rounds", "segments", "seed")
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's arguments."""
     add = parser.add_argument
-    add("--nodes", type=whole(), help="machines (default 4)")
-    add("--local", type=whole(), help="ranks of each machine (default 1)")
+    add("--nodes", type=whole(most=NODES), help=f"machines (default 4, at most {NODES})")
+    add("--local", type=whole(most=RANKS), help="ranks of each machine (default 1)")
     add("--model-mb", type=megabytes, help="megabytes of weights, in float32 (required)")
     add("--compute-ms", type=milliseconds, help="a step without other machines (required)")
     add("--bandwidth", help="of a machine's link, such as 25gbit (default 10gbit)")
@@ -86,7 +95,8 @@ def run(given: argparse.Namespace) -> int:
     for name in names:
         if name not in METHODS:
             raise unknown("method", name, METHODS)
-    found = {name: _predictions(name, job, speeds) for name in {*names, *ADVISED}}
+    with collector_paused():  # Plans are many small objects.
+        found = {name: _predictions(name, job, speeds) for name in {*names, *ADVISED}}
     advice = advise([one for name in ADVISED for one in found[name]])
     wanted = [one for name in names for one in found[name]]
     if given.json:
@@ -132,6 +142,7 @@ def _asked(given: argparse.Namespace) -> tuple[Job, Speeds]:
     compute = given.compute_ms / 1e3
     late = chance_and_time(given.late) if given.late is not None else (0.05, compute)
     nbytes, segments = round(given.model_mb * MB), given.segments or 16
+    require_at_most(nodes * segments, PAIRS, "nodes × segments", "Give fewer --segments.")
     largest = EngineOptions().largest
     pcie = None if given.pcie is None else bits_per_second(given.pcie) / 8
     job = Job.of(nodes, ranks, nbytes, compute, segments, late=late, largest=largest, pcie=pcie)

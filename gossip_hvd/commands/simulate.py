@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import math
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -12,18 +13,24 @@ from typing import Any
 import numpy as np
 
 from gossip_hvd import __version__
+from gossip_hvd.adapter.effects import of_rounds
+from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.commands.arguments import (
+    SEGMENTS,
     amount,
     home_path,
     megabytes,
     milliseconds,
     new_file,
+    require_at_most,
+    require_memory,
     whole,
 )
 from gossip_hvd.commands.problems import HIDDEN, PROBLEMS, choose
 from gossip_hvd.commands.tables import console, show
 from gossip_hvd.costs import Job, Speeds
+from gossip_hvd.costs.rounds import LONGEST, Course
 from gossip_hvd.costs.units import bits_per_second, chance_and_time, in_words, seconds
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, Method, method_of
@@ -46,6 +53,11 @@ EXAMPLE = (
     "--png curves.png"
 )
 
+
+NODES, PEERS = 20_000, 1024
+
+TRANSFERS = 10_000_000
+"""The most that all nodes may plan for one round of gossip."""
 
 ROWS = 10
 """About so many points are printed."""
@@ -88,7 +100,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="an option of the method, such as period=6, base=gossip or base.topology=ring; may be "
         "repeated",
     )
-    add("--nodes", type=whole(), default=64, help="virtual nodes (default 64)")
+    add(
+        "--nodes",
+        type=whole(most=NODES),
+        default=64,
+        help=f"virtual nodes (default 64, at most {NODES})",
+    )
     add(
         "--timing",
         choices=("atc", "awc"),
@@ -180,6 +197,8 @@ def _complete(given: argparse.Namespace) -> None:
     for name, value in chosen.items():
         if getattr(given, name) is None:
             setattr(given, name, value)
+    if given.seed < 0:
+        raise ConfigError(f"seed {given.seed}: simulate expects 0 or more.")
 
 
 def _study(given: argparse.Namespace) -> SimulatedTraining:
@@ -187,12 +206,17 @@ def _study(given: argparse.Namespace) -> SimulatedTraining:
         raise ConfigError("--betas would change nothing for sgd: say --optimizer adam or adamw.")
     optimizer = OPTIMIZERS[given.optimizer](*given.betas or ())
     method = _method(given.method, dict(map(_option, given.option))).fitted(optimizer.name)
+    segments = given.segments
+    if segments.isdecimal():
+        segments = int(segments[:100])
+        require_at_most(segments, SEGMENTS, "segments", "Give fewer --segments.")
     problem = PROBLEMS[given.problem].make(given)
-    segments = int(given.segments) if given.segments.isdigit() else given.segments
+    layout = layout_for(problem, segments)
+    _require_size(given.nodes, method, layout, 1 + len(optimizer.slots))
     simulation = VectorSimulation(
         Cluster.grouped(given.nodes, 1),
         method,
-        layout := layout_for(problem, segments),
+        layout,
         seed=given.seed,
         slots=optimizer.slots,
         timing=given.timing,
@@ -200,10 +224,24 @@ def _study(given: argparse.Namespace) -> SimulatedTraining:
         wire_dtype=given.wire_dtype,
         clock=_clock(given, layout),
     )
+    options = EngineOptions(0, given.timing, given.staleness, given.wire_dtype)
+    for sentence in of_rounds(method, options, segments, ["float32"]) if given.nodes > 1 else ():
+        print(f"gossip_hvd: {sentence}", file=sys.stderr)
     decay = DECAYS[given.decay]
     return SimulatedTraining(
         simulation, problem, optimizer, lambda step: given.rate * decay(step / given.steps)
     )
+
+
+def _require_size(nodes: int, method: Method, layout: Layout, slots: int) -> None:
+    """Refuse a simulation whose arrays or plans this machine cannot hold."""
+    copies, segments = slots + len(method.arrays) + len(method.replicas) + 1, len(layout.segments)
+    require_memory(copies * nodes * layout.nbytes, f"{nodes} nodes", "Give fewer --nodes.")
+    if nodes * nodes * segments > TRANSFERS:
+        stages = (s for _, plan in Course(method, nodes).first(LONGEST) for s in plan.stages)
+        peers = max((len(s.receives) for s in stages if s.rule == "mix"), default=0)
+        what, remedy = "transfers in a round", "Give fewer --nodes, --segments or peers."
+        require_at_most(nodes * segments * peers, TRANSFERS, what, remedy)
 
 
 def _clock(given: argparse.Namespace, layout: Layout) -> Clock:
@@ -225,6 +263,10 @@ def _method(name: str | Method, options: dict[str, Any]) -> Method:
         if "base" not in own:
             raise ConfigError(f"--option base.{next(iter(of_base))}: say --option base=NAME too.")
         own["base"] = _method(own["base"], of_base)
+    peers = own.get("peers")
+    for count in peers.values() if isinstance(peers, dict) else [peers]:
+        if isinstance(count, int):
+            require_at_most(count, PEERS, "peers", "For all nodes say topology=complete.")
     if isinstance(phases := own.get("phases"), dict):
         own["phases"] = {first: _phase(phase) for first, phase in phases.items()}
     return method_of(name, **own)

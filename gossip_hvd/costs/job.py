@@ -8,6 +8,9 @@ from functools import cached_property
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.errors import ConfigError
 
+NODES, RANKS = 100_000, 1024
+"""The most nodes, and ranks of a node, that commands and files may name."""
+
 
 @dataclass(frozen=True)
 class Job:
@@ -77,5 +80,6 @@ class Job:
     @cached_property
     def segments(self) -> tuple[tuple[int, int], ...]:
         """Bytes of each segment, and the messages in which one node sends it."""
-        cells = self.layout.segment_grid({self.ranks}, self.largest).by_unit
-        return tuple((sum(cell.nbytes for cell in unit), len(unit)) for unit in cells)
+        uncut = self.layout.segment_grid({self.ranks}, max(1, self.layout.nbytes)).by_unit
+        sizes = [[cell.nbytes for cell in unit] for unit in uncut]
+        return tuple((sum(some), sum(-(-n // self.largest) for n in some)) for some in sizes)

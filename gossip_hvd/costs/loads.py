@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
+from operator import attrgetter
 
 from gossip_hvd.buffer.layout import ALIGN
 from gossip_hvd.buffer.rotated import BLOCK, block_bytes
@@ -12,7 +15,7 @@ from gossip_hvd.buffer.scaled import Scaled
 from gossip_hvd.costs.job import Job
 from gossip_hvd.costs.wires import wire_bytes
 from gossip_hvd.engine.widths import NARROW, wire_of
-from gossip_hvd.methods.plan import GRADIENTS, MOMENTUM, VARIANCE, WEIGHTS, Stage, Transfer
+from gossip_hvd.methods.plan import GRADIENTS, MOMENTUM, VARIANCE, WEIGHTS, Stage
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,24 +88,32 @@ def load_of(stage: Stage, job: Job) -> Load:
         >>> load_of(plan.stages[0], job).sent
         64000000
     """
+    return loads_of(stage)(job)
+
+
+def loads_of(stage: Stage) -> Callable[[Job], Load]:
+    """``load_of`` for any job; the transfers, of which there may be many, are counted once."""
     if stage.grid == "parts":
-        return _load_of_parts(stage, job)
-    units = {(t.slot, t.unit) for t in (*stage.sends, *stage.receives)}
-    return Load(
-        _bytes(stage.sends, job),
-        _bytes(stage.receives, job),
-        sum(job.segments[unit][0] for _, unit in units),
-        sum(job.segments[unit][1] for _, unit in units),
-        sum(job.segments[t.unit][1] for t in stage.sends),
-        len({t.peer for t in stage.receives}),
-        exact=stage.rule != "mix",
-        weights=sum(slot == WEIGHTS for slot, _ in units) / max(1, len(units)),
-        history=sum(slot in (MOMENTUM, VARIANCE) for slot, _ in units) / max(1, len(units)),
-    )
+        return partial(_load_of_parts, stage)
+    place = attrgetter("slot", "unit")
+    sent = Counter(map(place, stage.sends))
+    received = sent if stage.receives is stage.sends else Counter(map(place, stage.receives))
+    units, sources = sent.keys() | received.keys(), len({t.peer for t in stage.receives})
 
+    def load(job: Job) -> Load:
+        return Load(
+            sum(count * job.segments[unit][0] for (_, unit), count in sent.items()),
+            sum(count * job.segments[unit][0] for (_, unit), count in received.items()),
+            sum(job.segments[unit][0] for _, unit in units),
+            sum(job.segments[unit][1] for _, unit in units),
+            sum(count * job.segments[unit][1] for (_, unit), count in sent.items()),
+            sources,
+            exact=stage.rule != "mix",
+            weights=sum(slot == WEIGHTS for slot, _ in units) / max(1, len(units)),
+            history=sum(slot in (MOMENTUM, VARIANCE) for slot, _ in units) / max(1, len(units)),
+        )
 
-def _bytes(transfers: Iterable[Transfer], job: Job) -> int:
-    return sum(job.segments[t.unit][0] for t in transfers)
+    return load
 
 
 def _load_of_parts(stage: Stage, job: Job) -> Load:

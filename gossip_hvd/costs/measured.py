@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip_hvd import plain
+from gossip_hvd.costs.job import NODES, RANKS
 from gossip_hvd.costs.speeds import Speeds
 from gossip_hvd.errors import ConfigError
 
@@ -45,8 +46,8 @@ class Measured:
             cluster = plain.entries(plain.entries(plain.parsed(path.read_bytes()))["cluster"])
             speeds = plain.entries(cluster["speeds"])
             return cls(
-                plain.whole(cluster["nodes"], 1),
-                plain.whole(cluster["ranks"], 1),
+                plain.whole(cluster["nodes"], 1, NODES),
+                plain.whole(cluster["ranks"], 1, RANKS),
                 Speeds(**{f.name: _positive(speeds[f.name]) for f in fields(Speeds)}),
             )
         except KeyError as error:

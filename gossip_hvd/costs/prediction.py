@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 
@@ -13,7 +14,7 @@ from gossip_hvd.costs.agreement import Agreement, agreement
 from gossip_hvd.costs.cards import on_card, with_copies
 from gossip_hvd.costs.footprint import memory
 from gossip_hvd.costs.job import Job
-from gossip_hvd.costs.loads import Load, load_of
+from gossip_hvd.costs.loads import Load, loads_of
 from gossip_hvd.costs.pace import Beat, Times, pace
 from gossip_hvd.costs.rounds import Course
 from gossip_hvd.costs.speeds import (
@@ -156,8 +157,12 @@ class Study:
         cell = largest_cell(self.job.largest, self.job.dtype, wire_dtype)
         if cell not in self._counted:
             job = replace(self.job, largest=cell)
-            self._counted[cell] = [[load_of(s, job) for s in plan.stages] for plan in self._plans]
+            self._counted[cell] = [[load(job) for load in stages] for stages in self._stages]
         return self._counted[cell]
+
+    @cached_property
+    def _stages(self) -> list[list[Callable[[Job], Load]]]:
+        return [[loads_of(stage) for stage in plan.stages] for plan in self._plans]
 
     def _delayed(self, beats: list[Beat]) -> float:
         """Mean seconds of a step if nodes are late as the job says."""

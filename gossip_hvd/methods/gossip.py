@@ -60,7 +60,8 @@ def checked(topology: Topology, nodes: int, seed: int) -> None:
     """
     topology.require(nodes)
     rounds = min(topology.period(nodes) or 4, max(1, LOOKED_AT // nodes))
-    topology.check(nodes, seed, rounds)
+    if nodes < LOOKED_AT or type(topology) not in TOPOLOGIES.values():  # Ours have tests.
+        topology.check(nodes, seed, rounds)
 
 
 def with_peers(topology: Topology, k: int) -> Topology:
@@ -121,8 +122,11 @@ def _stage(
     asked = range(1) if shared else units
     meetings = topology.plan(me, nodes, seed, place, asked) * (len(units) if shared else 1)
     pairs = [(slot, *pair) for slot in slots for pair in zip(units, meetings, strict=True)]
+    sends = tuple(Transfer(j, unit, w, slot) for slot, unit, met in pairs for j, w in met.sends)
+    if all(met.sends is met.receives for met in meetings):
+        return Stage(sends, sends)
     return Stage(
-        tuple(Transfer(j, unit, w, slot) for slot, unit, met in pairs for j, w in met.sends),
+        sends,
         tuple(Transfer(j, unit, w, slot) for slot, unit, met in pairs for j, w in met.receives),
     )
 
