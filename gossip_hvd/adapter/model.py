@@ -237,8 +237,7 @@ class Model:
             self.engine.after_broadcast()
             yield from ()
 
-        if self.engine.edits is not None:
-            self.run(steps())  # The adapter notes the weights, as after any round.
+        self.run(steps())  # The adapter notes the weights, as after any round.
 
     def count_step(self) -> None:
         """Count a whole step, also a skipped one as other nodes do; a SIGTERM ends the job here."""

@@ -9,6 +9,7 @@ that were swapped out and in again do not count: they are a part of the step.
 
 from __future__ import annotations
 
+import logging
 import zlib
 from collections.abc import Callable, Sequence
 
@@ -18,7 +19,13 @@ import numpy as np
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.buffer.mixing import Array, dtype_of
+from gossip_hvd.engine.deferred import Deferred
+from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.widths import narrow_slots
+from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import WEIGHTS
+
+log = logging.getLogger("gossip_hvd")
 
 VALUES = 256
 """Of each tensor."""
@@ -28,6 +35,9 @@ STEPS = 4
 
 DECAY = 0.9
 """How much of a step's size is still expected one step later."""
+
+FEW = 2
+"""New zeros in the sample of a tensor that may be chance."""
 
 GOLDEN = (5**0.5 - 1) / 2
 
@@ -46,6 +56,8 @@ def sample_of(memory: Memory, layout: Layout, places: Sequence[Array]) -> Array 
     A memory with a method ``sample`` reads them itself, and need not copy the model from a GPU.
     One that is not ``readable`` would have to.
     """
+    if isinstance(memory, Deferred):
+        memory = memory.under
     own: Callable[[Sequence[Array]], Array] | None = getattr(memory, "sample", None)
     if own is not None:
         return own(places)
@@ -158,6 +170,44 @@ class Edits:
         arrays = {name: data.view(np.float32).copy() for name, data in saved.items()}
         self._numbers.flat = arrays.pop("numbers", 0)
         self._seen = [array.reshape(self._numbers.shape[1], -1) for array in arrays.values()]
+
+
+class PruningNotice:
+    """Tells once that a quantized wire does not keep zeros, if a program prunes on one.
+
+    Programs prune when all nodes are equal, so it looks only after an average or a broadcast.
+    """
+
+    def __init__(self) -> None:
+        self._dense: Array | None = None
+        self._told = False
+
+    def levelled(self, seat: Seat, method: Method) -> None:
+        """All nodes have equal weights now."""
+        quantized = WEIGHTS in narrow_slots(seat.wire_dtype) and WEIGHTS in method.needs.gossiped
+        if quantized and len(seat.cluster.nodes) > 1 and not (self._told or seat.rank):
+            self._dense = self._sample(seat)
+
+    def reduced(self, seat: Seat) -> None:
+        """Training goes on."""
+        dense, self._dense = self._dense, None
+        if dense is None or (now := self._sample(seat)) is None:
+            return
+        zeroed, kept = (dense != 0) & (now == 0), (dense != 0) & (now != 0)
+        ends = np.cumsum([min(field.size, VALUES) for field in seat.layout.fields])[:-1]
+        pairs = zip(np.split(zeroed, ends), np.split(kept, ends), strict=True)
+        self._told = any(some.sum() > FEW and others.any() for some, others in pairs)
+        if self._told:
+            log.warning(
+                "gossip_hvd: weights have been pruned, and wire_dtype %r moves zeros by its "
+                "rounding. Apply the mask again after every step and average, as in "
+                "optimizer.gossip.after_mixing, or use wire_dtype='bfloat16', which keeps zeros.",
+                seat.wire_dtype,
+            )
+
+    def _sample(self, seat: Seat) -> Array | None:
+        places = [places_in(field.size) for field in seat.layout.fields]
+        return sample_of(seat.values.memory, seat.layout, places)
 
 
 def _largest(now: Array, then: Array, rounding: float = 0.0) -> Array:

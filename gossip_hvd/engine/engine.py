@@ -16,7 +16,7 @@ from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine import hooks
 from gossip_hvd.engine.calendar import ROUNDS, Calendar, Order
 from gossip_hvd.engine.deferred import Deferred
-from gossip_hvd.engine.edits import Edits, sample_of
+from gossip_hvd.engine.edits import Edits, PruningNotice, sample_of
 from gossip_hvd.engine.flight import Flight
 from gossip_hvd.engine.lane import Lane
 from gossip_hvd.engine.lowering import Posted
@@ -71,6 +71,7 @@ class Engine:
         self.loss: float | None = None
         self._progress: Progress = progress or CallerProgress()
         self._flying: list[Flight] = []
+        self._pruning = PruningNotice()
         self._sit(seat)
 
     def _sit(self, seat: Seat) -> None:
@@ -135,6 +136,7 @@ class Engine:
             The operation that runs it, if the local step needs its result; otherwise None.
         """
         self._notice_edit()
+        self._pruning.reduced(self.seat)
         orders = list(self.calendar.orders("reduced"))
         while orders and orders[0].action not in ROUNDS:
             self._do(orders.pop(0))
@@ -219,6 +221,7 @@ class Engine:
             self._values.memory.load([WEIGHTS])
             hooks.copied(self._values, cells, self.method, self.state, self.number)
         self._note_mixing()
+        self._pruning.levelled(self.seat, self.method)
 
     def _leave_out(self) -> None:
         """Merge nothing of the exchanges under way, nor what has been merged into a copy."""
@@ -232,8 +235,7 @@ class Engine:
         """Of the program's weights, as one row; None if no edits are looked for now."""
         if self.edits is None or self.alone:
             return None
-        memory = self.deferred.under if self.deferred is not None else self._values.memory
-        if (found := sample_of(memory, self.seat.layout, self.edits.places)) is None:
+        if (found := sample_of(self._values.memory, self.seat.layout, self.edits.places)) is None:
             self.edits.restore({})
             return None
         return found[None]
@@ -355,6 +357,7 @@ class Engine:
         self.state = method.levelled(self.state)
         self._values.memory.save([slot])
         self._note_mixing(or_back=True)
+        self._pruning.levelled(self.seat, self.method)
 
     def mean_of(self, seat: Seat, slot: str, method: Method) -> Steps:
         """Replace a slot of the seat's memory by its mean over nodes; drain first."""
