@@ -14,6 +14,7 @@ from typing import Any
 
 from benchmarks.race.contenders import Contender
 from benchmarks.testbed import Testbed
+from gossip_hvd.transport.implementations import MPICH_YIELDS
 
 ROOT = Path(__file__).resolve().parents[2]
 PEERS = ROOT / "build" / "peers"
@@ -171,6 +172,7 @@ def _environment(contender: Contender, bed: Testbed) -> dict[str, str]:
         "PATH": os.pathsep.join(path),
         "OMP_NUM_THREADS": "1",
         "OMPI_MCA_mpi_yield_when_idle": "1",
+        **MPICH_YIELDS,
         "GLOO_SOCKET_IFNAME": "e0",
         "MASTER_ADDR": bed.address(bed.hosts[0]),
         "MASTER_PORT": "29600",
