@@ -221,7 +221,7 @@ def test_the_program_of_make_test_gpu(tmp_path: Path) -> None:
     given = "--ranks", "2", "--out", f"{tmp_path}"
     outcome = launch("import gpu.__main__", 1, *given, launcher="python", limit=300)
     assert outcome.code == 0, outcome.text
-    assert "29 passed, 0 failed" in outcome.out or torch.cuda.is_available()
+    assert "30 passed, 0 failed" in outcome.out or torch.cuda.is_available()
     for timing in ("atc", "awc"):
         events = json.loads((tmp_path / f"trace-{timing}.json").read_text())["traceEvents"]
         assert "aten::linalg_vector_norm" in {event["name"] for event in events}, (

@@ -25,6 +25,7 @@ class Case:
         amp: float16 with a loss scaler, which skips the step in the middle on node 0.
         restarts: on the card, a new model goes on from a checkpoint in the middle.
         averages: calls ``average_parameters`` in the middle.
+        progress: who moves an overlapped exchange.
         side_stream: on the card, the whole program runs on a stream of its own.
     """
 
@@ -36,6 +37,7 @@ class Case:
     compiled: bool = False
     restarts: bool = False
     averages: bool = False
+    progress: str = "auto"
     side_stream: bool = False
 
     @property
@@ -61,6 +63,7 @@ CASES = {
     **both_timings("a side stream", Case(side_stream=True)),
     **both_timings("checkpoint", Case(restarts=True)),
     **both_timings("average_parameters", Case(averages=True)),
+    "progress by hooks, AWC": Case(timing="awc", progress="hooks"),
 }
 COMPILED = both_timings("crossover", Case(compiled=True))
 
@@ -124,6 +127,7 @@ def made(case: Case, device: torch.device) -> tuple[nn.Module, torch.optim.Optim
         method=case.method,
         timing=case.timing,
         wire_dtype=case.wire,
+        progress=case.progress,
         chunk_bytes=1 << 16,
     )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -70,6 +71,7 @@ class TrainedParameters:
         self.names = {p: name for name, p in named}
         self.known = set(map(id, self.names))
         self.polling: dict[int, Any] = {}
+        self._polls = threading.Lock()
 
     def layout(self) -> Layout:
         """Order and segments of the parameters that require gradients now, and of their copies."""
@@ -183,7 +185,12 @@ class TrainedParameters:
         return [_first_values(parameter.detach()) for parameter in self._sampled]
 
     def _poll(self, _: torch.Tensor) -> None:
-        self._model.engine.poll()
+        # A model on several devices has a backward thread for each.
+        if self._polls.acquire(blocking=False):
+            try:
+                self._model.engine.poll()
+            finally:
+                self._polls.release()
 
 
 def compared(named: Sequence[Named], segments: Segments) -> dict[str, object]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import sys
+import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -83,7 +84,7 @@ class NodeReduction:
         self._unhooked = [p for _, p in named]
         self.hooked: dict[int, Any] = {}
         self.weighing: dict[int, Any] = {}
-        self._done_passes = 0
+        self._done_passes, self._in_hook = 0, threading.Lock()
         self._sparse: dict[int, int] = {}  # by parameter, the sparse dimensions of its gradient
         # Whose gradient may yet turn out to be sparse: no rank of the node has had one.
         self._unknown: set[int] = set()
@@ -171,6 +172,11 @@ class NodeReduction:
         self._at_end_of_backward()
 
     def _on_gradient(self, parameter: torch.Tensor) -> None:
+        # A model on several devices, or partly on the CPU, has a backward thread for each.
+        with self._in_hook:
+            self._take_gradient(parameter)
+
+    def _take_gradient(self, parameter: torch.Tensor) -> None:
         if parameter.is_cuda:
             cuda.order_gradient(parameter.device)
         if self._ending() is None:
