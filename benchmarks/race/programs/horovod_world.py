@@ -8,6 +8,7 @@ import torch
 from mpi4py import MPI
 
 from benchmarks.race.model import Rank
+from gossip_hvd.transport.implementations import library_name
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -34,5 +35,5 @@ me.train(
     model,
     update,
     barrier=MPI.COMM_WORLD.Barrier,
-    about={"horovod": horovod.__version__, "MPI": MPI.Get_library_version().split(",")[0]},
+    about={"horovod": horovod.__version__, "MPI": library_name(MPI.Get_library_version())},
 )
