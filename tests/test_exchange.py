@@ -17,6 +17,7 @@ from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import PeerLostError, PlanError
 from gossip_hvd.failures.events import Recorder
+from gossip_hvd.transport import EAGER
 from gossip_hvd.transport.exchange import (
     KINDS,
     SEQUENCES,
@@ -28,10 +29,10 @@ from gossip_hvd.transport.exchange import (
     tag_of,
 )
 from gossip_hvd.transport.flows import REST
-from gossip_hvd.transport.link import QUEUE
+from gossip_hvd.transport.link import QUEUE, TRIPS
 from gossip_hvd.transport.parcels import MOST_PARTS, SMALL
 from gossip_hvd.transport.simulated import MemoryWire, Switchboard
-from gossip_hvd.transport.traffic import EAGER, LATE, Traffic
+from gossip_hvd.transport.traffic import LATE, Traffic
 
 
 def exchange_of(
@@ -60,6 +61,7 @@ class ScriptedWire:
     """Records all calls. A transfer ends when the test calls ``complete``."""
 
     rank: int = 0
+    round_trip, fragment = 0.0, 0
     asked: list[tuple[str, int, int]] = field(default_factory=list)
     buffers: list[Bytes] = field(default_factory=list)
     completed: set[int] = field(default_factory=set)
@@ -317,8 +319,9 @@ class ModelledLink:
     def __init__(self, latency: float) -> None:
         self.now, self.free, self.latency = 0.0, 0.0, latency
         self.traffic = Traffic(1 << 20, 1 << 18, adapts=True, clock=lambda: self.now)
+        self.traffic.link.round_trip = latency
         self.traffic.begin((0, 0))
-        self.coming: deque[tuple[float, int, float]] = deque()
+        self.coming: deque[tuple[float, int, float, int]] = deque()
 
     def run(self, rate: float, seconds: float) -> tuple[float, float, int]:
         """The part of the rate that was used, and the last piece's time in the queue and size."""
@@ -326,9 +329,9 @@ class ModelledLink:
         while self.now < begin + seconds:
             while self.traffic.take((0, 0), 1, 1.0, size := self.traffic.piece(1 << 22, 1.0)):
                 self.free = max(self.free, self.now + self.latency) + size / rate
-                self.coming.append((self.free, size, self.now))
-            self.now, size, since = self.coming.popleft()
-            self.traffic.give_back((0, 0), 1, size, since)
+                self.coming.append((self.free, size, self.now, self.traffic.in_flight))
+            self.now, size, since, queued = self.coming.popleft()
+            self.traffic.give_back((0, 0), 1, size, since, queued)
             moved += size
         return moved / rate / (self.now - begin), self.now - since - self.latency, size
 
@@ -337,13 +340,32 @@ class ModelledLink:
 def test_a_link_is_kept_busy_with_a_short_queue_also_when_its_rate_changes(latency: float) -> None:
     link, sizes = ModelledLink(latency), []
     for rate in (25e6, 1.25e9, 25e6):
-        link.run(rate, 30.0)
+        link.run(rate, 30.0 + 900 * latency)
         used, queued, size = link.run(rate, 2.0)
         assert used > 0.98
-        assert queued < 2 * QUEUE + 1.2 * latency
+        assert queued < 2 * QUEUE + TRIPS * latency
         sizes.append(size)
-    assert max(sizes[0], sizes[2]) < 25e6 * (latency + QUEUE) / 2
+    assert max(sizes[0], sizes[2]) < 25e6 * (TRIPS * latency + QUEUE) / 4
     assert sizes[1] == 1 << 22
+
+
+@pytest.mark.parametrize("rate", [25e6, 125e6])
+@pytest.mark.parametrize(("before", "after"), [(1e-4, 0.07), (1e-4, 0.2), (0.01, 0.1), (0.2, 0.01)])
+def test_a_link_is_kept_busy_when_its_latency_changes(rate, before, after) -> None:
+    link = ModelledLink(before)
+    link.run(rate, 10.0)
+    link.latency = after
+    assert link.run(rate, 5.0)[0] > 0.8
+    assert link.run(rate, 120.0)[0] > 0.9
+
+
+def test_a_straggler_is_not_taken_for_latency() -> None:
+    link = ModelledLink(1e-4)
+    for _ in range(5):
+        link.run(25e6, 2.0)
+        link.free += 0.4
+    link.run(25e6, 1.0)
+    assert link.traffic.link.latency == 1e-4
 
 
 def test_a_message_travels_in_the_pieces_that_its_receiver_chooses() -> None:

@@ -177,7 +177,10 @@ def _print_links(report: BenchResults) -> None:
     out = console()
     if cluster.nodes > MOST:
         out.print(f"{cluster.nodes - MOST} more nodes are in the JSON.")
-    out.print(f"Latency between nodes: {in_words(links.latency)}.")
+    out.print(
+        f"Latency between nodes: {in_words(links.latency)}. A round trip takes "
+        f"{in_words(2 * links.latency)}, and {in_words(2 * links.farthest)} between the farthest."
+    )
     if links.inside is not None:
         rate, latency = links.inside
         out.print(f"Inside a node: {_rate(rate)} MB/s for each pair, {in_words(latency)}.")

@@ -111,10 +111,13 @@ class ChoosingEngine(Engine):
         coming = sum(self._mixed_bytes(self.number + i) > 0 for i in range(len(self._computed)))
         part = max(len(self._exchanges), coming) / len(self._computed)
         # A wait for a late peer is not the link's fault, and under AWC a wait shows a part only.
-        link = nbytes / max(self.seat.asking.link.rate, 1.0)
-        exchange = min(link, waited if self.timing == "atc" else waited + compute)
+        link = self.seat.asking.link
+        exchange = waited if self.timing == "atc" else waited + compute
+        latency = link.round_trip / 2 if link.credit else 0.0
+        if not (latency and self.timing == "atc"):  # Data that come unrequested seem too fast.
+            exchange = min(exchange, latency + nbytes / max(link.rate, 1.0))
         itemsize = sum(field.nbytes for field in fields) / sum(field.size for field in fields)
-        return Times(compute, exchange, part, nbytes / itemsize, 8 * itemsize)
+        return Times(compute, exchange, part, nbytes / itemsize, 8 * itemsize, latency)
 
     def _choose(self, number: int) -> Steps:
         yield from self._bring_in(self._flying)

@@ -23,7 +23,7 @@ from gossip_hvd.failures.redaction import HIDDEN, redacted
 from gossip_hvd.info.launch import launch_lines
 from gossip_hvd.methods import method_of
 from gossip_hvd.settings import PREFIX, VARIABLES, given, setting, stall_limits
-from gossip_hvd.transport import mpi
+from gossip_hvd.transport.tuning import settings as tuned
 
 PACKAGES = (
     "horovod",
@@ -64,13 +64,7 @@ def report(nodes: Sequence[dict[str, Any]], tuning: dict[str, dict[str, str]]) -
 
 def mpi_settings() -> dict[str, dict[str, str]]:
     """The settings of Open MPI that this library changes; call it before MPI starts."""
-    return {
-        name: {
-            "value": os.environ.get(name, value),
-            "from": "environment" if name in os.environ else "gossip_hvd",
-        }
-        for name, value in mpi.TUNING.items()
-    }
+    return {name: {"value": value, "from": source} for name, (value, source) in tuned().items()}
 
 
 def as_text(facts: dict[str, Any]) -> str:

@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 
 from gossip_hvd.measure.pairs import matchings
 from gossip_hvd.measure.team import Team
+from gossip_hvd.transport import FAR
 
 FIRST = 1 << 18
 """Bytes of the first exchange, which only tells how many bytes the next ones need."""
@@ -16,11 +17,14 @@ FIRST = 1 << 18
 SECONDS, TRIALS = 0.15, 3
 """How long one measurement of a rate takes, and how many there are; their median counts."""
 
+SLOW_START = 5
+"""Exchanges that find the size of a measurement on a link with latency; two on any other."""
+
 LARGEST = 1 << 26
 """Bytes that a rank sends at once, at most; it has memory for twice as many."""
 
-PINGS = 20
-"""Small messages whose median time is the latency."""
+PINGS = 10
+"""Round trips of a small message; half of their median is the latency."""
 
 ROUNDS = 64
 """Rounds of pairs, at most: with more nodes than this, each node measures with so many others."""
@@ -58,6 +62,11 @@ class LinkSpeeds:
         """The median latency between nodes."""
         return float(np.nanmedian(self.latencies))
 
+    @property
+    def farthest(self) -> float:
+        """The longest latency between nodes."""
+        return float(np.nanmax(self.latencies))
+
 
 def measure_links(team: Team) -> LinkSpeeds:
     """Measure all links; every rank calls it and has the same result."""
@@ -67,7 +76,8 @@ def measure_links(team: Team) -> LinkSpeeds:
     for met in rounds:
         mate = met.get(team.node)
         peer = team.partner(mate)
-        latency, rate = _latency(team, peer), _rate(team, peer)
+        latency = _latency(team, peer)
+        rate = _rate(team, peer, latency)
         if mate is not None:
             rates[mate, team.node] = rate
             latencies[mate, team.node] = latency if team.index == 0 else 0.0
@@ -75,32 +85,39 @@ def measure_links(team: Team) -> LinkSpeeds:
     team.world.reduce(latencies, "SUM", "the latencies of links")
     for table in (rates, latencies):
         table[table == 0] = np.nan
-    return LinkSpeeds(rates, latencies, _alone(team, rounds[0], rates), _inside(team))
+    alone = _alone(team, rounds[0], rates, latencies)
+    return LinkSpeeds(rates, latencies, alone, _inside(team))
 
 
 def _latency(team: Team, peer: int | None) -> float:
     """Seconds of a small message from a peer; 0 without a peer."""
     team.world.barrier("a measurement")
-    return float(np.median([team.exchange(peer, 8) for _ in range(PINGS)]))
+    # Two exchanges make a round trip, whichever of the two ranks is ahead.
+    trips = [team.exchange(peer, 8) + team.exchange(peer, 8) for _ in range(PINGS)]
+    return float(np.median(trips)) / 2
 
 
-def _rate(team: Team, peer: int | None) -> float:
-    """Bytes per second that this rank receives from a peer; 0 without a peer."""
-    nbytes = FIRST
-    for _ in range(2):
+def _rate(team: Team, peer: int | None, latency: float = 0.0) -> float:
+    """Bytes per second that this rank receives from a peer, without the latency; 0 for no peer."""
+    nbytes, round_trip = FIRST, team.wire.round_trip
+    wanted = max(SECONDS, 8 * round_trip)
+    for _ in range(SLOW_START if round_trip >= FAR else 2):
         seconds = team.longest(team.exchange(peer, nbytes))
-        nbytes = int(min(LARGEST, max(FIRST, nbytes / max(seconds, 1e-6) * SECONDS)))
+        nbytes = int(min(LARGEST, max(FIRST, nbytes / max(seconds, 1e-6) * wanted)))
     # Links with a limit let a burst pass after a pause. The first exchange uses it up.
     _, *own = [team.exchange(peer, nbytes) for _ in range(1 + TRIALS)]
-    return nbytes / float(np.median(own)) if peer is not None else 0.0
+    seconds = float(np.median(own))
+    return nbytes / max(seconds - latency, seconds / 8) if peer is not None else 0.0
 
 
-def _alone(team: Team, met: dict[int, int], rates: NDArray[np.float64]) -> float:
+def _alone(
+    team: Team, met: dict[int, int], rates: NDArray[np.float64], latencies: NDArray[np.float64]
+) -> float:
     """How much faster some pairs are while all others are silent."""
     found = []
     for a, b in [pair for pair in met.items() if pair[0] < pair[1]][:ALONE]:
         mate = {a: b, b: a}.get(team.node)
-        own = _rate(team, team.partner(mate))
+        own = _rate(team, team.partner(mate), float(latencies[a, b]))
         rate = np.array([own if team.node == b else 0.0])
         team.world.reduce(rate, "SUM", "the rate of one link")
         found.append(float(rate[0] / rates[a, b]))

@@ -55,8 +55,11 @@ class Team:
             return 0.0
         begin, arrived = time.perf_counter(), 0.0
         room, data = np.empty(nbytes, np.uint8), np.zeros(nbytes, np.uint8)
-        handles = [self.wire.receive(peer, 0, room), self.wire.send(peer, 0, data)]
-        coming = handles[0]
+        size = self.wire.fragment or nbytes
+        parts = [slice(start, start + size) for start in range(0, nbytes, size)]
+        handles = [self.wire.receive(peer, 0, room[part]) for part in parts]
+        coming = handles[-1]
+        handles += [self.wire.send(peer, 0, data[part]) for part in parts]
         text = f"rank {self.world.rank} measures its link to rank {peer}"
         with waiting(Facts(text, (peer,))) as wait:
             while handles:

@@ -8,6 +8,11 @@ link is used, and in pieces or parcels of which size (see ``flows``, ``parcels``
 Each peer has its own part of the bytes that may be in flight (see ``traffic``), so that the
 transfers with all peers end together. Messages may be added cell by cell, as their memory becomes
 free; their number is known from the beginning.
+
+On a link with latency every request and every handshake of MPI would cost a trip. There both ends
+cut all data into the wire's *fragments*, which need no handshake, and a sender has a *credit* of
+one bandwidth-delay product, which it sends unrequested. So a stage takes one one-way trip beside
+the time of its bytes, and the wire stores at most that credit for a receiver that is late.
 """
 
 from __future__ import annotations
@@ -22,7 +27,7 @@ import numpy as np
 
 from gossip_hvd.errors import PlanError
 from gossip_hvd.failures.events import Recorder
-from gossip_hvd.transport import Wire, buffers
+from gossip_hvd.transport import Wire
 from gossip_hvd.transport.flows import REST, Flows, Piece
 from gossip_hvd.transport.flows import Message as Message
 from gossip_hvd.transport.parcels import MOST_PARTS, as_one, in_parcels
@@ -32,7 +37,7 @@ KINDS = {"data": 0, "request": 1, "note": 2, "gather": 3, "vote": 4, "answer": 5
 SLOTS = 4
 SEQUENCES = 16
 REQUEST, UNUSED = 3 + MOST_PARTS, -1
-"""Numbers of a request: of the round, its kind, the size of the piece, tags or ``UNUSED``."""
+"""Numbers of a request: of the round, its kind, the end of the piece, tags or ``UNUSED``."""
 
 OUTGOING, INCOMING = ("send", "tell"), ("receive", "hear")
 """How data travel: on request, or without one."""
@@ -89,12 +94,15 @@ class Exchange:
         self._pending: list[tuple[str, Piece]] = []
         coming, going = list(sources), list(destinations if gated else ())
         turn = flight, stage
-        if asking is not None and asking.limited:
-            buffers.fit(asking.link)
-        self._unrequested = Flows(turn, coming, asking or Traffic())
-        self._unsent = Flows(turn, going, sending or Traffic())
+        asking, sending = asking or Traffic(), sending or Traffic()
+        asking.link.round_trip = getattr(wire, "round_trip", 0.0)
+        self._fragment = getattr(wire, "fragment", 0) if gated else 0
+        self._unrequested = Flows(turn, coming, asking, self._fragment)
+        self._unsent = Flows(turn, going, sending, self._fragment)
         self._expected = Counter(going)
-        self._parcel = asking.whole if gated and asking is not None else 0
+        # A sender that uses its credit cannot know which messages its receiver would fuse.
+        self._parcel = asking.whole if gated and not self._fragment else 0
+        self._on_credit: list[Message] = []
         self._requested: list[tuple[list[tuple[int, int]], int]] = []
         self._held: dict[tuple[int, int], Message] = {}
         for peer in list(self._expected):
@@ -114,6 +122,8 @@ class Exchange:
             if self._gated:
                 self._unsent.weigh(message)
                 self._held[message.peer, message.tag] = message
+                if self._fragment:
+                    self._on_credit.append(message)
             else:
                 self.tell(message)
         self._grant()
@@ -149,6 +159,10 @@ class Exchange:
             self._polling.release()
 
     def _poll(self) -> list[tuple[str, Message]]:
+        # Not in ``send``: under delayed timing the background thread is to quantize the messages.
+        for message in self._on_credit:
+            self._unsent.allow_on_credit(message)
+        self._on_credit.clear()
         whole: list[tuple[str, Message]] = []
         requested = True
         while requested:  # Only one request of a peer is awaited; the next may have come too.
@@ -178,17 +192,27 @@ class Exchange:
 
     def _take_complete(self) -> list[tuple[str, Piece]]:
         ready = sorted(self._wire.test(self._handles))
+        ready = [i for i in ready if not self._pending[i][1].later or self._test_later(i)]
         complete = [self._pending[i] for i in ready]
         for i in reversed(ready):
             del self._handles[i], self._pending[i]
         return complete
 
+    def _test_later(self, index: int) -> bool:
+        """A piece's first open fragment is complete: test the others; True if none is left."""
+        piece = self._pending[index][1]
+        done = set(self._wire.test(list(piece.later)))
+        left = [handle for i, handle in enumerate(piece.later) if i not in done]
+        if left:
+            self._handles[index], *piece.later = left
+        return not left
+
     def _ask(self, piece: Piece) -> None:
         self._post("receive", piece)
         if self._gated:
             message = piece.message
-            size = REST if message.begun == message.data.nbytes else piece.data.nbytes
-            said = [self._purpose[0], self._kind, size, *(part.tag for part in message.parts)]
+            stop = REST if message.begun == message.data.nbytes else message.begun
+            said = [self._purpose[0], self._kind, stop, *(part.tag for part in message.parts)]
             words = np.array(said + [UNUSED] * (REQUEST - len(said)), np.int64)
             self._post_whole("ask", Message(message.peer, self._request_tag, words.view(np.uint8)))
 
@@ -207,7 +231,7 @@ class Exchange:
             self._post_whole("request", Message(peer, self._request_tag, room))
 
     def _request_came(self, request: Message) -> None:
-        number, kind, size, *tags = request.data.view(np.int64).tolist()
+        number, kind, stop, *tags = request.data.view(np.int64).tolist()
         if (number, kind) != (self._purpose[0], self._kind):
             raise PlanError(
                 f"rank {self._wire.rank} is in round {self._purpose[0]} ({self._purpose[1]}), and "
@@ -218,25 +242,26 @@ class Exchange:
         peer = request.peer
         named = [(peer, tag) for tag in tags[: len(tags) - tags.count(UNUSED)]]
         self._record("request", self.flight, self.stage, cell_of(tags[0]), peer)
-        if size == REST:
+        if stop == REST:
             self._expected[peer] -= len(named)
         self._await_request(peer)
-        self._grant_one(named, size)
+        self._grant_one(named, stop)
 
     def _grant(self) -> None:
         """Let go what was requested before it was ready."""
         requested, self._requested = self._requested, []
-        for named, size in requested:
-            self._grant_one(named, size)
+        for named, stop in requested:
+            self._grant_one(named, stop)
 
-    def _grant_one(self, named: list[tuple[int, int]], size: int) -> None:
-        """Let a piece of the messages with these peers and tags go, once all of them are ready."""
+    def _grant_one(self, named: list[tuple[int, int]], stop: int) -> None:
+        """Let the messages with these peers and tags go up to ``stop``, once all are ready."""
         if not all(map(self._held.__contains__, named)):
-            self._requested.append((named, size))
-        elif size == REST:
-            self._unsent.add(as_one([self._held.pop(at) for at in named]), size)
+            self._requested.append((named, stop))
+        elif stop == REST:
+            message = as_one([self._held.pop(at) for at in named])
+            self._unsent.allow(message, message.data.nbytes)
         else:
-            self._unsent.add(self._held[named[0]], size)
+            self._unsent.allow(self._held[named[0]], stop)
 
     def _completed(self, what: str, piece: Piece) -> bool:
         """Count a complete piece; returns whether ``poll`` reports its message."""
@@ -258,7 +283,11 @@ class Exchange:
 
     def _post(self, what: str, piece: Piece) -> None:
         verb = self._wire.send if what == "ask" or what in OUTGOING else self._wire.receive
-        self._handles.append(verb(piece.message.peer, piece.message.tag, piece.data))
+        peer, tag, data, size = piece.message.peer, piece.message.tag, piece.data, self._fragment
+        self._handles.append(verb(peer, tag, data[: size or None]))
+        if 0 < size < data.size:
+            starts = range(size, data.size, size)
+            piece.later = [verb(peer, tag, data[start : start + size]) for start in starts]
         self._pending.append((what, piece))
 
     def _note(self, what: str, piece: Piece) -> None:

@@ -3,6 +3,7 @@
 A cell is large, so that it costs little time in Python. On a slow link so many bytes at once would
 delay everything else. So its receiver requests it piece by piece, as large as its own link allows.
 The sender learns each size from the request: ranks need no agreement, and no value depends on it.
+If the wire has a fragment size, pieces are whole fragments, and both ends may choose their own.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.transport.traffic import UNEVEN, Sharing, Traffic, Turn
@@ -27,6 +29,7 @@ class Message:
         tag: the same at both ends, unique in the exchange for this pair of ranks.
         data: what is sent, or where it is received; 1-D bytes.
         cell: index of its cell, or -1.
+        allowed: bytes that its sender may send so far; -1 before the first.
         begun: bytes of its pieces that have been given to the wire.
         moved: bytes of those that are complete.
     """
@@ -35,6 +38,7 @@ class Message:
     tag: int
     data: Bytes
     cell: int = -1
+    allowed: int = field(default=-1, init=False)
     begun: int = field(default=0, init=False)
     moved: int = field(default=0, init=False)
 
@@ -52,11 +56,21 @@ class Message:
 
 @dataclass(slots=True, eq=False)
 class Piece:
-    """Some bytes of a message, on the wire ``since`` that time."""
+    """Some bytes of a message.
+
+    Attributes:
+        message: to which they belong.
+        data: the bytes.
+        since: when they were given to the wire.
+        queued: bytes that were in flight then, these included.
+        later: the wire's handles of its fragments, but for the one that is being tested.
+    """
 
     message: Message
     data: Bytes
     since: float = 0.0
+    queued: int = 0
+    later: Sequence[Any] = ()
 
 
 class Flows:
@@ -66,16 +80,21 @@ class Flows:
         turn: flight and stage to which they belong.
         peers: of all messages that will come.
         traffic: of their direction.
+        fragment: see ``Wire.fragment``.
 
     Attributes:
         left: messages that are not complete.
     """
 
-    def __init__(self, turn: Turn, peers: Sequence[int], traffic: Traffic) -> None:
-        self._turn, self._traffic = turn, traffic
+    def __init__(
+        self, turn: Turn, peers: Sequence[int], traffic: Traffic, fragment: int = 0
+    ) -> None:
+        self._turn, self._traffic, self._unit = turn, traffic, max(1, fragment)
         self.left = self._unbegun = self._unweighed = len(peers)
         self._counts = Counter(peers)
         self._bytes: Counter[int] = Counter()
+        self._unfinished = Counter(peers)
+        self._spent: Counter[int] = Counter()
         self._queues: dict[int, deque[tuple[Message, int | None]]] = {}
         if peers:
             traffic.begin(turn)
@@ -89,12 +108,37 @@ class Flows:
         """Add one piece of that size; by default the whole message, to be cut as traffic says."""
         self._queues.setdefault(message.peer, deque()).append((message, size))
 
+    def allow(self, message: Message, stop: int) -> None:
+        """Add what is new of a message's first ``stop`` bytes, as one piece."""
+        if stop > message.allowed:
+            self.add(message, stop - max(0, message.allowed))
+            message.allowed = stop
+
+    def allow_on_credit(self, message: Message) -> None:
+        """Add as much of a message as is left of its peer's credit, without a request."""
+        loads, peer = self._loads, message.peer
+        if peer not in loads:  # All its messages were requested, and have been sent.
+            return
+        left = round(self._traffic.credit * loads[peer] / loads.total()) - self._spent[peer]
+        if left > 0:
+            stop = min(self._whole_fragments(left), message.data.nbytes)
+            self._spent[peer] += stop
+            self.allow(message, stop)
+
+    @property
+    def _loads(self) -> Counter[int]:
+        """By what peers share the link; one whose messages are complete leaves it to the others."""
+        # Until all sizes are known, the first peer must not seem to have the whole link.
+        return self._counts if self._unweighed else self._bytes
+
+    def _whole_fragments(self, nbytes: int) -> int:
+        return -(-nbytes // self._unit) * self._unit
+
     def release(self, go: Callable[[Piece], None]) -> None:
         """Start the pieces that traffic allows now."""
         if not any(self._queues.values()):
             return
-        # Until all sizes are known, the first peer must not seem to have the whole link.
-        loads = self._counts if self._unweighed else self._bytes
+        loads = self._loads
         traffic, total = self._traffic, loads.total()
         least = min(loads.values())
         sharing = Sharing(least / total, max(loads.values()) > UNEVEN * least)
@@ -104,7 +148,7 @@ class Flows:
                 message, size = queue[0]
                 rest = message.data.nbytes - message.begun
                 wanted = traffic.piece(rest, part, sharing) if size is None else size
-                nbytes = min(wanted or rest, rest)
+                nbytes = min(self._whole_fragments(wanted) or rest, rest)
                 if not traffic.take(self._turn, peer, part, nbytes, sharing):
                     break
                 if size is not None or nbytes == rest:
@@ -114,11 +158,15 @@ class Flows:
     def over(self, piece: Piece) -> bool:
         """Note that a piece is complete; returns whether its whole message is."""
         message = piece.message
-        self._traffic.give_back(self._turn, message.peer, piece.data.nbytes, piece.since)
-        message.moved += piece.data.nbytes
+        peer, nbytes = message.peer, piece.data.nbytes
+        self._traffic.give_back(self._turn, peer, nbytes, piece.since, piece.queued)
+        message.moved += nbytes
         if message.moved < message.data.nbytes:
             return False
         self.left -= len(message.parts)
+        self._unfinished[peer] -= len(message.parts)
+        if not self._unfinished[peer]:
+            del self._counts[peer], self._bytes[peer]
         return True
 
     def waiting(self) -> list[Message]:
@@ -131,4 +179,7 @@ class Flows:
             self._unbegun -= len(message.parts)
             if not self._unbegun:
                 self._traffic.all_begun(self._turn)
-        return Piece(message, message.data[start : message.begun], self._traffic.clock())
+        traffic = self._traffic
+        return Piece(
+            message, message.data[start : message.begun], traffic.clock(), traffic.in_flight
+        )

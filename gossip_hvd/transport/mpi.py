@@ -1,7 +1,6 @@
 """MPI: how it is started and ended, a wire over its point-to-point, and messages of any length.
 
-No other module imports mpi4py. Three settings of Open MPI are changed, unless the user has set them
-(see ``TUNING``).
+No other module imports mpi4py. ``tuning`` has the settings that Open MPI is given.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import ConfigError, PeerLostError
 from gossip_hvd.failures.children import in_child, refuse_in_child
-from gossip_hvd.transport.buffers import FIRST
+from gossip_hvd.transport import EAGER, FAR, tuning
 from gossip_hvd.transport.implementations import SONAMES
 from gossip_hvd.transport.pump import Pump
 
@@ -28,15 +27,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("gossip_hvd")
 
-TUNING = {
-    # No PUT: its control messages queue behind bulk data of the other direction.
-    "OMPI_MCA_btl_tcp_flags": "9",
-    # Urgent messages cannot overtake what a socket holds; ``buffers`` fits this to the link.
-    "OMPI_MCA_btl_tcp_sndbuf": f"{FIRST}",
-    # Waiting ranks yield their core, since several ranks often share one.
-    "OMPI_MCA_mpi_yield_when_idle": "1",
-}
-
 
 def start() -> Any:
     """Import and so initialise MPI with full thread support; returns the MPI module.
@@ -44,8 +34,6 @@ def start() -> Any:
     Raises:
         ConfigError: if MPI runs without thread support.
     """
-    for name, value in TUNING.items():
-        os.environ.setdefault(name, value)
     import mpi4py
 
     mpi4py.rc.thread_level = "multiple"
@@ -53,13 +41,14 @@ def start() -> Any:
     if ours:
         # mpi4py would end MPI in forked children too, where that waits for ever.
         mpi4py.rc.finalize = False
-    from mpi4py import MPI
+    with tuning.applied():
+        from mpi4py import MPI
 
-    if ours:
-        atexit.register(_finalize, MPI)
-    _prefer_own_symbols()
-    if not MPI.Is_initialized():
-        MPI.Init_thread(MPI.THREAD_MULTIPLE)
+        if ours:
+            atexit.register(_finalize, MPI)
+        _prefer_own_symbols()
+        if not MPI.Is_initialized():
+            MPI.Init_thread(MPI.THREAD_MULTIPLE)
     _warn_of_order(MPI)
     if MPI.Query_thread() < MPI.THREAD_MULTIPLE:
         raise ConfigError(
@@ -126,13 +115,19 @@ def _release_completed() -> None:
 
 
 class MpiWire:
-    """Point-to-point messages on a communicator of our own; see ``transport.Wire``."""
+    """Point-to-point messages on a communicator of our own; see ``transport.Wire``.
 
-    def __init__(self, comm: MPI.Comm) -> None:
+    Args:
+        comm: the communicator.
+        round_trip: equal on all ranks.
+    """
+
+    def __init__(self, comm: MPI.Comm, round_trip: float = 0.0) -> None:
         from mpi4py import MPI
 
         self._comm, self._mpi = comm, MPI
-        self.rank = comm.Get_rank()
+        self.rank, self.round_trip = comm.Get_rank(), round_trip
+        self.fragment = EAGER if round_trip >= FAR else 0
         largest: Any = MPI.COMM_WORLD.Get_attr(MPI.TAG_UB)
         self._largest_tag = int(largest)
         self._due: dict[int, _Due] = {}

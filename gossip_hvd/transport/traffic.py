@@ -8,8 +8,8 @@ for ``LATE`` seconds; then it has one message of each peer in flight. Within a f
 its own part of the limit, so that a late peer does not delay the others, and the transfers with all
 peers end together.
 
-But full sockets share a link equally. So if parts are *uneven*, each must fit into its socket: then
-messages are smaller, and queues ``SHORTER``.
+If parts are *uneven*, the smallest must still be a few messages: then messages are smaller, and
+queues ``SHORTER``.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple
 
+from gossip_hvd.transport import EAGER
 from gossip_hvd.transport.link import QUEUE, Link
 
 LATE = 0.05
@@ -36,9 +37,6 @@ UNEVEN = 1.25
 
 SHORTER = 4
 """How many times less is in flight then; the smallest part has one message."""
-
-EAGER = 65_000
-"""Bytes of the smallest message then: Open MPI sends so many without a handshake."""
 
 Turn = tuple[int, int]
 """Flight and stage; the smaller one is the older one."""
@@ -82,14 +80,20 @@ class Traffic:
         self.link, self.clock, self._measures = Link(), clock, True
         self._waiting: list[Turn] = []
         self._in_flight: Counter[tuple[Turn, int]] = Counter()
+        self._total = 0
         self._moved_at: dict[Turn, float] = {}
         # One thread may finish a flight while another moves the next.
         self._lock = threading.Lock()
 
     @property
-    def limited(self) -> bool:
-        """False where bytes take no time, as in a simulation."""
-        return self._limit is not None
+    def credit(self) -> float:
+        """Bytes that a stage may send to all its peers before they have requested them."""
+        return self.link.credit if self._adapts else 0.0
+
+    @property
+    def in_flight(self) -> int:
+        """Bytes, of all flights and peers."""
+        return self._total
 
     @property
     def whole(self) -> int:
@@ -140,19 +144,24 @@ class Traffic:
             if self._measures and not self._in_flight:
                 self.link.begin(now)
             self._in_flight[turn, peer] += nbytes
+            self._total += nbytes
             self._moved_at[turn] = now
             return True
 
-    def give_back(self, turn: Turn, peer: int, nbytes: int, since: float) -> None:
-        """Note that ``nbytes``, in flight ``since`` that time, have arrived or have been sent."""
+    def give_back(self, turn: Turn, peer: int, nbytes: int, since: float, queued: int = 0) -> None:
+        """Note that ``nbytes`` have arrived or have been sent.
+
+        They were in flight ``since`` that time, as the last of ``queued`` bytes.
+        """
         with self._lock:
             now = self._moved_at[turn] = self.clock()
             self._in_flight[turn, peer] -= nbytes
+            self._total -= nbytes
             if not self._in_flight[turn, peer]:
                 del self._in_flight[turn, peer]
                 self._moved_at = {other: self._moved_at[other] for other, _ in self._in_flight}
             if self._measures:
-                self.link.arrived(nbytes, since, now, last=not self._in_flight)
+                self.link.arrived(nbytes, since, now, queued=queued, last=not self._in_flight)
 
     def _allows(
         self, turn: Turn, peer: int, part: float, nbytes: int, sharing: Sharing, now: float

@@ -17,15 +17,15 @@ from numpy.typing import NDArray
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import OperationError
 from gossip_hvd.failures.children import refuse_in_child
-from gossip_hvd.failures.waits import Calls, Facts, waiting
-from gossip_hvd.transport import PAUSE
+from gossip_hvd.failures.waits import Calls, Facts, Wait, waiting
+from gossip_hvd.transport import PAUSE, paths
 from gossip_hvd.transport.mpi import MpiWire, Post
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-PIECE = 1 << 28
-"""Elements that one collective takes at once."""
+PIECE = 1 << 23
+"""Elements that one collective takes at once; the stall timeout counts from the last one."""
 
 SHUTDOWN = "shutdown"
 """Names the collectives at the end of the job."""
@@ -149,6 +149,7 @@ class World(Part):
         local_size: number of ranks of this host.
         cross_rank: this rank's among those of equal ``local_rank``.
         cross_size: number of those.
+        round_trip: seconds between the hosts that are farthest apart; 0 on one host.
     """
 
     def __init__(self, mpi: Any, comm: MPI.Intracomm) -> None:
@@ -156,12 +157,13 @@ class World(Part):
         self._numbered: dict[int, MPI.Intracomm] = {}
         rank, size = comm.Get_rank(), comm.Get_size()
         others = tuple(other for other in range(size) if other != rank)
-        with waiting(Facts(f"rank {rank} waits for all {size} ranks at: init", others)):
+        with waiting(Facts(f"rank {rank} waits for all {size} ranks at: init", others)) as wait:
+            paths.open_connections(mpi, comm, wait)
             super().__init__(mpi, comm.Dup(), range(size), rank, Calls("the job"))
-            self._find_hosts()
+            self._find_hosts(wait)
 
-    def _find_hosts(self) -> None:
-        """Find out which ranks share a host."""
+    def _find_hosts(self, wait: Wait) -> None:
+        """Find out which ranks share a host, and how far apart the hosts are."""
         local = self.comm.Split_type(self._mpi.COMM_TYPE_SHARED, self.rank)
         self.local_rank, self.local_size = local.Get_rank(), local.Get_size()
         # Arrays: mpi4py would send and receive plain Python values as pickles.
@@ -171,6 +173,11 @@ class World(Part):
         self.hosts = [str(host) for host in leaders]
         cross = self.comm.Split(self.local_rank, self.rank)
         self.cross_rank, self.cross_size = cross.Get_rank(), cross.Get_size()
+        seconds = np.zeros(1)
+        if not self.local_rank:
+            seconds[0] = paths.round_trip(self._mpi, cross, wait)
+        self.comm.Allreduce(self._mpi.IN_PLACE, seconds, self._mpi.MAX)
+        self.round_trip = float(seconds[0])
         local.Free()
         cross.Free()
 
@@ -183,11 +190,11 @@ class World(Part):
         """
         refuse_in_child()
         if number is not None and number in self._numbered:
-            return MpiWire(self._numbered[number])
+            return MpiWire(self._numbered[number], self.round_trip)
         self._wires.append(self.comm.Dup())
         if number is not None:
             self._numbered[number] = self._wires[-1]
-        return MpiWire(self._wires[-1])
+        return MpiWire(self._wires[-1], self.round_trip)
 
     def post(self) -> Post:
         """Messages of any length, on a communicator of their own; collective."""

@@ -1,0 +1,82 @@
+"""Open MPI gets our settings only where the user has made none."""
+
+import os
+
+import pytest
+from launch import launch
+
+from gossip_hvd.transport import tuning
+from gossip_hvd.transport.tuning import OURS, PREFIX, Setting
+
+TWO_HOSTS = {"OMPI_COMM_WORLD_SIZE": "4", "OMPI_COMM_WORLD_LOCAL_SIZE": "2"}
+LINKS = f"{PREFIX}btl_tcp_links"
+
+
+@pytest.fixture
+def environ(tmp_path):
+    (tmp_path / ".openmpi").mkdir()
+    return {**TWO_HOSTS, "HOME": f"{tmp_path}", "OPAL_SYSCONFDIR": f"{tmp_path}"}
+
+
+@pytest.mark.parametrize(
+    ("size", "local", "links"),
+    [(2, 1, "9"), (32, 8, "7"), (85, 8, "3"), (86, 8, None), (8, 8, None)],
+)
+def test_a_rank_has_many_connections_to_few_peers(environ, size, local, links):
+    environ |= {"OMPI_COMM_WORLD_SIZE": f"{size}", "OMPI_COMM_WORLD_LOCAL_SIZE": f"{local}"}
+    assert tuning.settings(environ).get(LINKS) == (links and Setting(links, OURS))
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "variable"),
+    [
+        (".openmpi/mca-params.conf", "# mine\r\n  btl_tcp_links = 2 \r\n", None),
+        ("openmpi-mca-params.conf", "btl = ^ofi\nbtl_tcp_links=2", None),
+        ("tune.conf", "--mca btl_tcp_links 2\n", "mca_base_envar_file_prefix"),
+        ("other.conf", "btl_tcp_links = 2\n", "mca_base_param_files"),
+    ],
+)
+def test_files_win_and_the_environment_wins_over_them(environ, tmp_path, name, text, variable):
+    (tmp_path / name).write_text(text)
+    environ |= {PREFIX + variable: f"{tmp_path / name}"} if variable else {}
+    assert tuning.settings(environ)[LINKS] == ("2", f"{tmp_path / name}")
+    assert tuning.settings(environ)[f"{PREFIX}btl_tcp_flags"].source == OURS
+    assert tuning.settings(environ | {LINKS: "3"})[LINKS] == ("3", "environment")
+
+
+def test_a_comment_is_no_setting(environ, tmp_path):
+    (tmp_path / "openmpi-mca-params.conf").write_text("#btl_tcp_links = 2\n# btl_tcp_links = 2\n")
+    assert tuning.settings(environ)[LINKS].source == OURS
+
+
+def test_programs_that_a_rank_starts_do_not_inherit_the_connections(environ, monkeypatch):
+    monkeypatch.setattr(os, "environ", environ)
+    with tuning.applied():
+        assert environ[LINKS] == "9"
+    assert [name for name in environ if "links" in name or "latency" in name] == []
+
+
+OVER_TCP = """
+import os, socket, stat
+os.environ["OMPI_COMM_WORLD_LOCAL_SIZE"] = "1"  # as if each rank had a host
+from gossip_hvd.job.bare import bare_job
+
+with bare_job() as (world, _):
+    world.barrier("the test")
+    sizes = []
+    for file in range(3, 200):
+        if os.path.exists(f"/proc/self/fd/{file}") and stat.S_ISSOCK(os.fstat(file).st_mode):
+            with socket.socket(fileno=os.dup(file)) as one:
+                if not one.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                    sizes.append(one.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) // 2)
+    print(f"connections: {sizes.count(50_000)}")
+"""
+
+
+@pytest.mark.slow
+def test_all_connections_are_open_after_init_with_the_buffers_of_the_users_file(environ, tmp_path):
+    (tmp_path / ".openmpi" / "mca-params.conf").write_text("btl_tcp_sndbuf = 50000\n")
+    tcp = {f"{PREFIX}btl": "self,tcp", f"{PREFIX}btl_tcp_if_include": "lo", f"{PREFIX}pml": "ob1"}
+    outcome = launch(OVER_TCP, 3, environ={"HOME": f"{tmp_path}", **tcp})
+    assert outcome.code == 0, outcome.text
+    assert outcome.out.count(f"connections: {2 * tuning.CONNECTIONS}") == 3, outcome.text
