@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import sys
 from contextlib import nullcontext
+from importlib.util import find_spec
+from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
@@ -29,3 +31,7 @@ compiler.compiled_autograd = SimpleNamespace(_disable=nullcontext)  # type: igno
 compiler.config = SimpleNamespace(error_on_nested_fx_trace=False)  # type: ignore[attr-defined]
 sys.modules.setdefault(compiler.__name__, compiler)
 sys.modules.setdefault("torch._meta_registrations", ModuleType("torch._meta_registrations"))
+
+# Programs import this module in the compiler's place; PyTorch 2.0 neither has nor needs it.
+if not Path(find_spec("torch").origin).with_name("_prims").joinpath("rng_prims.py").exists():
+    sys.modules["torch._prims.rng_prims"] = ModuleType("torch._prims.rng_prims")

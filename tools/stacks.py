@@ -70,7 +70,7 @@ STACKS = (
         "ngc-25.02", "3.12", "1.26", "openmpi=4.1", "3.1", tensorflow="2.17.0",
         pip=("keras==3.3.3", "tf-keras==2.17.0"),
     ),
-    Stack("easybuild-2023a", "3.11", "1.25", "openmpi=4.1", "3.1", tensorflow="2.15.0"),
+    Stack("easybuild-2023a", "3.11", "1.25", "openmpi=4.1", "3.1", tensorflow="2.13.1"),
     Stack("lumi", "3.10", "1.26", "mpich=4", "3.1", tensorflow="2.16.1"),
     Stack("conda-forge", "3.11", "2", "openmpi=5", "4", torch="2.13", tensorflow="2.21.0"),
 )  # fmt: skip

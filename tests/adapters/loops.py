@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from installed import has
 from torch import Tensor, nn
 
 import gossip_hvd.torch as hvd
@@ -44,12 +45,15 @@ class Loop:
 LOOPS: dict[str, Loop] = {}
 
 
-def loop(**facts: Any) -> Callable[[Callable[[Place], Values]], Callable[[Place], Values]]:
-    """Put a loop in the table."""
+def loop(
+    since: str = "2.0", **facts: Any
+) -> Callable[[Callable[[Place], Values]], Callable[[Place], Values]]:
+    """Put a loop in the table, if PyTorch has the version ``since`` or a newer one."""
 
     def add(run: Callable[[Place], Values]) -> Callable[[Place], Values]:
         assert run.__name__ not in LOOPS
-        LOOPS[run.__name__] = Loop(run.__name__, run, **facts)
+        if has("torch", since):
+            LOOPS[run.__name__] = Loop(run.__name__, run, **facts)
         return run
 
     return add

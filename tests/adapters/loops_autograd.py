@@ -6,6 +6,7 @@ import threading
 from typing import Any
 
 import torch
+from installed import has
 from loops import STEPS, Place, Values, loop, loss_of, train
 from torch import Tensor, nn, optim
 from torch.func import functional_call, grad, vmap
@@ -282,7 +283,7 @@ def clipping(place: Place) -> Values:
         lambda ps: nn.utils.clip_grad_norm_(ps, 0.1, foreach=True),
         lambda ps: nn.utils.clip_grad_value_(ps, 0.01),
         lambda ps: nn.utils.clip_grads_with_norm_(ps, 0.1, nn.utils.get_total_norm(ps)),
-    ):
+    )[: None if has("torch", "2.6") else -1]:
         model = place.mlp()
         optimizer = place.sgd(model)
         for step in range(STEPS):

@@ -8,10 +8,11 @@ import pickle
 from typing import Any
 
 import torch
+from installed import has
 from loops import STEPS, Place, Values, loop, loss_of, train
 from torch import Tensor, nn, optim
 from torch.optim import lr_scheduler as schedules
-from torch.optim.swa_utils import SWALR, AveragedModel, get_ema_multi_avg_fn, update_bn
+from torch.optim.swa_utils import SWALR, AveragedModel, update_bn
 
 # Optimizers ------------------------------------------------------------------------------------
 
@@ -29,7 +30,6 @@ KINDS: dict[str, tuple[Any, dict[str, Any]]] = {
     "AdamW fused": (optim.AdamW, {"lr": 0.01, "fused": True}),
     "Adamax": (optim.Adamax, {"lr": 0.01}),
     "ASGD": (optim.ASGD, {"lr": 0.1}),
-    "Adafactor": (optim.Adafactor, {"lr": 0.01}),
     "NAdam": (optim.NAdam, {"lr": 0.01}),
     "RAdam": (optim.RAdam, {"lr": 0.01}),
     "RMSprop": (optim.RMSprop, {"lr": 0.01, "momentum": 0.5, "centered": True}),
@@ -38,6 +38,10 @@ KINDS: dict[str, tuple[Any, dict[str, Any]]] = {
     "SGD foreach": (optim.SGD, {"lr": 0.1, "foreach": True}),
     "SGD fused": (optim.SGD, {"lr": 0.1, "momentum": 0.9, "fused": True}),
 }
+if has("torch", "2.5"):
+    KINDS["Adafactor"] = (optim.Adafactor, {"lr": 0.01})
+else:  # Fused optimizers need a GPU there, and a rate must be a number.
+    KINDS = {name: one for name, one in KINDS.items() if not name.endswith(("fused", "rate"))}
 
 
 def trained_by(place: Place, name: str) -> list[Tensor]:
@@ -53,7 +57,7 @@ def every_optimizer(place: Place) -> Values:
     return [p for name in KINDS for p in trained_by(place, name)]
 
 
-@loop()
+@loop(since="2.9")
 def muon_beside_adam(place: Place) -> Values:
     model = place.mlp(torch.float32)
     matrices = [p for p in model.parameters() if p.dim() == 2]
@@ -79,7 +83,7 @@ def options_by_group(place: Place) -> Values:
     return train(place, model, place.wrap(optim.SGD(groups, lr=0.1, momentum=0.9), model))
 
 
-@loop()
+@loop(since="2.6")
 def named_parameters_in_the_optimizer(place: Place) -> Values:
     model = place.mlp()
     return train(place, model, place.wrap(optim.SGD(model.named_parameters(), lr=0.1), model))
@@ -274,11 +278,11 @@ def stochastic_weight_averaging(place: Place) -> Values:
     return [*model.parameters(), *average.module.parameters()]
 
 
-@loop()
+@loop(since="2.1")
 def moving_average_swapped_in_for_evaluation(place: Place) -> Values:
     model = place.mlp()
     optimizer = place.sgd(model)
-    average = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.5))
+    average = AveragedModel(model, multi_avg_fn=torch.optim.swa_utils.get_ema_multi_avg_fn(0.5))
     seen = []
 
     def after(step: int) -> None:
@@ -303,11 +307,11 @@ def moving_average_swapped_in_for_evaluation(place: Place) -> Values:
     return [*model.parameters(), *average.module.parameters()]
 
 
-@loop()
+@loop(since="2.1")
 def training_goes_on_from_the_average(place: Place) -> Values:
     model = place.mlp()
     optimizer = place.sgd(model)
-    average = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.5))
+    average = AveragedModel(model, multi_avg_fn=torch.optim.swa_utils.get_ema_multi_avg_fn(0.5))
     train(place, model, optimizer, range(2), after=lambda _: average.update_parameters(model))
     optimizer.gossip.drain()
     for p, q in zip(model.parameters(), average.module.parameters(), strict=True):
@@ -423,17 +427,17 @@ def scaled_loop(place: Place, bad: tuple[int, ...], clip: bool) -> Values:
     return list(model.parameters())
 
 
-@loop(rtol=1e-4)
+@loop(since="2.3", rtol=1e-4)
 def a_loss_scaler(place: Place) -> Values:
     return scaled_loop(place, (), True)
 
 
-@loop(rtol=1e-4)
+@loop(since="2.3", rtol=1e-4)
 def a_loss_scaler_that_skips(place: Place) -> Values:
     return scaled_loop(place, (1, 4), False)
 
 
-@loop(rtol=1e-4)
+@loop(since="2.3", rtol=1e-4)
 def two_optimizers_one_scaler(place: Place) -> Values:
     model = place.mlp(torch.float32)
     one = place.wrap(optim.SGD(model[0].parameters(), lr=0.1), model)

@@ -51,7 +51,7 @@ def saved_whole_and_in_part(place: Place) -> Values:
     assert_equal(reloaded(model.state_dict(), weights_only=True), state)
     assert_equal(reloaded(model.state_dict(), weights_only=True, mmap=True), state)
     assert_equal(reloaded(model, weights_only=False).state_dict(), state)
-    whole = sum(t.nbytes for t in state.values())
+    whole = sum(t.numel() * t.element_size() for t in state.values())
     layer = bytes_of(model[2].state_dict())
     alone = bytes_of({n: t.clone() for n, t in model[2].state_dict().items()})
     assert layer <= alone + 64, (

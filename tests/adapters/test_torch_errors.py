@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import torch
 from academic import batch, mlp, plain, sgd, vector
+from installed import needs
 from rank import Rank
 from ranks import ALONE, BOTH_SCOPES, Job, on_ranks
 
@@ -211,6 +212,7 @@ def test_arguments_that_horovod_refuses_are_refused(me: Rank) -> None:
             hvd.DistributedOptimizer(sgd(model), **arguments)
 
 
+@needs("torch", "2.1", "float8")
 @on_ranks([Job(2)])
 def test_parameters_that_cannot_be_averaged_are_named(me: Rank) -> None:
     with pytest.raises(hvd.ConfigError, match="no parameter of this optimizer can have"):
@@ -223,6 +225,7 @@ def test_parameters_that_cannot_be_averaged_are_named(me: Rank) -> None:
         )
 
 
+@needs("torch", "2.3", "a GradScaler for the CPU")
 @on_ranks([Job(2)])
 def test_changes_after_gradients_were_exchanged_are_refused(me: Rank) -> None:
     def wrapped(method: str, **options: Any) -> tuple[torch.Tensor, Any]:

@@ -21,6 +21,7 @@ from repeats import half
 import gossip_hvd.torch as hvd
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.topology import Ring
+from gossip_hvd.torch.operations.compat import after_accumulating
 
 ON_THREE_NODES = ("loops_optimizers", "loops_autograd", "loops_modules")
 """All their loops run on three nodes, whose replicas differ, and on two nodes under AWC."""
@@ -186,7 +187,7 @@ def test_a_step_inside_backward_is_refused(me: Rank) -> None:
     """Gradients are not averaged yet there, so the ranks of a node would get different weights."""
     model = torch.nn.Linear(3, 2)
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1))
-    handle = model.weight.register_post_accumulate_grad_hook(lambda _: optimizer.step())
+    handle = after_accumulating(model.weight, lambda _: optimizer.step())
     with pytest.raises(ConfigError, match="inside backward"):
         model(torch.ones(2, 3)).sum().backward()
     handle.remove()

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 from academic import assert_as_academic, assert_nodes_equal, batch, mlp, plain, sgd, vector
+from installed import needs
 from rank import Rank
 from ranks import ALL, BOTH_SCOPES, PAIRS, UNEVEN, Job, on_ranks
 from repeats import SOAK, half, in_turn, soak_only
@@ -309,6 +310,7 @@ def test_bytes_are_counted_and_every_rank_sends_its_share(me: Rank) -> None:
     assert optimizer.gossip.bytes_sent == 64 * 64 * 4 // len(me.nodes[me.node])
 
 
+@needs("torch", "2.3", "a GradScaler for the CPU")
 @on_ranks([Job(1), *BOTH_SCOPES, Job(3, "node", 2)])
 def test_an_infinity_on_one_rank_makes_its_node_skip_the_step_and_no_rank_hangs(me: Rank) -> None:
     cases = [

@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from installed import needs
 from rank import Rank
 from ranks import Job, on_ranks
 from rows import (
@@ -173,6 +174,7 @@ def test_decentralized_is_allreduce_at_first_and_then_stays_near_it(me: Rank) ->
     np.testing.assert_allclose(path(torch.bfloat16, recipe="decentralized"), exact, rtol=0.1)
 
 
+@needs("torch", "2.3", "a GradScaler for the CPU")
 @on_ranks([Job(2), Job(2, "world"), Job(4, "node", 2)])
 def test_accurate_sums_and_skips_an_overflow_as_allreduce_does(me: Rank) -> None:
     def end(**options: Any) -> Any:

@@ -11,6 +11,7 @@ import horovod.torch as horovod
 import numpy as np
 import pytest
 import torch
+from installed import has
 from rank import Rank
 from ranks import Job, on_ranks
 
@@ -210,8 +211,9 @@ def test_tensors_of_every_layout(me: Rank) -> None:
         assert hvd.allreduce(torch.ones(1), average=False).item() == me.size
     with pytest.raises(ValueError, match="supersedes average"):
         hvd.allreduce(torch.ones(1), average=True, op=hvd.Sum)
-    with pytest.raises(ValueError, match="not supported"):
-        hvd.allreduce(torch.ones(2).to(torch.float8_e5m2))
+    if has("torch", "2.1"):
+        with pytest.raises(ValueError, match="not supported"):
+            hvd.allreduce(torch.ones(2).to(torch.float8_e5m2))
 
 
 @on_ranks(MANY)

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 from academic import assert_as_academic, assert_nodes_equal, batch, mlp, plain, sgd, vector
+from installed import needs
 from launch import launch
 from rank import Rank
 from ranks import BOTH_SCOPES, Job, on_ranks
@@ -60,6 +61,7 @@ def test_compiled_models_and_steps_train_as_plain_ones(me: Rank) -> None:
             assert optimizer.gossip.round == 3
 
 
+@needs("torch", "2.1", "multi_avg_fn")
 @on_ranks(TWO_NODES)
 def test_a_moving_average_of_weights_follows_the_mixed_ones(me: Rank) -> None:
     model = mlp()

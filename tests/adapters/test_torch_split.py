@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 from gpu.stand_in import a_card
+from installed import needs
 from rank import Rank
 from ranks import Job, on_ranks
 
@@ -112,6 +113,7 @@ def test_a_step_with_a_closure_belongs_to_the_closures_gradient(me: Rank) -> Non
     np.testing.assert_allclose(flat(p.grad for p in model), mean(me, 6), atol=0.02)
 
 
+@needs("torch", "2.3", "a GradScaler for the CPU")
 @on_ranks(JOBS[:1])
 def test_an_overflow_on_one_node_makes_all_skip_one_step(me: Rank) -> None:
     (model, optimizer), scaler = wrapped(), torch.amp.GradScaler("cpu", init_scale=4.0)

@@ -26,6 +26,7 @@ from academic import (
     vector,
 )
 from horovod.common.exceptions import HorovodInternalError
+from installed import has
 from rank import Rank
 from ranks import BOTH_SCOPES, ONE_NODE, Job, on_ranks
 
@@ -53,6 +54,8 @@ def test_optimizers_of_every_kind(me: Rank) -> None:
         "fused": lambda m: torch.optim.AdamW(m.parameters(), lr=0.01, fused=True),
         "foreach": lambda m: torch.optim.SGD(m.parameters(), lr=0.1, momentum=0.9, foreach=True),
     }
+    if not has("torch", "2.4"):
+        del kinds["fused"]  # It needs a GPU there.
     for make in kinds.values():
         assert_as_academic(me, mlp, make, steps=3, rtol=1e-7, atol=1e-9)
 

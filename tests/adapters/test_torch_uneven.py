@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 from academic import assert_nodes_equal, batch, mlp, vector
+from installed import needs
 from rank import Rank
 from ranks import BOTH_SCOPES, ONE_NODE, Job, on_ranks
 from repeats import soak_only
@@ -53,6 +54,7 @@ def trained(me: Rank, lengths: list[int], infinite: bool, **options: Any) -> Any
     return model, optimizer
 
 
+@needs("torch", "2.3", "a GradScaler for the CPU")
 @on_ranks(UNEVEN_NODES)
 def test_ranks_without_data_take_the_steps_of_their_node(me: Rank) -> None:
     for number, options in enumerate(OPTIONS):
@@ -86,6 +88,7 @@ def test_a_rank_that_never_has_data_joins_again_at_once(me: Rank) -> None:
     assert_nodes_equal(me, model)
 
 
+@needs("torch", "2.3", "a GradScaler for the CPU")
 @on_ranks([Job(2, "node", 2), Job(4, "node", 2)])
 def test_a_rank_without_data_changes_only_the_mean(me: Rank) -> None:
     """One of two ranks has data: the node's gradient is half of this rank's, and then clipped."""
@@ -131,6 +134,7 @@ def test_the_loss_is_the_mean_over_ranks_that_have_one(me: Rank) -> None:
     assert optimizer.gossip.engine.loss == (21.0 if me.node == 0 else 24.0)
 
 
+@needs("torch", "2.3", "a GradScaler for the CPU")
 @on_ranks([Job(4, "node", 2), Job(2, "node", 1)])
 def test_a_node_that_never_has_data_follows_an_adaptive_method(me: Rank) -> None:
     options = {"method": "gossip_aga", "initial": 2, "warm_up": 3}
