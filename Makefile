@@ -33,7 +33,7 @@ SETUP = $(ANY_PYTHON) tools/setup_env.py --python "$(PYTHON)" --frameworks "$(FR
 	--device "$(DEVICE)" --versions "$(VERSIONS)" --mpi "$(MPI)"
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-keras test test-quick test-gpu bundle test-links soak churn matrix lint clean
+.PHONY: help setup demo demo-keras test test-quick test-floor test-gpu bundle test-links soak churn matrix lint clean
 
 help:  ## show this list
 	@sed -n 's/^\([a-z-]*\):.*  ## /\1\t/p' $(MAKEFILE_LIST) | expand -t 12
@@ -57,6 +57,10 @@ test-quick: setup  ## what finds most mistakes in a few minutes; WORKERS= ARGS=
 	$(IN_VENV) GOSSIP_TESTS_SLOWER=$(SLOWER) .venv/bin/python -m pytest -m "not slow" \
 		-n $(WORKERS) --dist loadscope $(ARGS)
 
+test-floor:  ## the quick tests on the oldest Python, NumPy, PyTorch and Keras; needs micromamba; ARGS=
+	@GOSSIP_TESTS_SLOWER=$(SLOWER) WORKERS=$(WORKERS) python3 tools/matrix.py floor --keep \
+		--tests quick $(ARGS)
+
 test-gpu:  ## values, times and a trace on a GPU; without one, the same path on the CPU; ARGS=
 	@$(SETUP) --demo torch
 	@$(IN_VENV) PYTHONPATH=tests .venv/bin/python -m gpu $(ARGS)
@@ -77,7 +81,7 @@ soak: setup  ## a thousand seeded runs with faults of every method, and 10,000 s
 churn: setup  ## train on hosts that are killed, stopped, cut off and come back; needs root; ARGS=
 	@$(IN_VENV) .venv/bin/python -m benchmarks.churn $(ARGS)
 
-matrix:  ## build and try other versions, one combination after the other; ARGS="oldest newest"
+matrix:  ## build and try other versions, one combination after the other; ARGS="stacks newest"
 	@python3 tools/matrix.py $(ARGS)
 
 lint: setup  ## check style and types

@@ -49,7 +49,7 @@ def test_a_python_that_does_not_start_is_reported_with_its_output(
     with pytest.raises(SetupError) as caught:
         find_python("python3.12", remembered="")
     text = f"{caught.value}"
-    assert "PYTHON=python3.12 does not serve; CPython 3.11, 3.12, 3.13 or 3.14 would" in text
+    assert "PYTHON=python3.12 does not serve; CPython 3.10, 3.11, 3.12, 3.13 or 3.14 would" in text
     assert f"{tmp_path}/python3.12 is there and does not start: shim: python3.12" in text
     assert "python3.13 is there and does not start: it says nothing" in text
     assert f"python3.11: would serve: Python {sys.version.split()[0]}" in text or (

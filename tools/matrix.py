@@ -1,13 +1,14 @@
-"""Builds combinations of versions, one after the other, and tests each on two and on four ranks.
+"""Builds environments with other versions, one after the other, and tests this package in each.
 
-    python3 tools/matrix.py                    test all combinations
-    python3 tools/matrix.py oldest newest      test these
+    python3 tools/matrix.py                    all combinations and stacks
+    python3 tools/matrix.py oldest floor       these
+    python3 tools/matrix.py stacks --keep      all stacks; a later run uses them again
     python3 tools/matrix.py default --made .venv   test an environment that `make setup` has made
-    python3 tools/matrix.py --table            print the table of results, for docs/install.md
+    python3 tools/matrix.py --table            print the tables of results, for docs/install.md
 
-Each environment is made by the same steps as ``make setup``, in ``build/matrix``, and deleted
-after its test. The test is ``python -m gossip_hvd info --check``: all-reduce and crossover,
-PyTorch and Keras, both scopes, save and restore.
+A *combination* is made by the steps of ``make setup``; its test is ``python -m gossip_hvd info
+--check`` on two and on four ranks. A *stack* is modelled on a vendor's environment (``stacks.py``)
+and used as its user would (``stack_trial.py``). Each is deleted after its test.
 """
 
 from __future__ import annotations
@@ -21,6 +22,10 @@ import sys
 import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
+
+import stack_trial
+import stacks
+from console import SetupError
 
 PROJECT = Path(__file__).resolve().parent.parent
 FOLDER = PROJECT / "build" / "matrix"
@@ -43,6 +48,7 @@ class Combination:
 COMBINATIONS = (
     Combination("default", "3.11", "default"),
     Combination("default, Debian's MPI", "3.11", "default", mpi="system"),
+    Combination("python-3.10", "3.10", "python-3.10", device="cpu"),
     Combination("oldest", "3.11", "oldest", device="cpu"),
     Combination("torch-2.12", "3.12", "torch-2.12", device="cpu"),
     Combination("torch-2.14", "3.11", "torch-2.14", device="cuda"),
@@ -68,27 +74,61 @@ class Result:
 def main() -> int:
     """Test the combinations that the arguments name, and print the table."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("names", nargs="*", help="combinations; all by default")
+    parser.add_argument("names", nargs="*", help="combinations and stacks; all by default")
     parser.add_argument("--table", action="store_true", help="print the table only")
     parser.add_argument("--keep", action="store_true", help="keep the environments")
     parser.add_argument("--made", type=Path, metavar="VENV", help="test this environment instead")
+    add = parser.add_argument_group("for stacks").add_argument
+    add("--folder", type=Path, default=FOLDER, help="where they are made; default: build/matrix")
+    add("--tests", choices=("none", "few", "quick", "all"), default="few", help="default: few")
+    add("--install", default="", metavar="WHAT", help="a wheel or a URL, in place of this checkout")
     given = parser.parse_args()
     known = {one.name: one for one in COMBINATIONS}
-    unknown = [name for name in given.names if name not in known]
+    names = [*known, *(one.name for one in stacks.STACKS), "stacks"]
+    unknown = [name for name in given.names if name not in names]
     if unknown:
-        parser.error(f"{unknown[0]!r} is none of: {'; '.join(known)}")
-    if given.made and len(given.names) != 1:
+        parser.error(f"{unknown[0]!r} is none of: {'; '.join(names)}")
+    if given.made and (len(given.names) != 1 or given.names[0] not in known):
         parser.error("--made VENV needs the name of one combination")
+    wanted = [name for name in given.names or known if name in known]
+    failed = try_stacks(given)
+    if not wanted:
+        return failed
     if not given.table:
-        for name in given.names or known:
+        for name in wanted:
             one = known[name]
             result = test(one, given.made) if given.made else attempt(one, given.keep)
             remember(result)
             print(f"{name}: {result.verdict}", flush=True)
     results = read_results()
     print(table(results))
-    wanted = given.names or list(known)
-    return int(any(one.verdict != "works" for one in results if one.name in wanted))
+    return failed or int(any(one.verdict != "works" for one in results if one.name in wanted))
+
+
+def try_stacks(given: argparse.Namespace) -> int:
+    """Make and try the stacks that the arguments name, and print their table; 1 if one fails."""
+    names = set(given.names or ["stacks"])
+    trials = []
+    for stack in (one for one in stacks.STACKS if names & {one.name, "stacks"}):
+        file = given.folder / f"{stack.name}.json"
+        if not given.table:
+            try:
+                environment = stacks.make(stack, given.folder)
+            except SetupError as error:
+                print(f"{stack.name}: {error}", flush=True)
+                trial = stack_trial.Trial(stack.name, installed="not built", failed=["build"])
+            else:
+                source = os.path.abspath(what) if os.path.isfile(what := given.install) else what
+                trial = stack_trial.try_out(stack, environment, given.tests, source)
+                if not (given.keep or trial.failed):
+                    shutil.rmtree(environment.folder)
+            given.folder.mkdir(parents=True, exist_ok=True)
+            file.write_text(json.dumps(asdict(trial), indent=2), encoding="utf-8")
+        if file.exists():
+            trials.append(stack_trial.Trial(**json.loads(file.read_text(encoding="utf-8"))))
+    if trials:
+        print(stack_trial.table(trials), end="\n\n")
+    return int(any(one.failed for one in trials))
 
 
 def attempt(one: Combination, keep: bool) -> Result:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from console import SetupError
 
-PYTHON_VERSIONS = ("3.11", "3.12", "3.13", "3.14")
+PYTHON_VERSIONS = ("3.10", "3.11", "3.12", "3.13", "3.14")
 ABOUT_PYTHON = """
 import importlib.util, platform, sys, sysconfig
 print(getattr(sys, "_base_executable", sys.executable))
@@ -87,7 +87,8 @@ def find_python(wanted: str, remembered: str) -> Python:
     Raises:
         SetupError: none can be used; the text lists those that were tried, each with the reason.
     """
-    names = [f"python{version}" for version in PYTHON_VERSIONS]
+    # The oldest comes last, since the default versions of packages need the next one.
+    names = [f"python{version}" for version in (*PYTHON_VERSIONS[1:], PYTHON_VERSIONS[0])]
     refused: dict[str, str] = {}
     incomplete: list[Python] = []
     for name in [wanted] if wanted else [remembered, *names, "python3", "python"]:

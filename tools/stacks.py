@@ -11,7 +11,7 @@ import json
 import re
 import shutil
 import zipfile
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from bundle import LIBRARIES
@@ -34,7 +34,10 @@ add_compile_options("-idirafter{prefix}/include")
 
 @dataclass(frozen=True)
 class Stack:
-    """The versions of one environment; a framework without a version is not installed."""
+    """The versions of one environment; a framework without a version is not installed.
+
+    ``pip`` has further packages, and ``legacy_keras`` makes ``tf.keras`` Keras 2.
+    """
 
     name: str
     python: str
@@ -45,6 +48,7 @@ class Stack:
     tensorflow: str = ""
     pip: tuple[str, ...] = ()
     horovod: str = HOROVOD
+    legacy_keras: bool = field(default=False, repr=False)
 
 
 STACKS = (
@@ -56,7 +60,7 @@ STACKS = (
     Stack("azure-automl", "3.10", "1.23", "openmpi=5", "4", torch="2.8"),
     Stack(
         "databricks-15.4", "3.11", "1.23", "openmpi=4.1", "3.1", torch="2.3", tensorflow="2.16.1",
-        pip=("tf-keras==2.16.0", "matplotlib==3.7.2"), horovod=f"{HOROVOD}+db1",
+        pip=("tf-keras==2.16.0", "matplotlib==3.7.2"), horovod=f"{HOROVOD}+db1", legacy_keras=True,
     ),
     Stack(
         "databricks-14.3", "3.10", "1.23", "openmpi=4.1", "3.1", torch="2.0", tensorflow="2.14.1",

@@ -24,8 +24,8 @@ def combinations() -> tuple[str, ...]:
 
 
 def usual(python: str) -> str:
-    """The combination for a version of Python; the default TensorFlow does not run on 3.14."""
-    return "newest" if python == "3.14" else DEFAULT
+    """The combination for a version of Python; the default one runs on 3.11 to 3.13."""
+    return {"3.10": "python-3.10", "3.14": "newest"}.get(python, DEFAULT)
 
 
 def pins(name: str) -> dict[str, str]:
