@@ -17,7 +17,7 @@ from torch.nn.utils import (
 from torch.utils.checkpoint import checkpoint
 
 
-@loop()
+@loop(since="2.1")
 def reparametrized_weights(place: Place) -> Values:
     model = place.mlp()
     parametrizations.weight_norm(model[0])
@@ -248,7 +248,7 @@ def another_dtype_and_back(place: Place) -> Values:
     return train(place, model, place.sgd(model), after=after)
 
 
-@loop()
+@loop(since="2.1")
 def loaded_by_assignment(place: Place) -> Values:
     """As in plain PyTorch, the old optimizer keeps the old parameters, so a new one is created."""
     model = place.mlp()

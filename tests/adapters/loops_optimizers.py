@@ -119,7 +119,7 @@ def lbfgs_is_refused_by_name(place: Place) -> Values:
     return []
 
 
-@loop()
+@loop(since="2.1")
 def hooks_on_the_optimizer(place: Place) -> Values:
     model = place.mlp()
     optimizer, seen = place.sgd(model), []
@@ -236,7 +236,7 @@ SCHEDULES: dict[str, Any] = {
 }
 
 
-@loop()
+@loop(since="2.4")
 def every_schedule(place: Place) -> Values:
     found: list[Tensor] = []
     for k, make in enumerate(SCHEDULES.values()):

@@ -44,7 +44,7 @@ def half_trained(place: Place) -> tuple[nn.Sequential, Any]:
     return model, optimizer
 
 
-@loop()
+@loop(since="2.1")
 def saved_whole_and_in_part(place: Place) -> Values:
     model, optimizer = half_trained(place)
     state = {n: t.clone() for n, t in model.state_dict().items()}
@@ -93,7 +93,7 @@ def saved_by_safetensors(place: Place) -> Values:
     return train(place, model, optimizer, range(2, 4))
 
 
-@loop()
+@loop(since="2.1")
 def loaded_while_training(place: Place) -> Values:
     model, optimizer = half_trained(place)
     other = place.mlp()

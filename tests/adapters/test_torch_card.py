@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 from gpu.stand_in import a_card
+from installed import needs
 from launch import launch
 from rows import CASES, ROWS, SLOTS, cases_on
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -200,6 +201,7 @@ class Allocations(TorchDispatchMode):
         self.most = max(self.most, self.now)
 
 
+@needs("torch", "2.2", "a weak reference to a storage")
 @pytest.mark.parametrize(
     ("dtype", "wire"),
     [("float32", None), ("float32", "bfloat16"), ("float32", "float32"), ("bfloat16", None)],

@@ -157,6 +157,7 @@ def test_parameters_added_later_are_trained_by_all(me: Rank) -> None:
     }
 
 
+@needs("torch", "2.1", "assign=True")
 @on_ranks(TWO_NODES)
 def test_a_loaded_state_is_used_also_if_it_is_assigned(me: Rank) -> None:
     torch.manual_seed(8)
@@ -170,6 +171,7 @@ def test_a_loaded_state_is_used_also_if_it_is_assigned(me: Rank) -> None:
         assert torch.equal(trained(me, model, wrapped(model, **options)), expected)
 
 
+@needs("torch", "2.1", "assign=True")
 @on_ranks([Job(2)])
 def test_parameters_that_replace_those_of_the_optimizer_are_not_trained(me: Rank) -> None:
     # PyTorch behaves in the same way: an optimizer keeps the parameters that it was created with.

@@ -479,6 +479,8 @@ def test_compressed_gradients(me: Rank) -> None:
 @on_ranks(FEW)
 def test_dtypes_of_every_kind(me: Rank) -> None:
     close = {torch.float64: 1e-12, torch.float32: 1e-5, torch.bfloat16: 0.05, torch.float16: 5e-3}
+    if not has("torch", "2.2"):
+        del close[torch.float16]  # Layers in float16 need a GPU there.
     for dtype, atol in close.items():
         assert_as_academic(
             me,
@@ -749,7 +751,8 @@ def test_a_sparse_gradient_in_a_group_is_refused(me: Rank) -> None:
 
 @on_ranks([Job(2), *TWO_BY_TWO])
 def test_a_model_converted_after_wrapping_is_refused(me: Rank) -> None:
-    for convert in (lambda m: m.to(torch.float32), lambda m: m.half()):
+    half = torch.float16 if has("torch", "2.2") else torch.bfloat16
+    for convert in (lambda m: m.to(torch.float32), lambda m: m.to(half)):
         model = mlp(torch.float64)
         optimizer = wrapped(model)
         plain(model, optimizer, *batch(me.rank, 0, torch.float64, 5, 3))

@@ -75,9 +75,11 @@ class Training:
         if hvd.rank():
             self.step()
             return
-        with warnings.catch_warnings(action="ignore"), torch.profiler.profile() as profile:
-            self.step()
-            idle()
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            with torch.profiler.profile() as profile:
+                self.step()
+                idle()
         profile.export_chrome_trace(f"{file}")
 
 

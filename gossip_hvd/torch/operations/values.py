@@ -49,15 +49,20 @@ def _name_of(value: Any) -> str:
     return str(value).removeprefix("torch.")
 
 
-def _from_array(array: np.ndarray[Any, Any]) -> torch.Tensor:
+def _from_array(array: np.ndarray[Any, Any]) -> torch.Tensor | list[Any]:
+    """A tensor; the dtype's name and signed integers if this PyTorch lacks the unsigned ones."""
+    if array.dtype.kind == "u" and not hasattr(torch, array.dtype.name):
+        return [array.dtype.str, _from_array(array.view(f"i{array.itemsize}"))]
     try:
         return torch.from_numpy(np.array(array, order="C"))
     except TypeError as error:
         raise ValueError(f"which cannot be saved: {error}") from None
 
 
-def _to_array(tensor: torch.Tensor) -> np.ndarray[Any, Any]:
-    array: np.ndarray[Any, Any] = tensor.numpy()
+def _to_array(saved: torch.Tensor | list[Any]) -> np.ndarray[Any, Any]:
+    array: np.ndarray[Any, Any] = (
+        saved[1].numpy().view(saved[0]) if isinstance(saved, list) else saved.numpy()
+    )
     return array
 
 

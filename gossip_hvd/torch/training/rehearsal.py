@@ -171,9 +171,10 @@ def _unnoticed(device: torch.device) -> Iterator[None]:
         with (
             torch.random.fork_rng([device] if device.type == "cuda" else []),
             contextlib.redirect_stdout(io.StringIO()),
-            warnings.catch_warnings(action="ignore"),
+            warnings.catch_warnings(),
             torch.no_grad(),
         ):
+            warnings.simplefilter("ignore")
             yield
     finally:
         random.setstate(python)
