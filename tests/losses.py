@@ -4,8 +4,8 @@
 
 The agreement (``gossip_hvd/membership``) runs on the simulated wire. A seed decides how many nodes
 there are, which faults happen, and when, also during an agreement: processes end, are stopped for a
-while or for ever, or links are cut. New nodes start at any time, and join while all others wait at
-the same commit.
+while or for ever, links are cut, or the connection between two living ranks is reset. New nodes
+start at any time, and join while all others wait at the same commit.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import random
 import sys
 import time
 from collections import Counter, deque
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -27,6 +28,9 @@ from gossip_hvd.transport.simulated import Switchboard
 PACE = Pace(heartbeat=10, patience=100, turn=60, isolation=1500)
 """In turns of the simulation. In one turn, every rank that is not stopped is polled once."""
 
+RESETS = (8, 40, 300, float("inf"))
+"""Turns until two ranks reconnect: unnoticed, too late, or never, since a firewall refuses it."""
+
 
 @dataclass
 class Job:
@@ -38,6 +42,8 @@ class Job:
         now: turns so far.
         stopped: by rank, the turn until which it is stopped.
         seen: for each number of a view, the view with this number on each rank.
+        resets: for each pair of ranks whose connection is reset, the turn in which they reconnect.
+        fired: by duration, the resets that have held up a message between two living ranks.
     """
 
     seed: int
@@ -45,9 +51,15 @@ class Job:
     now: int = 0
     stopped: dict[int, float] = field(default_factory=dict)
     seen: dict[int, dict[int, View]] = field(default_factory=dict)
+    resets: dict[frozenset[int], float] = field(default_factory=dict)
+    fired: Counter[float] = field(default_factory=Counter)
 
     def __post_init__(self) -> None:
         self.draw = random.Random(self.seed)
+        self._resetting = random.Random(f"resets {self.seed}")
+        self.planned_resets: list[tuple[int, float]] = []
+        self.silent_after_reset = False
+        self._unfired: dict[frozenset[int], float] = {}
         self.board = Switchboard(self.cluster.size, seed=self.seed)
         first = View(0, self.cluster.nodes)
         self.position = {rank: Position() for rank in first.ranks}
@@ -69,6 +81,12 @@ class Job:
     def living(self) -> list[int]:
         """Ranks that have not ended and can continue."""
         return [r for r, m in self.members.items() if not m.failure]
+
+    @property
+    def disconnected(self) -> bool:
+        """Whether two ranks that are awake and can continue have not reconnected yet."""
+        awake = {r for r in self.living if self.stopped.get(r, 0) <= self.now}
+        return any(pair <= awake for pair in self.resets)
 
     def start_node(self) -> tuple[int, ...]:
         """Start a new node that is to join; returns its ranks. ``prepare`` connects them."""
@@ -118,9 +136,36 @@ class Job:
         if not silently:
             self.board.ended.add(rank)
 
+    def plan_resets(self, count: int, within: int, durations: Sequence[float]) -> None:
+        """Let so many resets come within the first turns, each of one of these durations."""
+        draw = self._resetting
+        planned = [(draw.randrange(within), draw.choice(durations)) for _ in range(count)]
+        self.planned_resets = sorted(planned)
+
+    def reset(self, turns: float) -> None:
+        """Reset the connection between two living ranks; they reconnect after so many turns."""
+        living = self.living
+        pairs = [(a, b) for a in living for b in living if b in self.members[a].view.ranks - {a}]
+        if pairs and (pair := frozenset(self._resetting.choice(pairs))) not in self.resets:
+            self.silent_after_reset |= turns > PACE.patience
+            self.resets[pair], self._unfired[pair] = self.now + turns, turns
+
+    def begin_turn(self) -> None:
+        """Advance the clock, and reset and reconnect the ranks whose time has come."""
+        self.now += 1
+        while self.planned_resets and self.planned_resets[0][0] <= self.now:
+            self.reset(self.planned_resets.pop(0)[1])
+        self.resets = {pair: until for pair, until in self.resets.items() if until > self.now}
+        self.board.reset = set(self.resets)
+        for pair in self._unfired.keys() & self.resets.keys():
+            a, b = pair
+            held_up = self.board._under_way(a, b, 0) or self.board._under_way(b, a, 0)
+            if held_up and not self.board.reaches(a, b) and pair <= {*self.living}:
+                self.fired[self._unfired.pop(pair)] += 1
+
     def run_turn(self) -> None:
         """Poll every rank that is not stopped, in random order."""
-        self.now += 1
+        self.begin_turn()
         for rank in self.draw.sample(self.living, len(self.living)):
             if self.stopped.get(rank, 0) > self.now:
                 continue
@@ -149,6 +194,9 @@ class Job:
                 f"rank {rank} has {view}, rank {other} has {other_view}"
             )
         seen[rank] = view
+        # Nor do two memberships continue one after the other: a view trains once all have entered.
+        training = {one for one in seen.values() if all(seen.get(r) == one for r in one.ranks)}
+        assert len(training) <= 1, f"both have continued: {training}"
         if view.start.commit:
             assert self.members[rank].halt.commits == view.start.commit, f"rank {rank}: {view}"
         assert view.start.rounds >= (self.position[rank].rounds if view.number else 0)
@@ -173,8 +221,8 @@ class SimulatedPost:
         return None
 
 
-def run(seed: int) -> str:
-    """Simulate one job; returns how it ended.
+def run(seed: int, fired: Counter[float] | None = None) -> str:
+    """Simulate one job; returns how it ended, and counts its resets in ``fired``.
 
     Raises:
         AssertionError: if the remaining ranks do not agree.
@@ -182,11 +230,13 @@ def run(seed: int) -> str:
     draw = random.Random(f"losses {seed}")
     nodes, ranks = draw.choice([(2, 1), (3, 1), (4, 1), (5, 1), (3, 2), (4, 2)])
     job = Job(seed, Cluster.grouped(nodes * ranks, ranks))
+    job.fired = Counter() if fired is None else fired
     count = draw.randint(1, nodes + 1)
     fault_turns = sorted(draw.choice([5, 150, 800]) * draw.random() for _ in range(count))
     new_nodes = draw.randint(0, 3)
     start_turns = sorted(draw.choice([150, 800]) * draw.random() for _ in range(new_nodes))
     faults: set[str] = set()
+    job.plan_resets(seed % 4, within=400, durations=RESETS)
     while job.now < 8000:
         while fault_turns and fault_turns[0] <= job.now:
             fault_turns.pop(0)
@@ -199,10 +249,11 @@ def run(seed: int) -> str:
         job.run_turn()
         if draw.random() < 3e-3:
             job.board.apart = frozenset()
-        if not fault_turns and not start_turns and job.now % 50 == 0 and all_agree(job):
+        calm = not (fault_turns or start_turns or job.planned_resets or job.disconnected)
+        if calm and job.now % 50 == 0 and all_agree(job):
             break
     assert all_agree(job), f"seed {seed}: no agreement: {[m.view for m in job.members.values()]}"
-    details = " after silence" if faults - {"end"} else ""
+    details = " after silence" if faults - {"end"} or job.silent_after_reset else ""
     if any(max(view.ranks) >= job.cluster.size for view in job.views):
         details += ", a new node joined"
     if not any(job.stopped.get(r, 0) <= job.now for r in job.living):
@@ -253,14 +304,14 @@ def main() -> int:
     parser.add_argument("--runs", type=int, default=1000, help="number of seeds")
     parser.add_argument("--seed", type=int, help="one seed only")
     asked = parser.parse_args()
-    since, ends = time.monotonic(), Counter[str]()
+    since, ends, fired = time.monotonic(), Counter[str](), Counter[float]()
     for seed in range(asked.runs) if asked.seed is None else [asked.seed]:
         try:
-            ends[run(seed)] += 1
+            ends[run(seed, fired)] += 1
         except Exception:
             print(f"Again: --seed {seed}", flush=True)
             raise
-    print(f"{dict(ends)} in {time.monotonic() - since:.1f} s")
+    print(f"{dict(ends)} in {time.monotonic() - since:.1f} s; resets: {dict(fired)}")
     return 0
 
 

@@ -3,8 +3,8 @@
     python tests/losses_training.py [--runs 1000] [--method gossip] [--seed 17]
 
 Real engines run on the simulated wire. At any moment processes end, hosts fail without closing
-their connections, or new nodes start. All remaining ranks must finish all steps, and must then have
-equal weights.
+their connections, connections between living ranks are reset, or new nodes start. All remaining
+ranks must finish all steps, and must then have equal weights.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
-from losses import Job, all_agree
+from losses import RESETS, Job, all_agree
 from rows import LAYOUT, OPTIMIZERS, ROWS, SEED, SLOTS, Quadratic, rate_at
 
 from gossip_hvd.buffer.memory import Memory, PlainMemory
@@ -167,7 +167,7 @@ class Training(Job):
 
     def run_turn(self) -> None:
         """Let every rank do a small part of its program, in random order."""
-        self.now += 1
+        self.begin_turn()
         for rank in self.draw.sample(self.living, len(self.living)):
             if self.stopped.get(rank, 0) > self.now:
                 continue
@@ -191,8 +191,10 @@ class Training(Job):
         return all(self.left[rank] < 0 for rank in self.living) and all_agree(self)
 
 
-def run(name: str, timing: str, seed: int) -> str:
+def run(name: str, timing: str, seed: int, fired: Counter[float] | None = None) -> str:
     """Simulate one job in which nodes are lost; returns how many nodes remained.
+
+    Its resets are counted in ``fired``.
 
     Raises:
         AssertionError: if the remaining ranks have different weights, or do not finish.
@@ -203,6 +205,8 @@ def run(name: str, timing: str, seed: int) -> str:
     fault_turns = sorted(draw.randrange(400) for _ in range(draw.randint(1, nodes - 1)))
     start_turns = sorted(draw.randrange(300) for _ in range(draw.randint(0, 2)))
     any_silent = False
+    job.fired = Counter() if fired is None else fired
+    job.plan_resets(2, within=100, durations=RESETS if seed % 3 == 2 else RESETS[:2])
     for _ in range(15000):
         while fault_turns and fault_turns[0] <= job.now and job.living:
             fault_turns.pop(0)
@@ -221,7 +225,9 @@ def run(name: str, timing: str, seed: int) -> str:
     assert job.finished, f"{name}, {timing}, seed {seed}: {state_of(job)}"
     weights = [job.memories[rank][WEIGHTS] for rank in job.living]
     if not weights:
-        assert any_silent, f"{name}, {timing}, seed {seed}: no rank is left"
+        assert any_silent or job.silent_after_reset, (
+            f"{name}, {timing}, seed {seed}: no rank is left"
+        )
         return "none"  # The others may not continue, since a silent host may still work.
     assert len({one.tobytes() for one in weights}) == 1, f"{name}, {timing}, seed {seed}: differ"
     assert np.abs(weights[0].view(np.float64)).max() < 10, f"{name}, {timing}, seed {seed}"

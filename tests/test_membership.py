@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from functools import partial
 from itertools import chain, combinations
 
 import losses
@@ -11,6 +13,7 @@ from repeats import endings, repeats
 
 from gossip_hvd.membership.ballot import BallotKind, BallotMessage, Known, Voter, receive
 from gossip_hvd.membership.encoding import decode, encode, room_for, size_of
+from gossip_hvd.membership.service import Pace
 from gossip_hvd.membership.silence import Silence, patience_of
 from gossip_hvd.membership.view import Position, View, may_continue
 from gossip_hvd.topology.nodes import Cluster
@@ -58,7 +61,7 @@ def test_a_view_counts_the_nodes_that_have_joined_although_they_are_lost_again()
 def test_decoding_restores_a_message_and_all_messages_have_one_size(proposal: View | None) -> None:
     position, room = Position(6, 2, 11), room_for(len(NODES))
     message = BallotMessage(
-        BallotKind.PROMISE, 1, 1 << 40, position, 3, True, 12, True, 1 << 21, proposal
+        BallotKind.PROMISE, 1, 1 << 40, position, 3, True, 12, True, 1 << 21, proposal, 9
     )
     data = encode(message, room)
     assert data.nbytes == size_of(room)
@@ -109,7 +112,58 @@ def test_ranks_agree_whichever_ranks_are_lost_and_when() -> None:
         "one view, a new node joined",
         "one view after silence, a new node joined",
     }
-    assert endings(losses.run, wanted, 40) >= wanted
+    fired = Counter[float]()
+    assert endings(partial(losses.run, fired=fired), wanted, 40) >= wanted
+    assert fired.keys() == {*losses.RESETS}
+
+
+@pytest.mark.parametrize("turns", losses.RESETS)
+def test_a_reset_never_splits_two_nodes_also_if_one_ends_later(turns: float) -> None:
+    job = losses.Job(0, Cluster.grouped(2, 1))
+    job.reset(turns)
+    while job.now < 250:
+        job.run_turn()
+    assert job.fired == {turns: 1}
+    short = turns < losses.PACE.patience
+    assert [member.view.ranks for member in job.members.values()] == [{0, short}, {0, 1}]
+    job.board._messages.clear()  # What rank 0 has not delivered is lost with it.
+    job.end(0)
+    while job.now < 2000:
+        job.run_turn()
+    assert job.living == ([1] if short else [])
+
+
+def test_ranks_agree_although_a_ballot_takes_several_turns() -> None:
+    """As over a link whose round trip, with its queues, is longer than ``Pace.turn``."""
+    pace = Pace(heartbeat=10, patience=100, turn=6, isolation=3000)
+    job = losses.Job(0, Cluster.grouped(4, 1))
+    job.board.slowest = 12
+    for member in job.members.values():
+        member._pace = pace
+    job.end(3)
+    while job.now < 3000 and not losses.all_agree(job):
+        job.run_turn()
+    assert [job.members[rank].view.ranks for rank in job.living] == [{0, 1, 2}] * 3
+
+
+@pytest.mark.parametrize(("place", "value"), [(0, 99), (12, 0), (12, 99), (19, -1), (19, 1 << 40)])
+def test_an_invalid_kind_or_size_in_a_message_is_refused(place: int, value: int) -> None:
+    data = encode(BallotMessage(BallotKind.DECIDE, 1, proposal=View(1, NODES)), room_for(3))
+    data.view("int64")[place] = value
+    with pytest.raises(ValueError, match=r"BallotKind|view"):
+        decode(data)
+
+
+def test_a_wait_for_a_rank_at_its_end_has_no_timeout_while_a_long_message_arrives() -> None:
+    job = losses.Job(0, Cluster.grouped(3, 1))
+    job.members[2].leaving = True
+    for turn in range(900):
+        job.members[1].report_moved(min(turn, 400))
+        job.members[0].waited(0.0)
+        job.run_turn()
+        if turn == 450:
+            assert (job.members[0].moved(), job.members[0].view.number) == (400, 0)
+    assert job.members[0].view.ranks == {0, 1}
 
 
 def test_two_nodes_that_start_at_once_join_one_after_the_other() -> None:
@@ -138,8 +192,10 @@ def test_a_new_node_ends_if_one_of_its_ranks_is_lost() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", losses_training.NAMES)
 def test_every_method_continues_on_the_remaining_nodes(name: str) -> None:
+    fired = Counter[float]()
     for seed in range(repeats(10)):
-        losses_training.run(*losses_training.case_of(name, seed), seed)
+        losses_training.run(*losses_training.case_of(name, seed), seed, fired)
+    assert fired, "no reset has held up a message"
 
 
 def test_the_check_fails_without_the_exact_means(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -154,3 +210,13 @@ def test_the_check_fails_without_the_exact_means(monkeypatch: pytest.MonkeyPatch
     with pytest.raises(AssertionError, match="differ"):
         for seed in range(8):
             losses_training.run("gossip", "atc", seed)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_job_goes_on_without_one_of_two_ranks_that_cannot_reconnect(seed: int) -> None:
+    job = losses.Job(seed, Cluster.grouped(3, 1))
+    job.reset(float("inf"))
+    while job.now < 3000 and (job.disconnected or not losses.all_agree(job)):
+        job.run_turn()
+    assert len(job.living) == 2
+    assert losses.all_agree(job)

@@ -119,8 +119,11 @@ def test_a_rank_counts_as_ended_only_after_its_last_message_is_received(links: l
     wires = [one.wire(0) for one in links]
     finish(wires[1:], [wires[1].send(0, 1, np.ones(9, np.uint8))])
     links[1].close()
-    for _ in range(1000):
+    for _ in range(30000):
         wires[0].test([])
+        if links[0].ended(1):  # Its witness has confirmed it.
+            break
+        threading.Event().wait(1e-3)
     assert wires[0].ended() == frozenset()
     buffer = np.zeros(9, np.uint8)
     finish(wires[:1], [wires[0].receive(1, 1, buffer)])

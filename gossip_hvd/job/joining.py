@@ -12,6 +12,7 @@ State messages have a channel of their own, in which an empty message asks for t
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 from gossip_hvd.engine.progress import Steps, drive
@@ -20,6 +21,17 @@ from gossip_hvd.errors import ConfigError, NoJobError
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.job.commits import Commits, ProgramState
 from gossip_hvd.job.lasting import LastingJob
+
+
+@dataclass(frozen=True)
+class _Wait:
+    """A wait that has no timeout while a state travels, to whichever rank."""
+
+    text: str
+    moved: Callable[[], int]
+
+    def facts(self) -> Facts:
+        return Facts(self.text)
 
 
 class Joining(Commits):
@@ -64,6 +76,9 @@ class Joining(Commits):
         self._enter_view()
         self._state.save()
 
+    def _waits(self, what: str) -> _Wait:
+        return _Wait(f"rank {self._me} waits {what}", self._lasting.membership.moved)
+
     def _enter_view(self) -> None:
         """Continue with the nodes that take part now."""
         previous, view = self._view, self._lasting.membership.view
@@ -84,7 +99,7 @@ class Joining(Commits):
         lasting, membership = self._lasting, self._lasting.membership
         while lasting.operations.pending:
             self._poll_models()
-            yield Facts(f"rank {self._me} waits at a commit until its operations are complete")
+            yield self._waits("at a commit until its operations are complete")
         membership.commit()
         self._answer_requests()
         while membership.must_wait():
@@ -92,7 +107,7 @@ class Joining(Commits):
             self._answer_requests()
             self._send_updates(membership.halt.waits_at)
             self._poll_models()
-            yield Facts(f"rank {self._me} waits at a commit until a new node has joined")
+            yield self._waits("at a commit until a new node has joined")
 
     def _poll_models(self) -> None:
         """Move the exchanges in flight: others may need them to get here, and maybe no thread does.
@@ -157,8 +172,8 @@ class Joining(Commits):
                 has_state = True
             # Ready to be voted in, once connected and loaded.
             membership.prepare(others.number if connected and has_state else -1, commit)
-            yield Facts(
-                f"rank {self._me} waits to join at a commit of rank {oldest}: do the others call "
+            yield self._waits(
+                f"to join at a commit of rank {oldest}: do the others call "
                 "state.commit() or state.check_host_updates()?"
             )
         membership.must_wait()

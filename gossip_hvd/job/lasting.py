@@ -22,7 +22,7 @@ from gossip_hvd.collectives.request import Response
 from gossip_hvd.errors import ConfigError, OperationError
 from gossip_hvd.failures.memberships import Change, write_change
 from gossip_hvd.failures.output import say
-from gossip_hvd.job.new_nodes import Connector, connect_new_node, pace
+from gossip_hvd.job.new_nodes import Connector, connect_new_node, pace, timeout
 from gossip_hvd.membership.operations import LastingOperations
 from gossip_hvd.membership.service import Membership
 from gossip_hvd.membership.view import View
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("gossip_hvd")
 
 MEMBERSHIP, OPERATIONS, STATES, BEFORE_JOINING, ROUNDS = range(5)
-"""Channels of the sockets.
+"""Channels of the sockets; the first is ``streams.HEARTBEATS``.
 
 The rounds of view v have the channel ``ROUNDS + v``. A node that has not joined yet is alone in a
 view with the number -1, so its channel is ``BEFORE_JOINING``.
@@ -132,19 +132,20 @@ class LastingJob:
                 ) from None
 
     def stop(self) -> None:
-        """Stop the thread, and accept no more nodes; call it at the end of the program."""
-        self.connector.close()
+        """Stop the thread once the others have all they need; call it at the end of the program."""
+        self.links.flush(OPERATIONS)
         self._closed.set()
         self._thread.join()
 
     @property
     def _busy(self) -> bool:
         """Whether this rank or others wait for messages."""
-        return self.operations.pending or self.membership.busy or self.links.sending
+        return self.operations.pending or self.membership.busy or self.links.busy
 
     def _run(self) -> None:
         previous = self.membership.view
         while not self._closed.wait(BUSY_PAUSE if self._busy else IDLE_PAUSE):
+            self.membership.report_moved(self.links.moved(OPERATIONS) + self.links.moved(STATES))
             self.membership.poll()
             self.operations.poll()
             view = self.membership.view
@@ -294,10 +295,10 @@ def start_lasting(comm: MPI.Intracomm, arguments: dict[str, Any]) -> LastingJob:
         return LastingJob(connector)
     rank = node * size + comm.Get_rank()
     listener = listen(rank, addresses[rank])
-    links = connect_all(rank, addresses, job, patience, listener, complete=False)
+    links = connect_all(rank, addresses, job, patience, listener, complete=False, timeout=timeout())
     view = View(0, Cluster.grouped(len(addresses), size).nodes)
     membership = Membership(links.wire(MEMBERSHIP), view, pace=pace())
-    return LastingJob(Connector(links, membership, dict(enumerate(addresses)), job, listener))
+    return LastingJob(Connector(links, membership, dict(enumerate(addresses)), job))
 
 
 def facts_of(mpi: Any) -> dict[str, object]:

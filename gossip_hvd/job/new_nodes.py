@@ -8,20 +8,20 @@ every rank of the job. The node takes part only after it has joined (see ``membe
 from __future__ import annotations
 
 import json
-import socket
 import time
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from gossip_hvd.errors import ConfigError, NoJobError, PeerLostError
+from gossip_hvd.membership.ballot import MAX_RANKS
 from gossip_hvd.membership.service import Membership, Pace
 from gossip_hvd.membership.view import View
 from gossip_hvd.settings import setting
-from gossip_hvd.transport.connect import PAUSE, Address, connect_all, listen
-from gossip_hvd.transport.server import WELCOME, Server, ask
-from gossip_hvd.transport.sockets import Links
+from gossip_hvd.transport.connect import Mesh, connect_all, listen
+from gossip_hvd.transport.server import PAUSE, TIMEOUT, WELCOME, Address, ask
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -32,6 +32,9 @@ WHO, NUMBER, ENTER = "who takes part", "who takes part, and which number may I h
 MAX_WAIT = 60.0
 """Seconds after which a new node gives up if no rank of the job answers: the job has ended."""
 
+AT_ONCE = 32
+"""Ranks that a new rank calls at the same time; each call takes two round trips."""
+
 
 class Connector:
     """Accepts connections from new nodes; on a new node, also connects this rank with the job.
@@ -41,7 +44,6 @@ class Connector:
         membership: of this rank.
         addresses: of the ranks that this one knows; addresses of new ranks are added.
         job: a number that only the ranks of this job know.
-        listener: listens at this rank's address.
 
     Attributes:
         links: as given.
@@ -51,20 +53,15 @@ class Connector:
 
     def __init__(
         self,
-        links: Links,
+        links: Mesh,
         membership: Membership,
         addresses: dict[int, Address],
         job: int,
-        listener: socket.socket,
     ) -> None:
         self.links, self.membership, self.addresses = links, membership, addresses
         self._job, self._ranks_per_node = job, len(membership.view.nodes[0])
         self._last_number = -1
-        self._server = Server(listener, job, self._answer, self._accept)
-
-    def close(self) -> None:
-        """Accept no more connections."""
-        self._server.close()
+        links.answer_others = self._answer
 
     def connect(self) -> bool:
         """On a new node: connect this rank with all ranks of the job.
@@ -80,34 +77,42 @@ class Connector:
         # Another new node may have joined since this one has received the addresses.
         if missing and not self.addresses.keys() >= {*missing}:
             for rank in sorted(others.ranks & self.links.peers):
-                if (found := ask(self.addresses[rank], self._job, {"what": WHO})) is not None:
+                found = ask(self.addresses[rank], self._job, {"what": WHO}, self.links.timeout)
+                if found is not None and "places" in found[0]:
                     self.addresses.update(_addresses_in(found[0]))
-        node = list(self.membership.view.nodes[0])
-        request = {"what": ENTER, "rank": me, "node": node, "place": self.addresses[me]}
-        complete = True
-        for rank in missing:
-            address = self.addresses.get(rank)
-            found = None if address is None else ask(address, self._job, request)
-            if found is None:
-                complete = False  # If this rank is lost, the next view will not contain it.
-                continue
-            answer, connection = found
-            if not answer.get(WELCOME):
-                raise PeerLostError(
-                    f"rank {me} cannot join: rank {rank} has refused the connection, because it "
-                    f"already knows another rank {me}, or its program is about to end. Start this "
-                    "node again."
-                )
-            self.links.add(rank, connection)
-            self.membership.add_rank(rank)
-        return complete
+                if self.addresses.keys() >= {*missing}:
+                    break
+        if not missing:
+            return True
+        with ThreadPoolExecutor(AT_ONCE, "gossip-connect") as pool:
+            entered = list(pool.map(self._enter, missing))
+        return all(entered)
+
+    def _enter(self, rank: int) -> bool:
+        """Connect with a rank of the job; returns whether it has answered."""
+        me, node, links = self.links.rank, self.membership.view.nodes[0], self.links
+        request = {"what": ENTER, "rank": me, "from": links.instance, "to": rank}
+        request |= {"node": node, "place": self.addresses[me]}
+        address = self.addresses.get(rank)
+        if address is None or (found := ask(address, self._job, request, links.timeout)) is None:
+            return False  # If this rank is lost, the next view will not contain it.
+        answer, connection = found
+        if not answer.get(WELCOME):
+            raise PeerLostError(
+                f"rank {me} cannot join: rank {rank} has refused the connection, because it "
+                f"already knows another rank {me}, or its program is about to end. Start this "
+                "node again."
+            )
+        links.introduce(rank, address, answer["from"], calls=True)
+        links.add(rank, connection)
+        self.membership.add_rank(rank)
+        return True
 
     def _answer(self, request: Mapping[str, Any]) -> dict[str, Any]:
         """The answer to a request of a new node; empty if this rank cannot help now."""
         membership, me = self.membership, self.links.rank
         if request["what"] == ENTER:
-            known = self.links.peers | membership.others.ranks | {me}
-            return {WELCOME: request["rank"] not in known and not membership.leaving}
+            return {WELCOME: self._admit(request), "from": self.links.instance}
         view = membership.others
         if membership.joining or membership.failure or membership.leaving:
             return {}
@@ -127,16 +132,30 @@ class Connector:
             self._last_number = answer["number"] = max(highest, self._last_number) + 1
         return answer
 
-    def _accept(self, request: Mapping[str, Any], connection: socket.socket) -> None:
-        rank, (host, port) = request["rank"], request["place"]
+    def _admit(self, request: Mapping[str, Any]) -> bool:
+        """Add the caller as a new rank, if it is one; returns whether it may connect."""
+        links, membership = self.links, self.membership
+        rank, node, (host, port) = request["rank"], tuple(request["node"]), request["place"]
+        if links.knows(rank, request["from"]):
+            return True  # The answer to its first call was lost.
+        valid = rank in node and all(type(one) is int and 0 <= one < MAX_RANKS for one in node)
+        known = links.peers | membership.others.ranks | {links.rank}
+        if not valid or rank in known or membership.leaving:
+            return False
         self.addresses[rank] = host, port
-        self.links.add(rank, connection)
-        self.membership.add_rank(rank, tuple(request["node"]))
+        links.introduce(rank, (host, port), request["from"], calls=False)
+        membership.add_rank(rank, node)
+        return True
 
 
 def pace() -> Pace:
     """The times of the agreement, with the patience that the user has set."""
     return Pace(patience=setting("LOSS_PATIENCE"))
+
+
+def timeout() -> float:
+    """Seconds that a step of making a connection may take: on slower links users set more."""
+    return float(max(TIMEOUT, setting("LOSS_PATIENCE")))
 
 
 def connect_new_node(
@@ -172,13 +191,13 @@ def connect_new_node(
         )
     first = answer["number"] * size
     listener = listen(first + me, addresses[me])
-    links = connect_all(me, addresses, job, patience, listener, first)
+    links = connect_all(me, addresses, job, patience, listener, first, timeout=timeout())
     own = tuple(range(first, first + size))
     view = View(answer["view"], tuple(map(tuple, answer["nodes"])))
     known = _addresses_in(answer) | dict(zip(own, addresses, strict=True))
     # The membership begins with the ranks of this node. ``connect`` adds all others.
     membership = Membership(links.wire(channel), view, pace=pace(), room=answer["room"], own=own)
-    connector = Connector(links, membership, known, job, listener)
+    connector = Connector(links, membership, known, job)
     connector.connect()
     return connector
 
@@ -193,8 +212,8 @@ def _ask_job(running: Sequence[Address], job: int, patience: float) -> dict[str,
     addresses, full = list(running), False
     while time.monotonic() < deadline:
         for address in addresses:
-            found = ask(address, job, {"what": NUMBER})
-            if found is None or "view" not in found[0]:
+            found = ask(address, job, {"what": NUMBER}, timeout())
+            if found is None or not 0 < found[0].get("room", 0) <= MAX_RANKS:
                 continue
             answer = found[0]
             if "number" in answer:

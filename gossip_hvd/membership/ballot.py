@@ -61,6 +61,7 @@ class BallotMessage:
         ready: in a heartbeat of a new node, whether it could join now.
         accepted: the ballot in which the sender has accepted ``proposal``; 0 for none.
         proposal: the next view.
+        moved: in a heartbeat, a number that grows while the sender receives a long message.
     """
 
     kind: BallotKind
@@ -73,6 +74,7 @@ class BallotMessage:
     ready: bool = False
     accepted: int = 0
     proposal: View | None = None
+    moved: int = 0
 
 
 @dataclass(frozen=True)

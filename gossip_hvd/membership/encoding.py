@@ -6,10 +6,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.membership.ballot import BallotKind, BallotMessage
+from gossip_hvd.membership.ballot import MAX_RANKS, BallotKind, BallotMessage
 from gossip_hvd.membership.view import Position, View
 
-FIELDS = 17
+FIELDS = 18
 """Numbers before the list of nodes."""
 
 MIN_ROOM = 16
@@ -39,6 +39,7 @@ def encode(message: BallotMessage, room: int) -> Bytes:
         message.halt,
         message.ready,
         message.accepted,
+        message.moved,
     ]
     if view is not None:
         # One more than the number of nodes, since 0 means that there is no proposal.
@@ -50,18 +51,29 @@ def encode(message: BallotMessage, room: int) -> Bytes:
 
 
 def decode(data: Bytes) -> BallotMessage:
-    """The message that ``encode`` has turned into these bytes."""
+    """The message that ``encode`` has turned into these bytes.
+
+    Raises:
+        ValueError: if they are no such message.
+    """
     fields: NDArray[np.int64] = data.view(np.int64)
     numbers = fields.tolist()
     kind, view, ballot, rounds, averages, commit, averaged, leaving, halt, ready, accepted = (
         numbers[:11]
     )
     proposal = None
-    if nodes_and_one := numbers[11]:
-        number, joined, *start = numbers[12:FIELDS]
-        pairs = zip(numbers[FIELDS::2], numbers[FIELDS + 1 :: 2], strict=True)
-        nodes = [tuple(range(first, first + size)) for first, size in pairs]
-        proposal = View(number, tuple(nodes[: nodes_and_one - 1]), Position(*start), joined)
+    moved, nodes_and_one = numbers[11:13]
+    if nodes_and_one:
+        number, joined, *start = numbers[13:FIELDS]
+        pairs = [*zip(numbers[FIELDS::2], numbers[FIELDS + 1 :: 2], strict=True)]
+        pairs = pairs[: nodes_and_one - 1]
+        sizes = [size for _, size in pairs]
+        if len(pairs) != nodes_and_one - 1 or min(sizes, default=1) < 1 or sum(sizes) > MAX_RANKS:
+            raise ValueError(f"a view of {nodes_and_one - 1} nodes with {sum(sizes)} ranks")
+        nodes = tuple(tuple(range(first, first + size)) for first, size in pairs)
+        proposal = View(number, nodes, Position(*start), joined)
+    elif kind in (BallotKind.PROPOSE, BallotKind.DECIDE):
+        raise ValueError("a proposal without a view")
     return BallotMessage(
         BallotKind(kind),
         view,
@@ -73,6 +85,7 @@ def decode(data: Bytes) -> BallotMessage:
         bool(ready),
         accepted,
         proposal,
+        moved,
     )
 
 

@@ -127,7 +127,7 @@ class LastingEngine(Engine):
         Raises:
             NodeLostError: if the others continue without this rank.
         """
-        since = self._membership.clock()
+        since, moved = self._membership.clock(), None
         while True:
             # The thread of the membership must not vote while this part of the operation runs.
             with self._membership.lock:
@@ -139,6 +139,9 @@ class LastingEngine(Engine):
                 return
             if subject is None:
                 return
+            before, moved = moved, subject.moved()
+            if moved != before:
+                since = self._membership.clock()
             self._membership.waited(since)
             yield subject
 

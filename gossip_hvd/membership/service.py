@@ -7,6 +7,7 @@ nodes join is in ``joining``.
 from __future__ import annotations
 
 import itertools
+import logging
 import threading
 import time
 from collections import deque
@@ -18,6 +19,7 @@ import numpy as np
 
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.membership.ballot import (
+    MAX_RANKS,
     BallotKind,
     BallotMessage,
     Known,
@@ -33,14 +35,25 @@ from gossip_hvd.membership.silence import Silence
 from gossip_hvd.membership.view import Position, View
 from gossip_hvd.transport import Wire
 
+log = logging.getLogger("gossip_hvd")
+
 TAG = 0
+
+MAX_BACKOFF = 8
+"""Turns by which the time for a ballot grows at most, while one ballot after the other fails."""
 
 
 class WatchfulWire(Wire, Protocol):
-    """A wire that notices when the process at its other end has ended."""
+    """A wire that learns when the process at its other end has ended."""
 
     def ended(self) -> Collection[int]:
         """The ranks that have certainly ended, and whose messages have all been received."""
+
+    def exclude(self, peer: int) -> None:
+        """Note that this rank continues without another, which must never learn of its end.
+
+        Otherwise the other one could take over later, and the job would have two results.
+        """
 
 
 @dataclass(frozen=True)
@@ -50,7 +63,8 @@ class Pace:
     Attributes:
         heartbeat: between two messages to every other rank.
         patience: a rank may always be silent for this time; see ``silence``.
-        turn: how long a rank lets each lower rank start a ballot first; longer than a ballot takes.
+        turn: how long a rank lets each lower rank start a ballot first. Each ballot has one
+            turn more than the one before, so that ballots also succeed over slow links.
         isolation: a rank gives up after this time without a decision.
     """
 
@@ -118,6 +132,8 @@ class Membership:
         self._next_ballot: float | None = None
         self._undecided_since: float | None = None
         self._averaged = 0
+        self._moved: dict[int, int] = {}  # by rank; see ``report_moved``
+        self._moved_at = float("-inf")
 
     @property
     def view(self) -> View:
@@ -165,12 +181,26 @@ class Membership:
         self._averaged = count
         self._next_heartbeat = self.clock()
 
+    def report_moved(self, count: int) -> None:
+        """Report a number that grows while this rank receives a long message that others await."""
+        with self.lock:
+            self._note_moved(self._link.rank, count)
+
+    def moved(self) -> int:
+        """A number that grows while any rank receives such a message; it holds off timeouts."""
+        return sum(self._moved.copy().values())
+
+    def _note_moved(self, rank: int, count: int) -> None:
+        if count != self._moved.get(rank, 0):
+            self._moved[rank], self._moved_at = count, self.clock()
+
     def waited(self, since: float) -> None:
         """Report that this rank has waited for others since this time.
 
-        After a long wait, ranks whose programs have reached their end count as lost: they will
-        never do what this rank waits for.
+        After a long wait without progress, ranks whose programs have reached their end count as
+        lost: they will never do what this rank waits for.
         """
+        since = max(since, self._moved_at)
         if self.clock() - since > self._pace.patience and not self.leaving:
             self._not_awaited = frozenset(self._left)
 
@@ -307,6 +337,7 @@ class Membership:
             leaving=self.leaving,
             halt=self.halt.planned,
             ready=reaches_all and self.joining and self.halt.ready_in == voter.view.number,
+            moved=self._moved.get(self._link.rank, 0),
         )
 
     # Messages --------------------------------------------------------------------------------
@@ -326,16 +357,24 @@ class Membership:
                 # A send is complete: nothing to read.
                 if buffer is None:
                     continue
-                message = decode(buffer)
                 self._post_receive(sender)
+                try:
+                    message = decode(buffer)
+                except ValueError as error:
+                    log.warning("an invalid message of rank %d is dropped: %s", sender, error)
+                    continue
                 self._silence.message_from(sender, now)
+                if message.kind == BallotKind.HEARTBEAT:
+                    self._note_moved(sender, message.moved)
                 if message.kind == BallotKind.HEARTBEAT and message.view == self.others.number:
                     self._averages[sender] = message.averaged
                     self.halt.receive(sender, message)
                     if message.leaving:
                         self._left.add(sender)
                 elif message.kind == BallotKind.PREPARE and message.ballot > self._voter.promised:
-                    self._next_ballot = now + self._delay_of_ballot()
+                    self._next_ballot = (
+                        now + self._delay_of_ballot() + self._backoff(message.ballot)
+                    )
                 # The ballot hears every message.
                 self._apply(receive(self._voter, sender, message, known))
 
@@ -372,8 +411,13 @@ class Membership:
         if self._next_ballot is None:
             self._next_ballot = now + self._delay_of_ballot(lost, can_join)
         if now >= self._next_ballot:
-            self._next_ballot = now + self._pace.turn * (len(self.view.ranks) + 1)
             self._apply(start(self._voter, known))
+            turns = self._pace.turn * len(self.view.ranks)
+            self._next_ballot = now + turns + self._backoff(self._voter.ballot)
+
+    def _backoff(self, ballot: int) -> float:
+        """The additional time for a ballot: a turn for itself, and one for each before it."""
+        return self._pace.turn * min(ballot // MAX_RANKS, MAX_BACKOFF)
 
     def _delay_of_ballot(self, lost: Collection[int] = (), can_join: bool = False) -> float:
         """How long this rank waits for lower ranks to start a ballot, before it starts its own."""
@@ -387,6 +431,8 @@ class Membership:
         self._averages, self._averaged = dict.fromkeys(view.ranks, 0), 0
         self.halt.enter(view)
         if not self._voter.excluded:
+            for rank in before.ranks - view.ranks:
+                self._link.exclude(rank)  # Before the program can see the view.
             self._before_joining = None
         # Forget sends to lost ranks, since they may never be complete.
         kept = [rank in view.ranks or buffer is not None for rank, buffer in self._transfers]

@@ -91,7 +91,7 @@ def may_continue(view: View, ranks: Collection[int], ended: Collection[int]) -> 
     Args:
         view: the current one.
         ranks: those that have answered.
-        ended: those whose processes have certainly ended; a silent rank may still work.
+        ended: those whose end is confirmed; a rank that is silent or disconnected may still work.
     """
     answered = view.ranks.intersection(ranks)
     if view.ranks - answered <= set(ended):

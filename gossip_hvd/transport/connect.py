@@ -1,34 +1,224 @@
-"""Connects the ranks of all nodes with each other when they start."""
+"""Connects the ranks of all nodes with each other, and again whenever a connection breaks.
+
+Of two ranks, always the same one calls: the higher one of those that start together, or the one
+that joins. Each process has a random *instance* number, which its peers learn when they first meet
+it. So another process with the same rank, or at the same address, is never taken for it.
+"""
 
 from __future__ import annotations
 
+import logging
+import resource
+import secrets
 import socket
-import struct
+import threading
 import time
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
-from multiprocessing.connection import wait
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 from gossip_hvd.errors import ConfigError, PeerLostError
+from gossip_hvd.transport.server import TIMEOUT, WELCOME, Answer, Server, ask, encode
+from gossip_hvd.transport.server import Address as Address
 from gossip_hvd.transport.sockets import Links
+from gossip_hvd.transport.streams import CONTROL, Peer
+from gossip_hvd.transport.witness import Witness
 
-HELLO = struct.Struct("<8sqqq")
-"""The first message in both directions: a mark, the sender's rank, the number of ranks, the job.
+log = logging.getLogger("gossip_hvd")
 
-A rank accepts a connection only if the number of ranks and the job are its own.
-"""
+CONNECT, ENDED = "connect", "this process has ended"
+"""Requests of a rank and of its witness."""
 
-MARK, ENDED, MISSED = b"gossip1\n", b"ended-1\n", b"missed1\n"
-"""Marks of a rank, and of the launcher: "this rank has ended", "is this rank still missed?"."""
+NEVER_COME, MISSED = "these ranks will never come", "is this rank still missed"
+"""Requests of the launcher, to a rank that starts."""
 
-Address = tuple[str, int]
-"""Host and port."""
+BULK_STREAMS = 8
+"""Connections to a peer for large messages: enough for 1 Gbit/s at a round trip of 200 ms."""
 
-TIMEOUT = 5.0
-"""Seconds that one operation of a socket may take while ranks find each other."""
+MAX_BULK_STREAMS = 1024
+"""The most to all peers together; nor do they take more than a quarter of the open file limit."""
 
-PAUSE = 0.1
-"""Seconds between two attempts to reach a rank that does not listen yet."""
+FIRST_PAUSE, CONTROL_PAUSE, BULK_PAUSE = 0.005, 0.2, 2.0
+"""Seconds between two attempts to connect: at first, and at most for each kind of stream."""
+
+TELL_EXCLUDED = 60.0
+"""Seconds for which a rank that the others continue without is still called, to be told so."""
+
+
+class Mesh(Links):
+    """Links that make their own connections, and whose end a witness confirms to the peers.
+
+    Args:
+        rank: this one.
+        addresses: by rank, those of the ranks that start together, including this one.
+        job: a number that only the ranks of this job know.
+        listener: listens at this rank's address; it is taken over.
+        timeout: seconds for which a peer may be silent.
+
+    Attributes:
+        instance: of this process.
+        answer_others: answers all other requests. A caller that it accepts must be introduced.
+    """
+
+    def __init__(
+        self,
+        rank: int,
+        addresses: Mapping[int, Address],
+        job: int,
+        listener: socket.socket,
+        timeout: float = TIMEOUT,
+    ) -> None:
+        self.instance = secrets.randbits(62)
+        self.answer_others: Answer = lambda request: None
+        self._job, self._size, self._starting = job, len(addresses), True
+        self._instances: dict[int, int] = {}
+        self._called: dict[int, Address] = {}  # the peers that this rank calls
+        self._calling: set[tuple[int, int]] = set()  # peer and stream
+        self._witness = Witness(encode(job, {"what": ENDED, "rank": rank, "from": self.instance}))
+        if self._witness.problem:
+            log.warning(
+                "rank %d cannot start the process that would confirm its end (%s): if it is lost, "
+                "the others continue only if they are the majority.",
+                *(rank, self._witness.problem),
+            )
+        super().__init__(rank, {}, timeout)
+        others = sorted(addresses.keys() - {rank})
+        with self._lock:
+            for peer in others:
+                self._add_peer(peer, addresses[peer], calls=peer < rank)
+            for peer in others:
+                self._connections_changed(peer)
+        own = socket.socket(fileno=listener.detach())
+        self._server = Server(own, job, self._answer, self._accept)
+
+    def wait_for_peers(self, seconds: float) -> list[int]:
+        """Wait until all peers are met or have ended; returns those that are still missing."""
+        deadline = time.monotonic() + seconds
+        while True:
+            with self._lock:
+                self.poll()
+                missing = sorted(self._peers.keys() - self._instances.keys() - self._ended)
+                if not missing or time.monotonic() > deadline:
+                    self._starting = False
+                    return missing
+            time.sleep(0.01)
+
+    def introduce(self, peer: int, address: Address, instance: int, calls: bool) -> None:
+        """Add a peer that has not started with this rank; ``calls`` if this rank has called it."""
+        with self._lock:
+            self._instances[peer] = instance
+            self._add_peer(peer, address, calls)
+
+    def knows(self, peer: int, instance: int) -> bool:
+        """Whether this process is the one that was met as this rank."""
+        return peer in self._instances and self._instances[peer] == instance
+
+    def exclude(self, peer: int) -> None:
+        """See ``Links.exclude``. The peer is not told of this rank's end: it must not take over."""
+        with self._lock:
+            self._witness.remove(peer)
+            super().exclude(peer)
+
+    def close(self) -> None:
+        """Close all connections and the port; for its peers this rank has then ended."""
+        self._server.close()
+        super().close()
+
+    def close_sockets(self) -> None:
+        """See ``Links.close_sockets``."""
+        super().close_sockets()
+        self._witness.close()
+
+    def _add_peer(self, peer: int, address: Address, calls: bool) -> None:
+        self._peers.setdefault(peer, Peer())
+        self._witness.add(peer, address)
+        if calls:
+            self._called[peer] = address
+
+    # Calls of this rank ----------------------------------------------------------------------
+
+    def _connections_changed(self, peer: int) -> None:
+        for stream in range(1 + bulk_streams(len(self._peers) - len(self._excluded))):
+            if self._lacks(peer, stream) and (peer, stream) not in self._calling:
+                self._calling.add((peer, stream))
+                threading.Thread(
+                    target=self._call, args=(peer, stream), name="gossip-connect", daemon=True
+                ).start()
+
+    def _lacks(self, peer: int, stream: int) -> bool:
+        """Whether this rank is to connect this stream now."""
+        if self._closed.is_set() or peer in self._confirmed or peer not in self._called:
+            return False
+        connected = self._peers[peer].connections
+        if peer in self._excluded:
+            wanted = stream == CONTROL and time.monotonic() < self._excluded[peer] + TELL_EXCLUDED
+        else:
+            wanted = stream == CONTROL or CONTROL in connected
+        return wanted and stream not in connected
+
+    def _call(self, peer: int, stream: int) -> None:
+        """Call a peer until this stream is connected, or no longer needed."""
+        pause, longest = FIRST_PAUSE, CONTROL_PAUSE if stream == CONTROL else BULK_PAUSE
+        request = {"what": CONNECT, "rank": self.rank, "from": self.instance, "size": self._size}
+        while True:
+            self._closed.wait(pause)
+            pause = min(2 * pause, longest)
+            with self._lock:
+                if not self._lacks(peer, stream):
+                    self._calling.remove((peer, stream))
+                    return
+                request |= {"to": peer, "instance": self._instances.get(peer), "stream": stream}
+            found = ask(self._called[peer], self._job, request, self.timeout)
+            if found is not None and found[0].get(WELCOME):
+                with self._lock:
+                    self._instances[peer] = found[0]["from"]
+                    self.add(peer, found[1], stream)
+                pause = FIRST_PAUSE
+
+    # Calls of others -------------------------------------------------------------------------
+
+    def _answer(self, request: Mapping[str, Any]) -> dict[str, Any] | None:
+        if request.get("to", self.rank) != self.rank:
+            return None  # It is meant for an earlier rank at this address.
+        what = request["what"]
+        with self._lock:
+            if what == CONNECT:
+                return {WELCOME: self._admit(request), "from": self.instance}
+            if what == ENDED:
+                if not self.knows(request["rank"], request["from"]):
+                    return None
+                self.confirm_end(request["rank"])
+                return {}
+            if what in (NEVER_COME, MISSED):
+                # The launcher cannot know whether a rank has continued without this one before it
+                # ended. So its word counts only at the start, for ranks that were never met.
+                counts = self._starting and request["size"] == self._size
+                unmet = self._peers.keys() - self._instances.keys() - self._confirmed
+                missed = unmet.intersection(request["ranks"] if counts else ())
+                for peer in missed if what == NEVER_COME else ():
+                    self.confirm_end(peer)
+                return {"missed": bool(missed)}
+        return self.answer_others(request)
+
+    def _admit(self, request: Mapping[str, Any]) -> bool:
+        """Whether the caller is a peer, and this process is the one that it means."""
+        peer, stream = request["rank"], request["stream"]
+        if peer not in self._peers or peer in self._confirmed:
+            return False
+        if request["instance"] is None and request["size"] == self._size:
+            self._instances.setdefault(peer, request["from"])
+        elif request["instance"] != self.instance:
+            return False
+        return self.knows(peer, request["from"]) and stream in range(1 + BULK_STREAMS)
+
+    def _accept(self, request: Mapping[str, Any], connection: socket.socket) -> None:
+        self.add(request["rank"], connection, request.get("stream", CONTROL))
+
+
+def bulk_streams(peers: int) -> int:
+    """The number of bulk streams to each of so many peers."""
+    files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    total = MAX_BULK_STREAMS if files < 0 else min(MAX_BULK_STREAMS, files // 4)
+    return min(BULK_STREAMS, total // max(1, peers))
 
 
 def connect_all(
@@ -39,119 +229,35 @@ def connect_all(
     listener: socket.socket,
     first: int = 0,
     complete: bool = True,
-) -> Links:
+    timeout: float = TIMEOUT,
+) -> Mesh:
     """Connect this rank with all others; every rank must call.
-
-    A rank connects to each lower rank, and accepts a connection from each higher rank.
 
     Args:
         rank: this one; here ranks count from 0.
         addresses: of every rank, by rank.
         job: a number that only the ranks of this job know.
         patience: seconds after which all ranks must be connected.
-        listener: listens at this rank's address; see ``listen``.
+        listener: listens at this rank's address; see ``listen``. It is taken over.
         first: the number of rank 0 in the result. The ranks of a node that joins later do not count
             from 0 in the job.
         complete: whether all ranks are needed. Otherwise the result also has ranks to which there
             is no connection: those that have ended, and those that do not come in time.
+        timeout: seconds for which a peer may be silent later on.
 
     Raises:
         PeerLostError: names the ranks that are not connected, if all are needed.
     """
-    deadline = time.monotonic() + patience
-    start = _Start(rank, addresses, job, listener)
-    while start.missing and time.monotonic() < deadline:
-        start.call_lower_ranks()
-        start.hear()
-    start.close()
-    if complete and start.missing:
-        names = ", ".join(f"{r} ({':'.join(map(str, addresses[r]))})" for r in start.missing)
+    mesh = Mesh(first + rank, dict(enumerate(addresses, first)), job, listener, timeout)
+    missing = [peer - first for peer in mesh.wait_for_peers(patience)]
+    if complete and missing:
+        mesh.close()
+        names = ", ".join(f"{r} ({':'.join(map(str, addresses[r]))})" for r in missing)
         raise PeerLostError(
             f"rank {rank} has waited {patience:.0f} s for a connection to ranks {names}. Are their "
             f"programs running, and can they reach {addresses[rank][0]}, port {addresses[rank][1]}?"
         )
-    links = Links(first + rank, {first + r: one for r, one in start.connections.items()})
-    for other in [*start.missing, *start.ended]:
-        links.add_absent(first + other, other in start.ended)
-    return links
-
-
-class _Start:
-    """The connections of one rank while the ranks find each other.
-
-    Args:
-        rank: this one.
-        addresses: of every rank, by rank.
-        job: a number that only the ranks of this job know.
-        listener: listens at this rank's address.
-
-    Attributes:
-        connections: to the ranks that have answered.
-        ended: the ranks that have ended before, as the launcher says.
-    """
-
-    def __init__(
-        self, rank: int, addresses: Sequence[Address], job: int, listener: socket.socket
-    ) -> None:
-        self._rank, self._addresses, self._job, self._listener = rank, addresses, job, listener
-        self._hello = HELLO.pack(MARK, rank, len(addresses), job)
-        self._called: dict[int, socket.socket] = {}  # ranks that have not answered yet
-        self.connections: dict[int, socket.socket] = {}
-        self.ended: set[int] = set()
-
-    @property
-    def missing(self) -> list[int]:
-        """The ranks that are not connected, and have not ended as far as is known."""
-        found = self.connections.keys() | self.ended | {self._rank}
-        return [rank for rank in range(len(self._addresses)) if rank not in found]
-
-    def call_lower_ranks(self) -> None:
-        """Call the lower ranks that have not answered yet, and now may listen."""
-        for rank in self.missing:
-            if rank < self._rank and rank not in self._called:
-                connection = _call(self._addresses[rank], self._hello)
-                if connection is not None:
-                    self._called[rank] = connection
-
-    def hear(self) -> None:
-        """Wait a little for answers of lower ranks, and for calls of higher ranks."""
-        ready = wait([self._listener, *self._called.values()], PAUSE)
-        for rank, connection in list(self._called.items()):
-            if connection in ready:
-                del self._called[rank]
-                if self._receive_hello(connection) == (MARK, rank):
-                    self.connections[rank] = connection
-                else:
-                    connection.close()
-        if self._listener in ready:
-            self._answer(self._listener.accept()[0])
-
-    def close(self) -> None:
-        """Give up the calls that were not answered."""
-        for connection in self._called.values():
-            connection.close()
-
-    def _answer(self, connection: socket.socket) -> None:
-        mark, caller = self._receive_hello(connection)
-        if mark == MARK and caller > self._rank and caller in self.missing:
-            connection.sendall(self._hello)
-            self.connections[caller] = connection
-            return
-        if mark == MISSED and caller in self.missing:
-            with suppress(OSError):
-                connection.sendall(MISSED)
-        connection.close()  # The caller is the launcher, another program or another job.
-        if mark == ENDED and caller in self.missing:
-            self.ended.add(caller)
-
-    def _receive_hello(self, connection: socket.socket) -> tuple[bytes, int]:
-        """The mark and the rank of a caller; without a mark if it does not belong to this job."""
-        connection.settimeout(TIMEOUT)
-        try:
-            mark, rank, size, job = HELLO.unpack(receive_bytes(connection, HELLO.size))
-        except OSError:
-            return b"", -1
-        return (mark if (size, job) == (len(self._addresses), self._job) else b""), rank
+    return mesh
 
 
 def tell_ended(address: Address, ranks: Iterable[int], size: int, job: int) -> bool:
@@ -163,12 +269,7 @@ def tell_ended(address: Address, ranks: Iterable[int], size: int, job: int) -> b
         size: number of ranks at the start of the job.
         job: the number of the job.
     """
-    for rank in ranks:
-        connection = _call(address, HELLO.pack(ENDED, rank, size, job))
-        if connection is None:
-            return False
-        connection.close()
-    return True
+    return ask(address, job, {"what": NEVER_COME, "ranks": [*ranks], "size": size}) is not None
 
 
 def still_misses(address: Address, rank: int, size: int, job: int) -> bool | None:
@@ -180,14 +281,8 @@ def still_misses(address: Address, rank: int, size: int, job: int) -> bool | Non
         size: number of ranks at the start of the job.
         job: the number of the job.
     """
-    connection = _call(address, HELLO.pack(MISSED, rank, size, job))
-    if connection is None:
-        return None
-    with connection:
-        try:
-            return receive_bytes(connection, len(MISSED)) == MISSED
-        except OSError as error:
-            return None if isinstance(error, TimeoutError) else False
+    found = ask(address, job, {"what": MISSED, "ranks": [rank], "size": size})
+    return None if found is None else bool(found[0].get("missed"))
 
 
 def listen(rank: int, address: Address) -> socket.socket:
@@ -200,34 +295,10 @@ def listen(rank: int, address: Address) -> socket.socket:
     family = socket.AF_INET6 if both else socket.AF_INET
     try:
         return socket.create_server(
-            ("", address[1]), family=family, backlog=128, dualstack_ipv6=both
+            ("", address[1]), family=family, backlog=MAX_BULK_STREAMS, dualstack_ipv6=both
         )
     except OSError as error:
         raise ConfigError(
             f"rank {rank} cannot listen on port {address[1]}: {error.strerror}. Does another job "
             "use this port? Choose other ports."
         ) from None
-
-
-def _call(address: Address, hello: bytes) -> socket.socket | None:
-    """Connect to a rank; None if it does not listen yet."""
-    try:
-        connection = socket.create_connection(address, timeout=TIMEOUT)
-        connection.sendall(hello)
-    except OSError:
-        return None
-    return connection
-
-
-def receive_bytes(connection: socket.socket, size: int) -> bytes:
-    """Receive exactly this number of bytes.
-
-    Raises:
-        OSError: if the connection ends earlier, or a wait takes longer than its time limit.
-    """
-    data = b""
-    while len(data) < size:
-        if not (more := connection.recv(size - len(data))):
-            raise ConnectionResetError
-        data += more
-    return data

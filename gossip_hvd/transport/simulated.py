@@ -61,6 +61,8 @@ class Switchboard:
         sent: messages so far.
         ended: ranks whose processes have ended; what they had sent still arrives.
         apart: ranks that are cut off from all others; messages between the two groups wait.
+        reset: pairs of ranks whose connection is reset; messages wait until they have reconnected.
+        excluded: a rank, and one without which it has continued; that one never learns of its end.
     """
 
     size: int
@@ -70,6 +72,8 @@ class Switchboard:
     sent: int = 0
     ended: set[int] = field(default_factory=set)
     apart: frozenset[int] = frozenset()
+    reset: set[frozenset[int]] = field(default_factory=set)
+    excluded: set[tuple[int, int]] = field(default_factory=set)
     _messages: dict[Key, deque[_Message]] = field(default_factory=dict)
     _slots: dict[Key, deque[_Slot]] = field(default_factory=dict)
     _numbers: Counter[Key] = field(default_factory=Counter)
@@ -84,6 +88,8 @@ class Switchboard:
 
     def reaches(self, rank: int, other: int) -> bool:
         """Whether messages arrive between two ranks."""
+        if self.reset and frozenset((rank, other)) in self.reset:
+            return False
         return (rank in self.apart) == (other in self.apart)
 
     def idle(self) -> bool:
@@ -154,8 +160,14 @@ class MemoryWire:
         return frozenset(
             rank
             for rank in board.ended
-            if board.reaches(rank, me) and not board._under_way(rank, me, self._channel)
+            if board.reaches(rank, me)
+            and (rank, me) not in board.excluded
+            and not board._under_way(rank, me, self._channel)
         )
+
+    def exclude(self, peer: int) -> None:
+        """Note that this rank continues without another, which must never learn of its end."""
+        self._board.excluded.add((self.rank, peer))
 
     def close(self) -> None:
         """Let go of all buffers; what has been sent still arrives."""

@@ -1,24 +1,24 @@
-"""TCP connections between the ranks of several MPI jobs, and wires over them.
+"""Messages between the ranks of several MPI jobs, over TCP, and wires for them.
 
 MPI ends a job when one of its processes ends. So if training is to continue after a node is lost,
-each node must be an MPI job of its own, and ranks of different nodes communicate through sockets. A
-socket also shows that the process at the other end has ended: when a process ends for any reason,
-its operating system closes its connections. MPI does not show this.
+each node must be an MPI job of its own, and ranks of different nodes communicate through sockets.
 
-A message is a header (channel, tag, size) and data. If its receive is already posted when the
-header arrives, the data is written directly to the buffer of the receive. Otherwise the message is
-stored until a receive is posted.
+A broken connection loses no message (see ``streams``), and says nothing about the peer: a rank
+counts as ended only when this is confirmed (see ``witness``). ``connect`` makes the connections.
+
+If the receive of a message is already posted, its frames are written directly to its buffer.
+Otherwise they are stored as they arrive, so no size from the network decides an allocation.
 """
 
 from __future__ import annotations
 
-import errno
+import logging
 import selectors
 import socket
-import struct
 import threading
+import time
 import weakref
-from collections import defaultdict, deque
+from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
@@ -27,64 +27,125 @@ import numpy as np
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import PeerLostError
 from gossip_hvd.failures.children import off_in_children
-from gossip_hvd.transport.buffers import FIRST
+from gossip_hvd.transport.server import TIMEOUT
+from gossip_hvd.transport.streams import CONTROL, FRAME, Connection, Header, Peer
+from gossip_hvd.transport.streams import HEADER as HEADER
+from gossip_hvd.transport.streams import SocketMessage as SocketMessage
 
-HEADER = struct.Struct("<qqq")
-"""Channel, tag, and size of the data."""
+log = logging.getLogger("gossip_hvd")
 
-PROCESS_ENDED = (errno.ECONNRESET, errno.EPIPE)
-"""Errors after which the other process has certainly ended; others may come from the network."""
+CONTROL_TIMEOUT, BULK_TIMEOUT = 0.6, 3.0
+"""When a connection that drops all packets is replaced, in units of the timeout of ``Links``."""
 
-MAX_READS = 64
-"""A connection is read at most this number of times before the next one."""
-
-Key = tuple[int, int, int]
-"""Channel, peer and tag."""
-
-
-@dataclass(slots=True, eq=False)
-class SocketMessage:
-    """A message that is sent or received.
-
-    Attributes:
-        data: the bytes to send, or the buffer to receive into.
-        done: whether it is complete.
-        wrong_size: the size of the message that has arrived, if it differs from that of ``data``.
-    """
-
-    data: memoryview
-    done: bool = False
-    wrong_size: int | None = None
+RECENT = 0.5
+"""Seconds after a frame of a long message in which more of them are expected."""
 
 
-@dataclass(eq=False)
-class _Connection:
-    """One connection: the messages to send, and the message that is being received.
+@dataclass(slots=True)
+class _Incoming:
+    """A message whose receive is posted, or of which something has arrived.
 
     Attributes:
-        socket: to the other rank.
-        outgoing: the headers and data to send. The last part of a message has its transfer.
-        header: the buffer for headers.
-        key: of the message whose data is being received; None while a header is received.
-        data: the buffer for the data of this message.
-        unfilled: the rest of the buffer that is being filled, ``header`` or ``data``.
-        transfer: the receive to which ``data`` belongs; None if no receive was posted in time.
-        broken: whether nothing can be sent any more.
-        ended: whether the process at the other end has ended, and all its messages have been read.
+        transfer: its receive.
+        size: as its sender says.
+        frames: by offset, those that have arrived; None if one is in the receive's buffer.
     """
 
-    socket: socket.socket
-    outgoing: deque[tuple[memoryview, SocketMessage | None]] = field(default_factory=deque)
-    header: bytearray = field(default_factory=lambda: bytearray(HEADER.size))
-    key: Key | None = None
-    data: memoryview = field(default_factory=lambda: memoryview(b""))
-    unfilled: memoryview = field(init=False)
     transfer: SocketMessage | None = None
-    broken: bool = False
-    ended: bool = False
+    size: int | None = None
+    frames: dict[int, memoryview | None] = field(default_factory=dict)
 
-    def __post_init__(self) -> None:
-        self.unfilled = memoryview(self.header)
+    @property
+    def complete(self) -> bool:
+        return self.size is not None and len(self.frames) * FRAME >= max(1, self.size)
+
+
+class _Channel:
+    """Matches the n-th message of each peer and tag with its n-th receive.
+
+    Attributes:
+        sent: by peer and tag, the number of messages so far.
+        moved: how many frames of long messages have arrived.
+        closed: whether messages are neither sent nor received any more.
+    """
+
+    def __init__(self) -> None:
+        self.sent: Counter[tuple[int, int]] = Counter()
+        self.moved = 0
+        self._posted: Counter[tuple[int, int]] = Counter()
+        self._delivered: Counter[tuple[int, int]] = Counter()
+        self._messages: defaultdict[tuple[int, int, int], _Incoming] = defaultdict(_Incoming)
+        self.closed = False
+
+    def post(self, peer: int, tag: int, transfer: SocketMessage) -> None:
+        self._messages[peer, tag, self._posted[peer, tag]].transfer = transfer
+        self._posted[peer, tag] += 1
+        self._deliver(peer, tag)
+
+    def unread(self) -> list[tuple[int, int, int]]:
+        """Peer, tag and number of the messages that a receive would get at once."""
+        return [
+            key
+            for key, message in self._messages.items()
+            if message.complete and key[2] == self._delivered[key[:2]]
+        ]
+
+    def take(self) -> tuple[int, bytes] | None:
+        for key in self.unread():
+            self._delivered[key[:2]] += 1
+            frames = self._messages.pop(key).frames
+            return key[0], b"".join(frames[offset] or b"" for offset in sorted(frames))
+        return None
+
+    def close(self) -> None:
+        self.closed = True
+        for table in (self.sent, self._messages, self._posted, self._delivered):
+            table.clear()
+
+    def needs(self, peer: int, header: Header) -> bool:
+        if self.closed or header.number < self._delivered[peer, header.tag]:
+            return False
+        return header.offset not in self._messages[peer, header.tag, header.number].frames
+
+    def buffer_for(self, peer: int, header: Header) -> memoryview | None:
+        if not self.needs(peer, header):
+            return None
+        message = self._messages[peer, header.tag, header.number]
+        if message.size not in (None, header.size):
+            raise ValueError(f"{header} in a message of {message.size} bytes")
+        message.size = header.size
+        if message.transfer is not None and len(message.transfer.data) == header.size:
+            return message.transfer.data[header.offset : header.offset + FRAME]
+        self._deliver(peer, header.tag)  # A wrong size is reported at once.
+        return memoryview(_Stored(header.length)) if self.needs(peer, header) else None
+
+    def arrived(self, peer: int, header: Header, data: memoryview) -> None:
+        frames = self._messages[peer, header.tag, header.number].frames
+        frames[header.offset] = data if isinstance(data.obj, _Stored) else None
+        self.moved += header.size > FRAME
+        self._deliver(peer, header.tag)
+
+    def _deliver(self, peer: int, tag: int) -> None:
+        """Complete the receives of a peer and tag, in their order."""
+        while message := self._messages.get(key := (peer, tag, self._delivered[peer, tag])):
+            transfer = message.transfer
+            if transfer is None or message.size is None:
+                return
+            if message.size != len(transfer.data):
+                transfer.wrong_size = message.size
+            elif message.complete:
+                for offset, data in message.frames.items():
+                    if data is not None:
+                        transfer.data[offset : offset + FRAME] = data
+                transfer.done = True
+            else:
+                return
+            del self._messages[key]
+            self._delivered[peer, tag] += 1
+
+
+class _Stored(bytearray):
+    """The data of a frame that has come before its receive."""
 
 
 _open: weakref.WeakSet[Links] = weakref.WeakSet()
@@ -105,52 +166,81 @@ class Links:
 
     Args:
         rank: this one.
-        sockets: by rank, a connection to each other rank.
+        sockets: by rank, a connection to other ranks.
+        timeout: seconds for which a peer may be silent.
 
     Attributes:
         rank: as given.
+        timeout: as given.
     """
 
-    def __init__(self, rank: int, sockets: Mapping[int, socket.socket]) -> None:
-        self.rank = rank
+    def __init__(
+        self, rank: int, sockets: Mapping[int, socket.socket], timeout: float = TIMEOUT
+    ) -> None:
+        self.rank, self.timeout = rank, timeout
         self._lock = threading.RLock()
-        self._connections: dict[int, _Connection] = {}
         self._selector = selectors.DefaultSelector()
+        self._peers: dict[int, Peer] = {}
+        self._channels: defaultdict[int, _Channel] = defaultdict(_Channel)
+        self._writing: set[int] = set()
+        self._confirmed: set[int] = set()  # have ended; their last messages may still arrive
+        self._ended: set[int] = set()
+        self._excluded: dict[int, float] = {}  # since when
+        self._closed = threading.Event()
+        self._moved_at = float("-inf")
         for peer, connection in sockets.items():
             self.add(peer, connection)
         _open.add(self)
-        self._posted: defaultdict[Key, deque[SocketMessage]] = defaultdict(deque)
-        # Messages that have arrived before their receive was posted.
-        self._early: defaultdict[Key, deque[memoryview]] = defaultdict(deque)
-        self._closed_channels: set[int] = set()
 
     @property
     def peers(self) -> frozenset[int]:
-        """The ranks to which this one is, or was, connected."""
+        """The ranks to which this one can send, whether or not it is connected with them now."""
         with self._lock:
-            return frozenset(self._connections)
+            return frozenset(self._peers)
 
     @property
-    def sending(self) -> bool:
-        """Whether some messages have not been sent completely."""
+    def busy(self) -> bool:
+        """Whether messages wait for a socket, or a long one is arriving."""
         with self._lock:
-            return any(c.outgoing and not c.broken for c in self._connections.values())
+            writes = not self._writing <= self._excluded.keys()
+            return writes or time.monotonic() < self._moved_at + RECENT
 
-    def add(self, peer: int, connection: socket.socket) -> None:
-        """Add a connection to one more rank."""
-        connection.setblocking(False)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, FIRST)
+    def streams(self, peer: int) -> frozenset[int]:
+        """The streams to a rank that are connected."""
         with self._lock:
-            self._connections[peer] = _Connection(connection)
-            self._selector.register(connection, selectors.EVENT_READ, peer)
+            return frozenset(self._peers[peer].connections)
 
-    def add_absent(self, peer: int, ended: bool) -> None:
-        """Add a rank to which there is no connection; ``ended`` if its process has ended."""
-        never_connected = socket.socket()
-        never_connected.close()
+    def moved(self, channel: int) -> int:
+        """A number that grows while long messages arrive on a channel."""
         with self._lock:
-            self._connections[peer] = _Connection(never_connected, broken=True, ended=ended)
+            return self._channels[channel].moved
+
+    def add(self, peer: int, connection: socket.socket, stream: int = CONTROL) -> None:
+        """Add a connection to a rank; it replaces an earlier one of the same stream."""
+        timeout = self.timeout * (CONTROL_TIMEOUT if stream == CONTROL else BULK_TIMEOUT)
+        with self._lock:
+            if self._closed.is_set() or peer in self._confirmed:
+                connection.close()
+                return
+            connections = self._peers.setdefault(peer, Peer()).connections
+            if stream in connections:
+                self._remove(connections[stream])
+            connections[stream] = Connection(connection, peer, stream, timeout)
+            self._selector.register(connection, selectors.EVENT_READ, connections[stream])
+            self._writing.add(peer)
+            self._connections_changed(peer)
+
+    def confirm_end(self, peer: int) -> None:
+        """Note that the process of a rank has certainly ended."""
+        with self._lock:
+            self._confirmed.add(peer)
+
+    def exclude(self, peer: int) -> None:
+        """Note that this rank continues without another; only heartbeats are still sent to it."""
+        with self._lock:
+            self._excluded[peer] = time.monotonic()
+            if peer in self._peers:
+                self._peers[peer].discard_data()
 
     def wire(self, channel: int) -> SocketWire:
         """A wire that exchanges messages only with wires of the same channel."""
@@ -159,165 +249,121 @@ class Links:
     def ended(self, channel: int) -> frozenset[int]:
         """The ranks that have ended, and whose messages on this channel have all been received."""
         with self._lock:
-            unread = {key[1] for key, early in self._early.items() if key[0] == channel and early}
-            return frozenset(p for p, c in self._connections.items() if c.ended and p not in unread)
+            unread = self._channels[channel].unread() if self._ended else ()
+            return frozenset(self._ended.difference(key[0] for key in unread))
+
+    def flush(self, channel: int) -> None:
+        """Wait, at most for ``timeout``, until all messages of a channel have arrived."""
+        deadline = time.monotonic() + self.timeout
+        while time.monotonic() < deadline:
+            with self._lock:
+                self.poll()
+                awaited = self._peers.keys() - self._confirmed - self._excluded.keys()
+                if not any(self._peers[peer].undelivered(channel) for peer in awaited):
+                    return
+            time.sleep(1e-3)
 
     def close(self) -> None:
-        """Close all connections; messages that have been sent completely still arrive."""
+        """Close all connections; see ``flush``."""
         with self._lock:
+            self._closed.set()
             self.close_sockets()
             self._selector.close()
 
     def close_sockets(self) -> None:
         """Close the sockets in this process; a forked child and its rank share them."""
-        for connection in self._connections.values():
-            connection.socket.close()
+        for peer in self._peers.values():
+            for connection in peer.connections.values():
+                connection.socket.close()
 
     # Messages --------------------------------------------------------------------------------
 
     def send(self, channel: int, peer: int, tag: int, data: Bytes) -> SocketMessage:
         """Start to send a message."""
         transfer = SocketMessage(data.data)
-        header = memoryview(HEADER.pack(channel, tag, data.nbytes))
         with self._lock:
-            connection = self._connections[peer]
-            connection.outgoing.append((header, None if data.nbytes else transfer))
-            if data.nbytes:
-                connection.outgoing.append((transfer.data, transfer))
-            self._flush(connection)
+            if peer not in self._ended and not self._channels[channel].closed:
+                sent = self._channels[channel].sent
+                header = Header(channel, tag, data.nbytes, sent[peer, tag], 0)
+                sent[peer, tag] += 1
+                self._peers[peer].send(header, transfer)
+                if self._peers[peer].write():
+                    self._writing.add(peer)
         return transfer
 
     def receive(self, channel: int, peer: int, tag: int, data: Bytes) -> SocketMessage:
         """Post a receive: start to receive a message of exactly ``data.nbytes``."""
-        transfer, key = SocketMessage(data.data), (channel, peer, tag)
+        transfer = SocketMessage(data.data)
         with self._lock:
-            early = self._early.get(key)
-            if early:
-                _complete(transfer, early.popleft())
-            else:
-                self._posted[key].append(transfer)
+            self._channels[channel].post(peer, tag, transfer)
         return transfer
 
     def next_message(self, channel: int) -> tuple[int, bytes] | None:
         """The sender and the data of the next message; for channels without posted receives."""
         with self._lock:
             self.poll()
-            for (found, peer, _), early in self._early.items():
-                if found == channel and early:
-                    return peer, bytes(early.popleft())
-        return None
+            return self._channels[channel].take()
 
     def poll(self) -> None:
         """Send and receive as much as is possible without waiting."""
         with self._lock:
-            for connection in self._connections.values():
-                if connection.outgoing:
-                    self._flush(connection)
             for event, _ in self._selector.select(0):
                 self._read(event.data)
+            self._writing = {peer for peer in self._writing if self._peers[peer].write()}
+            for peer in self._confirmed - self._ended:
+                # The control stream is read to its end first: it has the peer's last votes.
+                if CONTROL not in self._peers[peer].connections:
+                    for connection in list(self._peers[peer].connections.values()):
+                        self._remove(connection)
+                    self._peers[peer] = Peer()
+                    self._ended.add(peer)
 
     def close_channel(self, channel: int) -> None:
         """Stop using the buffers of a channel, and ignore messages that still arrive for it."""
         with self._lock:
-            self._closed_channels.add(channel)
-            for key in [key for key in self._posted if key[0] == channel]:
-                del self._posted[key]
-            for key in [key for key in self._early if key[0] == channel]:
-                del self._early[key]
-            for connection in self._connections.values():
-                if connection.key is not None and connection.key[0] == channel:
-                    # The rest of this message is received into a new buffer, and then ignored.
-                    rest = memoryview(bytearray(connection.unfilled))
-                    connection.data = connection.unfilled = rest
-                    connection.transfer = None
-                # The caller may now change its buffers, so the rest of each message is copied.
-                connection.outgoing = deque(
-                    (memoryview(bytes(part)), transfer) for part, transfer in connection.outgoing
-                )
+            self._channels[channel].close()
+            for peer in self._peers.values():
+                peer.release_buffers(channel)
 
-    def _flush(self, connection: _Connection) -> None:
-        while connection.outgoing and not connection.broken:
-            part, transfer = connection.outgoing[0]
-            try:
-                sent = connection.socket.send(part)
-            except BlockingIOError:
-                return
-            except OSError:
-                connection.broken = True  # Messages that have arrived before can still be read.
-                return
-            if sent < len(part):
-                connection.outgoing[0] = part[sent:], transfer
-                return
-            connection.outgoing.popleft()
-            if transfer is not None:
-                transfer.done = True
+    # Frames; see ``streams.Receiver`` ----------------------------------------------------------
 
-    def _read(self, peer: int) -> None:
-        """Read what has arrived from a rank, with at most ``MAX_READS`` reads."""
-        connection = self._connections[peer]
-        for _ in range(MAX_READS):
-            try:
-                count = connection.socket.recv_into(connection.unfilled)
-            except BlockingIOError:
+    def needs(self, peer: int, header: Header) -> bool:
+        """Whether this frame is still missing."""
+        return self._channels[header.channel].needs(peer, header)
+
+    def buffer_for(self, peer: int, header: Header) -> memoryview | None:
+        """Where the data of a frame belongs; None if it is not needed."""
+        return self._channels[header.channel].buffer_for(peer, header)
+
+    def arrived(self, peer: int, header: Header, data: memoryview) -> None:
+        """The buffer of a frame is full."""
+        self._channels[header.channel].arrived(peer, header, data)
+        if header.size > FRAME:
+            self._moved_at = time.monotonic()
+
+    # Connections -----------------------------------------------------------------------------
+
+    def _read(self, connection: Connection) -> None:
+        self._writing.add(connection.peer)  # An acknowledgment, or frames to send again.
+        try:
+            if connection.read(self):
                 return
-            except OSError as error:
-                self._disconnect(connection, error.errno in PROCESS_ENDED)
-                return
-            if not count:
-                self._disconnect(connection, True)
-                return
-            connection.unfilled = connection.unfilled[count:]
-            while not len(connection.unfilled):
-                self._next_buffer(peer, connection)
+        except ValueError as error:
+            log.warning(
+                "rank %d has closed a connection to rank %d, which sent an invalid frame: %s",
+                *(self.rank, connection.peer, error),
+            )
+        self._remove(connection)
+        self._connections_changed(connection.peer)
 
-    def _next_buffer(self, peer: int, connection: _Connection) -> None:
-        """After a complete header or complete data, choose the buffer for the next bytes."""
-        if connection.key is None:
-            channel, tag, size = HEADER.unpack(connection.header)
-            key = connection.key = channel, peer, tag
-            posted = self._posted.get(key)
-            if posted and len(posted[0].data) == size:
-                connection.transfer = posted.popleft()
-                connection.data = connection.transfer.data
-            else:
-                connection.data = memoryview(bytearray(size))
-            connection.unfilled = connection.data
-            return
-        if connection.transfer is not None:
-            connection.transfer.done = True
-        elif connection.key[0] not in self._closed_channels:
-            self._deliver(connection.key, connection.data)
-        connection.key = connection.transfer = None
-        connection.unfilled = memoryview(connection.header)
-
-    def _deliver(self, key: Key, data: memoryview) -> None:
-        """Copy a message to its receive, if one has been posted since; otherwise store it."""
-        posted = self._posted.get(key)
-        if posted:
-            _complete(posted.popleft(), data)
-        else:
-            self._early[key].append(data)
-
-    def _disconnect(self, connection: _Connection, ended: bool) -> None:
-        """Close a connection that cannot be read any more.
-
-        Args:
-            connection: to close.
-            ended: whether the process at the other end has certainly ended.
-        """
+    def _remove(self, connection: Connection) -> None:
         self._selector.unregister(connection.socket)
+        connection.shut_down()
         connection.socket.close()
-        connection.outgoing.clear()
-        connection.broken, connection.ended = True, ended
+        self._peers[connection.peer].remove(connection.stream)
 
-
-def _complete(transfer: SocketMessage, data: memoryview) -> None:
-    """Complete a receive with a message that is stored."""
-    if len(data) == len(transfer.data):
-        transfer.data[:] = data
-        transfer.done = True
-    else:
-        transfer.wrong_size = len(data)
+    def _connections_changed(self, peer: int) -> None:
+        """Called, with the lock, when a connection to a rank was added or has broken."""
 
 
 class SocketWire:
@@ -358,6 +404,10 @@ class SocketWire:
     def ended(self) -> Collection[int]:
         """The ranks that have ended, and whose messages on this wire have all been received."""
         return self._links.ended(self._channel)
+
+    def exclude(self, peer: int) -> None:
+        """See ``Links.exclude``."""
+        self._links.exclude(peer)
 
     def close(self) -> None:
         """Stop using all buffers; messages that are being sent still arrive."""

@@ -83,6 +83,47 @@ def test_a_job_starts_without_a_node_that_is_lost(when: str) -> None:
     assert len({line.partition(",")[2] for line in lines}) == 1, outcome.out
 
 
+RESET_AND_KILLED = """
+import os, signal, socket, struct, quick_torch, torch
+import gossip_hvd.torch as hvd
+from gossip_hvd.job import session
+
+hvd.init()
+links, model, resets = session._session.job.links, torch.nn.Linear(300, 300, bias=False), 0
+model.weight.data.zero_()
+sgd = torch.optim.SGD(model.parameters(), lr=1.0)
+optimizer = hvd.DistributedOptimizer(sgd, model.named_parameters(), timing="awc")
+
+def step():
+    optimizer.zero_grad()
+    model(torch.full((1, 300), 1.0 + 2 * links.rank)).sum().backward()
+    optimizer.step()
+
+for number in range(12):
+    step()
+    with links._lock:  # While the exchange is under way.
+        for one in links._peers[1 - links.rank].connections.values():
+            if number % 2 == links.rank:
+                one.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                one.shut_down()
+                resets += 1
+hvd.average_parameters(model)
+print(f"{hvd.size()} ranks: {model.weight.unique().tolist()}, {resets > 3}", flush=True)
+hvd.barrier()
+if links.rank == 0:
+    os.kill(os.getpid(), signal.SIGKILL)
+step()
+hvd.barrier()
+print(f"rank {links.rank} is rank {hvd.rank()} of {hvd.size()}", flush=True)
+"""
+
+
+def test_two_nodes_survive_resets_together_and_the_higher_one_survives_the_other() -> None:
+    outcome = train(["-c", RESET_AND_KILLED], nodes=2)
+    expected = [*["2 ranks: [-24.0], True"] * 2, "rank 1 is rank 0 of 1"]
+    assert outcome.out.splitlines() == expected, outcome.text
+
+
 def test_samples_move_on_and_ranks_join_after_a_node_is_lost() -> None:
     """The program compares the samples and the rounds of all ranks after each epoch."""
     outcome = train([str(EPOCHS)], "--ranks", "2", limit=90.0)

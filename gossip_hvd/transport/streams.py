@@ -1,0 +1,305 @@
+"""Carries messages to one peer over several TCP connections, any of which may break.
+
+A message is cut into frames. The sender keeps a copy of each frame until the receiver has
+acknowledged it. If a connection breaks, its unacknowledged frames are sent again on another one.
+Each frame names its message and its offset, so the receiver can ignore duplicates.
+
+Stream 0, the control stream, carries heartbeats and other small messages. Large messages are spread
+over the bulk streams, since one connection carries at most one socket buffer (4 MiB by default) per
+round trip. Either kind takes over while the other is down.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+from collections import deque
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import NamedTuple, Protocol
+
+HEADER = struct.Struct("<qqq")
+"""The start of a frame: channel, tag and size of its message."""
+
+PLACE = struct.Struct("<qq")
+"""Follows ``HEADER``: the message's number among those of its tag, and the frame's offset."""
+
+ACK = -(1 << 63)
+"""The channel of an acknowledgment; its number counts the frames received on this connection."""
+
+HEARTBEATS = 0
+"""The channel whose messages overtake all others."""
+
+CONTROL = 0
+"""The stream for small messages."""
+
+SMALL = 1 << 13
+"""Bytes up to which a message is small."""
+
+FRAME = 1 << 17
+"""Bytes of data in a frame, and the most unsent bytes that the kernel takes for a connection."""
+
+MAX_MESSAGE = 1 << 40
+"""Bytes of the largest message."""
+
+BATCH = 64
+"""Most reads or writes in a row, so that a long transfer does not delay heartbeats."""
+
+_DISCARDED = memoryview(bytearray(FRAME))
+"""Receives the data of frames that are not needed."""
+
+
+@dataclass(slots=True, eq=False)
+class SocketMessage:
+    """A message that is sent or received.
+
+    Attributes:
+        data: the bytes to send, or the buffer to receive into.
+        done: whether it is complete.
+        wrong_size: the size of the message that has arrived, if it differs from that of ``data``.
+    """
+
+    data: memoryview
+    done: bool = False
+    wrong_size: int | None = None
+
+
+class Header(NamedTuple):
+    """The fields of ``HEADER`` and ``PLACE``."""
+
+    channel: int
+    tag: int
+    size: int
+    number: int
+    offset: int
+
+    @property
+    def length(self) -> int:
+        """Bytes of data in this frame."""
+        return min(FRAME, self.size - self.offset)
+
+    def pack(self) -> bytes:
+        """As it is sent."""
+        return HEADER.pack(*self[:3]) + PLACE.pack(*self[3:])
+
+
+class Receiver(Protocol):
+    """Puts frames together."""
+
+    def needs(self, peer: int, header: Header) -> bool:
+        """Whether this frame is still missing."""
+
+    def buffer_for(self, peer: int, header: Header) -> memoryview | None:
+        """Where the data of a frame belongs; None if it is not needed."""
+
+    def arrived(self, peer: int, header: Header, data: memoryview) -> None:
+        """The buffer of a frame is full."""
+
+
+class _Frame(NamedTuple):
+    """A header and a copy of its data."""
+
+    header: Header
+    content: bytes
+
+
+@dataclass(slots=True)
+class _Uncut:
+    """The part of a message that is still in the sender's buffer, and its first header."""
+
+    header: Header
+    rest: memoryview
+    transfer: SocketMessage
+
+
+class Connection:
+    """One TCP connection to a peer; never blocks.
+
+    Args:
+        connected: its socket.
+        peer: the rank at the other end.
+        stream: its number among the connections to this rank.
+        timeout: seconds without a TCP acknowledgment after which it counts as broken.
+    """
+
+    def __init__(self, connected: socket.socket, peer: int, stream: int, timeout: float) -> None:
+        self.socket, self.peer, self.stream = connected, peer, stream
+        connected.setblocking(False)
+        connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        # The sizes of the buffers are left to the kernel: setting one turns its autotuning off.
+        for option, value in (
+            (socket.TCP_NODELAY, 1),
+            (socket.TCP_NOTSENT_LOWAT, FRAME),
+            (socket.TCP_USER_TIMEOUT, int(1000 * min(timeout, 86400))),
+            (socket.TCP_KEEPIDLE, 20),
+            (socket.TCP_KEEPINTVL, 1),
+        ):
+            with suppress(OSError):  # Sandboxes such as gVisor lack some of them.
+                connected.setsockopt(socket.IPPROTO_TCP, option, value)
+        self.unacknowledged: deque[_Frame] = deque()
+        self.unsent = memoryview(b"")
+        self._acknowledged = self._received = self._reported = 0
+        self._start = self._unfilled = memoryview(bytearray(HEADER.size + PLACE.size))
+        self._header: Header | None = None  # of the frame whose data is being read
+        self._data: memoryview | None = None
+
+    def begin(self, frame: _Frame) -> bool:
+        """Start to write a frame; returns False if the socket takes nothing now."""
+        if sent := self._send(frame.content):
+            self.unsent = memoryview(frame.content)[sent:]
+            self.unacknowledged.append(frame)
+        return sent > 0
+
+    def resume(self) -> None:
+        """Write the rest of the current frame, and acknowledge what has been received."""
+        if self.unsent:
+            self.unsent = self.unsent[self._send(self.unsent) :]
+        if self._reported < self._received and not self.unsent:
+            self._reported = self._received
+            self.unsent = memoryview(Header(ACK, 0, 0, self._received, 0).pack())
+            self.resume()
+
+    def _send(self, data: bytes | memoryview) -> int:
+        try:
+            return self.socket.send(data, socket.MSG_NOSIGNAL)
+        except BlockingIOError:
+            return 0
+        except OSError:
+            self.shut_down()  # ``read`` still gets what has arrived, and then sees the end.
+            return 0
+
+    def shut_down(self) -> None:
+        """End the connection, also if a forked child has a copy of the socket."""
+        with suppress(OSError):
+            self.socket.shutdown(socket.SHUT_RDWR)
+
+    def read(self, receiver: Receiver) -> bool:
+        """Read what has arrived; returns False if the connection is broken.
+
+        Raises:
+            ValueError: if a header is invalid.
+        """
+        if self._header is not None and not receiver.needs(self.peer, self._header):
+            # A duplicate was faster, or the channel is closed: the buffer is no longer ours.
+            self._data, self._unfilled = None, _DISCARDED[: len(self._unfilled)]
+        for _ in range(BATCH):
+            try:
+                count = self.socket.recv_into(self._unfilled)
+            except BlockingIOError:
+                break
+            except OSError:
+                return False
+            if not count:
+                return False
+            self._unfilled = self._unfilled[count:]
+            while not self._unfilled:
+                self._next_buffer(receiver)
+        return True
+
+    def _next_buffer(self, receiver: Receiver) -> None:
+        """After a complete header or complete data, choose the buffer for the next bytes."""
+        if self._header is not None:
+            if self._data is not None:
+                receiver.arrived(self.peer, self._header, self._data)
+            self._received += 1
+            self._header, self._data, self._unfilled = None, None, self._start
+            return
+        start = self._start
+        header = Header(*HEADER.unpack_from(start), *PLACE.unpack_from(start, HEADER.size))
+        if header.channel == ACK:
+            if not 0 <= header.number - self._acknowledged <= len(self.unacknowledged):
+                raise ValueError(f"an acknowledgment of {header.number} frames")
+            for _ in range(header.number - self._acknowledged):
+                self.unacknowledged.popleft()
+            self._acknowledged, self._unfilled = header.number, start
+            return
+        inside = 0 <= header.offset < max(1, header.size) and header.offset % FRAME == 0
+        if not (0 <= header.size <= MAX_MESSAGE and header.number >= 0 and inside):
+            raise ValueError(header)
+        self._header, self._data = header, receiver.buffer_for(self.peer, header)
+        self._unfilled = _DISCARDED[: header.length] if self._data is None else self._data
+
+
+class Peer:
+    """The connections to one rank, and the messages that wait for them.
+
+    Attributes:
+        connections: by stream, those that work.
+    """
+
+    def __init__(self) -> None:
+        self.connections: dict[int, Connection] = {}
+        # By priority: heartbeats, small messages, large messages.
+        self._queues: list[deque[_Frame | _Uncut]] = [deque(), deque(), deque()]
+
+    def send(self, header: Header, transfer: SocketMessage) -> None:
+        """Queue a message; it is done once all its frames are copied."""
+        self._queue_of(header).append(_Uncut(header, transfer.data, transfer))
+
+    def write(self) -> bool:
+        """Write what the sockets take; returns whether more can be written later."""
+        connections = self.connections
+        for connection in connections.values():
+            connection.resume()
+        for queue in filter(None, self._queues):
+            large = queue is self._queues[-1]
+            fitting = [one for one in connections.values() if (one.stream != CONTROL) == large]
+            _spread(queue, fitting or list(connections.values()))
+        return any(one.unsent or any(self._queues) for one in connections.values())
+
+    def remove(self, stream: int) -> None:
+        """Forget a connection, and queue again what may not have arrived over it."""
+        for frame in reversed(self.connections.pop(stream).unacknowledged):
+            self._queue_of(frame.header).appendleft(frame)
+
+    def undelivered(self, channel: int) -> bool:
+        """Whether some message of a channel is not acknowledged yet."""
+        in_flight = (one.unacknowledged for one in self.connections.values())
+        return any(
+            one.header.channel == channel for queue in (*self._queues, *in_flight) for one in queue
+        )
+
+    def release_buffers(self, channel: int) -> None:
+        """Copy the queued messages of a channel, so that the caller may change its buffers."""
+        for queue in self._queues:
+            for one in queue:
+                if isinstance(one, _Uncut) and one.header.channel == channel:
+                    one.rest = memoryview(bytes(one.rest))
+
+    def discard_data(self) -> None:
+        """Drop all queued messages but those of ``HEARTBEATS``."""
+        for queue in self._queues[1:]:
+            queue.clear()
+
+    def _queue_of(self, header: Header) -> deque[_Frame | _Uncut]:
+        return self._queues[0 if header.channel == HEARTBEATS else 1 + (header.size > SMALL)]
+
+
+def _spread(queue: deque[_Frame | _Uncut], connections: list[Connection]) -> None:
+    """Give frames to these connections in turn, as long as they take them."""
+    free = [one for one in connections if not one.unsent]
+    ready = deque(sorted(free, key=lambda one: len(one.unacknowledged)))
+    for _ in range(BATCH):
+        if not (queue and ready):
+            return
+        connection = ready.popleft()
+        if connection.begin(_first_frame(queue)):
+            queue.popleft()
+            if not connection.unsent:
+                ready.append(connection)
+
+
+def _first_frame(queue: deque[_Frame | _Uncut]) -> _Frame:
+    """The first frame of a queue, cut from its message if need be; it stays in the queue."""
+    first = queue[0]
+    if isinstance(first, _Frame):
+        return first
+    header = first.header
+    frame = _Frame(header, header.pack() + first.rest[:FRAME])
+    if len(first.rest) > FRAME:
+        first.header, first.rest = header._replace(offset=header.offset + FRAME), first.rest[FRAME:]
+    else:
+        first.transfer.done = True
+        queue.popleft()
+    queue.appendleft(frame)
+    return frame
