@@ -12,6 +12,7 @@ from contextlib import ExitStack, suppress
 from gossip_hvd.failures.exits import NO_JOB
 from gossip_hvd.launching.attendant import PATIENCE
 from gossip_hvd.launching.node import Node
+from gossip_hvd.settings import stall_limits
 from gossip_hvd.transport.connect import Address, still_misses, tell_ended
 
 INCOMPLETE = 3
@@ -125,7 +126,9 @@ class Launch:
         def tell(address: Address) -> bool:
             return tell_ended(address, ranks, self._size, self._job)
 
-        if node.has_failed or node.has_certainly_ended:
+        # After so long it may have finished the job without the others, which must not repeat it.
+        finished = not code and time.monotonic() - node.since > min(stall_limits()[1], STARTING)
+        if node.has_failed or (node.has_certainly_ended and not finished):
             call = ask if node.has_failed else tell
             threading.Thread(target=self._reach_all, args=[call], daemon=True).start()
 

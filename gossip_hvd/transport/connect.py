@@ -14,6 +14,7 @@ import socket
 import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from gossip_hvd.errors import ConfigError, PeerLostError
@@ -139,10 +140,12 @@ class Mesh(Links):
     def _connections_changed(self, peer: int) -> None:
         for stream in range(1 + bulk_streams(len(self._peers) - len(self._excluded))):
             if self._lacks(peer, stream) and (peer, stream) not in self._calling:
-                self._calling.add((peer, stream))
-                threading.Thread(
-                    target=self._call, args=(peer, stream), name="gossip-connect", daemon=True
-                ).start()
+                # Python 3.12 may start no thread at exit; the peer then counts as silent.
+                with suppress(RuntimeError):
+                    threading.Thread(
+                        target=self._call, args=(peer, stream), name="gossip-connect", daemon=True
+                    ).start()
+                    self._calling.add((peer, stream))
 
     def _lacks(self, peer: int, stream: int) -> bool:
         """Whether this rank is to connect this stream now."""
