@@ -261,6 +261,15 @@ def test_over_a_long_link_data_use_all_streams_and_heartbeats_overtake_them(stac
     assert [one.view for one in members] == [TWO, TWO]
 
 
+def test_the_wire_knows_the_round_trip_and_no_buffer_size_is_pinned(stack) -> None:
+    links, (peer,) = connected(stack)
+    assert 0 < links.wire(4).round_trip < 1
+    own = links._peers[1].connections[0].socket
+    for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
+        sizes = [one.getsockopt(socket.SOL_SOCKET, option) for one in (own, peer)]
+        assert sizes[0] == pytest.approx(sizes[1], rel=0.25)
+
+
 # Invalid input -----------------------------------------------------------------------------------
 
 

@@ -30,6 +30,7 @@ from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.settings import PREFIX, VARIABLES, compared, setting, stall_limits
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.transport import FAR
 from gossip_hvd.transport.connect import connect_all, listen
 from gossip_hvd.transport.sockets import SocketPost, SocketWire
 from gossip_hvd.transport.world import SHUTDOWN, Part, World
@@ -184,6 +185,9 @@ class LastingWorld(World):
         self.local_rank, self.local_size = comm.Get_rank(), comm.Get_size()
         self._closing = False
         self.enter(lasting.membership.view)
+        links = lasting.links
+        if links.far is None:  # A node that joins has been told.
+            links.far = bool(self.sum([links.round_trip >= FAR], "the round trip")[0])
 
     def enter(self, view: View) -> None:
         """Number the ranks and nodes of this view from 0."""

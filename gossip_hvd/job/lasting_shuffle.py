@@ -38,6 +38,7 @@ class _RingWire:
     def __init__(self, wire: SocketWire, view: View, me: int) -> None:
         self._wire, self._ranks = wire, view.order
         self.rank = self._ranks.index(me)
+        self.round_trip, self.fragment = wire.round_trip, wire.fragment
 
     def send(self, peer: int, tag: int, data: Bytes) -> Any:
         return self._wire.send(self._ranks[peer], tag, data)

@@ -114,13 +114,14 @@ class Connector:
         if request["what"] == ENTER:
             return {WELCOME: self._admit(request), "from": self.links.instance}
         view = membership.others
-        if membership.joining or membership.failure or membership.leaving:
+        if membership.joining or membership.failure or membership.leaving or self.links.far is None:
             return {}
         answer = {
             "view": view.number,
             "nodes": view.nodes,
             "places": [[rank, *self.addresses[rank]] for rank in sorted(view.ranks)],
             "room": membership.room,
+            "far": self.links.far,
             "ranks": self._ranks_per_node,
         }
         if (
@@ -192,6 +193,7 @@ def connect_new_node(
     first = answer["number"] * size
     listener = listen(first + me, addresses[me])
     links = connect_all(me, addresses, job, patience, listener, first, timeout=timeout())
+    links.far = bool(answer["far"])
     own = tuple(range(first, first + size))
     view = View(answer["view"], tuple(map(tuple, answer["nodes"])))
     known = _addresses_in(answer) | dict(zip(own, addresses, strict=True))

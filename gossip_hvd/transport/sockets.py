@@ -172,12 +172,15 @@ class Links:
     Attributes:
         rank: as given.
         timeout: as given.
+        far: whether some links of the job are long; equal on all ranks, and None until they agree.
     """
 
     def __init__(
         self, rank: int, sockets: Mapping[int, socket.socket], timeout: float = TIMEOUT
     ) -> None:
         self.rank, self.timeout = rank, timeout
+        self.far: bool | None = None
+        self._round_trips: dict[int, float] = {}
         self._lock = threading.RLock()
         self._selector = selectors.DefaultSelector()
         self._peers: dict[int, Peer] = {}
@@ -205,6 +208,12 @@ class Links:
             writes = not self._writing <= self._excluded.keys()
             return writes or time.monotonic() < self._moved_at + RECENT
 
+    @property
+    def round_trip(self) -> float:
+        """Seconds to the farthest peer and back, as measured while connections were made."""
+        with self._lock:
+            return max(self._round_trips.values(), default=0.0)
+
     def streams(self, peer: int) -> frozenset[int]:
         """The streams to a rank that are connected."""
         with self._lock:
@@ -227,6 +236,8 @@ class Links:
                 self._remove(connections[stream])
             connections[stream] = Connection(connection, peer, stream, timeout)
             self._selector.register(connection, selectors.EVENT_READ, connections[stream])
+            if peer not in self._excluded and (trip := connections[stream].round_trip()):
+                self._round_trips[peer] = min(trip, self._round_trips.get(peer, trip))
             self._writing.add(peer)
             self._connections_changed(peer)
 
@@ -239,6 +250,7 @@ class Links:
         """Note that this rank continues without another; only heartbeats are still sent to it."""
         with self._lock:
             self._excluded[peer] = time.monotonic()
+            self._round_trips.pop(peer, None)
             if peer in self._peers:
                 self._peers[peer].discard_data()
 
@@ -372,6 +384,16 @@ class SocketWire:
     def __init__(self, links: Links, channel: int) -> None:
         self.rank = links.rank
         self._links, self._channel = links, channel
+
+    @property
+    def round_trip(self) -> float:
+        """Seconds to the farthest peer and back."""
+        return self._links.round_trip
+
+    @property
+    def fragment(self) -> int:
+        """See ``Wire.fragment``: on long links a frame, so that senders need not wait."""
+        return FRAME if self._links.far else 0
 
     def send(self, peer: int, tag: int, data: Bytes) -> SocketMessage:
         """Start to send."""

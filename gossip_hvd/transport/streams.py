@@ -16,6 +16,7 @@ import struct
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from typing import NamedTuple, Protocol
 
 HEADER = struct.Struct("<qqq")
@@ -44,6 +45,9 @@ MAX_MESSAGE = 1 << 40
 
 BATCH = 64
 """Most reads or writes in a row, so that a long transfer does not delay heartbeats."""
+
+MIN_RTT = struct.Struct("148xI")
+"""``tcpi_min_rtt`` in Linux's ``struct tcp_info``: microseconds, or all ones if it is unknown."""
 
 _DISCARDED = memoryview(bytearray(FRAME))
 """Receives the data of frames that are not needed."""
@@ -142,6 +146,14 @@ class Connection:
         self._start = self._unfilled = memoryview(bytearray(HEADER.size + PLACE.size))
         self._header: Header | None = None  # of the frame whose data is being read
         self._data: memoryview | None = None
+
+    def round_trip(self) -> float | None:
+        """The shortest round trip that the kernel has seen, in seconds; None if it does not say."""
+        with suppress(OSError, struct.error):
+            info = self.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, MIN_RTT.size)
+            (microseconds,) = MIN_RTT.unpack(info)
+            return None if microseconds == 0xFFFFFFFF else float(microseconds / 1e6)
+        return None
 
     def begin(self, frame: _Frame) -> bool:
         """Start to write a frame; returns False if the socket takes nothing now."""
@@ -255,9 +267,7 @@ class Peer:
     def undelivered(self, channel: int) -> bool:
         """Whether some message of a channel is not acknowledged yet."""
         in_flight = (one.unacknowledged for one in self.connections.values())
-        return any(
-            one.header.channel == channel for queue in (*self._queues, *in_flight) for one in queue
-        )
+        return any(one.header.channel == channel for one in chain(*self._queues, *in_flight))
 
     def release_buffers(self, channel: int) -> None:
         """Copy the queued messages of a channel, so that the caller may change its buffers."""

@@ -44,7 +44,7 @@ class Witness:
             try:
                 subprocess.run(
                     [sys.executable, "-I", "-S", os.path.abspath(__file__)],
-                    stdin=theirs,
+                    stdin=theirs.fileno(),
                     stdout=subprocess.DEVNULL,
                     stderr=subprocess.DEVNULL,
                     cwd="/",
