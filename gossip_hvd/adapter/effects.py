@@ -13,6 +13,9 @@ from gossip_hvd.methods import Method
 from gossip_hvd.methods.needs import Needs
 from gossip_hvd.methods.plan import GRADIENTS, MOMENTUM, WEIGHTS
 
+COMPRESSORS = {"NoneCompressor": "none", "FP16Compressor": "fp16"}
+"""Horovod has these classes once for each framework."""
+
 
 @dataclass(frozen=True)
 class Arguments:
@@ -24,6 +27,7 @@ class Arguments:
         predivide: ``gradient_predivide_factor``.
         grouped: whether there are ``groups``.
         segments: as given.
+        ignored: names of Horovod's arguments that were given, and that are never used here.
     """
 
     compression: str = "none"
@@ -31,6 +35,7 @@ class Arguments:
     predivide: float = 1.0
     grouped: bool = False
     segments: object = "blocks"
+    ignored: tuple[str, ...] = ()
 
     @classmethod
     def of(
@@ -38,8 +43,8 @@ class Arguments:
     ) -> Arguments:
         """From the arguments themselves, and Horovod's module for their framework."""
         kind = compression if isinstance(compression, type) else type(compression)
-        known = {hvd.Compression.none: "none", hvd.Compression.fp16: "fp16"}
-        return cls(known.get(kind, kind.__name__), op == hvd.Sum, predivide, bool(groups), segments)
+        name = COMPRESSORS.get(kind.__name__, kind.__name__)
+        return cls(name, op == hvd.Sum, predivide, bool(groups), segments)
 
 
 def of_rounds(
@@ -133,6 +138,8 @@ def of_horovod(
         if needs.gossiped:
             advice = "wire_dtype does, for example wire_dtype='bfloat16'"
         yield f"compression {given.compression} does not shrink {what} with {name}: {advice}."
+    for argument in given.ignored:
+        yield f"{argument} has no effect: gradients are averaged on the device that has them."
     if siblings:
         return
     if given.summed and not needs.replicated:

@@ -52,7 +52,8 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         optimizer: an optimizer of PyTorch; it gets the attribute ``gossip``, a ``TorchGossip``.
         named_parameters: usually ``model.named_parameters()``. The names define the segments of the
             model, and are used in errors.
-        compression: how gradients are sent inside the node, such as ``hvd.Compression.fp16``.
+        compression: how gradients are sent inside the node. With ``method="allreduce"``,
+            ``hvd.Compression.fp16`` also halves the bytes between nodes.
         backward_passes_per_step: how many backward passes accumulate before gradients are averaged.
         op: ``hvd.Average`` or ``hvd.Sum``, for gradients inside the node.
         gradient_predivide_factor: f splits the division by n ranks: gradients are divided by f
