@@ -257,7 +257,9 @@ class Model:
         if self.skipped == WITHOUT_STEP and self.engine.deferred is not None:
             log.warning(
                 "gossip_hvd: rank %d: %d gradient reductions and no optimizer.step(): what other "
-                "nodes have sent waits for the next step, which changes the weights.",
+                "nodes have sent waits for the next step, which changes the weights. If another "
+                "optimizer steps with these gradients, as in ZeRO, they are averaged within a node "
+                'only; recipe="accurate" averages them over all ranks.',
                 self.session.world.rank,
                 WITHOUT_STEP,
             )

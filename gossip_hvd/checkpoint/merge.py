@@ -14,7 +14,7 @@ single vector of length 1 is the first rank's too, but the rest of its layer is 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any
 
@@ -82,12 +82,31 @@ class Merge:
         """
         return self._state(where, {}, make)
 
+    @property
+    def ranks(self) -> int:
+        """How many ranks have saved."""
+        return len(self._ranks)
+
+    def of_rank(self, rank: int, where: Sequence[str], make: Callable[[Tensor], Any]) -> Any:
+        """A part of one rank's state; the other arguments are those of ``first``."""
+        node, tree, names = self._ranks[rank]
+        part = _part(tree, where)
+        return unflatten(part, len(names), lambda i: make(self._read(node, names[i])), self._kinds)
+
+    def differs(self, where: Sequence[str]) -> bool:
+        """Whether the ranks have saved different tensors in this part of their states."""
+        if self._mismatch(where):
+            return True
+        means = self._means(where, [1.0] * self.ranks).values()
+        return any(mean.averaged or mean.invalid for mean in means)
+
     def model(
         self,
         where: Sequence[str],
         masses: Sequence[float],
         make: Callable[[Tensor], Any],
         layer_of: Callable[[str], str],
+        but: Collection[str] = (),
     ) -> Any:
         """A model's state, averaged over the nodes layer by layer.
 
@@ -96,11 +115,12 @@ class Merge:
             masses: the mass of each rank's node; over the nodes, their sum is the number of nodes.
             make: converts a tensor to the framework's type.
             layer_of: the name of the layer to which a key of the model's state belongs.
+            but: keys that are not averaged; they get the first rank's values.
 
         Raises:
             CheckpointError: if the nodes have different tensors there.
         """
-        means = self._means(where, masses)
+        means = self._means(where, masses, but)
         layers: dict[str, dict[Keys, TensorMean]] = {}
         for keys, mean in means.items():
             name = layer_of(keys[0])
@@ -155,16 +175,19 @@ class Merge:
         """Close all files."""
         self._opened.close()
 
-    def _tensors(self, where: Sequence[str]) -> Iterator[tuple[int, dict[Keys, str]]]:
+    def _tensors(
+        self, where: Sequence[str], but: Collection[str] = ()
+    ) -> Iterator[tuple[int, dict[Keys, str]]]:
         """For each rank its node, and the names that the tensors of a branch have in its file."""
         for node, tree, names in self._ranks:
-            yield node, {keys: names[i] for i, keys in _numbered(_part(tree, where)).items()}
+            found = _numbered(_part(tree, where)).items()
+            yield node, {keys: names[i] for i, keys in found if not (keys and keys[0] in but)}
 
-    def _mismatch(self, where: Sequence[str]) -> str:
+    def _mismatch(self, where: Sequence[str], but: Collection[str] = ()) -> str:
         """Which tensor the ranks do not all have with one dtype and shape; empty if none."""
         first, *others = (
             {(keys, self._readers[node].header.places[name].kind) for keys, name in names.items()}
-            for node, names in self._tensors(where)
+            for node, names in self._tensors(where, but)
         )
         odd = [keys for theirs in others for keys, _ in first ^ theirs]
         return f"{'/'.join(min(odd))} is not of one dtype and shape on all nodes" if odd else ""
@@ -182,12 +205,14 @@ class Merge:
         odd = [keys for theirs in others for keys, _ in first ^ theirs]
         return f"the number {'/'.join(min(odd))} differs" if odd else ""
 
-    def _means(self, where: Sequence[str], masses: Sequence[float]) -> dict[Keys, TensorMean]:
+    def _means(
+        self, where: Sequence[str], masses: Sequence[float], but: Collection[str] = ()
+    ) -> dict[Keys, TensorMean]:
         """The means of a branch's tensors; those that the ranks of a node share are read once."""
-        if why := self._mismatch(where):
+        if why := self._mismatch(where, but):
             raise CheckpointError(f"the nodes' {' '.join(where).strip()} cannot be merged: {why}.")
         weights: dict[Keys, dict[tuple[int, str], float]] = {}
-        for (node, names), mass in zip(self._tensors(where), masses, strict=True):
+        for (node, names), mass in zip(self._tensors(where, but), masses, strict=True):
             weight = mass / (self._sizes[node] * len(self._sizes))
             for keys, name in names.items():
                 its = weights.setdefault(keys, {})

@@ -16,6 +16,13 @@ from typing import Any
 RETRAINING = "parameters that require gradients"
 """Names the call in which ranks agree on other parameters to train."""
 
+OWN_DECISION = (
+    "Under gossip each node has its own weights and losses, so a decision that is equal on all "
+    "ranks with Horovod (early stopping, ReduceLROnPlateau, skipping a batch) can differ: decide "
+    "by a value that is averaged over all ranks."
+)
+"""A cause of ranks that are out of step, for errors."""
+
 
 @dataclass(frozen=True)
 class Waiter:
@@ -88,7 +95,7 @@ def sentence(cycle: Sequence[int], waiters: Mapping[int, Waiter]) -> str:
             "A rank in hvd.join() may not follow such a change: give all ranks data for that step."
             if RETRAINING in texts
             else "All ranks must take the same steps and make the same calls in the same order: "
-            "look for a rank that has less data, or skips a step."
+            f"look for a rank that has less data, or skips a step. {OWN_DECISION}"
         )
         return (
             f"ranks wait for each other in different calls: {texts}. None of these waits can end. "

@@ -188,7 +188,8 @@ class Watch:
             case Decision.FAIL_DEADLOCK:
                 self._fail_together(waiters, now)
             case Decision.FAIL_TOO_LONG | Decision.FAIL_PEER_LEFT:
-                self._fail(wait, self._sentence(facts, now, seconds), now)
+                cause = f" {deadlock.OWN_DECISION}" if known.peer_left and facts.key else ""
+                self._fail(wait, self._sentence(facts, now, seconds) + cause, now)
             case Decision.WARN:
                 wait.warned = True
                 output.warn(self._sentence(facts, now, seconds))

@@ -29,6 +29,7 @@ from gossip_hvd.job.agreement import (
 )
 from gossip_hvd.job.commits import Commits, ProgramState
 from gossip_hvd.job.notices import Notices
+from gossip_hvd.job.reports import Reports
 from gossip_hvd.job.shuffle import RingShuffle
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.split_allreduce import splits
@@ -87,6 +88,7 @@ class Session:
         wires: the models' wires, by number; the number of a deleted one is used again.
         compared: packages that have the same version on all ranks.
         observation: what ``hvd.observe`` has made; None if nobody observes.
+        reports: by which ranks compare their training; None until the first model is made.
     """
 
     world: World
@@ -108,6 +110,7 @@ class Session:
     )
     compared: set[str] = field(default_factory=set)
     observation: Observation | None = None
+    reports: Reports | None = None
 
     @property
     def node(self) -> int:
@@ -175,6 +178,9 @@ class Session:
         taken = set[int]().union(*gather_values(self.world, sorted(self.wires), "wire"))
         place = next(number for number in range(len(taken) + 1) if number not in taken)
         wire = self.wires[place] = self.world.wire(place)
+        if self.reports is None:
+            post, ranks = self.world.post(), range(self.world.size)
+            self.reports = Reports(post, self.world.rank, lambda: ranks)
 
         def make(seating: Seating, memory: Memory, **options: Any) -> Engine:
             seat = seating(self.cluster, self.world.rank, wire, memory)
@@ -295,5 +301,9 @@ class Session:
         self.watch.activity.left = True
         self.world.barrier(SHUTDOWN)
         self.operations.close()
+        if self.reports is not None:
+            self.reports.poll()
         # A fast rank must not close Horovod or MPI while a slow one still uses it.
         self.world.barrier(SHUTDOWN)
+        if self.reports is not None:
+            self.reports.close()

@@ -21,9 +21,10 @@ from gossip_hvd.job.agreement import Gatherer, require_agreement
 from gossip_hvd.job.commits import Commits, ProgramState
 from gossip_hvd.job.context import Seating, Session, T
 from gossip_hvd.job.joining import Joining
-from gossip_hvd.job.lasting import LastingJob, LastingWorld, facts_of, start_lasting
+from gossip_hvd.job.lasting import SHUFFLES, LastingJob, LastingWorld, facts_of, start_lasting
 from gossip_hvd.job.lasting_shuffle import LastingShuffle
 from gossip_hvd.job.notices import Notices
+from gossip_hvd.job.reports import Reports
 from gossip_hvd.job.shuffle import RingShuffle
 from gossip_hvd.job.versions import BENEATH, versions
 from gossip_hvd.membership.engine import LastingEngine
@@ -31,7 +32,11 @@ from gossip_hvd.membership.view import View
 from gossip_hvd.methods import Method
 from gossip_hvd.observe.observation import Observation, Wanted
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.transport.sockets import SocketPost
 from gossip_hvd.transport.world import World
+
+REPORTS = SHUFFLES - 1
+"""The channel of ``Session.reports``."""
 
 
 @dataclass(kw_only=True)
@@ -58,6 +63,8 @@ class LastingSession(Session):
             _refuse(f"{asked}")
         job = self.job
         job.add_model(method, nan_policy)
+        post = SocketPost(job.links, REPORTS)
+        self.reports = Reports(post, post.rank, lambda: job.operations.program_view.order)
 
         def make(seat: Seating, memory: Memory, **options: Any) -> Engine:
             def take(view: View, memory: Memory) -> Seat:

@@ -6,10 +6,12 @@ import logging
 
 import torch
 
+from gossip_hvd.adapter.local_parameters import warn_of_local
 from gossip_hvd.adapter.registry import everywhere
 from gossip_hvd.job import session
 from gossip_hvd.torch.operations.tensors import array_of, overwrite
 from gossip_hvd.torch.training.events import trainings
+from gossip_hvd.torch.training.local_parameters import local_among
 from gossip_hvd.torch.training.masks import digests_of_ranks, require_equal_masks
 
 log = logging.getLogger("gossip_hvd")
@@ -24,6 +26,9 @@ def average_parameters(
     model, the mean is over nodes, also for weights that it does not train; otherwise over ranks.
     What is not trained and equal on all ranks, such as a frozen base, is not sent. Trained rows
     that have length 1 on all nodes keep it, with a warning: see ``after_mixing``.
+
+    Parameters that a plain optimizer trains, beside those of a distributed one, are local to their
+    rank, like sharded embedding tables. They stay as they are, with a warning if they differ.
 
     Args:
         model: the model; its parameters must have the same shapes on all ranks.
@@ -44,9 +49,11 @@ def average_parameters(
     every = trainings(everywhere(current.world, "average_parameters"))
     trainers = [one for one in every if not one.parameters.exchanged.isdisjoint(parameters)]
     exchanged = {p for one in trainers for p in one.parameters.exchanged}
-    rest: dict[str, torch.Tensor] = {
-        n: p for n, p in model.named_parameters() if p not in exchanged
-    }
+    named: dict[str, torch.Tensor] = dict(model.named_parameters())
+    local = digests_of_ranks(local_among(named, exchanged))
+    warn_of_local(current, "average_parameters", local)
+    left_alone = set[str]().union(*local)
+    rest = {n: p for n, p in named.items() if p not in exchanged and n not in left_alone}
     if check_masks:
         require_equal_masks({**rest, **dict(model.named_buffers())}, {p.shape for p in parameters})
     for training in trainers:

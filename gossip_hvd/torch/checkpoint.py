@@ -21,6 +21,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from gossip_hvd.adapter.local_parameters import listed
+from gossip_hvd.adapter.registry import running
 from gossip_hvd.checkpoint import job
 from gossip_hvd.checkpoint.content import Content
 from gossip_hvd.checkpoint.directories import located
@@ -31,6 +33,8 @@ from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.torch.operations.values import KINDS
 from gossip_hvd.torch.saved import FORMAT, from_saved
+from gossip_hvd.torch.training.events import trainings
+from gossip_hvd.torch.training.local_parameters import local_among
 from gossip_hvd.torch.training.torch_front import TorchGossip
 
 log = logging.getLogger("gossip_hvd")
@@ -142,7 +146,9 @@ def restore(
 
     Create model and optimizer as before, including ``DistributedOptimizer``. If the nodes are the
     same, the job continues exactly where it was. Otherwise every node starts from the mean of the
-    old nodes' weights and of their optimizers' states, and the method starts again.
+    old nodes' weights and of their optimizers' states, and the method starts again. Parameters
+    that a plain optimizer trains on each rank, beside a distributed one, are not averaged: each
+    rank gets its own, or keeps its present values if the number of ranks has changed.
 
     Args:
         directory: the folder that was given to ``save_checkpoint``.
@@ -223,9 +229,13 @@ def _mean(found: Found, models: Mapping[str, Any], optimizers: Mapping[str, Any]
     try:
         gossip = files.plain(["gossip"])
         masses = _masses(gossip)
+        local = {name: _local(files, name, model) for name, model in models.items()}
+        tensors = {p for its in local.values() for p in its.values()}
         state = {
-            "model": {n: files.model(["model", n], masses, from_saved, _layer_of) for n in models},
-            "optimizer": {n: files.optimizer(["optimizer", n], from_saved) for n in optimizers},
+            "model": {n: _merged_model(files, n, masses, local[n]) for n in models},
+            "optimizer": {
+                n: _merged_optimizer(files, n, o, tensors) for n, o in optimizers.items()
+            },
             "gossip": {n: s.get("round") for n, s in gossip[0].items() if isinstance(s, dict)},
             "extra": files.first(["extra"], from_saved),
         }
@@ -233,7 +243,53 @@ def _mean(found: Found, models: Mapping[str, Any], optimizers: Mapping[str, Any]
         files.close()
     if session.current().world.rank == 0:
         files.warn(gossip[0].values())
+        _warn_of_local(files, [key for its in local.values() for key in its])
     return state
+
+
+def _local(files: Merge, name: str, model: Model) -> dict[str, torch.Tensor]:
+    """By their keys, the rank-local parameters of a model whose saved values differ."""
+    replicas = (p for one in trainings(running()) for p in one.parameters.names)
+    state = model.state_dict(keep_vars=True)
+    named = {key: p for key, p in state.items() if isinstance(p, torch.nn.Parameter)}
+    local = local_among(named, replicas, search=True)
+    return {key: p for key, p in local.items() if files.differs(["model", name, key])}
+
+
+def _own_part(files: Merge, where: list[str], present: Callable[[], Any]) -> Any:
+    """What this rank has saved; what it has now, if another number of ranks has saved."""
+    world = session.current().world
+    return files.of_rank(world.rank, where, from_saved) if files.ranks == world.size else present()
+
+
+def _merged_model(
+    files: Merge, name: str, masses: list[float], local: Mapping[str, torch.Tensor]
+) -> Any:
+    state = files.model(["model", name], masses, from_saved, _layer_of, but=local)
+    for key, parameter in local.items():
+        state[key] = _own_part(files, ["model", name, key], parameter.detach)
+    return state
+
+
+def _merged_optimizer(
+    files: Merge, name: str, optimizer: Optimizer, local: set[torch.Tensor]
+) -> Any:
+    if local and any(p in local for group in optimizer.param_groups for p in group["params"]):
+        return _own_part(files, ["optimizer", name], optimizer.state_dict)
+    return files.optimizer(["optimizer", name], from_saved)
+
+
+def _warn_of_local(files: Merge, keys: list[str]) -> None:
+    size = session.current().world.size
+    if keys and files.ranks != size:
+        log.warning(
+            "gossip_hvd: restore leaves out %s, and the state of its optimizer: a plain optimizer "
+            "has trained it apart on each of %d ranks, so a mean would destroy it, and this job "
+            "has %d. It keeps its present values. To load it, restore with as many ranks.",
+            listed(keys),
+            files.ranks,
+            size,
+        )
 
 
 def _layer_of(key: str) -> str:

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.model import Callbacks, Model
 from gossip_hvd.adapter.registry import Adapter, everywhere, register, running
 from gossip_hvd.buffer.blocks import Segments
@@ -16,7 +17,9 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.deadlock import RETRAINING
 from gossip_hvd.job.session import current
 from gossip_hvd.torch.training import mistakes
+from gossip_hvd.torch.training.checked_steps import CheckedSteps
 from gossip_hvd.torch.training.gradients import Named
+from gossip_hvd.torch.training.local_parameters import replicate
 from gossip_hvd.torch.training.parameters import TrainedParameters
 from gossip_hvd.torch.training.projections import Projections
 from gossip_hvd.torch.training.reducers import NodeLoss, Reducers, ReductionOptions
@@ -38,6 +41,7 @@ class Training:
         reduction: averages gradients over the node.
         projections: the user's functions that follow steps and mixing.
         loss: the mean of what the ranks of the node report.
+        checks: compare the steps with those of other ranks.
     """
 
     def __init__(
@@ -59,6 +63,9 @@ class Training:
         session = model.session
         self._may_resume = model.method.phased and not (session.world.rank or model.engine.alone)
         self._surplus = mistakes.SurplusExchanges()
+        self.checks = Checks(model)
+        self._checked = CheckedSteps(self.checks, optimizer, self.parameters, self.shadows)
+        replicate(session, self.parameters.names)
         self._skipping = False
         self._rates_before: list[float] = []  # learning rates when backward ended
         self._number = 0  # of the latest reduction, counted over all models
@@ -106,7 +113,10 @@ class Training:
         if model.method.needs_loss:
             self._hear_loss()
         self.parameters.notice_load()
+        self.checks.reduced(model.engine.calendar.reductions)
+        self._checked.reduced_in_node()
         model.reduced()
+        self._checked.reduced()
         self.shadows.pending = self.shadows.leader is not None
 
     def before_step(self, closure: Closure | None) -> Closure | None:
@@ -123,14 +133,17 @@ class Training:
             model.engine.learn(rates)
         self._rates_before = []
         if not self.parameters.resting:
+            self._checked.before_step()
             self.projections.before_step()
             model.before_step()
+            self._checked.prepared()
         if self._may_resume:
             self._notice_resume()
         return None if closure is None else self._synchronizing(closure)
 
     def after_step(self) -> None:
         """The optimizer has stepped."""
+        self._checked.after_step()
         self.reduction.used()
         self.shadows.agree_on(STEPPED)
         if self.model.session.world.rank == 0:
@@ -292,6 +305,7 @@ class Training:
         new = [p for p in given if p not in self.parameters.names]
         _take_over(new, f"add_param_group, with more {RETRAINING}")
         self.reduction.add(self.parameters.add(new))
+        replicate(self.model.session, new)
 
     def hand_over(self, ids: set[int], *, together: bool) -> None:
         """Train these parameters no more, since another optimizer does.

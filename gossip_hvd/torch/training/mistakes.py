@@ -95,7 +95,7 @@ def refuse_late_changes(method: Method, before: Sequence[float], now: Sequence[f
     Raises:
         ConfigError: on all ranks that take this step.
     """
-    if method.no_scaler and _in_scaler():
+    if method.no_scaler and in_scaler():
         raise ConfigError(
             f"method {method.name!r} exchanges gradients when backward ends, and GradScaler has "
             "scaled them then: after an overflow nodes would mix gradients of different scales. "
@@ -108,7 +108,7 @@ def refuse_late_changes(method: Method, before: Sequence[float], now: Sequence[f
         )
 
 
-def _in_scaler() -> bool:
+def in_scaler() -> bool:
     """Whether a loss scaler that is enabled has called this step."""
     frame: FrameType | None = sys._getframe()
     while frame is not None:

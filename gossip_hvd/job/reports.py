@@ -1,0 +1,104 @@
+"""Small messages by which ranks compare their training while it runs; nobody waits for one.
+
+The thread that trains sends and reads them. A slow link or a straggler only delays a warning.
+"""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Protocol
+
+from gossip_hvd.failures.messages import Mailbox
+from gossip_hvd.transport.mpi import Post
+from gossip_hvd.transport.sockets import SocketPost
+
+log = logging.getLogger("gossip_hvd")
+
+RECENT = 4
+"""So many of the latest models get their messages even after the program has dropped them."""
+
+
+class Listener(Protocol):
+    """Reads the messages about one model."""
+
+    def hear(self, sender: int, message: dict[str, Any]) -> None:
+        """A message has come from this world rank."""
+
+
+class Reports:
+    """This rank's messages about all models of a job.
+
+    Args:
+        post: carries nothing else.
+        me: this rank's address on it.
+        addresses: returns the address of every world rank; they change when nodes are lost.
+    """
+
+    def __init__(
+        self, post: Post | SocketPost, me: int, addresses: Callable[[], Sequence[int]]
+    ) -> None:
+        self._post, self._mailbox = post, Mailbox(post)
+        self._me, self._addresses = me, addresses
+        self._listeners: weakref.WeakValueDictionary[int, Listener] = weakref.WeakValueDictionary()
+        self._recent: deque[Listener] = deque(maxlen=RECENT)
+        self._said: set[str] = set()
+        self._closed = False
+
+    @property
+    def rank(self) -> int:
+        """This rank's number in the world."""
+        return self._addresses().index(self._me)
+
+    @property
+    def size(self) -> int:
+        """Number of ranks in the world."""
+        return len(self._addresses())
+
+    def listen(self, model: int, listener: Listener) -> None:
+        """Give the messages about the model of this number to a listener."""
+        self._listeners[model] = listener
+        self._recent.append(listener)
+
+    def send(self, ranks: Iterable[int], model: int, kind: str, **content: Any) -> None:
+        """Start to send a message of at most 4 kB, which MPI sends eagerly; also to this rank."""
+        addresses = self._addresses()
+        wanted = [addresses[rank] for rank in ranks if rank < len(addresses)]
+        if not self._closed:
+            self._mailbox.send([a for a in wanted if a != self._me], kind, model=model, **content)
+        if self._me in wanted:
+            self._deliver(self._me, {"kind": kind, "model": model, **content})
+
+    def warn(self, topic: str, text: str) -> None:
+        """Let rank 0 log a warning, unless it has logged one on this topic in this job."""
+        self.send([0], -1, "warning", topic=topic, text=text)
+
+    def poll(self) -> None:
+        """Read what has arrived."""
+        if not self._closed:
+            for sender, message in self._mailbox.receive():
+                self._deliver(sender, message)
+
+    def close(self) -> None:
+        """Read the last messages, and answer none; all ranks must call."""
+        last, self._closed = self._mailbox.receive(), True
+        for sender, message in last:
+            self._deliver(sender, message)
+        self._post.free()
+
+    def _deliver(self, sender: int, message: dict[str, Any]) -> None:
+        addresses = self._addresses()
+        try:
+            if message["kind"] == "warning":
+                self._log(message["topic"], message["text"])
+            elif sender in addresses and (listener := self._listeners.get(message["model"])):
+                listener.hear(addresses.index(sender), message)
+        except (LookupError, TypeError, ValueError) as error:
+            log.debug("gossip_hvd: dropped a malformed report of rank %d: %r", sender, error)
+
+    def _log(self, topic: str, text: str) -> None:
+        if topic not in self._said:
+            self._said.add(topic)
+            log.warning("gossip_hvd: %s", text)

@@ -1,0 +1,145 @@
+"""Reads from PyTorch's optimizer and tensors what ``adapter.checks`` compares."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+
+from gossip_hvd.adapter.checks import hyperparameters, rare_rows, shared_updates
+from gossip_hvd.adapter.checks.checks import Checks
+from gossip_hvd.adapter.checks.hyperparameters import Details, Reading
+from gossip_hvd.adapter.checks.shared_updates import Floats, Probe
+from gossip_hvd.torch.training import mistakes
+from gossip_hvd.torch.training.parameters import TrainedParameters
+from gossip_hvd.torch.training.shadows import Shadows
+from gossip_hvd.torch.training.wrapped import WrappedOptimizer
+
+
+class CheckedSteps:
+    """Tells the checks of a model about the steps of its optimizer, on a rank that has data."""
+
+    def __init__(
+        self,
+        checks: Checks,
+        optimizer: WrappedOptimizer,
+        parameters: TrainedParameters,
+        shadows: Shadows,
+    ) -> None:
+        self._checks, self._optimizer, self._parameters = checks, optimizer, parameters
+        self._shadows = shadows
+        self._probe: Probe | None = None
+        self._places: dict[torch.Tensor, torch.Tensor] = {}
+
+    def reduced_in_node(self) -> None:
+        """The gradients are the node's own; no round has changed them."""
+        rows = self._checks.rows
+        if not rows.watching:
+            return
+        for parameter, name in self._parameters.names.items():
+            gradient = parameter.grad
+            if gradient is not None and _is_real(parameter) and rare_rows.is_table(parameter.shape):
+                found, kind = used_rows(gradient), self._optimizer.kind.__name__
+                rows.see(name, parameter.shape, *found, kind, sparse=gradient.is_sparse)
+        rows.seen()
+
+    def reduced(self) -> None:
+        """The gradients are those that the program gets."""
+        if (probe := self._due()) is not None:
+            probe.gradient, probe.used = self._sample(p.grad for p in self._places), None
+
+    def before_step(self) -> None:
+        """The program has done with the gradients, unless the step has a closure."""
+        if self._checks.enabled and not self._shadows.following:
+            self._checks.stepping(Reading(self._rates(), self._details))
+        if (probe := self._due()) is not None:
+            probe.used = self._sample(p.grad for p in self._places)
+
+    def prepared(self) -> None:
+        """The weights are those that the optimizer begins with."""
+        if self._probe is not None:
+            self._probe.before = self._sample(self._places)
+
+    def after_step(self) -> None:
+        """The optimizer has stepped, and nothing is mixed yet."""
+        probe, self._probe = self._probe, None
+        if probe is not None and probe.gradient is not None and probe.before is not None:
+            probe.after = self._sample(self._places)
+            self._checks.stepped(probe)
+        self._places = {}
+
+    def _due(self) -> Probe | None:
+        if self._shadows.following:
+            self._probe = None
+        elif self._probe is None and self._checks.probing:
+            names, trained = self._parameters.names, self._parameters.exchanged
+            shapes = {p: p.shape for p in names if p in trained and _is_real(p)}
+            places = shared_updates.sampled(shapes)
+            self._places = {p: torch.from_numpy(indices) for p, indices in places.items()}
+            if places:
+                epsilons = [torch.finfo(p.dtype).eps for p in places]
+                self._probe = Probe([names[p] for p in places], epsilons)
+        return self._probe
+
+    def _sample(self, tensors: Iterable[torch.Tensor | None]) -> Floats:
+        return np.stack([*map(values_at, tensors, self._places.values())])
+
+    def _groups(self) -> dict[str, Mapping[str, Any]]:
+        """Some parameter groups, by the words that name them in a warning."""
+        groups = self._optimizer.groups
+        chosen = hyperparameters.spread(range(len(groups)), hyperparameters.GROUPS)
+        return {f" of parameter group {i}" * (len(groups) > 1): groups[i] for i in chosen}
+
+    def _rates(self) -> dict[str, float]:
+        """Those that can be read without waiting for a GPU."""
+        return {
+            f"the learning rate{which}": float(rate)
+            for which, group in self._groups().items()
+            if _is_number(rate := group.get("lr")) and getattr(rate, "is_cpu", True)
+        }
+
+    def _details(self) -> Details:
+        optimizer = self._optimizer
+        rates = [group.get("lr") for group in optimizer.groups]
+        values = {
+            "the sum of the learning rates": float(sum(map(float, filter(_is_number, rates))))
+        }
+        first = next(iter(self._parameters.names), None)
+        if first is not None and _is_number(steps := optimizer.state_of(first).get("step")):
+            values[hyperparameters.STATE_STEPS] = int(steps)  # type: ignore[arg-type]
+        for which, group in self._groups().items():
+            for name, value in hyperparameters.chosen_by_the_user(optimizer.kind, group).items():
+                values[f"the optimizer's {name}{which}"] = value
+        return Details(values, mistakes.in_scaler())
+
+
+def values_at(tensor: torch.Tensor | None, places: torch.Tensor) -> Floats:
+    """Some values by their flat indices; zeros for a gradient that is missing or sparse."""
+    if tensor is None or tensor.layout != torch.strided:
+        return np.zeros(len(places))
+    return tensor.detach().take(places.to(tensor.device)).cpu().double().numpy()
+
+
+def used_rows(gradient: torch.Tensor) -> tuple[Any, Any]:
+    """The indices of the rows of a matrix that are not zero, and their squared norms."""
+    gradient, indices = gradient.detach(), None
+    if gradient.is_sparse:
+        gradient = gradient.coalesce()
+        gradient, indices = gradient.values(), gradient.indices()[0].cpu().numpy()
+    rows = gradient if gradient.dim() == 2 else gradient[:, None]
+    norms = torch.linalg.vector_norm(rows, dim=1).cpu().double().numpy()
+    used = np.flatnonzero(norms)
+    return used if indices is None else indices[used], norms[used] ** 2
+
+
+def _is_real(parameter: torch.Tensor) -> bool:
+    plain = type(parameter.data) is torch.Tensor and parameter.layout == torch.strided
+    return plain and parameter.is_floating_point()
+
+
+def _is_number(value: Any) -> bool:
+    if isinstance(value, torch.Tensor):
+        return value.numel() == 1
+    return isinstance(value, int | float | np.number)
