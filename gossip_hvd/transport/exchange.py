@@ -95,8 +95,8 @@ class Exchange:
         coming, going = list(sources), list(destinations if gated else ())
         turn = flight, stage
         asking, sending = asking or Traffic(), sending or Traffic()
-        asking.link.round_trip = getattr(wire, "round_trip", 0.0)
-        self._fragment = getattr(wire, "fragment", 0) if gated else 0
+        asking.link.round_trip = wire.round_trip
+        self._fragment = wire.fragment if gated else 0
         self._unrequested = Flows(turn, coming, asking, self._fragment)
         self._unsent = Flows(turn, going, sending, self._fragment)
         self._expected = Counter(going)

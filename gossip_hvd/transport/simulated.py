@@ -146,6 +146,8 @@ class Switchboard:
 class MemoryWire:
     """One virtual rank's end of the switchboard; see ``transport.Wire``."""
 
+    round_trip, fragment = 0.0, 0
+
     def __init__(self, rank: int, board: Switchboard, channel: int = 0) -> None:
         self.rank = rank
         self._board, self._channel = board, channel
