@@ -20,4 +20,9 @@ from gossip_hvd.job.ranks import (
     rank as rank,
     size as size,
 )
-from gossip_hvd.job.session import is_initialized as is_initialized, shutdown as shutdown
+from gossip_hvd.job.session import (
+    end_of_iteration as end_of_iteration,
+    is_initialized as is_initialized,
+    on_terminate as on_terminate,
+    shutdown as shutdown,
+)

@@ -1,9 +1,11 @@
-"""On SIGTERM, as batch systems send it: all ranks stop after the same step, save, and leave.
+"""On SIGTERM, as batch systems send it: all ranks stop after the same iteration, save, and exit.
 
-A rank that receives SIGTERM tells rank 0, which asks every rank for the number of its present step.
-The largest of these numbers is the last step of the job; until a rank knows it, the rank does not
-go beyond the step that it has named. So no rank waits for one that has stopped. These messages
-travel with the watch's, twice a second.
+All ranks count their gradient reductions. A rank that receives SIGTERM tells rank 0, which asks
+every rank for the number of its present one. The largest of these numbers belongs to the job's last
+iteration; until a rank knows it, the rank does not go beyond the number that it has named. So no
+rank waits for one that has stopped. These messages travel with the watchdog's, twice a second.
+
+The program may say where an iteration ends; otherwise ``adapter.iterations`` finds out.
 """
 
 from __future__ import annotations
@@ -14,12 +16,16 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
+from gossip_hvd.failures import output
 from gossip_hvd.failures.messages import Mailbox
 from gossip_hvd.failures.signals import give_back, take
 from gossip_hvd.failures.waits import Facts, waiting
 
 LOOK = 0.1
 """Seconds between two checks of a rank that waits for the number of the last step."""
+
+NO_LOOP = 16
+"""Reductions without the end of a pass of any loop, after which the job stops inside a step."""
 
 EXIT = 128 + signal.SIGTERM
 """Exit code of a rank that has ended on SIGTERM."""
@@ -34,14 +40,23 @@ class Terminator:
         mailbox: sends messages; ``hear`` is given those of ``KINDS``.
 
     Attributes:
-        step: steps that this rank has completed.
+        step: reductions of this rank; an iteration that the program marks counts at least once.
+        latest: by the number of a model, ``step`` at its last reduction.
+        steps_heard: by model, ``latest`` at the last step that any rank has announced.
+        explicit: whether the program marks the ends of its iterations.
+        has_loop: whether the steps are known to be made in a Python loop.
+        thread: the one that runs the training loop.
         callbacks: run after the last step, in order.
     """
 
-    KINDS = ("terminate", "report", "within", "until")
+    KINDS = ("terminate", "report", "within", "until", "stepped")
 
     def __init__(self, rank: int, size: int, mailbox: Mailbox) -> None:
-        self.step = 0
+        self.step = self._step_at_mark = 0
+        self.latest: dict[int, int] = {}
+        self.steps_heard: dict[int, int] = {}
+        self.explicit = self.has_loop = self._leaving = False
+        self.thread = threading.main_thread().ident or 0
         self.callbacks: list[Callable[[], None]] = []
         self._rank, self._size, self._mailbox = rank, size, mailbox
         self._signal_came = self._reported = False
@@ -61,6 +76,7 @@ class Terminator:
         """Restore the handler of SIGTERM once no callback is left; in the main thread."""
         self.callbacks.remove(callback)
         if not self.callbacks:
+            self.explicit = False
             give_back(signal.SIGTERM, self._signalled)
 
     def close(self) -> None:
@@ -69,26 +85,73 @@ class Terminator:
             self.callbacks.clear()
             give_back(signal.SIGTERM, self._signalled)
 
-    def stepped(self) -> None:
-        """One more step is complete on this rank.
+    @property
+    def follows_steps(self) -> bool:
+        """Whether a SIGTERM could only be acted on if the steps are counted."""
+        return bool(self.callbacks) and not self.explicit
 
-        Raises:
-            SystemExit: after the last.
-        """
+    @property
+    def searching(self) -> bool:
+        """Whether the job stops at the next end of an iteration, which has to be found."""
+        return self._due and not self.explicit
+
+    @property
+    def _due(self) -> bool:
+        return self._last is not None and self.step >= self._last and not self._leaving
+
+    def count(self, model: int | None = None) -> None:
+        """Count a reduction of this model; after SIGTERM, wait until the last one is known."""
         with self._moving:
             self.step += 1
             bound = self._bound
-        if bound is None:
+        if model is not None and self.callbacks:
+            self.latest[model] = self.step
+        if bound is None or self._last is not None:
             return
         text = f"rank {self._rank} waits for all ranks to say which step they are in"
         with waiting(Facts(text)) as wait:
             while self._last is None:
                 wait.check()
                 threading.Event().wait(LOOK)
-        if self.step >= self._last:
+
+    def announce_step(self, model: int) -> None:
+        """Tell all ranks, through rank 0, that this one has stepped with the latest gradients."""
+        self._send([0], "stepped", model=model, step=self.latest.get(model, 0))
+
+    def stepped(self) -> None:
+        """A step is over; the job stops here only if there seems to be no loop around it."""
+        if self.callbacks and not self.latest:  # Keras's fit, whose reductions are not counted
+            self.iteration_ended()
+        if self.searching and not self.has_loop and self.step >= (self._last or 0) + NO_LOOP:
+            self.leave("inside optimizer.step(), since it is called by no Python loop")
+
+    def iteration_ended(self) -> None:
+        """The program marks the end of an iteration; from now on the job stops nowhere else."""
+        self.explicit = True
+        if self.step == self._step_at_mark:
+            self.count()
+        self._step_at_mark = self.step
+        if self._due:
+            self.leave()
+
+    def leave(self, doubt: str = "") -> None:
+        """Run the callbacks and exit; ``doubt`` says why this may not be the end of an iteration.
+
+        Raises:
+            SystemExit: always.
+        """
+        if doubt and self._rank == 0:
+            output.warn(
+                f"SIGTERM: the job stops {doubt}. A resumed job may repeat or miss a part of an "
+                "iteration: call hvd.end_of_iteration() where the job may stop."
+            )
+        self._leaving = True
+        try:
             for callback in self.callbacks:
                 callback()
-            raise SystemExit(EXIT)
+        finally:
+            self._leaving = False
+        raise SystemExit(EXIT)
 
     def look(self) -> None:
         """From the watch's thread: tell rank 0 that the signal's handler has been called."""
@@ -112,6 +175,11 @@ class Terminator:
                 self._announce_last_step()
             case "until":
                 self._last = step
+            case "stepped" if isinstance(model := message.get("model"), int):
+                if step > self.steps_heard.get(model, 0):
+                    self.steps_heard[model] = step
+                    if self._rank == 0:
+                        self._send(range(1, self._size), "stepped", model=model, step=step)
 
     def _bind(self) -> int:
         """The number of this rank's present step, beyond which it does not go from now on."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import atexit
 import logging
 import os
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 from pathlib import Path
@@ -15,7 +14,7 @@ from gossip_hvd import __version__
 from gossip_hvd.collectives.operations import Operations
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.failures.children import in_child, off_in_children, refuse_in_child
-from gossip_hvd.failures.exits import end_on_errors
+from gossip_hvd.failures.exits import end_on_errors, end_with
 from gossip_hvd.failures.sigterm import Terminator
 from gossip_hvd.failures.watch import Watch
 from gossip_hvd.floors import require_supported
@@ -168,11 +167,14 @@ def on_terminate(callback: Callable[[], None]) -> None:
     """Call a function, such as one that saves a checkpoint, when the job is ended by SIGTERM.
 
     Batch systems send SIGTERM before they end a job. If any rank receives it, all ranks finish the
-    same step, call their functions, and exit with code 143. So a function may save a checkpoint
-    together with the other ranks. Call ``on_terminate`` in the main thread of every rank, after
-    ``init``. The launcher must leave enough time: when mpirun itself is ended, it gives its ranks
-    one second, or the seconds of ``--mca odls_base_sigkill_timeout``, in Open MPI 4.1, and no time
-    in Open MPI 5: there, signal a rank. MPICH and ``launch`` wait for the ranks.
+    same iteration of the training loop, call their functions, and exit with code 143. So a function
+    may save a checkpoint together with the other ranks. An iteration is a pass of the innermost
+    loop in which every optimizer steps, unless the program calls ``end_of_iteration``.
+
+    Call ``on_terminate`` in the main thread of every rank, after ``init`` and before the first
+    step. The launcher must leave enough time: when mpirun itself is ended, it gives its ranks one
+    second, or the seconds of ``--mca odls_base_sigkill_timeout``, in Open MPI 4.1, and no time in
+    Open MPI 5: there, signal a rank. MPICH and ``launch`` wait for the ranks.
 
     Args:
         callback: a function without arguments. Several are called in the order in which they were
@@ -182,6 +184,22 @@ def on_terminate(callback: Callable[[], None]) -> None:
         >>> hvd.on_terminate(lambda: print("save a checkpoint here"))
     """
     current().on_terminate(callback)
+
+
+def end_of_iteration() -> None:
+    """Mark where the job may stop after SIGTERM; from the first call on it stops nowhere else.
+
+    Most loops need no mark: see ``on_terminate``. One is needed where an iteration has an inner
+    loop in which every optimizer steps, as in PPO, or adds up the gradients of several tapes. Call
+    it on every rank, in Python and not inside ``tf.function``. It waits for no other rank.
+
+    Raises:
+        SystemExit: after SIGTERM, once the functions of ``on_terminate`` have run.
+
+    Example:
+        >>> hvd.end_of_iteration()
+    """
+    current().terminator.iteration_ended()
 
 
 def shutdown() -> None:
@@ -224,8 +242,8 @@ def _shutdown_at_exit() -> None:
     end_if_uncaught()
     try:
         shutdown()
-    except BaseException:
-        sys.excepthook(*sys.exc_info())
+    except BaseException as error:
+        end_with(error)
 
 
 @off_in_children

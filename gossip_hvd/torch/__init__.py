@@ -9,7 +9,6 @@ from gossip_hvd.errors import (
     NotFiniteError as NotFiniteError,
     OperationError as OperationError,
 )
-from gossip_hvd.job.session import on_terminate as on_terminate
 from gossip_hvd.torch import compression as compression, elastic as elastic, mpi_ops as mpi_ops
 from gossip_hvd.torch.averaging import average_parameters as average_parameters
 from gossip_hvd.torch.checkpoint import (

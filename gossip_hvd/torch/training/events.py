@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from gossip_hvd.adapter import iterations
 from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.model import Callbacks, Model
 from gossip_hvd.adapter.registry import Adapter, everywhere, register, running
@@ -118,6 +119,7 @@ class Training:
         model.reduced()
         self._checked.reduced()
         self.shadows.pending = self.shadows.leader is not None
+        iterations.reduced(model)
 
     def before_step(self, closure: Closure | None) -> Closure | None:
         """The optimizer is about to step; returns the closure that it is to call."""
@@ -155,6 +157,7 @@ class Training:
 
     def _mix(self) -> None:
         self.projections.due = not self.parameters.resting
+        iterations.stepped(self.model)
         self.model.after_step()
         self.model.count_step()
 

@@ -15,6 +15,7 @@ import torch
 from horovod.common.exceptions import HorovodInternalError
 from horovod.torch import mpi_ops
 
+from gossip_hvd.adapter.iterations import STOP
 from gossip_hvd.adapter.registry import running
 from gossip_hvd.errors import ConfigError, failing_as
 from gossip_hvd.job import session
@@ -78,6 +79,10 @@ def join(device: int = -1) -> int:
 
 def _follow(by_key: dict[str, Training], key: str) -> None:
     """One step of an optimizer that some other rank still steps."""
+    terminator = session.current().terminator
+    terminator.has_loop = True  # that of the others, who find the end of its iteration
+    if key == STOP:
+        terminator.leave()
     if key not in by_key:
         raise ConfigError(
             f"join: another rank still trains {key!r}, whose optimizer is gone on this rank. Keep "
