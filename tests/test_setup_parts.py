@@ -60,12 +60,14 @@ def test_another_name_or_an_update_of_its_python_keeps_an_environment(tmp_path: 
 
 
 def test_the_forecast_says_why_an_environment_is_made_anew(tmp_path: Path) -> None:
-    said = forecast(made_by(sys.executable, "3.10.4", tmp_path))
-    assert "made anew, without packages that you added: it has Python 3.10.4" in said
+    said = forecast(made_by(sys.executable, "3.9.4", tmp_path))
+    assert "made anew, without packages that you added: it has Python 3.9.4" in said
     assert "GB of downloads" in said
 
 
-@pytest.mark.parametrize(("version", "usual"), [("3.13.1", "default"), ("3.14.0", "newest")])
+@pytest.mark.parametrize(
+    ("version", "usual"), [("3.10.4", "python-3.10"), ("3.13.1", "default"), ("3.14.0", "newest")]
+)
 def test_a_python_gets_versions_that_exist_for_it(
     version: str, usual: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -54,7 +54,7 @@ class Stack:
 STACKS = (
     Stack(
         "floor", "3.10", "1.23", "openmpi=4.1", "3.1", torch="2.0", tensorflow="2.13.1",
-        pip=("ml_dtypes==0.2.0", "matplotlib==3.5.0", "rich==11.0.0"),
+        pip=("ml_dtypes==0.2.0", "matplotlib==3.6.0", "rich==11.0.0", "pyparsing==3.0.9"),
     ),
     Stack("aurora", "3.10", "1.26", "mpich=4", "3.1", torch="2.1", tensorflow="2.15.0"),
     Stack("azure-automl", "3.10", "1.23", "openmpi=5", "4", torch="2.8"),
@@ -74,7 +74,7 @@ STACKS = (
         "ngc-25.02", "3.12", "1.26", "openmpi=4.1", "3.1", tensorflow="2.17.0",
         pip=("keras==3.3.3", "tf-keras==2.17.0"),
     ),
-    Stack("easybuild-2023a", "3.11", "1.25", "openmpi=4.1", "3.1", tensorflow="2.13.1"),
+    Stack("easybuild-2023a", "3.11", "1.25", "openmpi=4.1", "3.1", tensorflow="2.15.0"),
     Stack("lumi", "3.10", "1.26", "mpich=4", "3.1", tensorflow="2.16.1"),
     Stack("conda-forge", "3.11", "2", "openmpi=5", "4", torch="2.13", tensorflow="2.21.0"),
 )  # fmt: skip

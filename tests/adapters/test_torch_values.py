@@ -23,6 +23,7 @@ from torch.optim.lr_scheduler import LinearLR, MultiStepLR, SequentialLR
 import gossip_hvd
 import gossip_hvd.torch as hvd
 from gossip_hvd.collectives import group
+from gossip_hvd.torch import saved
 
 PAIR = [Job(2)]
 
@@ -386,3 +387,10 @@ def test_one_layers_file_is_as_large_as_in_plain_pytorch(me: Rank) -> None:
     assert size(model[3]) == expected
     for found in (hvd.broadcast_object(model[3]), *hvd.allgather_object(model[3])):
         assert size(found) == expected
+
+
+def test_a_saved_dtype_that_this_pytorch_lacks_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(saved.DTYPES, "U16", raising=False)
+    tensor = saved.Tensor(saved.TensorKind("U16", (1,)), np.zeros(2, np.uint8))
+    with pytest.raises(hvd.CheckpointError, match=r"dtype uint16, which needs PyTorch 2\.3"):
+        saved.from_saved(tensor)
