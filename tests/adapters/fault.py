@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from launch import SLOWER, Outcome, launch
+from launch import SLOWER, Outcome, launch, mpi_name
 
 AT_ONCE = 5
 """The number of launches at the same time."""
@@ -138,12 +138,19 @@ def interrupted(rank: int, function: str = "") -> str:
 
 def killed(ranks: str) -> str:
     """A pattern for the launcher's output if one of these ranks is killed; "23" means 2 or 3."""
-    return rf"process rank [{ranks}] with PID \d+ on node \S+ exited on signal 9 \(Killed\)"
+    return _signalled(ranks, 9, "Killed")
 
 
 def terminated(ranks: str) -> str:
     """The same for SIGTERM."""
-    return rf"process rank [{ranks}] with PID \d+ on node \S+ exited on signal 15 \(Terminated\)"
+    return _signalled(ranks, 15, "Terminated")
+
+
+def _signalled(ranks: str, number: int, name: str) -> str:
+    if mpi_name() == "MPICH":
+        return rf"EXIT STRING: {name} \(signal {number}\)"
+    words = rf"process rank [{ranks}] with PID \d+ on node \S+ exited on signal {number} \({name}\)"
+    return words.replace(" ", r"\s+")  # Open MPI 5 wraps the line.
 
 
 @dataclass(frozen=True)
@@ -162,6 +169,7 @@ class Fault:
         cold: see ``launch``.
         then: a program that runs afterwards in the same folder; its exit status must be 0.
         then_words: a pattern that its output must contain.
+        not_under: the MPIs whose launcher does not behave so.
     """
 
     what: str
@@ -175,6 +183,7 @@ class Fault:
     cold: bool = False
     then: str = ""
     then_words: str = ""
+    not_under: tuple[str, ...] = ()
 
     @property
     def prelude(self) -> str:
@@ -201,9 +210,13 @@ class Seen:
     def wrong(self, fault: Fault) -> list[str]:
         """Describe every difference between this result and the one that the fault requires."""
         found = []
+        codes = [fault.code]
+        if fault.code and "BAD TERMINATION" in self.outcome.text:
+            # MPICH exits with a signal's number, also that with which it kills the other ranks.
+            codes += [fault.code % 128, 9]
         if self.outcome.code is None:
             found.append("it was killed at the time limit")
-        elif self.outcome.code != fault.code:
+        elif self.outcome.code not in codes:
             found.append(f"exit code {self.outcome.code} instead of {fault.code}")
         if fault.code and self.after > LATE:
             found.append(f"it ended only after {self.after:.0f} s")

@@ -150,6 +150,7 @@ FAULTS: tuple[Fault, ...] = (
         r"(?s)(saved after \[(\d+), \2, \2\].*){3}",
         ranks=3,
         environ=NEVER | {"OMPI_MCA_odls_base_sigkill_timeout": "8"},
+        not_under=("Open MPI 5", "MPICH"),
         cold=True,
     ),
     Fault(
@@ -203,6 +204,7 @@ FAULTS: tuple[Fault, ...] = (
         1,
         UNSAID,
         cold=True,
+        not_under=("MPICH",),
     ),
     Fault(
         "keyboard interrupt of the launcher",
@@ -210,6 +212,7 @@ FAULTS: tuple[Fault, ...] = (
         1,
         UNSAID,
         cold=True,
+        not_under=("MPICH",),
     ),
     Fault("interrupt in forward", "train(4000, 20, interrupt, where='forward')", 1, interrupted(1)),
     Fault(
@@ -377,7 +380,8 @@ FAULTS: tuple[Fault, ...] = (
         "a rank that ends early by os._exit(0)",
         "train(4000, 20, lambda: (mark(), os._exit(0)))",
         1,
-        r"process rank 1 with PID \d+ on\s+node \S+ exiting improperly",
+        r"process rank 1 with PID \d+ on\s+node \S+ exiting\s+improperly",
+        not_under=("MPICH",),
     ),
     Fault(
         "a NaN in one node's weights",
