@@ -135,9 +135,9 @@ def test_a_reset_never_splits_two_nodes_also_if_one_ends_later(turns: float) -> 
 
 def test_ranks_agree_although_a_ballot_takes_several_turns() -> None:
     """As over a link whose round trip, with its queues, is longer than ``Pace.turn``."""
-    pace = Pace(heartbeat=10, patience=100, turn=6, isolation=3000)
+    pace = Pace(heartbeat=30, patience=100, turn=6, isolation=500)
     job = losses.Job(0, Cluster.grouped(4, 1))
-    job.board.slowest = 12
+    job.board.slowest = 20
     for member in job.members.values():
         member._pace = pace
     job.end(3)
