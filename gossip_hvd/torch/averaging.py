@@ -6,6 +6,7 @@ import logging
 
 import torch
 
+from gossip_hvd.adapter.checks.checks import drifted_in_one_node
 from gossip_hvd.adapter.local_parameters import warn_of_local
 from gossip_hvd.adapter.registry import everywhere
 from gossip_hvd.job import session
@@ -52,6 +53,8 @@ def average_parameters(
     named: dict[str, torch.Tensor] = dict(model.named_parameters())
     local = digests_of_ranks(local_among(named, exchanged))
     warn_of_local(current, "average_parameters", local)
+    if drifted_in_one_node(current, (one.checks for one in trainers), "average_parameters"):
+        exchanged = set()
     left_alone = set[str]().union(*local)
     rest = {n: p for n, p in named.items() if p not in exchanged and n not in left_alone}
     if check_masks:

@@ -26,6 +26,7 @@ from zlib import crc32
 import numpy as np
 
 from gossip_hvd.errors import PlanError
+from gossip_hvd.failures.deadlock import OWN_DECISION
 from gossip_hvd.failures.events import Recorder
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.flows import REST, Flows, Piece
@@ -237,7 +238,7 @@ class Exchange:
                 f"rank {self._wire.rank} is in round {self._purpose[0]} ({self._purpose[1]}), and "
                 f"rank {request.peer} in round {number} of another kind: one of them averages, or "
                 "has made another number of steps. Let all ranks take equally many steps and call "
-                "the same operations in the same order."
+                f"the same operations in the same order. {OWN_DECISION}"
             )
         peer = request.peer
         named = [(peer, tag) for tag in tags[: len(tags) - tags.count(UNUSED)]]

@@ -337,7 +337,7 @@ FAULTS: tuple[Fault, ...] = (
         "hvd.init(node_size=1)\nmark()\ntrain(20 + 4000 * (1 - hvd.rank()))",
         1,
         r"OrderError: ranks wait for each other in different calls: rank \d .* None of these waits "
-        r"can end",
+        r"can end.*early stopping",
     ),
     Fault(
         "a rank that skips a step",
@@ -374,7 +374,7 @@ FAULTS: tuple[Fault, ...] = (
         "a rank that ends early with code 0",
         "train(4000, 20, lambda: (mark(), sys.exit(0)))",
         75,
-        GONE,
+        f"{GONE}.*early stopping",
     ),
     Fault(
         "a rank that ends early by os._exit(0)",

@@ -231,7 +231,10 @@ def test_hyperparameters_and_step_counts_that_differ_are_named_once(me: Rank) ->
     last = me.size - 1
     for options in ({"method": "crossover"}, {"method": "allreduce"}):
         with warned(me, "the learning rate", "has 0.1 and", f"rank {last} has 0.01", "after 6 "):
-            train(me, between=sets("lr", 0.01, 5), steps=7, **options)  # between two full reports
+            # The step lies between two full reports.
+            model, _optimizer = train(me, between=sets("lr", 0.01, 5), steps=7, **options)
+        hvd.average_parameters(model)
+        assert equal_everywhere(me, model[0].weight)
         with warned(me, "momentum", "has 0.9 and", f"rank {last} has 0.5"):
             train(me, between=sets("momentum", 0.5, *range(9)), steps=9, **options)
         with warned(me, "the number of optimizer steps"):

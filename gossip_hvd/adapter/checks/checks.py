@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 from gossip_hvd.adapter.checks.hyperparameters import Hyperparameters, Reading
 from gossip_hvd.adapter.checks.rare_rows import RareRows
 from gossip_hvd.adapter.checks.shared_updates import Probe, SharedUpdates
 from gossip_hvd.adapter.model import Model
+from gossip_hvd.job.agreement import gather_values
+from gossip_hvd.job.context import Session
 
 FIRST = 2
 """The first reduction that is compared: many scripts broadcast their state after the first step."""
@@ -131,3 +134,13 @@ class Checks:
             "optimizer's state.",
         )
         self._reports.send([0], self._number, "differs")
+
+
+def drifted_in_one_node(current: Session, checks: Iterable[Checks], what: str) -> bool:
+    """Whether a mean over nodes would leave ranks apart; all ranks must call.
+
+    With several nodes, the ranks of each take over each other's shards of the mean.
+    """
+    if len(current.cluster.nodes) > 1 or current.world.size == 1:
+        return False
+    return any(gather_values(current.world, any(one.differed for one in checks), what))
