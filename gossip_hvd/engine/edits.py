@@ -13,7 +13,6 @@ import logging
 import zlib
 from collections.abc import Callable, Sequence
 
-import ml_dtypes
 import numpy as np
 
 from gossip_hvd.buffer.layout import Layout
@@ -35,6 +34,9 @@ STEPS = 4
 
 DECAY = 0.9
 """How much of a step's size is still expected one step later."""
+
+PRECISION = {"bfloat16": 7, "float16": 10}
+"""Bits behind the point; other weights are sampled with the 23 of float32."""
 
 FEW = 2
 """New zeros in the sample of a tensor that may be chance."""
@@ -90,8 +92,8 @@ class Edits:
     def __init__(self, layout: Layout, nodes: int = 1, *, masks: bool = False) -> None:
         self.places = [places_in(field.size) for field in layout.fields]
         self._masks = masks
-        coarsest = (float(ml_dtypes.finfo(dtype_of(f.dtype)).eps) for f in layout.fields)
-        self._rounding = STEPS * max([float(np.finfo(np.float32).eps), *coarsest])
+        bits = min((PRECISION.get(field.dtype, 23) for field in layout.fields), default=23)
+        self._rounding = STEPS * 2.0**-bits
         self._numbers = np.zeros((5, nodes), np.float32)
         self._seen: list[Array] = []
         sample = 4 * nodes * sum(some.size for some in self.places)
@@ -168,7 +170,7 @@ class Edits:
     def restore(self, saved: dict[str, Bytes]) -> None:
         """Go on from the result of ``saved``; without entries, as if nothing had been seen."""
         arrays = {name: data.view(np.float32).copy() for name, data in saved.items()}
-        self._numbers.flat = arrays.pop("numbers", 0)
+        self._numbers.reshape(-1)[...] = arrays.pop("numbers") if "numbers" in arrays else 0
         self._seen = [array.reshape(self._numbers.shape[1], -1) for array in arrays.values()]
 
 
