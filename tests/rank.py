@@ -6,6 +6,7 @@ import faulthandler
 import gc
 import importlib
 import importlib.util
+import inspect
 import json
 import os
 import random
@@ -21,6 +22,7 @@ from typing import Any
 import numpy as np
 from ranks import ADAPTERS, PATIENCE, Job
 from repeats import Case, half
+from which_keras import KERAS
 
 from gossip_hvd.job import session
 from gossip_hvd.transport import mpi
@@ -151,10 +153,10 @@ def reset_framework(adapter: str) -> None:
         torch.set_num_threads(1)
         torch.manual_seed(0)
         return
-    import keras
-
-    keras.config.set_dtype_policy("float32")
-    keras.utils.clear_session(free_memory=False)
+    keras = importlib.import_module(KERAS)
+    keras.mixed_precision.set_global_policy("float32")
+    frees = "free_memory" in inspect.signature(keras.backend.clear_session).parameters
+    keras.backend.clear_session(**({"free_memory": False} if frees else {}))
     keras.utils.set_random_seed(0)
 
 

@@ -40,6 +40,13 @@ class Wrapping:
     options: EngineOptions
     segments: Segments
     how: NodeAverage
+    passes: int = 1
+
+
+def backend_variable(variable: Any) -> Any:
+    """The framework's own variable inside one of Keras 3; any other variable itself."""
+    value = getattr(variable, "value", variable)
+    return variable if callable(value) else value  # TensorFlow's variables have such a method.
 
 
 class VariablesTraining:
@@ -142,10 +149,9 @@ class VariablesTraining:
 
     def trains_only(self, variables: Sequence[Any]) -> bool:
         """Whether all that is gossiped is among these variables; False before the first step."""
-        given = {id(getattr(v, "value", v)) for v in variables} | {id(v) for v in variables}
-        given.update(map(id, self.copies))
+        given = {id(backend_variable(v)) for v in (*variables, *self.copies)}
         ours = self._variables
-        return bool(ours) and all({id(v), id(getattr(v, "value", v))} & given for v in ours)
+        return bool(ours) and all(id(backend_variable(v)) in given for v in ours)
 
     def made_equal(self, variables: Sequence[Any]) -> None:
         """Note that these variables of Keras or the framework are equal on all ranks now."""

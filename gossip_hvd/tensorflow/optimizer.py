@@ -35,7 +35,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     ``horovod.tensorflow`` has.
 
     Args:
-        optimizer: a Keras 3 optimizer, or the name of one.
+        optimizer: an optimizer of Keras 3 or Keras 2, or its name in the package ``keras``.
         name: a new name for the optimizer.
         use_locking: Horovod's argument; without effect.
         device_dense: Horovod's argument; without effect.

@@ -33,7 +33,7 @@ def _refused(name: str, why: str) -> Any:
 
 broadcast_global_variables = _refused(
     "broadcast_global_variables",
-    "is for TensorFlow 1; Keras 3 has no global variables: use "
+    "is for TensorFlow 1; TensorFlow 2 has no global variables: use "
     "callbacks.BroadcastGlobalVariablesCallback(root_rank) or "
     "broadcast_variables(model.variables, root_rank).",
 )
@@ -53,6 +53,6 @@ PartialDistributedOptimizer = _refused(
 )
 SyncBatchNormalization = _refused(
     "SyncBatchNormalization",
-    "of Horovod does not exist for Keras 3: use keras.layers.BatchNormalization, or "
+    "is not available: use keras.layers.BatchNormalization, or "
     "GroupNormalization, which needs no other rank.",
 )

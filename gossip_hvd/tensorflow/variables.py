@@ -40,10 +40,17 @@ def broadcast_variables(
         >>> hvd.broadcast_variables(model.variables, root_rank=0)
     """
     refuse_process_set(process_set, "broadcast_variables")
-    variables = without_generators(variables)
+    broadcast_with_state(variables, root_rank)
+
+
+def broadcast_with_state(
+    variables: Iterable[Any], root_rank: int, state: Sequence[Any] = ()
+) -> None:
+    """``broadcast_variables``; the names of those that are also in ``state`` are not compared."""
+    variables = without_generators(without_tables(variables))
     current = session.current()
     world = current.world
-    require_same_variables("broadcast_variables", variables, root_rank=root_rank)
+    require_same_variables("broadcast_variables", variables, state, root_rank=root_rank)
     finish_exchanges(variables)
     with current.steady():
         for variable in variables:
@@ -77,7 +84,7 @@ def average_variables(variables: Sequence[Any]) -> None:
         >>> hvd.average_variables([weight])
     """
     current = session.current()
-    variables = list(variables)
+    variables = without_tables(variables)
     require_same_variables("average_variables", variables)
     current.notices.knows()
     every = trainings(everywhere(current.world, "average_variables"))
@@ -108,7 +115,7 @@ def _average(variable: Any, by_node: bool) -> None:
     Integers stay as they are.
     """
     values = np.asarray(_values(variable))
-    if values.dtype.kind not in "fc" and _name(variable.dtype) != "bfloat16":
+    if values.dtype.kind not in "fc" and dtype_name(variable) != "bfloat16":
         return
     wide = values.astype(np.complex128 if values.dtype.kind == "c" else np.float64, order="C")
     current = session.current()
@@ -182,14 +189,17 @@ def refuse_process_set(process_set: Any, what: str) -> None:
         )
 
 
-def require_same_variables(what: str, variables: Sequence[Any], **arguments: object) -> None:
+def require_same_variables(
+    what: str, variables: Sequence[Any], unnamed: Sequence[Any] = (), **arguments: object
+) -> None:
     """Refuse variables or arguments that differ between ranks; variables are matched by order.
 
     Raises:
         ConfigError: on every rank.
     """
-    names = [_path(v) for v in variables]
-    kinds = [(tuple(v.shape), _name(v.dtype)) for v in variables]
+    skipped = set(map(id, unnamed))
+    names = ["state" if id(v) in skipped else _path(v) for v in variables]
+    kinds = [(tuple(v.shape), dtype_name(v)) for v in variables]
     compared.require_same_variables(session.current().world, what, names, kinds, **arguments)
 
 
@@ -224,6 +234,11 @@ def without_generators(variables: Iterable[Any]) -> list[Any]:
     return [v for v in variables if not _path(v).endswith(GENERATOR)]
 
 
+def without_tables(variables: Iterable[Any]) -> list[Any]:
+    """The variables without the lookup tables that Keras 2 lists among a model's variables."""
+    return [v for v in variables if not hasattr(v, "get_tensors")]
+
+
 def _path(variable: Any) -> str:
     return str(getattr(variable, "path", None) or getattr(variable, "name", ""))
 
@@ -234,5 +249,6 @@ def _values(variable: Any) -> Any:
     return numpy() if numpy is not None else variable
 
 
-def _name(dtype: Any) -> str:
-    return str(getattr(dtype, "name", dtype))
+def dtype_name(variable: Any) -> str:
+    """The name of a variable's dtype, whichever framework it belongs to."""
+    return str(getattr(variable.dtype, "name", variable.dtype))

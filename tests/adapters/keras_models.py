@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
-import keras
 import numpy as np
+from any_keras import keras
 from rank import Rank
 from ranks import Job
 from repeats import soak_only

@@ -7,9 +7,9 @@ import shutil
 import signal
 from pathlib import Path
 
-import keras
 import numpy as np
 import pytest
+from any_keras import MODEL, keras
 from keras_models import (
     BOTH,
     CLASSES,
@@ -253,7 +253,7 @@ def test_batch_normalisation_is_merged_too_and_every_node_counts_once(me: Rank) 
 @on_ranks(on(BOTH, [Job(2)]))
 def test_the_best_model_is_saved_by_rank_0_alone(me: Rank) -> None:
     folder = shared(me, "best")
-    path = folder / "best.keras"
+    path = folder / f"best.{MODEL}"
     x, y = data(me.rank)
     callbacks = [
         hvd.callbacks.MetricAverageCallback(),
@@ -264,7 +264,7 @@ def test_the_best_model_is_saved_by_rank_0_alone(me: Rank) -> None:
     model = compiled(sgd())
     model.fit(x, y, batch_size=8, epochs=2, verbose=0, callbacks=callbacks)
     me.settle()
-    assert {p.name for p in folder.iterdir()} == {"best.keras", "best.weights.h5"}
+    assert {p.name for p in folder.iterdir()} == {f"best.{MODEL}", "best.weights.h5"}
     assert keras.saving.load_model(path).optimizer is not None
     with pytest.raises(ConfigError, match="filepath"):
         model.fit(x, y, verbose=0, callbacks=[hvd.callbacks.BestModelCheckpoint()])

@@ -6,9 +6,9 @@ import logging
 import tempfile
 from pathlib import Path
 
-import keras
 import numpy as np
 import pytest
+from any_keras import apply, keras
 from keras_models import (
     BOTH,
     CLASSES,
@@ -25,11 +25,12 @@ from keras_models import (
     trained,
     values,
 )
-from rank import Rank
+from rank import Rank, reset_framework
 from ranks import Job, on_ranks
 
 import gossip_hvd.keras as hvd
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.tensorflow.keras.names import name_of
 
 pytestmark = pytest.mark.slow
 
@@ -83,7 +84,7 @@ def tensor(value: float):
 def apply_apart(me: Rank, optimizer, every, *, filtered: bool) -> None:
     """Rank 0 has gradients of a and c, rank 1 has one of b, and no rank has one of d."""
     mine = {"a": 1.0, "c": 1.0} if me.rank == 0 else {"b": 2.0}
-    gradients = [tensor(mine[v.name]) if v.name in mine else None for v in every]
+    gradients = [tensor(mine[v.name[0]]) if v.name[0] in mine else None for v in every]
     pairs = [(g, v) for g, v in zip(gradients, every, strict=True) if g is not None or not filtered]
     optimizer.apply_gradients(pairs)
 
@@ -148,11 +149,11 @@ def test_another_order_of_variables_is_refused_on_all_ranks(me: Rank) -> None:
 
 @on_ranks(TWO_NODES)
 def test_keras_counters_may_differ_between_ranks(me: Rank) -> None:
-    keras.utils.clear_session(free_memory=False)
+    reset_framework(me.job.adapter)
     for _ in range(3 * me.rank):
         network()
     model = network()
-    names = [v.path for v in model.variables]
+    names = [name_of(v) for v in model.variables]
     assert me.gather(names)[0] != me.gather(names)[1]
     optimizer = hvd.DistributedOptimizer(keras.optimizers.Adam(0.01))
     callbacks = [hvd.callbacks.BroadcastGlobalVariablesCallback(0), hvd.callbacks.GossipCallback()]
@@ -297,14 +298,6 @@ def test_keras_own_backup_is_refused_by_name(me: Rank) -> None:
 
 
 @on_ranks(TWO_NODES)
-def test_an_optimizer_of_keras_2_is_refused_by_name(me: Rank) -> None:
-    """tf_keras is not installed, so the test uses a class whose module has that name."""
-    kind = type("Adam", (), {"__module__": "tf_keras.src.optimizers.adam"})
-    with pytest.raises(ConfigError, match="Unset TF_USE_LEGACY_KERAS"):
-        hvd.DistributedOptimizer(kind())
-
-
-@on_ranks(TWO_NODES)
 def test_plain_numbers_have_the_backends_dtypes(me: Rank) -> None:
     for value, dtype in [([1.0, 2.0], "float32"), (2.0, "float32"), ([1, 2], "int32")]:
         reduced = hvd.allreduce(value, average=False)
@@ -339,14 +332,14 @@ class OwnStep(keras.Model):
             variables = list(self.trainable_weights)
             gradients = [v.value.grad for v in variables]
             with torch.no_grad():
-                self.optimizer.apply(gradients, variables)
+                apply(self.optimizer, gradients, variables)
         else:
             import tensorflow as tf
 
             with tf.GradientTape() as tape:
                 loss = self.compute_loss(y=y, y_pred=self(x, training=True))
             gradients = tape.gradient(loss, self.trainable_weights)
-            self.optimizer.apply(gradients, self.trainable_weights)
+            apply(self.optimizer, gradients, self.trainable_weights)
         self.tracker.update_state(loss)
         return {"loss": self.tracker.result()}
 

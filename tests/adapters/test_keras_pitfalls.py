@@ -5,9 +5,9 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-import keras
 import numpy as np
 import pytest
+from any_keras import apply, keras
 from documented import members_of_gossip
 from keras_models import (
     BOTH,
@@ -42,7 +42,7 @@ def test_optimizers_in_turn_exchange_their_common_variables_once(me: Rank) -> No
     for _ in range(10):
         for optimizer, head in zip(optimizers, heads, strict=True):
             pull = TENSOR(trunk.numpy() - (1.0 + me.rank))
-            optimizer.apply([pull, TENSOR(0.0)], [trunk, head])
+            apply(optimizer, [pull, TENSOR(0.0)], [trunk, head])
     # Without exchanges, the nodes would be 1 - 0.9**30 = 0.96 apart.
     assert np.ptp(np.stack(me.gather(trunk.numpy())), axis=0).max() < 0.5
     for optimizer in optimizers:
@@ -65,7 +65,7 @@ def test_slow_momentum_uses_the_rate_of_the_step(me: Rank) -> None:
         for step in range(6):
             if rate == 1.0 and step == 2:
                 optimizer.learning_rate = 0.1
-            optimizer.apply([TENSOR(1.0)], [variable])
+            apply(optimizer, [TENSOR(1.0)], [variable])
             runs[-1].append(float(variable.numpy()))
     np.testing.assert_allclose(runs[1], runs[0], rtol=1e-6)
 
@@ -79,7 +79,7 @@ def test_methods_continue_from_variables_that_were_broadcast(me: Rank) -> None:
             if step == 3:
                 variable.assign(100.0 + me.rank)
                 hvd.broadcast_variables([variable], root_rank=1)
-            optimizer.apply([TENSOR(0.0)], [variable])
+            apply(optimizer, [TENSOR(0.0)], [variable])
         assert float(variable.numpy()) == pytest.approx(101.0), method
 
 
@@ -101,6 +101,7 @@ def test_warm_up_ends_at_the_full_rate_if_batches_run_together(me: Rank) -> None
     assert float(model.optimizer.learning_rate) == pytest.approx(0.1)
 
 
+@pytest.mark.keras3
 @on_ranks(TWO_NODES)
 def test_callbacks_that_undo_each_others_weights_are_refused(me: Rank) -> None:
     model = compiled(hvd.DistributedOptimizer(keras.optimizers.SGD(0.1, use_ema=True)), small())
@@ -164,7 +165,7 @@ def test_a_later_graph_leaves_variables_without_gradient_as_they_are(me: Rank) -
     def step(both: bool) -> None:
         with tf.GradientTape() as tape:
             loss = one + other if both else one + 0.0
-        optimizer.apply(tape.gradient(loss, [one, other]), [one, other])
+        apply(optimizer, tape.gradient(loss, [one, other]), [one, other])
 
     step(True)
     before = float(other)
@@ -210,6 +211,7 @@ def test_checkpoints_name_what_they_cannot_continue(me: Rank) -> None:
         model.fit(*data(me.rank), verbose=0, callbacks=[saving])
 
 
+@pytest.mark.keras3
 @on_ranks(on(BOTH, [Job(1)]))
 def test_a_loaded_optimizer_that_accumulates_is_named(me: Rank) -> None:
     path = f"/tmp/gossip_hvd_keras_tests/accumulates-{backend()}.keras"
@@ -226,7 +228,7 @@ def test_a_loaded_optimizer_that_accumulates_is_named(me: Rank) -> None:
 @on_ranks(TWO_NODES)
 def test_the_front_shows_what_the_manual_lists_and_old_names_work(me: Rank) -> None:
     weight, optimizer = keras.Variable([1.0 + me.rank]), sgd(timing="awc")
-    optimizer.apply([TENSOR([0.0])], [weight])
+    apply(optimizer, [TENSOR([0.0])], [weight])
     gossip = hvd.gossip_of([weight])
     assert gossip is optimizer.gossip
     assert {name for name in dir(gossip) if name[0] != "_"} == members_of_gossip("PyTorch")

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import keras
 import numpy as np
 import pytest
+from any_keras import keras
 from keras_models import BOTH, on
 from rank import Rank
 from ranks import Job, on_ranks

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import keras
 import numpy as np
+import pytest
 from keras_models import traced_on
 from rank import Rank
 from ranks import Job, on_ranks
@@ -28,6 +29,7 @@ class Seeing(RingShuffledDataset):
 seen: dict[int, list[int]] = {}
 
 
+@pytest.mark.keras3
 @on_ranks(traced_on(Job(3, "node", 2), [Job(1), Job(3), Job(3, "node", 2)]))
 def test_fit_sees_every_sample_in_p_epochs(me: Rank) -> None:
     seen.clear()

@@ -11,9 +11,9 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import patch
 
-import keras
 import numpy as np
 import pytest
+from any_keras import apply, keras
 from keras_models import (
     BOTH,
     LAYERS,
@@ -62,7 +62,7 @@ class Wrapper(keras.optimizers.Optimizer):
 
 class ByApply(Wrapper):
     def apply(self, grads, trainable_variables=None):
-        self.inner.apply(grads, trainable_variables)
+        apply(self.inner, grads, trainable_variables)
 
 
 class ByPairs(Wrapper):
@@ -126,6 +126,7 @@ def eager(optimizer):
     return compiled(optimizer, small(), run_eagerly=True)
 
 
+@pytest.mark.keras3
 @on_ranks([*ONE_NODE, *TWO_NODES])
 def test_wrapping_optimizers_get_averaged_gradients(me: Rank) -> None:
     with lines() as said:
@@ -142,6 +143,7 @@ def test_wrapping_optimizers_get_averaged_gradients(me: Rank) -> None:
         sgd().stateless_apply([], [], [])
 
 
+@pytest.mark.keras3
 @on_ranks(TWO_NODES)
 def test_accumulation_costs_one_round_or_says_so(me: Rank) -> None:
     options = {"method": "allreduce", "backward_passes_per_step": 3}
@@ -201,12 +203,12 @@ def test_a_tape_answers_for_an_ordinary_optimizer(me: Rank) -> None:
         loss = 2 * weight
     gradients = DistributedGradientTape(tape).gradient(loss, [weight])
     with lines() as said:
-        SGD().apply(gradients, [weight])
+        apply(SGD(), gradients, [weight])
     assert not said
     with pytest.raises(ConfigError, match="Ftrl computes the weights"):
-        keras.optimizers.Ftrl().apply(gradients, [weight])
+        apply(keras.optimizers.Ftrl(), gradients, [weight])
     with pytest.raises(ConfigError, match="which a tape cannot mix"):
-        ScheduleFree(0.1).apply(gradients, [weight])
+        apply(ScheduleFree(0.1), gradients, [weight])
 
 
 @on_ranks(TWO_NODES)
@@ -228,7 +230,7 @@ def test_copies_that_follow_the_weights_let_nodes_agree(me: Rank) -> None:
         weight = keras.Variable(float(me.rank))
         optimizer = hvd.DistributedOptimizer(one, timing="awc")
         for _ in range(30):
-            optimizer.apply([TENSOR(0.0)], [weight])
+            apply(optimizer, [TENSOR(0.0)], [weight])
         assert float(weight.numpy()) == pytest.approx(0.5, abs=0.05), one
 
 
@@ -302,7 +304,7 @@ def test_constraints_hold_after_mixing(me: Rank) -> None:
         row.constraint = keras.constraints.UnitNorm()
         optimizer = sgd(**options)
         for _ in range(2):
-            optimizer.apply([keras.ops.zeros(2)], [row])
+            apply(optimizer, [keras.ops.zeros(2)], [row])
             assert np.linalg.norm(row.numpy()) == pytest.approx(1)
         hvd.average_variables([row])
         np.testing.assert_allclose(row.numpy(), 0.5**0.5, rtol=1e-6)
@@ -314,7 +316,7 @@ def test_constraints_hold_after_the_exchange_in_flight(me: Rank) -> None:
         row = keras.Variable(np.eye(2, dtype="float32")[me.rank])
         row.constraint = keras.constraints.UnitNorm()
         optimizer = sgd(timing="awc")
-        optimizer.apply([keras.ops.zeros(2)], [row])
+        apply(optimizer, [keras.ops.zeros(2)], [row])
         getattr(optimizer.gossip, call)()
         np.testing.assert_allclose(row.numpy(), 0.5**0.5, rtol=1e-6)
 
@@ -323,7 +325,7 @@ def test_constraints_hold_after_the_exchange_in_flight(me: Rank) -> None:
 def test_a_gossip_resumes_by_hand_before_its_first_step(me: Rank) -> None:
     rows = [keras.Variable([float(me.rank)]) for _ in "abc"]
     first, loaded, counted = (sgd(timing="awc") for _ in rows)
-    first.apply([keras.ops.zeros(1)], rows[:1])
+    apply(first, [keras.ops.zeros(1)], rows[:1])
     state = first.gossip.state_dict()
     with pytest.raises(AttributeError, match=r"no variables yet.*optimizer\.build"):
         loaded.gossip.load_state_dict(state)
@@ -481,6 +483,7 @@ def test_another_keras_json_is_named(me: Rank) -> None:
         keras.config.set_image_data_format("channels_last")
 
 
+@pytest.mark.keras3
 @on_ranks(TWO_NODES)
 def test_a_checkpoint_keeps_its_segments_and_the_inner_optimizer(me: Rank) -> None:
     def saving(folder: str, **options):

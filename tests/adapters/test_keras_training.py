@@ -7,9 +7,9 @@ import subprocess
 import sys
 import time
 
-import keras
 import numpy as np
 import pytest
+from any_keras import apply, keras
 from keras_models import (
     BOTH,
     CLASSES,
@@ -175,6 +175,7 @@ def test_stock_optimizers_third_part(me: Rank) -> None:
     check_optimizers(me, OPTIMIZERS[2::3])
 
 
+@pytest.mark.keras3
 @on_ranks(ONE_SCOPE)
 def test_an_optimizer_of_several(me: Rank) -> None:
     kinds = [keras.optimizers.SGD(0.1), keras.optimizers.Adam(0.01)]
@@ -255,7 +256,7 @@ def test_a_sum_counts_every_rank_once(me: Rank) -> None:
     for method in ("allreduce", "rounded_allreduce", "none"):
         weight = keras.Variable([0.0])
         optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(1.0), op=hvd.Sum, method=method)
-        optimizer.apply([-keras.ops.ones(1)], [weight])
+        apply(optimizer, [-keras.ops.ones(1)], [weight])
         assert weight.numpy() == pytest.approx(hvd.node_size() if method == "none" else me.size)
 
 
@@ -291,6 +292,7 @@ def test_gradients_are_averaged_before_they_are_clipped(me: Rank) -> None:
     assert np.linalg.norm(values(model) - before) == pytest.approx(clip, rel=1e-4)
 
 
+@pytest.mark.keras3
 @on_ranks(ONE_SCOPE)
 def test_accumulated_gradients_are_reduced_once(me: Rank) -> None:
     """Keras averages two batches of 8 samples, and does one step for both."""
@@ -487,6 +489,7 @@ def test_every_method_runs(me: Rank) -> None:
     assert {name for name, _ in refused} <= NOT_WITH_EVERY_OPTIMIZER, refused
 
 
+@pytest.mark.keras3
 @on_ranks(PAIRS)
 def test_an_overflow_on_one_rank_stops_no_other_rank(me: Rank) -> None:
     keras.config.set_dtype_policy("mixed_float16")
@@ -513,6 +516,7 @@ def test_mixed_bfloat16_and_bfloat16_weights(me: Rank) -> None:
         assert_nodes_agree(me, trained(me, sgd()))
 
 
+@pytest.mark.keras3
 @on_ranks(on(BOTH, [Job(2, "node", 2)]))
 def test_the_error_for_mixed_float16_says_how_to_scale_the_loss(me: Rank) -> None:
     keras.config.set_dtype_policy("mixed_float16")

@@ -5,10 +5,10 @@ from __future__ import annotations
 import logging
 import warnings
 
-import keras
 import numpy as np
 import pytest
 import tensorflow as tf
+from any_keras import keras
 from rank import Rank
 from ranks import Job, on_ranks
 

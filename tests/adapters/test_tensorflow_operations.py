@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import keras
 import numpy as np
 import pytest
 import tensorflow as tf
+from any_keras import apply, keras
 from horovod.common.exceptions import HorovodInternalError
 from keras_models import CLASSES, assert_nodes_agree, data, differ, network, on, values
 from rank import Rank
@@ -458,7 +458,7 @@ def test_more_than_mpi_counts_is_refused(me: Rank) -> None:
     def step(x, sparse=False):
         weight = keras.Variable(x)
         gradient = tf.IndexedSlices(x, tf.range(len(x)), tf.shape(x)) if sparse else x
-        hvd.DistributedOptimizer(keras.optimizers.SGD()).apply([gradient], [weight])
+        apply(hvd.DistributedOptimizer(keras.optimizers.SGD()), [gradient], [weight])
 
     def broadcast(x):
         return hvd.broadcast(x, 0)

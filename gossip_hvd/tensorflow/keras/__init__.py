@@ -1,6 +1,6 @@
-"""The Keras 3 adapter: ``import gossip_hvd.tensorflow.keras as hvd`` in place of Horovod's.
+"""The Keras adapter: ``import gossip_hvd.tensorflow.keras as hvd`` in place of Horovod's.
 
-It uses the backend of Keras, TensorFlow or PyTorch. ``gossip_hvd.keras`` has the same names.
+It serves Keras 3, on TensorFlow or PyTorch, and Keras 2. ``gossip_hvd.keras`` has the same names.
 """
 
 # ruff: noqa: F403, I001

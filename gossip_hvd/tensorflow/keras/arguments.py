@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from importlib import import_module
 from typing import Any
 
 import keras
@@ -13,9 +14,16 @@ from gossip_hvd.adapter.options import require_reducible
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method
-from gossip_hvd.methods.plan import MOMENTUM, VARIANCE
-from gossip_hvd.tensorflow.keras.backend import MULTI
+from gossip_hvd.methods.plan import MOMENTUM
 from gossip_hvd.tensorflow.keras.nesting import nested
+from gossip_hvd.tensorflow.keras.versions import (
+    BUFFERS,
+    MULTI,
+    RELEASE,
+    is_optimizer,
+    unscaled,
+    version_of,
+)
 
 log = logging.getLogger("gossip_hvd")
 
@@ -60,27 +68,33 @@ def node_average(
     )
 
 
-def refuse_keras_2(optimizer: Any) -> None:
-    """Refuse an optimizer of Keras 2, which ``tf.keras`` is under TF_USE_LEGACY_KERAS.
+def require_eager_tensorflow(optimizer: Any) -> None:
+    """Refuse an optimizer of Keras 2 on another backend, and in TensorFlow 1's graph mode.
 
     Raises:
         ConfigError: says what to do.
     """
-    if any(kind.__module__.split(".")[0] == "tf_keras" for kind in type(optimizer).__mro__):
+    if version_of(optimizer).major != 2:
+        return
+    if keras.backend.backend() != "tensorflow":
         raise ConfigError(
-            f"{type(optimizer).__name__} is an optimizer of Keras 2 (tf_keras): gossip_hvd trains "
-            "models of Keras 3. Unset TF_USE_LEGACY_KERAS, so that tf.keras is Keras 3, or train "
-            "with gossip_hvd.tensorflow.DistributedGradientTape."
+            f"{type(optimizer).__name__} is an optimizer of Keras 2 (tf_keras), and Keras 3 runs "
+            f"on {keras.backend.backend()} in this process: set KERAS_BACKEND=tensorflow."
+        )
+    if not import_module("tensorflow").compat.v1.executing_eagerly_outside_functions():
+        raise ConfigError(
+            "DistributedOptimizer does not work in TensorFlow 1's graph mode: remove "
+            "disable_eager_execution(), disable_v2_behavior() and sessions from the program."
         )
 
 
 def accumulate(optimizer: Any, passes: int) -> None:
-    """Let Keras accumulate the gradients of several passes before an update.
+    """Let Keras 3 accumulate the gradients of several passes before an update.
 
     Raises:
         ConfigError: if the optimizer has another number already, or was built without one.
     """
-    if passes == 1:
+    if passes == 1 or version_of(optimizer).major == 2:
         return
     if isinstance(optimizer, MULTI):
         raise ConfigError(
@@ -121,13 +135,18 @@ def passes_of(optimizer: Any) -> int:
     """The backward passes for one average and one round.
 
     A step of the optimizer's own may decide by every gradient, so it needs each of them averaged.
+    So does clipping before Keras 3.5, which clips every gradient before it is accumulated.
     """
     passes: int | None = optimizer.gradient_accumulation_steps
-    return passes if passes and not _has_own_step(optimizer) else 1
+    clips = optimizer.clipnorm or optimizer.global_clipnorm or optimizer.clipvalue
+    sees_each = _has_own_step(optimizer) or (clips and RELEASE < (3, 5))
+    return passes if passes and not sees_each else 1
 
 
 def warn_of_rounds_without_update(optimizer: Any) -> None:
     """Say so if the accumulation of gradients saves no exchange."""
+    if version_of(optimizer).major == 2:
+        return
     passes = max(one.gradient_accumulation_steps or 1 for one in nested(optimizer))
     current = session.current()
     if passes > passes_of(optimizer) and len(current.cluster.nodes) > 1 and not current.world.rank:
@@ -139,20 +158,13 @@ def warn_of_rounds_without_update(optimizer: Any) -> None:
         )
 
 
-BUFFERS = {MOMENTUM: ("momentums", "_momentums"), VARIANCE: ("_velocities",)}
-"""The attributes in which Keras's optimizers keep the buffers of a slot."""
-
-
 def history_of(
     optimizer: Any, framework: Framework, variables: Sequence[Any]
 ) -> dict[str, dict[object, Any]]:
     """The optimizer's buffers, such as momenta, by slot and by the variable's key."""
-    inner = getattr(optimizer, "inner_optimizer", optimizer)
     found: dict[str, dict[object, Any]] = {}
-    for slot, names in BUFFERS.items():
-        buffers: Sequence[Any] = next(
-            (getattr(inner, n) for n in names if getattr(inner, n, None)), []
-        )
+    for slot in BUFFERS:
+        buffers = version_of(optimizer).buffers(unscaled(optimizer), slot, variables)
         pairs = zip(variables, buffers, strict=False)
         found[slot] = {framework.key(v): held for v, held in pairs if held is not None}
     return found
@@ -165,10 +177,10 @@ def fitted(method: Method, optimizer: Any) -> Method:
         ConfigError: if the method needs a momentum or a learning rate that this optimizer does not
             have in the same form.
     """
-    inner = getattr(optimizer, "inner_optimizer", optimizer)
+    inner = unscaled(optimizer)
     made = method.fitted(type(inner).__name__)
     momentum = MOMENTUM in (*made.writes, *made.reads)
-    if momentum and made.needs_rate and isinstance(inner, keras.optimizers.SGD):
+    if momentum and made.needs_rate and is_optimizer(inner, "SGD"):
         raise ConfigError(
             f"method {made.name!r} computes with SGD's momentum, and Keras's SGD keeps it "
             "multiplied by the learning rate. Use Adam or AdamW, or PyTorch's own SGD with "

@@ -10,11 +10,6 @@ import keras
 from gossip_hvd.adapter.framework import Framework
 from gossip_hvd.errors import ConfigError
 
-MULTI: tuple[type, ...] = tuple(
-    kind for name, kind in vars(keras.optimizers).items() if name == "MultiOptimizer"
-)
-"""Keras's optimizer of several optimizers; older versions of Keras have none."""
-
 
 @cache
 def framework() -> Framework:

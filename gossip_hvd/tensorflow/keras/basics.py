@@ -64,7 +64,7 @@ def _settings() -> dict[str, object]:
     names = ("floatx", "epsilon", "image_data_format")
     return {
         "the backend of Keras (KERAS_BACKEND, else ~/.keras/keras.json)": keras.backend.backend(),
-        **{f"Keras's {name} (keras.json)": getattr(keras.config, name)() for name in names},
+        **{f"Keras's {name} (keras.json)": getattr(keras.backend, name)() for name in names},
     }
 
 

@@ -12,7 +12,8 @@ from typing import Any
 import keras
 
 from gossip_hvd.adapter.variables import Wrapping
-from gossip_hvd.tensorflow.keras.distributed import distribute, plain_copy, wrapping_of
+from gossip_hvd.tensorflow.keras.distributed import distribute, wrapping_of
+from gossip_hvd.tensorflow.keras.steps import plain_copy
 
 
 class _CompileConfig(dict[str, Any]):
@@ -43,11 +44,15 @@ def compiled_from(model: Any, config: Any) -> None:
     _pass_on(getattr(config, "wrapping", None), model)
 
 
-def deep_copy(model: Any, memo: dict[int, Any]) -> Any:
-    """``__deepcopy__`` of a model."""
-    made = plain_copy(model, memo)
-    _pass_on(wrapping_of(getattr(model, "optimizer", None)), made)
-    return made
+def deep_copy(original: Any) -> Any:
+    """``__deepcopy__`` for models, around Keras's own; None if Keras has none."""
+
+    def method(model: Any, memo: dict[int, Any]) -> Any:
+        made = (original or plain_copy)(model, memo)
+        _pass_on(wrapping_of(getattr(model, "optimizer", None)), made)
+        return made
+
+    return method
 
 
 def _pass_on(wrapping: Wrapping | None, model: Any) -> None:

@@ -6,26 +6,24 @@ optimizer does with gradients (clip them, check them, hand them to others), it s
 
 from __future__ import annotations
 
-import copy
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import Any, NoReturn
-
-import keras
+from typing import Any
 
 from gossip_hvd.adapter.constraints import constrain
-from gossip_hvd.adapter.framework import DENSE
 from gossip_hvd.adapter.variables import VariablesTraining, Wrapping
 from gossip_hvd.adapter.variables_front import VariablesGossip, front_of, training_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods.plan import WEIGHTS
-from gossip_hvd.tensorflow.keras.arguments import history_of, passes_of
+from gossip_hvd.tensorflow.keras.arguments import history_of
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.names import blocks_of, earlier_blocks_of, name_of
 from gossip_hvd.tensorflow.keras.overwriting import needs_its_weights_kept, refuse_overwriting
+from gossip_hvd.tensorflow.keras.steps import Keras2Step, Keras3Step
 from gossip_hvd.tensorflow.keras.unaveraged import step_of, stepping
+from gossip_hvd.tensorflow.keras.versions import version_of
 from gossip_hvd.tensorflow.keras.weight_copies import copies_of
 
 
@@ -34,7 +32,8 @@ def distribute(optimizer: Any, wrapping: Wrapping) -> None:
 
     The wrapping belongs to the class, so ``from_config`` makes distributed optimizers too.
     """
-    base = getattr(optimizer, "_original_class", type(optimizer))
+    base, version = getattr(optimizer, "_original_class", type(optimizer)), version_of(optimizer)
+    step, saving = Keras3Step if version.major == 3 else Keras2Step, version.keras.saving
     if not isinstance(wrapping.how.groups, int):  # They list variables that a copy does not have.
         object.__setattr__(optimizer, "_wrapping", wrapping)
         wrapping = replace(wrapping, how=replace(wrapping.how, groups=0))
@@ -44,14 +43,17 @@ def distribute(optimizer: Any, wrapping: Wrapping) -> None:
         "__doc__": base.__doc__,
         "_original_class": base,
         "_wrapping": wrapping,
-        "apply": framework().untraced(Distributed.apply),
         "apply_gradients": framework().untraced(Distributed.apply_gradients),
     }
-    kind = type(base.__name__, (Distributed, base), members)
-    package, registered, name = keras.saving.get_registered_name(base).partition(">")
+    if step is Keras3Step:
+        members["apply"] = framework().untraced(Keras3Step.apply)
+    else:  # Keras 2 saves a class under its public name only if it does not inherit this.
+        members |= {name: value for name, value in vars(base).items() if "_api_names" in name}
+    kind = type(base.__name__, (step, Distributed, base), members)
+    package, registered, name = saving.get_registered_name(base).partition(">")
     if registered:
         for one in (kind, base):  # Both are saved under this name, and the last one is loaded.
-            keras.saving.register_keras_serializable(package, name)(one)
+            saving.register_keras_serializable(package, name)(one)
     object.__setattr__(optimizer, "__class__", kind)
 
 
@@ -60,9 +62,11 @@ def wrapping_of(optimizer: Any) -> Wrapping | None:
     return type(optimizer)._wrapping if isinstance(optimizer, Distributed) else None
 
 
-def plain_copy(original: Any, memo: dict[int, Any]) -> Any:
-    """What ``copy.deepcopy`` makes of an object without ``__deepcopy__``."""
-    return copy._reconstruct(original, memo, *original.__reduce_ex__(4))  # type: ignore[attr-defined]
+def make_ordinary(optimizer: Any) -> None:
+    """The inverse of ``distribute``."""
+    for name in ("gossip", "_wrapping", "_gossip_hvd_sums"):
+        vars(optimizer).pop(name, None)
+    object.__setattr__(optimizer, "__class__", optimizer._original_class)
 
 
 _Base: Any = object
@@ -70,15 +74,13 @@ _Base: Any = object
 
 
 class Distributed(_Base):  # type: ignore[misc]
-    """Methods that replace those of an optimizer.
+    """Methods that replace those of an optimizer; ``steps`` has those of each version of Keras.
 
     Attributes:
         gossip: exchanges the weights. A copy has none until it trains: one rank alone may make it.
-        built: Keras's.
     """
 
     gossip: VariablesGossip
-    built: bool
     _original_class: Any
     _wrapping: Wrapping
     _loss: Any = None
@@ -87,15 +89,12 @@ class Distributed(_Base):  # type: ignore[misc]
     def _gossip_adapter(self) -> VariablesTraining:
         return training_of(self.gossip)
 
-    def apply(self, grads: Sequence[Any], trainable_variables: Any = None, **more: Any) -> Any:
-        """Update variables with averaged gradients, then exchange them with other nodes."""
-        own = super().apply
-        return self._step_together(lambda g, v: own(g, v, **more), grads, trainable_variables)
-
     def apply_gradients(self, grads_and_vars: Iterable[Any], *args: Any, **more: Any) -> Any:
-        """The same for pairs; an optimizer's own ``apply_gradients`` need not call ``apply``."""
+        """Update variables with averaged gradients, then exchange them with other nodes."""
         own = super().apply_gradients
-        grads, variables = zip(*grads_and_vars, strict=True)
+        if not (pairs := list(grads_and_vars)):
+            return own(pairs, *args, **more)
+        grads, variables = zip(*pairs, strict=True)
         return self._step_together(
             lambda g, v: own(list(zip(g, v, strict=True)), *args, **more), grads, variables
         )
@@ -106,7 +105,8 @@ class Distributed(_Base):  # type: ignore[misc]
         if stepping.get() is self or copy_without_job:
             return update(grads, variables)
         with step_of(self):
-            variables = self._ready(variables)
+            variables = self._build_for(variables)
+            self.begin()
             grads, variables = self._gossip_adapter.filled(grads, variables)
             rate = self._rate()  # of this step; a schedule changes it with the number of steps
             # The "gradient" of a scale of float8 is its next value, and stays this rank's own.
@@ -115,43 +115,13 @@ class Distributed(_Base):  # type: ignore[misc]
                 for i, v in enumerate(variables)
                 if grads[i] is not None and not getattr(v, "overwrite_with_gradient", False)
             ]
+
+            def with_averaged(averaged: list[Any]) -> Any:
+                found = dict(zip(places, averaged, strict=True))
+                return update([found.get(i, g) for i, g in enumerate(grads)], variables)
+
             trained = [variables[i] for i in places]
-            averaged = self._averaged([grads[i] for i in places], trained, rate)
-            for i, gradient in zip(places, averaged, strict=True):
-                grads[i] = gradient
-            result = update(grads, variables)
-            if (passes := passes_of(self)) == 1:
-                self._exchange(trained, rate)
-            else:
-                updated = keras.ops.equal(self._iterations % passes, 0)
-                keras.ops.cond(updated, lambda: self._exchange(trained, rate), lambda: None)
-            return result
-
-    def _averaged(self, grads: list[Any], variables: list[Any], rate: list[Any]) -> Any:
-        """The gradients for Keras; of several passes the last one brings the average of all."""
-        if not grads:  # Keras says what is wrong.
-            return grads
-        # Methods that compute with gradients, and Keras's sums, need them without the loss's scale.
-        passes, scale = passes_of(self), self.loss_scale_factor or 1
-        if passes == scale == 1:
-            return self._gossip_adapter.average(grads, variables, *rate)
-        if passes == 1:
-            means = self._gossip_adapter.average(
-                [keras.ops.divide(g, scale) for g in grads], variables, *rate
-            )
-            return [keras.ops.multiply(g, scale) for g in means]
-        dense = [framework().of_kind(DENSE, g, v) for g, v in zip(grads, variables, strict=True)]
-        sums = [self._accumulated_gradients[self._get_variable_index(v)] for v in variables]
-
-        def of_all_passes() -> list[Any]:
-            means = [(s + g / scale) / passes for g, s in zip(dense, sums, strict=True)]
-            for one in sums:
-                one.assign(keras.ops.zeros_like(one))
-            means = self._gossip_adapter.average(means, variables, *rate)
-            return [g * (passes * scale) for g in means]
-
-        last = keras.ops.equal((self._iterations + 1) % passes, 0)
-        return keras.ops.cond(last, of_all_passes, lambda: dense)
+            return self._step(with_averaged, [grads[i] for i in places], trained, rate)
 
     def _exchange(self, variables: list[Any], rate: list[Any]) -> None:
         """Run the round that is due after an update of these variables with this learning rate."""
@@ -167,13 +137,11 @@ class Distributed(_Base):  # type: ignore[misc]
     def _rate(self) -> list[Any]:
         """The learning rate, if the method needs it; else nothing."""
         needed = self.gossip.method.needs_rate or self.gossip.method.needs_loss
-        return [keras.ops.convert_to_tensor(self.learning_rate)] if needed else []
+        return [version_of(self).rate(self)] if needed else []
 
-    def scale_loss(self, loss: Any) -> Any:
-        """Keras's ``scale_loss``, the only method that is given the loss."""
+    def _note_loss(self, loss: Any) -> None:
         if self._wrapping.method.needs_loss:
             object.__setattr__(self, "_loss", loss)
-        return super().scale_loss(loss)
 
     # Before the first step ------------------------------------------------------------------------
 
@@ -192,8 +160,13 @@ class Distributed(_Base):  # type: ignore[misc]
     def begin(self) -> None:
         """Give the gossip its variables, if it does not have them yet."""
         self.enter_job()
-        variables = self._trainable_variables
+        variables = version_of(self).trained(self)
         if not all(self.gossip.trains(v) for v in variables):
+            # A legacy optimizer of Keras 2 takes on more variables at any time. Graphs that were
+            # traced before go on with the old gossip.
+            if self.gossip.begun and version_of(self).major == 2:
+                del vars(self)["gossip"]
+                self.enter_job()
             _refuse_inside_another(self)
             with step_of(self):  # Once it is built, an optimizer shows more.
                 refuse_overwriting(self, self._gossip_adapter)
@@ -202,39 +175,10 @@ class Distributed(_Base):  # type: ignore[misc]
             copies = copies_of(self) if needs_its_weights_kept(self._gossip_adapter) else []
             self._gossip_adapter.begin(named, blocks_of, history, copies, earlier_blocks_of)
 
-    def _ready(self, variables: Any) -> list[Any]:
-        """The variables of an ``apply``, by default all; builds optimizer and gossip if needed.
-
-        Raises:
-            ValueError: Keras's own, for variables that the optimizer was not built for.
-        """
-        if variables is None:
-            if not self.built:
-                raise ValueError(
-                    "apply without variables: call optimizer.build(trainable_variables) first."
-                )
-            variables = self._trainable_variables
-        wanted: list[Any] = list(variables)
-        if not self.built:
-            with keras.name_scope(self.name, caller=self):
-                self.build(wanted)
-            self.built = True
-        if not self._trainable_variables:  # A wrapper's ``build`` may build the inner one only.
-            keras.optimizers.Optimizer.build(self, wanted)
-        self._check_variables_are_known(wanted)
-        self.begin()
-        return wanted
-
     # Copies ---------------------------------------------------------------------------------------
 
-    def __reduce__(self) -> Any:
-        # Pickle finds a class by its name, and that is the name of the original one.
-        make, *rest = super().__reduce__()
-        bound = getattr(make, "__self__", None) is type(self)
-        return getattr(self._original_class, make.__name__) if bound else make, *rest
-
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
-        made = plain_copy(self, memo)
+        made = self._ordinary_copy(memo)
         distribute(made, type(self)._wrapping)
         return made
 
@@ -254,14 +198,6 @@ class Distributed(_Base):  # type: ignore[misc]
             )
         return super().update_step(*args, **kwargs)
 
-    def stateless_apply(self, *args: Any, **kwargs: Any) -> NoReturn:
-        """Refused: a round changes the variables themselves.
-
-        Raises:
-            ConfigError: says what to do instead.
-        """
-        raise ConfigError("stateless_apply leaves no variables that nodes could mix: use apply.")
-
     def register_local_var(self, var: Any) -> None:
         """Refused: the ranks of a node hold equal variables.
 
@@ -280,6 +216,25 @@ def mark_held(outer: Any, *args: Any, **kwargs: Any) -> None:
         object.__setattr__(inner, "_gossip_hvd_held_by", weakref.ref(outer))
 
 
+def take_over(scaler: Any, *args: Any, **kwargs: Any) -> None:
+    """Distribute a new ``LossScaleOptimizer`` of Keras 2 in place of the optimizer inside it.
+
+    Scripts for Horovod scale the distributed optimizer, and so does ``compile``. But gradients
+    must be averaged before they are checked for infinities.
+    """
+    inner = scaler.inner_optimizer
+    if not isinstance(inner, Distributed):
+        return
+    wrapping = inner._wrapping
+    moved = {n: v for n, v in vars(inner).items() if n in ("gossip", "_gossip_hvd_sums")}
+    make_ordinary(inner)
+    distribute(scaler, wrapping)
+    vars(scaler).update(moved)
+    if "gossip" in moved:
+        training_of(scaler.gossip).optimizer = weakref.ref(scaler)
+        vars(inner)["gossip"] = scaler.gossip
+
+
 def _refuse_inside_another(optimizer: Any) -> None:
     """Raise if one of Keras's optimizers hands gradients to this one."""
     outer = getattr(optimizer, "_gossip_hvd_held_by", lambda: None)()
@@ -289,5 +244,5 @@ def _refuse_inside_another(optimizer: Any) -> None:
             "(model.compile puts it there where the model's policy is mixed_float16): it "
             "would wait for ranks that skip the step. Distribute the outer one, "
             "hvd.DistributedOptimizer(keras.optimizers.LossScaleOptimizer(optimizer)), or "
-            "set the policy by keras.config.set_dtype_policy before DistributedOptimizer."
+            "set the policy by keras.mixed_precision.set_global_policy before DistributedOptimizer."
         )

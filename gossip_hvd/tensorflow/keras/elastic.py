@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-import keras
 import numpy as np
 from horovod.common.elastic import ObjectState
 
@@ -21,12 +20,13 @@ from gossip_hvd.checkpoint.serializer import StateSerializer
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.ranks import rank
 from gossip_hvd.tensorflow.functions import broadcast_object
-from gossip_hvd.tensorflow.keras.callbacks.base import Callback, use_loaded_statistics
+from gossip_hvd.tensorflow.keras.callbacks.base import Callback, build_for, use_loaded_statistics
 from gossip_hvd.tensorflow.keras.distributed import Distributed
-from gossip_hvd.tensorflow.keras.nesting import variables_of
+from gossip_hvd.tensorflow.keras.nesting import unnamed_state, variables_of
 from gossip_hvd.tensorflow.keras.saved import FORMAT
+from gossip_hvd.tensorflow.keras.versions import ops
 from gossip_hvd.tensorflow.keras.whole import require_whole
-from gossip_hvd.tensorflow.variables import broadcast_variables, without_generators
+from gossip_hvd.tensorflow.variables import broadcast_with_state, without_generators, without_tables
 
 __all__ = [
     "CommitStateCallback",
@@ -61,7 +61,7 @@ class _KeptVariables(ObjectState):  # type: ignore[misc]
 
     def sync(self) -> None:
         """Take all values from rank 0; all ranks must call."""
-        broadcast_variables(self._variables(), root_rank=0)
+        broadcast_with_state(self._variables(), 0, self._optimizer_state())
         self._saved_values = self._copied()
         super().sync()
 
@@ -70,6 +70,9 @@ class _KeptVariables(ObjectState):  # type: ignore[misc]
 
     def _variables(self) -> list[Any]:
         raise NotImplementedError
+
+    def _optimizer_state(self) -> list[Any]:
+        return []
 
     def _copied(self) -> list[Array]:
         return [_copy_of(v) for v in self._variables()]
@@ -99,7 +102,7 @@ class _VariablesState(JoiningState, _KeptVariables):
 
 
 def _copy_of(variable: Any) -> Array:
-    return np.array(keras.ops.convert_to_numpy(variable))
+    return np.array(ops.convert_to_numpy(variable))
 
 
 class TensorFlowKerasState(_VariablesState):
@@ -141,14 +144,16 @@ class TensorFlowKerasState(_VariablesState):
             )
         self.model = model
         self.optimizer = optimizer if optimizer is not None else model.optimizer
-        if self.optimizer is not None and not self.optimizer.built:
-            with keras.name_scope(self.optimizer.name, caller=self.optimizer):
-                self.optimizer.build(model.trainable_variables)
+        if self.optimizer is not None:
+            build_for(model, self.optimizer)
         super().__init__(**kwargs)
 
     def _variables(self) -> list[Any]:
         own = [] if self.optimizer is None else variables_of(self.optimizer)
-        return list({id(v): v for v in [*self.model.variables, *own]}.values())
+        return list({id(v): v for v in [*without_tables(self.model.variables), *own]}.values())
+
+    def _optimizer_state(self) -> list[Any]:
+        return [] if self.optimizer is None else unnamed_state(self.optimizer)
 
     def sync(self) -> None:
         """Take all values from rank 0, or on a node that joins those of the others."""
@@ -206,7 +211,7 @@ class TensorFlowState(_VariablesState):
     def __init__(
         self, variables: Iterable[Any] | None = None, session: Any = None, **kwargs: Any
     ) -> None:
-        self.variables = list(variables or ())
+        self.variables = without_tables(variables or ())
         if not self.variables:
             raise ConfigError("elastic.TensorFlowState: give the variables, model.variables say.")
         super().__init__(**kwargs)

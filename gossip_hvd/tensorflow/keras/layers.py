@@ -9,12 +9,12 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-import keras
 import numpy as np
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import digest, require_agreement
+from gossip_hvd.tensorflow.keras.versions import ops
 from gossip_hvd.tensorflow.variables import RENEW
 
 log = logging.getLogger("gossip_hvd")
@@ -85,7 +85,7 @@ def _tables(layer: Any) -> Iterator[tuple[str, list[Any]]]:
     if any(".preprocessing." in kind.__module__ for kind in type(layer).__mro__):
         for attribute, name in CONSTANTS.items():
             if (values := getattr(layer, attribute, None)) is not None:
-                yield name, np.ravel(keras.ops.convert_to_numpy(values)).tolist()
+                yield name, np.ravel(ops.convert_to_numpy(values)).tolist()
 
 
 def _words(vocabulary: Any) -> list[str]:

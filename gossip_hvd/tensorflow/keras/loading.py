@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import json
 import logging
+import os
+import zipfile
+from importlib import import_module
 from typing import Any
 
 import h5py  # type: ignore[import-untyped]  # Keras needs it too
-import keras
 import numpy as np
-from keras.src.legacy.saving.legacy_h5_format import load_optimizer_weights_from_hdf5_group
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.tensorflow.keras.optimizer import DistributedOptimizer
+from gossip_hvd.tensorflow.keras.versions import Keras3, in_use, version_of
 
 log = logging.getLogger("gossip_hvd")
 
@@ -27,14 +30,15 @@ def load_model(
     """Load a saved model and make its optimizer a distributed one; all ranks must call.
 
     Files do not depend on this library: ``keras.saving.load_model`` loads them too. If ranks may
-    read different files, broadcast the variables afterwards.
+    read different files, broadcast the variables afterwards. In a program that has imported
+    ``tf_keras`` beside Keras 3, a file is loaded by the Keras that has written it.
 
     Args:
-        filepath: of a ``.keras`` or ``.h5`` file.
+        filepath: of a ``.keras`` or ``.h5`` file, or of a SavedModel of Keras 2.
         custom_optimizers: classes of optimizers that Keras does not know.
         custom_objects: other classes and functions by name, as for Keras's ``load_model``.
         compression: of gradients on the way: ``hvd.Compression.none`` (the default) or ``fp16``.
-        legacy_opts: Horovod's argument; without effect, Keras 3 has no legacy optimizers.
+        legacy_opts: Horovod's argument; without effect, the file says if its optimizer is legacy.
         arguments: others of ``DistributedOptimizer``, such as ``method``.
 
     Returns:
@@ -53,9 +57,10 @@ def load_model(
         'crossover'
     """
     known = {kind.__name__: kind for kind in custom_optimizers or ()}
-    model = keras.saving.load_model(filepath, custom_objects={**known, **(custom_objects or {})})
-    if model.optimizer is not None:
-        if _lacks_variables(model):
+    version, objects = _reader_of(filepath), {**known, **(custom_objects or {})}
+    model = version.keras.models.load_model(filepath, custom_objects=objects)
+    if getattr(model, "optimizer", None) is not None:
+        if version.major == 3 and _lacks_variables(model):
             _rebuild_optimizer(model, filepath)
         passes = getattr(model.optimizer, "gradient_accumulation_steps", None)
         if passes and "backward_passes_per_step" not in arguments:
@@ -74,6 +79,27 @@ def load_model(
     return model
 
 
+def _reader_of(filepath: Any) -> Keras3:
+    """Of the versions of Keras that the program has imported, the one for this file."""
+    first, *others = in_use()
+    return others[0] if others and _is_of_keras_2(filepath) else first
+
+
+def _is_of_keras_2(filepath: Any) -> bool:
+    """Whether Keras 2 has written it; for a remote file, whether ``tf.keras`` is Keras 2."""
+    if isinstance(filepath, h5py.File):
+        return str(filepath.attrs.get("keras_version")).removeprefix("b'").startswith("2.")
+    if os.path.isdir(filepath):
+        return os.path.exists(os.path.join(filepath, "saved_model.pb"))
+    if h5py.is_hdf5(filepath):
+        with h5py.File(filepath, "r") as file:
+            return _is_of_keras_2(file)
+    if zipfile.is_zipfile(filepath):
+        with zipfile.ZipFile(filepath) as archive:
+            return str(json.loads(archive.read("metadata.json"))["keras_version"]).startswith("2.")
+    return os.environ.get("TF_USE_LEGACY_KERAS") in ("true", "True", "1")
+
+
 def _lacks_variables(model: Any) -> bool:
     """Whether the optimizer is built but has no variables, as Keras 3 leaves it for .h5 files."""
     known = getattr(model.optimizer, "_trainable_variables", ())
@@ -87,8 +113,7 @@ def _rebuild_optimizer(model: Any, filepath: Any) -> None:
         ConfigError: if they do not fit.
     """
     optimizer = type(model.optimizer).from_config(model.optimizer.get_config())
-    with keras.name_scope(optimizer.name, caller=optimizer):
-        optimizer.build(model.trainable_variables)
+    version_of(optimizer).build(optimizer, model.trainable_variables)
     values = _optimizer_values(filepath)
     wanted = [tuple(v.shape) for v in optimizer.variables]
     if [v.shape for v in values] != wanted:
@@ -104,6 +129,7 @@ def _rebuild_optimizer(model: Any, filepath: Any) -> None:
 def _optimizer_values(filepath: Any) -> list[Any]:
     """The values of an .h5 file's optimizer, in the order of its variables."""
     if isinstance(filepath, h5py.File):
-        return [np.asarray(value) for value in load_optimizer_weights_from_hdf5_group(filepath)]
+        reader = import_module("keras.src.legacy.saving.legacy_h5_format")
+        return [np.asarray(v) for v in reader.load_optimizer_weights_from_hdf5_group(filepath)]
     with h5py.File(str(filepath), "r") as file:
         return _optimizer_values(file)

@@ -1,4 +1,4 @@
-"""``DistributedOptimizer`` for Keras 3: the optimizer's class changes, the object stays the same.
+"""``DistributedOptimizer`` for Keras: the optimizer's class changes, the object stays the same.
 
 So it keeps its state, its variables and its place in a model. A saved model names the original
 class, so it loads without this library. The step itself is in ``distributed``.
@@ -21,13 +21,14 @@ from gossip_hvd.tensorflow.keras.arguments import (
     accumulate,
     fitted,
     node_average,
-    refuse_keras_2,
+    require_eager_tensorflow,
     warn_of_rounds_without_update,
 )
 from gossip_hvd.tensorflow.keras.backend import framework
-from gossip_hvd.tensorflow.keras.distributed import Distributed, distribute
+from gossip_hvd.tensorflow.keras.distributed import Distributed, distribute, make_ordinary
 from gossip_hvd.tensorflow.keras.nesting import nested
-from gossip_hvd.tensorflow.keras.watching import OUTER, watch
+from gossip_hvd.tensorflow.keras.versions import MULTI, version_of
+from gossip_hvd.tensorflow.keras.watching import watch
 
 
 def DistributedOptimizer(  # noqa: N802 - Horovod's name
@@ -56,7 +57,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     the update.
 
     Args:
-        optimizer: a Keras 3 optimizer, or the name of one.
+        optimizer: an optimizer of Keras 3 or Keras 2, or its name in the package ``keras``.
         name: a new name for the optimizer.
         device_dense: Horovod's argument; without effect.
         device_sparse: Horovod's argument; without effect.
@@ -85,7 +86,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
             ``recipe="accurate"`` chooses method and wire.
 
     Returns:
-        The same optimizer, which now has the attribute ``gossip``. Under the policy
+        The same optimizer, which now has the attribute ``gossip``. Under Keras 3's policy
         ``mixed_float16`` it is inside a ``LossScaleOptimizer``, where ``model.compile`` would put
         it too, so that gradients are averaged before they are checked for infinities.
 
@@ -102,9 +103,9 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         'crossover'
     """
     backend, current = framework(), session.current()
-    refuse_keras_2(optimizer)
+    require_eager_tensorflow(optimizer)
     watch()
-    optimizer = keras.optimizers.get(optimizer)
+    optimizer = version_of(optimizer).keras.optimizers.get(optimizer)
     _make_ordinary(optimizer)
     # Horovod's arguments concern the node, ours what happens between nodes.
     how = node_average(
@@ -122,15 +123,22 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     chosen = fitted(chosen, optimizer)
     # The optimizer takes them on, and joins those of the other ranks.
     if name is not None:
-        optimizer.name = name
+        version_of(optimizer).rename(optimizer, name)
     accumulate(optimizer, backward_passes_per_step)
-    if keras.config.dtype_policy().name == "mixed_float16" and not isinstance(optimizer, OUTER):
-        optimizer = keras.optimizers.LossScaleOptimizer(optimizer)
-    distribute(optimizer, Wrapping(chosen, engine, segments, how))
+    if version_of(optimizer).major == 3 and not isinstance(optimizer, MULTI):
+        optimizer = _with_loss_scaling(optimizer)
+    distribute(optimizer, Wrapping(chosen, engine, segments, how, backward_passes_per_step))
     optimizer.enter_job()
     current.notices.begins(chosen.name, engine.timing, by_user)
     warn_of_rounds_without_update(optimizer)
     return optimizer
+
+
+def _with_loss_scaling(optimizer: Any) -> Any:
+    """The optimizer of Keras 3 as ``compile`` would use it under the global policy."""
+    scaler, policy = keras.optimizers.LossScaleOptimizer, keras.mixed_precision.global_policy()
+    wanted = policy.name == "mixed_float16" and not isinstance(optimizer, scaler)
+    return scaler(optimizer) if wanted else optimizer
 
 
 def _make_ordinary(optimizer: Any) -> None:
@@ -145,6 +153,4 @@ def _make_ordinary(optimizer: Any) -> None:
         if hasattr(one, "gossip") and training_of(one.gossip).model.session is session.current():
             which = "this optimizer" if one is optimizer else f"the inner {type(one).__name__}"
             raise ConfigError(f"{which} is distributed already: wrap it once.")
-        for name in ("gossip", "_wrapping"):
-            one.__dict__.pop(name, None)
-        object.__setattr__(one, "__class__", one._original_class)
+        make_ordinary(one)

@@ -9,14 +9,13 @@ from __future__ import annotations
 
 from typing import Any
 
-import keras
-
 from gossip_hvd.adapter.variables import VariablesTraining
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.nesting import nested
 from gossip_hvd.tensorflow.keras.rehearsal import overwrites
+from gossip_hvd.tensorflow.keras.versions import is_optimizer, is_stock, version_of
 from gossip_hvd.tensorflow.keras.weight_copies import lists_of_copies
 
 
@@ -57,9 +56,9 @@ def needs_its_weights_kept(training: VariablesTraining) -> bool:
 
 
 def _overwrites(optimizer: Any) -> bool:
-    if isinstance(optimizer, keras.optimizers.Ftrl):
+    if is_optimizer(optimizer, "Ftrl"):
         return True
-    if type(optimizer).__module__.startswith("keras."):
+    if is_stock(optimizer):
         return False
     if _steps_on_copies(optimizer):
         return True
@@ -71,5 +70,5 @@ def _overwrites(optimizer: Any) -> bool:
 
 def _steps_on_copies(optimizer: Any) -> bool:
     """Whether an optimizer inside it was built for other variables than the model's."""
-    own, *inner = (set(map(framework().key, o._trainable_variables)) for o in nested(optimizer))
+    own, *inner = (set(map(framework().key, version_of(o).trained(o))) for o in nested(optimizer))
     return bool(own) and not all(keys <= own for keys in inner)

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-import keras
 import numpy as np
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.tensorflow.keras.values import allreduce
+from gossip_hvd.tensorflow.keras.versions import ops, version_of
+from gossip_hvd.tensorflow.variables import dtype_name
 
 
 def recalibrate_batch_norm(model: Any, data: Iterable[Any]) -> None:
@@ -32,7 +33,7 @@ def recalibrate_batch_norm(model: Any, data: Iterable[Any]) -> None:
         >>> model.layers[0].moving_mean.numpy()
         array([3., 3.], dtype=float32)
     """
-    kind = keras.layers.BatchNormalization
+    kind = version_of(model).keras.layers.BatchNormalization
     layers = [layer for layer in model._flatten_layers() if isinstance(layer, kind)]
     if not layers:
         return
@@ -47,12 +48,12 @@ def recalibrate_batch_norm(model: Any, data: Iterable[Any]) -> None:
         for layer, momentum in zip(layers, momenta, strict=True):
             layer.momentum = momentum
     statistics = [v for layer in layers for v in (layer.moving_mean, layer.moving_variance)]
-    own = [np.asarray(keras.ops.convert_to_numpy(v), np.float64) for v in statistics]
+    own = [np.asarray(ops.convert_to_numpy(v), np.float64) for v in statistics]
     mine = np.concatenate([[1.0], *own]) * count
     added = allreduce(mine, name="gossip_hvd.recalibrate", average=False)
-    total = keras.ops.convert_to_numpy(added)
+    total = ops.convert_to_numpy(added)
     if not total[0]:
         raise ConfigError("recalibrate_batch_norm: no rank's data has a batch.")
     ends = np.cumsum([v.size for v in own])[:-1]
     for variable, value in zip(statistics, np.split(total[1:] / total[0], ends), strict=True):
-        variable.assign(value.astype(variable.dtype))
+        variable.assign(value.astype(dtype_name(variable)))

@@ -9,10 +9,10 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
-import keras
 import numpy as np
 
 from gossip_hvd.tensorflow.keras.nesting import nested
+from gossip_hvd.tensorflow.keras.versions import ops, version_of
 
 KEPT = 0.01
 """A step that keeps a smaller part of the move overwrites the weight."""
@@ -39,10 +39,10 @@ def pulling_copies(optimizer: Any) -> list[str] | None:
     with suppress(Exception):
         twin, pair = _after_a_move(optimizer, "float32")
         move = _distance(*pair)
-        inner = {id(v) for one in nested(twin)[1:] for v in one.variables}
+        inner = {id(v) for one in nested(twin)[1:] for v in version_of(one).state(one)}
         copies = [
             (v, v + 0)
-            for v in twin.variables
+            for v in version_of(twin).state(twin)
             if id(v) not in inner and v.shape == (2, 2) and _distance(v, pair[0]) < NEAR * move
         ]
         for step in range(STEPS):
@@ -60,16 +60,20 @@ def _after_a_move(optimizer: Any, dtype: str) -> tuple[Any, list[Any]]:
     if any(one in nested(optimizer) for one in nested(twin)):
         raise ValueError("the twin would change the optimizer itself")
     twin.gradient_accumulation_steps, twin.use_ema = None, False
-    pair = [keras.Variable(10 * np.eye(2), dtype=dtype, name=name) for name in "ab"]
-    twin.build(pair)
+    pair = [version_of(twin).variable(10 * np.eye(2), dtype, name) for name in "ab"]
+    version_of(twin).build(twin, pair)
     _step(twin, pair, 0.1)
     pair[1].assign(-pair[0])
     return twin, pair
 
 
 def _step(twin: Any, pair: list[Any], gradient: float) -> None:
-    twin.apply([keras.ops.full((2, 2), gradient, pair[0].dtype)] * 2, pair)
+    full = ops.cast(np.full((2, 2), gradient, np.float32), pair[0].dtype)
+    if version_of(twin).major == 3:
+        twin.apply([full] * 2, pair)
+    else:
+        twin.apply_gradients([(full, one) for one in pair])
 
 
 def _distance(one: Any, other: Any) -> float:
-    return float(np.abs(keras.ops.convert_to_numpy(one - other).astype(np.float32)).max())
+    return float(np.abs(ops.convert_to_numpy(one - other).astype(np.float32)).max())

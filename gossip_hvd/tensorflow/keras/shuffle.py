@@ -9,11 +9,12 @@ import numpy as np
 
 from gossip_hvd.adapter.shards import ring_of
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.errors import ConfigError
 
 __all__ = ["RingShuffledDataset"]
 
 
-class RingShuffledDataset(keras.utils.PyDataset):  # type: ignore[misc]
+class RingShuffledDataset(keras.utils.Sequence):  # type: ignore[misc]
     """Batches of samples that move on to the neighbouring rank after use.
 
     Every rank holds a part of the samples in memory. With p ranks, each has seen all samples after
@@ -31,7 +32,7 @@ class RingShuffledDataset(keras.utils.PyDataset):  # type: ignore[misc]
 
     Raises:
         ConfigError: on every rank, if the numbers of samples, shapes or dtypes differ between
-            ranks.
+            ranks; and before Keras 3.5, which does not tell a dataset when an epoch begins.
 
     Example:
         >>> from gossip_hvd.tensorflow.keras.shuffle import RingShuffledDataset
@@ -41,6 +42,11 @@ class RingShuffledDataset(keras.utils.PyDataset):  # type: ignore[misc]
     """
 
     def __init__(self, *arrays: Any, batch_size: int, seed: int = 0) -> None:
+        if not hasattr(keras.utils.Sequence, "on_epoch_begin"):
+            raise ConfigError(
+                f"RingShuffledDataset needs Keras 3.5 or newer: Keras {keras.__version__} does not "
+                "tell a dataset when an epoch begins. Give each rank a shard of its own instead."
+            )
         super().__init__()
         self._arrays = [np.array(a, order="C") for a in arrays]
         shard = [a.reshape(len(a), -1).view(np.uint8) for a in self._arrays]

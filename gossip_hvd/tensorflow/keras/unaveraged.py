@@ -14,6 +14,7 @@ from gossip_hvd.adapter.variables import trainings
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.names import name_of
 from gossip_hvd.tensorflow.keras.overwriting import refuse_overwriting
+from gossip_hvd.tensorflow.keras.versions import version_of
 
 log = logging.getLogger("gossip_hvd")
 
@@ -42,7 +43,7 @@ def check_step(optimizer: Any, *args: Any, **kwargs: Any) -> None:
     if stepping.get() is not None or optimizer in _checked or not session.is_initialized():
         return
     _checked.add(optimizer)
-    current, variables = session.current(), optimizer._trainable_variables
+    current, variables = session.current(), version_of(optimizer).trained(optimizer)
     tapes = [
         training
         for training in trainings(running())

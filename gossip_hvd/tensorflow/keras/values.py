@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import keras
 import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
@@ -12,6 +11,7 @@ from gossip_hvd.collectives.reductions import OVER_THE_WORLD, reduction
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.backend import framework
+from gossip_hvd.tensorflow.keras.versions import ops
 
 
 def allreduce(
@@ -112,8 +112,8 @@ def reducescatter(value: Any, name: str | None = None, op: Any = None) -> Any:
 def _array(value: Any) -> Array:
     """The value as an array; a Python number gets the dtype that the backend gives it."""
     if not hasattr(value, "dtype"):
-        value = keras.ops.convert_to_tensor(value)
-    array: Array = np.require(keras.ops.convert_to_numpy(value), requirements="C")
+        value = ops.convert_to_tensor(value)
+    array: Array = np.require(ops.convert_to_numpy(value), requirements="C")
     return array
 
 
@@ -131,4 +131,4 @@ def _computed(kind: str, name: str | None, value: Any, **details: Any) -> Any:
     """The result of an operation of all ranks, as a tensor of the backend."""
     label = None if name is None else f"keras.{name}"
     (result,), _ = session.current().operations.compute(kind, label, [_array(value)], **details)
-    return keras.ops.convert_to_tensor(result)
+    return ops.convert_to_tensor(result)

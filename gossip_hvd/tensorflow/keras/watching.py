@@ -7,8 +7,11 @@ no result of a model with an ordinary optimizer.
 from __future__ import annotations
 
 import functools
+import inspect
+import sys
 import weakref
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import keras
@@ -16,20 +19,26 @@ import keras
 from gossip_hvd.adapter.variables_front import training_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.tensorflow.keras.backend import MULTI, framework
+from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.copies import compiled_from, deep_copy, with_wrapping
-from gossip_hvd.tensorflow.keras.distributed import Distributed, mark_held
+from gossip_hvd.tensorflow.keras.distributed import Distributed, mark_held, take_over
 from gossip_hvd.tensorflow.keras.layers import (
     follow_variables,
     refuse_synchronized,
     require_same_tables,
 )
 from gossip_hvd.tensorflow.keras.nesting import nested
+from gossip_hvd.tensorflow.keras.scored import with_scored_weights
 from gossip_hvd.tensorflow.keras.train_function import forget_train_function
 from gossip_hvd.tensorflow.keras.unaveraged import check_step
-
-OUTER = (keras.optimizers.LossScaleOptimizer, *MULTI)
-"""Optimizers that hand gradients to others; gradients must be averaged before they get them."""
+from gossip_hvd.tensorflow.keras.versions import (
+    MULTI,
+    Keras2,
+    Keras3,
+    for_each_version,
+    is_optimizer,
+    version_of,
+)
 
 USES = ("evaluate", "predict", "save", "save_weights", "export")
 """Methods by which a program uses a trained model."""
@@ -42,26 +51,66 @@ MERGE = (
 """How a user gets one model from all replicas."""
 
 
+@functools.cache
 def watch() -> None:
-    """Wrap Keras's methods, once in a process."""
-    if hasattr(keras.Model.fit, "_gossip_hvd"):
+    """Wrap the methods of every Keras, once in a process."""
+    for_each_version(_watch)
+
+
+def _watch(version: Keras3) -> None:
+    model, layers = version.keras.Model, version.keras.layers
+    if hasattr(model.fit, "_gossip_hvd"):
         return
-    for kind in OUTER:
-        _wrap(kind, "build", after=mark_held)
     for name in USES:
-        _wrap(keras.Model, name, before=functools.partial(_notice, f"model.{name}"))
-    _wrap(keras.Model, "fit", before=_before_fit)
-    _wrap(keras.Model, "load_weights", after=_replaced)
-    _wrap(keras.Model, "set_weights", after=_set)
-    _wrap(keras.Model, "compile", after=_keep_outside_xla)
-    _wrap(keras.Model, "train_on_batch", before=_before_batch)
-    _wrap(keras.Model, "compile_from_config", after=compiled_from)
-    keras.Model.get_compile_config = with_wrapping(keras.Model.get_compile_config)
-    keras.Model.__deepcopy__ = deep_copy
-    _wrap(keras.optimizers.Optimizer, "apply", after=framework().untraced(check_step))
-    _wrap(keras.layers.Normalization, "finalize_state", after=follow_variables)
+        _wrap(model, name, before=functools.partial(_notice, f"model.{name}"))
+    _wrap(model, "fit", before=_before_fit)
+    _wrap(model, "load_weights", after=_replaced)
+    _wrap(model, "set_weights", after=_set)
+    _wrap(model, "compile", after=_keep_outside_xla)
+    _wrap(model, "train_on_batch", before=_before_batch)
+    _wrap(model, "compile_from_config", after=compiled_from)
+    model.get_compile_config = with_wrapping(model.get_compile_config)
+    model.__deepcopy__ = deep_copy(vars(model).get("__deepcopy__"))
+    for kind in (version.keras.callbacks.ModelCheckpoint, version.keras.callbacks.EarlyStopping):
+        _wrap(kind, "on_epoch_end", around=with_scored_weights)
+    _wrap(layers.Normalization, "finalize_state", after=follow_variables)
     if keras.backend.backend() == "tensorflow":  # On PyTorch, Keras refuses it.
-        _wrap(keras.layers.BatchNormalization, "call", before=refuse_synchronized)
+        _wrap(layers.BatchNormalization, "call", before=refuse_synchronized)
+    if isinstance(version, Keras2):
+        _watch_keras_2(version)
+        return
+    for kind in (keras.optimizers.LossScaleOptimizer, *MULTI):
+        _wrap(kind, "build", after=mark_held)
+    _wrap(keras.optimizers.Optimizer, "apply", after=framework().untraced(check_step))
+
+
+def _watch_keras_2(version: Keras2) -> None:
+    """Wrap what only Keras 2 has. It is no longer developed, so its private names stay."""
+    model, untraced = version.keras.Model, framework().untraced
+    new, legacy = version.optimizers("Optimizer")
+    for kind, build in ((new, "_build_index_dict"), (legacy, "_create_all_weights")):
+        _wrap(kind, build, after=untraced(lambda one, var_list: version.note_built(one, var_list)))
+        _wrap(kind, "apply_gradients", after=untraced(check_step))
+    for kind in version.keras.mixed_precision.LossScaleOptimizer.__subclasses__():
+        _wrap(kind, "__init__", after=take_over)
+    _wrap(sys.modules[model.__module__].data_adapter.DataHandler, "__init__", after=_build_model)
+    counters = model._maybe_load_initial_counters_from_ckpt
+    model._maybe_load_initial_counters_from_ckpt = lambda self, steps, initial_epoch: counters(
+        self, steps, getattr(self, "_initial_epoch", None) or initial_epoch
+    )
+
+
+def _build_model(handler: Any, *args: Any, **kwargs: Any) -> None:
+    """Build a model of Keras 2 when its data are known, as Keras 3 does.
+
+    So callbacks can broadcast or restore its weights before the first step mixes them.
+    """
+    model = handler._model
+    if model is None or model.built or model.run_eagerly or not _distributed_in(model):
+        return
+    version = version_of(model)
+    if isinstance(version, Keras2) and type(model).train_step is version.keras.Model.train_step:
+        version.build_model(model, handler._dataset.element_spec)
 
 
 def _nothing(self: Any, *args: Any, **kwargs: Any) -> None:
@@ -73,6 +122,7 @@ def _wrap(
     name: str,
     before: Callable[..., None] = _nothing,
     after: Callable[..., None] = _nothing,
+    around: Callable[[Any], AbstractContextManager[Any]] = nullcontext,
 ) -> None:
     """Replace a method of Keras by one that also calls ``before`` and ``after``.
 
@@ -81,6 +131,7 @@ def _wrap(
         name: of the method.
         before: called first, with the same arguments.
         after: called last, with the same arguments.
+        around: makes a context for the original method, given the object.
     """
     # Replaced in the class that defines it: when a model is loaded, Keras asks whether its class
     # has a ``compile`` of its own.
@@ -90,10 +141,13 @@ def _wrap(
     @functools.wraps(original)
     def method(self: Any, *args: Any, **kwargs: Any) -> Any:
         before(self, *args, **kwargs)
-        result = original(self, *args, **kwargs)
+        with around(self):
+            result = original(self, *args, **kwargs)
         after(self, *args, **kwargs)
         return result
 
+    # Keras 2 looks for a layer's arguments without following ``__wrapped__``.
+    method.__signature__ = inspect.signature(original)  # type: ignore[attr-defined]
     method._gossip_hvd = True  # type: ignore[attr-defined]
     setattr(kind, name, method)
 
@@ -108,7 +162,9 @@ def _keep_outside_xla(model: Any, *args: Any, **kwargs: Any) -> None:
 def _distributed_in(model: Any) -> Distributed | None:
     """The model's distributed optimizer, which may be inside a wrapper; None if it has none."""
     optimizer = getattr(model, "optimizer", None)
-    if optimizer is None or isinstance(optimizer, Distributed):
+    if not is_optimizer(optimizer):
+        return None
+    if isinstance(optimizer, Distributed):
         return optimizer
     return next((one for one in nested(optimizer) if isinstance(one, Distributed)), None)
 
@@ -181,15 +237,18 @@ def _before_fit(model: Any, *args: Any, **kwargs: Any) -> None:
     Raises:
         ConfigError: says what to use.
     """
+    given = kwargs.get("callbacks") or (args[5] if len(args) > 5 else ()) or ()
+    every = getattr(given, "callbacks", given if isinstance(given, list | tuple) else [given])
+    for one in every:
+        if hasattr(one, "_callbacks_of_fit"):  # Keras tells no callback of the others.
+            one._callbacks_of_fit = list(every)
     if not _enter_job(model):
         return
     require_same_tables(model, "fit")
     if session.current().world.size == 1:
         return
-    given = kwargs.get("callbacks") or (args[5] if len(args) > 5 else ()) or ()
-    every = getattr(given, "callbacks", given if isinstance(given, list | tuple) else [given])
     _refuse_swaps(list(every))
-    if any(isinstance(one, keras.callbacks.BackupAndRestore) for one in every):
+    if any(isinstance(one, version_of(model).keras.callbacks.BackupAndRestore) for one in every):
         raise ConfigError(
             "BackupAndRestore: all ranks would write one file, and none would save its gossip. "
             "Use hvd.callbacks.GossipCheckpoint(directory), which saves every rank's state."
@@ -205,7 +264,8 @@ def _refuse_swaps(callbacks: list[Any]) -> None:
     Raises:
         ConfigError: says which order works.
     """
-    swaps = [i for i, c in enumerate(callbacks) if isinstance(c, keras.callbacks.SwapEMAWeights)]
+    swapping = getattr(keras.callbacks, "SwapEMAWeights", ())
+    swaps = [i for i, c in enumerate(callbacks) if isinstance(c, swapping)]
     merges = [
         (i, c.restore)
         for i, c in enumerate(callbacks)

@@ -10,12 +10,11 @@ from __future__ import annotations
 import weakref
 from typing import Any
 
-import keras
-
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.nesting import nested
 from gossip_hvd.tensorflow.keras.rehearsal import pulling_copies
+from gossip_hvd.tensorflow.keras.versions import is_optimizer, is_stock, version_of
 
 _rehearsed: weakref.WeakKeyDictionary[Any, list[str] | None] = weakref.WeakKeyDictionary()
 
@@ -37,10 +36,9 @@ def lists_of_copies(optimizer: Any) -> list[str]:
     Raises:
         ConfigError: if it keeps them in another way.
     """
-    if isinstance(optimizer, getattr(keras.optimizers, "ScheduleFreeAdamW", ())):
+    if is_optimizer(optimizer, "ScheduleFreeAdamW"):
         return ["_momentums"]
-    own_class = not type(optimizer).__module__.startswith("keras.")
-    if own_class and optimizer not in _rehearsed and not framework().tracing():
+    if not is_stock(optimizer) and optimizer not in _rehearsed and not framework().tracing():
         _rehearsed[optimizer] = pulling_copies(optimizer)
     if (names := _rehearsed.get(optimizer, [])) is None:
         raise _not_found(optimizer)
@@ -48,7 +46,7 @@ def lists_of_copies(optimizer: Any) -> list[str]:
 
 
 def _pairs(optimizer: Any, name: str) -> list[tuple[Any, Any]]:
-    variables, copies = optimizer._trainable_variables, getattr(optimizer, name, ())
+    variables, copies = version_of(optimizer).trained(optimizer), getattr(optimizer, name, ())
     if not variables or len(copies) != len(variables):
         raise _not_found(optimizer)
     return list(zip(variables, copies, strict=True))

@@ -8,6 +8,7 @@ from typing import Any
 from gossip_hvd.adapter.registry import running
 from gossip_hvd.adapter.variables import trainings
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.tensorflow.keras.versions import version_of
 
 
 def require_whole(variables: Sequence[Any]) -> None:
@@ -30,7 +31,8 @@ def require_whole(variables: Sequence[Any]) -> None:
         missing = [] if training.trains_only(variables) else ["the model's variables"]
         key, optimizer = training.framework.key, training.optimizer()
         held = set(map(key, variables))
-        if optimizer is not None and not held.issuperset(map(key, optimizer.variables)):
+        own = [] if optimizer is None else version_of(optimizer).state(optimizer)
+        if not held.issuperset(map(key, own)):
             missing.append("the optimizer's variables")
         if missing:
             raise ConfigError(

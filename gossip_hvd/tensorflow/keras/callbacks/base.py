@@ -7,12 +7,31 @@ from typing import Any
 
 import keras
 
+from gossip_hvd.tensorflow.keras.steps import Keras2Step
 from gossip_hvd.tensorflow.keras.train_function import forget_train_function
+from gossip_hvd.tensorflow.keras.versions import is_optimizer, version_of
 
 log = logging.getLogger("gossip_hvd")
 
 
-class Callback(keras.callbacks.Callback):  # type: ignore[misc]
+class ForEveryKeras:
+    """What ``tf_keras`` asks of a callback whose base class is from Keras 3."""
+
+    def _implements_train_batch_hooks(self) -> bool:
+        return True
+
+    def _implements_test_batch_hooks(self) -> bool:
+        return self._overrides("on_test_batch_begin", "on_test_batch_end")
+
+    def _implements_predict_batch_hooks(self) -> bool:
+        return self._overrides("on_predict_batch_begin", "on_predict_batch_end")
+
+    def _overrides(self, *names: str) -> bool:
+        base = keras.callbacks.Callback
+        return any(getattr(type(self), name) is not getattr(base, name) for name in names)
+
+
+class Callback(ForEveryKeras, keras.callbacks.Callback):  # type: ignore[misc]
     """A callback that Keras calls in the thread that trains, in order, without XLA."""
 
     def set_model(self, model: Any) -> None:
@@ -41,7 +60,7 @@ def use_loaded_statistics(model: Any) -> None:
     They compute with constants that they have made of their variables.
     """
     for layer in model._flatten_layers():
-        if isinstance(layer, keras.layers.Normalization):
+        if isinstance(layer, version_of(model).keras.layers.Normalization):
             layer.finalize_state()
             model.test_function = model.predict_function = None  # Graphs hold the old constants.
             if model.train_function is not None:
@@ -59,17 +78,22 @@ def optimizers_of(model: Any) -> dict[str, Any]:
     others = {
         name: value
         for name, value in vars(model).items()
-        if isinstance(value, keras.optimizers.Optimizer) and value is not model.optimizer
+        if is_optimizer(value) and value is not model.optimizer
     }
     return {"optimizer": model.optimizer, **others}
 
 
 def built(model: Any) -> bool:
     """Build the optimizer, as its first step would; False if the model has no variables yet."""
-    optimizer = model.optimizer
-    if not model.built:
-        return False
-    if not optimizer.built:
-        with keras.name_scope(optimizer.name, caller=optimizer):
-            optimizer.build(model.trainable_variables)
-    return True
+    if model.built:
+        build_for(model, model.optimizer)
+    return bool(model.built)
+
+
+def build_for(model: Any, optimizer: Any) -> None:
+    """Make all variables of an optimizer for a built model, unless it has them."""
+    version = version_of(optimizer)
+    if not version.built(optimizer):
+        version.build(optimizer, model.trainable_variables)
+    if isinstance(optimizer, Keras2Step):
+        optimizer.accumulators(version.trained(optimizer))

@@ -2,21 +2,38 @@
 
 from __future__ import annotations
 
+import json
+import logging
+import math
+import os
+import zipfile
+from contextlib import suppress
 from typing import Any
 
+import h5py  # type: ignore[import-untyped]  # Keras needs it too
 import keras
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.tensorflow.keras.callbacks.base import keep_outside_xla
+from gossip_hvd.tensorflow.keras.callbacks.base import ForEveryKeras, keep_outside_xla
+from gossip_hvd.tensorflow.keras.callbacks.monitors import choose_direction
+from gossip_hvd.tensorflow.keras.versions import in_use, version_of
+
+log = logging.getLogger("gossip_hvd")
+
+SCORE = "gossip_hvd_score"
+"""The attribute of an HDF5 file that holds its score; a ``.keras`` file has it as zip comment."""
 
 
-class BestModelCheckpoint(keras.callbacks.ModelCheckpoint):  # type: ignore[misc]
+class BestModelCheckpoint(ForEveryKeras, keras.callbacks.ModelCheckpoint):  # type: ignore[misc]
     """Save the model on rank 0 whenever a metric is better than ever before.
 
     Put ``MetricAverageCallback`` before it, so that the metric is that of all ranks. The saved
     model is rank 0's replica; with ``GossipCallback(merge=1)`` the metric is that of the merged
     model.
+
+    A ``.keras`` or ``.h5`` file holds its score. A ``fit`` that begins after its first epoch, as
+    one that resumes does, replaces the file only by a better model.
 
     Args:
         monitor: the name of the metric.
@@ -44,10 +61,11 @@ class BestModelCheckpoint(keras.callbacks.ModelCheckpoint):  # type: ignore[misc
         save_freq: str | int = "epoch",
         filepath: Any = None,
     ) -> None:
-        # Keras 3 checks the file's ending at once.
+        # Keras 3 checks the file's ending at once; Keras 2 knows more formats.
+        checked = filepath is not None and all(version.major == 3 for version in in_use())
         unnamed = "unnamed.weights.h5" if save_weights_only else "unnamed.keras"
         super().__init__(
-            filepath=unnamed if filepath is None else filepath,
+            filepath=filepath if checked else unnamed,
             monitor=monitor,
             verbose=verbose,
             save_best_only=True,
@@ -55,12 +73,17 @@ class BestModelCheckpoint(keras.callbacks.ModelCheckpoint):  # type: ignore[misc
             mode=mode,
             save_freq=save_freq,
         )
-        self.filepath = filepath
+        self.filepath, self._mode = filepath, mode
+        self._resumed: bool | None = None
 
     def set_model(self, model: Any) -> None:
         """Keras's ``set_model``, which comes before the training step is traced."""
         super().set_model(model)
         keep_outside_xla(model)
+        if getattr(self, "monitor_op", None) is None and (version := version_of(model)).major == 2:
+            # Keras 3 would ask the model's metrics which values are better.
+            own = version.keras.callbacks.ModelCheckpoint("", self.monitor, mode=self._mode)
+            self.monitor_op = own.monitor_op
 
     def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
         """Check that there is a path.
@@ -71,8 +94,58 @@ class BestModelCheckpoint(keras.callbacks.ModelCheckpoint):  # type: ignore[misc
         if self.filepath is None:
             raise ConfigError("BestModelCheckpoint: set its filepath before training begins.")
         self.filepath = str(self.filepath)
+        self._resumed = None
         super().on_train_begin(logs)
 
+    def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+        """Note whether this ``fit`` goes on from an earlier one."""
+        if self._resumed is None:
+            self._resumed = epoch > 0
+        super().on_epoch_begin(epoch, logs)
+
     def _save_model(self, epoch: int, batch: int | None, logs: dict[str, Any]) -> None:
-        if session.current().world.rank == 0:
-            super()._save_model(epoch, batch, logs)
+        if session.current().world.rank:
+            return
+        choose_direction(self)
+        if self._resumed and any(os.path.exists(f"{self.filepath}{e}") for e in ("", ".index")):
+            self._take_score_of_file()
+        self._resumed, before = False, self.best
+        super()._save_model(epoch, batch, logs)
+        if self.best is not before:
+            _write_score(self.filepath, json.dumps({self.monitor: float(self.best)}))
+
+    def _take_score_of_file(self) -> None:
+        """Count the saved model among those seen so far, or warn that it will be replaced."""
+        known = self.best is not None and math.isfinite(self.best)
+        score = _scores(self.filepath).get(self.monitor)
+        if score is not None and (not known or self.monitor_op(score, self.best)):
+            self.best = score
+        elif not known:
+            log.warning(
+                "gossip_hvd: BestModelCheckpoint does not know the %s of %s, and replaces this "
+                "file even by a worse model. Resume with hvd.callbacks.GossipCheckpoint, or set "
+                "the callback's attribute best before fit.",
+                self.monitor,
+                self.filepath,
+            )
+
+
+def _write_score(path: str, score: str) -> None:
+    """Add the score to a file, where Keras does not look; other formats have no such place."""
+    if os.path.isfile(path) and h5py.is_hdf5(path):
+        with h5py.File(path, "r+") as file:
+            file.attrs[SCORE] = score
+    elif zipfile.is_zipfile(path):
+        with zipfile.ZipFile(path, "a") as archive:
+            archive.comment = score.encode()
+
+
+def _scores(path: str) -> dict[str, float]:
+    """The score in a file, by the name of its metric; empty if the file has none."""
+    with suppress(OSError, KeyError, TypeError, ValueError, zipfile.BadZipFile):
+        if h5py.is_hdf5(path):
+            with h5py.File(path, "r") as file:
+                return dict(json.loads(file.attrs[SCORE]))
+        with zipfile.ZipFile(path) as archive:
+            return dict(json.loads(archive.comment))
+    return {}

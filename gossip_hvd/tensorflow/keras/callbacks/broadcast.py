@@ -6,8 +6,7 @@ import logging
 import weakref
 from typing import Any
 
-import keras
-
+from gossip_hvd.adapter.variables import backend_variable
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import digest
 from gossip_hvd.tensorflow.keras.callbacks.base import (
@@ -17,8 +16,9 @@ from gossip_hvd.tensorflow.keras.callbacks.base import (
     use_loaded_statistics,
 )
 from gossip_hvd.tensorflow.keras.layers import require_same_tables
-from gossip_hvd.tensorflow.keras.nesting import variables_of
-from gossip_hvd.tensorflow.variables import broadcast_variables
+from gossip_hvd.tensorflow.keras.nesting import unnamed_state, variables_of
+from gossip_hvd.tensorflow.keras.versions import ops
+from gossip_hvd.tensorflow.variables import broadcast_with_state, without_tables
 
 log = logging.getLogger("gossip_hvd")
 
@@ -100,13 +100,12 @@ class BroadcastGlobalVariablesCallback(Callback):
         if self.broadcast_done:
             return
         require_same_tables(self.model, type(self).__name__)
-        left_out = {id(v) for v in self._local} | {id(getattr(v, "value", v)) for v in self._local}
+        left_out = {id(backend_variable(v)) for v in self._local}
         optimizers = optimizers_of(self.model).values()
         everything = [*self.model.variables, *(v for one in optimizers for v in variables_of(one))]
-        chosen = {
-            id(v): v for v in everything if id(v) not in left_out and id(v.value) not in left_out
-        }
-        broadcast_variables(chosen.values(), self.root_rank)
+        chosen = {id(v): v for v in everything if id(backend_variable(v)) not in left_out}
+        state = [v for one in optimizers for v in unnamed_state(one)]
+        broadcast_with_state(chosen.values(), self.root_rank, state)
         use_loaded_statistics(self.model)
         self.broadcast_done = True
 
@@ -117,4 +116,4 @@ def _unmerged(model: Any) -> bool:
 
 
 def _hash_of_weights(model: Any) -> bytes:
-    return digest(keras.ops.convert_to_numpy(w).tobytes() for w in model.weights).encode()
+    return digest(ops.convert_to_numpy(w).tobytes() for w in without_tables(model.weights)).encode()

@@ -30,9 +30,13 @@ from gossip_hvd.tensorflow.keras.callbacks.base import (
     optimizers_of,
     use_loaded_statistics,
 )
+from gossip_hvd.tensorflow.keras.callbacks.monitors import restore_monitors, state_of_monitors
 from gossip_hvd.tensorflow.keras.distributed import Distributed
+from gossip_hvd.tensorflow.keras.names import name_of
 from gossip_hvd.tensorflow.keras.nesting import nested, variables_of
 from gossip_hvd.tensorflow.keras.saved import FORMAT, from_saved
+from gossip_hvd.tensorflow.keras.versions import version_of
+from gossip_hvd.tensorflow.variables import dtype_name, without_tables
 
 log = logging.getLogger("gossip_hvd")
 
@@ -40,7 +44,7 @@ _written: set[Path] = set()
 """The checkpoints that this process has saved."""
 
 PARTS = {"epoch", "gossip", "variables"}
-"""What a rank saves."""
+"""What a rank saves; also ``monitors``, if ``fit`` has callbacks that watch a metric."""
 
 
 class GossipCheckpoint(Callback):
@@ -49,7 +53,8 @@ class GossipCheckpoint(Callback):
     Put it last in the list of callbacks. With the same nodes as before, a resumed training gives
     the same weights, to the bit, as one that never stopped, if the training itself is deterministic
     and the order of the data depends on the epoch only. Other nodes start from the mean of the old
-    ones.
+    ones. ``ModelCheckpoint``, ``EarlyStopping`` and ``ReduceLROnPlateau`` go on with their best
+    values and their patience.
 
     Args:
         directory: of the checkpoints: one that all nodes see, or one on each node.
@@ -90,6 +95,8 @@ class GossipCheckpoint(Callback):
         self.directory, self.every, self.keep, self.resume = located(directory), every, keep, resume
         self.on_terminate = on_terminate
         self._last_whole_epoch = -1
+        self._callbacks_of_fit: list[Any] = []
+        self._monitors: dict[str, Any] = {}
 
     def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
         """Go on from the newest checkpoint, if there is one."""
@@ -137,6 +144,9 @@ class GossipCheckpoint(Callback):
         Raises:
             SystemExit: on all ranks after the same batch.
         """
+        if self._monitors:  # Only now have all callbacks begun, and the model has its metrics.
+            restore_monitors(self._callbacks_of_fit, self._monitors)
+            self._monitors = {}
         if self.on_terminate:
             session.current().terminator.stepped()
 
@@ -158,6 +168,7 @@ class GossipCheckpoint(Callback):
             terminator = session.current().terminator
             terminator.stepped()
             terminator.forget(self._leave)
+        self._monitors = {}
 
     def _leave(self) -> None:
         """Save before the job ends on SIGTERM."""
@@ -180,7 +191,9 @@ class GossipCheckpoint(Callback):
 
         def content() -> Content:
             values = [np.asarray(v.numpy()) for v in self._variables()]
-            return FORMAT.content({"epoch": epoch, "gossip": held, "variables": values})
+            state = {"epoch": epoch, "gossip": held, "variables": values}
+            monitors = self._monitors or state_of_monitors(self._callbacks_of_fit)
+            return FORMAT.content({**state, "monitors": monitors} if monitors else state)
 
         path = with_all_ranks(lambda party: job.save(party, self.directory, content, self.keep))
         _written.add(path)
@@ -213,8 +226,8 @@ class GossipCheckpoint(Callback):
                 gossip.begin_at(state["gossip"]["round"])
             else:
                 gossip.load_state_dict(state["gossip"])
-        # Tells fit in which epoch to begin; Keras's own BackupAndRestore does the same.
-        self.model._initial_epoch = state["epoch"] + 1
+        self._monitors = state.get("monitors", {})
+        version_of(self.model).begin_with_epoch(self.model, state["epoch"] + 1)
         return found.path
 
     def _load(self, values: Sequence[Array], found: Found) -> None:
@@ -229,9 +242,10 @@ class GossipCheckpoint(Callback):
                 "model.build(shape) before fit."
             )
         variables = self._variables()
-        if len(values) == len({*map(id, [*self.model.variables, *self.model.optimizer.variables])}):
+        outer = version_of(self.model).state(self.model.optimizer)
+        if len(values) == len({*map(id, [*without_tables(self.model.variables), *outer])}):
             del variables[len(values) :]  # Older checkpoints lack the optimizer inside a wrapper.
-        here = [(tuple(v.shape), v.dtype) for v in variables]
+        here = [(tuple(v.shape), dtype_name(v)) for v in variables]
         if here != [(v.shape, v.dtype.name) for v in values]:
             raise CheckpointError(
                 f"{found.path}: it holds {len(values)} variables of other shapes or dtypes than "
@@ -244,19 +258,24 @@ class GossipCheckpoint(Callback):
 
     def _variables(self) -> list[Any]:
         """Every variable of model and optimizer once, in a fixed order."""
-        every = [*self.model.variables, *variables_of(self.model.optimizer)]
+        every = [*without_tables(self.model.variables), *variables_of(self.model.optimizer)]
         return list({id(v): v for v in every}.values())
 
     def _layers(self) -> dict[str, str]:
         """By the number of each variable, its layer's name. The optimizer counts as one layer."""
-        paths = {id(v): v.path.rpartition("/")[0] or v.path for v in self.model.variables}
+        names = {id(v): name_of(v) for v in without_tables(self.model.variables)}
+        paths = {key: name.rpartition("/")[0] or name for key, name in names.items()}
         return {str(i): paths.get(id(v), "optimizer") for i, v in enumerate(self._variables())}
 
 
 def _state(party: Party, found: Found) -> dict[str, Any]:
     """The state that this rank has saved."""
     state = job.state_of(found, party.node, party.place, from_saved)
-    if not isinstance(state, dict) or set(state) != PARTS or not isinstance(state["epoch"], int):
+    if (
+        not isinstance(state, dict)
+        or set(state) - {"monitors"} != PARTS
+        or not isinstance(state["epoch"], int)
+    ):
         raise _foreign(found)
     return state
 
@@ -278,6 +297,8 @@ def _mean(found: Found, layers: Mapping[str, str]) -> dict[str, Any]:
             "gossip": gossip[0],
             "variables": files.model(["variables"], masses, from_saved, lambda i: layers.get(i, i)),
         }
+        if "monitors" in files.plain([])[0]:
+            state["monitors"] = files.first(["monitors"], from_saved)
     finally:
         files.close()
     if session.current().world.rank == 0:

@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Iterator, Mapping
 from typing import Any
 
+import numpy as np
+
+from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.job import session
-from gossip_hvd.job.agreement import require_agreement
+from gossip_hvd.job.agreement import gather_if_different, require_agreement
 from gossip_hvd.tensorflow.keras.callbacks.base import Callback
+from gossip_hvd.tensorflow.keras.versions import ops
+
+log = logging.getLogger("gossip_hvd")
 
 
 class MetricAverageCallback(Callback):
@@ -14,6 +22,8 @@ class MetricAverageCallback(Callback):
 
     All ranks then have the same numbers, to the bit. Put it before callbacks that decide by
     metrics, such as ``EarlyStopping`` and ``ReduceLROnPlateau``, so that all ranks decide the same.
+    A metric with several values, such as one for each class, is averaged value by value. Every rank
+    counts equally, whatever its number of samples.
 
     Args:
         device: Horovod's argument; without effect.
@@ -27,21 +37,67 @@ class MetricAverageCallback(Callback):
 
     def __init__(self, device: str = "") -> None:
         super().__init__()
+        self._warned: set[str] = set()
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Replace every number by its mean over ranks."""
         if not logs:
             return
-        names = sorted(name for name, value in logs.items() if _is_number(value))
-        world = session.current().world
-        require_agreement(world, "MetricAverageCallback", {"the names of metrics": names})
-        total = world.sum([float(logs[name]) for name in names], "MetricAverageCallback")
-        logs.update(zip(names, (float(value) / world.size for value in total), strict=True))
+        world, entries = session.current().world, dict(_entries(logs))
+        values = {name: _numbers(holder[key]) for name, (holder, key) in entries.items()}
+        found = {name: values[name] for name in sorted(values) if values[name] is not None}
+        shapes = {name: list(np.shape(value)) for name, value in found.items()}
+        if every := gather_if_different(world, shapes, "the metrics of MetricAverageCallback"):
+            scalars = [name for name, shape in shapes.items() if not shape]
+            require_agreement(world, "MetricAverageCallback", {"the names of metrics": scalars})
+            for name in sorted({name for theirs in every for name in theirs}):
+                if any(theirs.get(name) != every[0].get(name) for theirs in every):
+                    self._warn_of_shapes(name)
+                    found.pop(name, None)
+        mine = [float(number) for value in found.values() for number in np.ravel(value)]
+        means, start = world.sum(mine, "MetricAverageCallback") / world.size, 0
+        for name, value in found.items():
+            (holder, key), mean = entries[name], means[start : start + np.size(value)]
+            holder[key] = _like(holder[key], mean.reshape(np.shape(value)))
+            start += mean.size
+
+    def _warn_of_shapes(self, name: str) -> None:
+        if name not in self._warned and session.current().world.rank == 0:
+            self._warned.add(name)
+            log.warning(
+                "gossip_hvd: MetricAverageCallback does not average %r: its shape differs between "
+                "ranks, or some lack it. Each rank keeps its own value.",
+                name,
+            )
 
 
-def _is_number(value: Any) -> bool:
+def _entries(logs: Any, prefix: str = "") -> Iterator[tuple[str, tuple[Any, Any]]]:
+    """The name of every entry, also of nested ones, with the dict that has it and its key there."""
+    for key, value in list(logs.items()):
+        if isinstance(value, Mapping):
+            logs[key] = dict(value)  # The callback that has logged it may use it again.
+            yield from _entries(logs[key], f"{prefix}{key}/")
+        else:
+            yield f"{prefix}{key}", (logs, key)
+
+
+def _numbers(value: Any) -> Array | None:
+    """An entry in float64, a single number as a scalar; None if it does not consist of numbers."""
     try:
-        float(value)
+        array = np.asarray(ops.convert_to_numpy(value) if hasattr(value, "numpy") else value)
+        if value is None or array.dtype.kind == "c" or (array.ndim and array.dtype.kind in "OSU"):
+            return None
+        return array.astype(np.float64).reshape(() if array.size == 1 else array.shape)
     except (TypeError, ValueError):
-        return False
-    return True
+        return None
+
+
+def _like(own: Any, mean: Array) -> Any:
+    """The mean as the kind of value that the rank has logged: a number, list, array or tensor."""
+    if mean.ndim == 0:
+        return float(mean)
+    if isinstance(own, list | tuple):
+        return tuple(mean.tolist()) if isinstance(own, tuple) else mean.tolist()
+    if not hasattr(own, "numpy"):
+        return mean.astype(own.dtype) if np.asarray(own).dtype == np.float32 else mean
+    return ops.convert_to_tensor(_like(ops.convert_to_numpy(own), mean))

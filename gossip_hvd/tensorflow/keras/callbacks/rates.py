@@ -13,10 +13,10 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-import keras
-
 from gossip_hvd.job import session
+from gossip_hvd.methods.plan import MOMENTUM
 from gossip_hvd.tensorflow.keras.callbacks.base import Callback
+from gossip_hvd.tensorflow.keras.versions import is_optimizer, ops, unscaled, version_of
 
 
 class LearningRateScheduleCallback(Callback):
@@ -107,7 +107,7 @@ class LearningRateScheduleCallback(Callback):
             logs["lr"] = self._rate()
 
     def _rate(self) -> float:
-        return float(keras.ops.convert_to_numpy(self.model.optimizer.learning_rate))
+        return float(ops.convert_to_numpy(self.model.optimizer.learning_rate))
 
     def _set(self, epoch: float) -> None:
         old, new = self._rate(), self.initial_lr * self.multiplier(epoch)
@@ -149,7 +149,7 @@ class LearningRateWarmupCallback(LearningRateScheduleCallback):
             # Counted from the end of the batch, so that the warm-up ends exactly at initial_lr.
             assert self.steps_per_epoch
             # Keras may run several batches at once, and calls this before the first of them.
-            batches = getattr(self.model, "steps_per_execution", None) or 1
+            batches = version_of(self.model).steps_per_execution(self.model)
             batches = min(batches, round((math.floor(epoch) + 1 - epoch) * self.steps_per_epoch))
             epoch += batches / self.steps_per_epoch
             size = session.current().world.size
@@ -177,9 +177,7 @@ class LearningRateWarmupCallback(LearningRateScheduleCallback):
 
 def _velocities(optimizer: Any) -> list[Any]:
     """The velocities of an optimizer that contain the learning rate."""
-    inner = getattr(optimizer, "inner_optimizer", optimizer)
-    if isinstance(inner, keras.optimizers.SGD):
-        return [v for v in getattr(inner, "momentums", ()) if v is not None]
-    if isinstance(inner, keras.optimizers.RMSprop):
-        return [v for v in getattr(inner, "_momentums", ()) if v is not None]
-    return []
+    inner, version = unscaled(optimizer), version_of(optimizer)
+    if not (is_optimizer(inner, "SGD") or is_optimizer(inner, "RMSprop")):
+        return []
+    return [v for v in version.buffers(inner, MOMENTUM, version.trained(inner)) if v is not None]

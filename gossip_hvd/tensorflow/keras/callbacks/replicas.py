@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from typing import Any, Literal
 
-import numpy as np
-
 from gossip_hvd.adapter.variables_front import training_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.observe.model import period_of
 from gossip_hvd.tensorflow.keras.callbacks.base import Callback, gossip_of
-from gossip_hvd.tensorflow.variables import average_variables
+from gossip_hvd.tensorflow.keras.scored import assign, scored, values_of
+from gossip_hvd.tensorflow.variables import average_variables, without_tables
 
 
 class GossipCallback(Callback):
@@ -33,6 +32,7 @@ class GossipCallback(Callback):
             k, also before the validation of every k-th epoch, so that ``val_*`` are those of the
             merged model; None, never.
         restore: whether replicas go on with their own weights after such a validation.
+            ``ModelCheckpoint`` and ``EarlyStopping`` still get the weights that were validated.
         distance: whether to measure the consensus distance, which costs one exact average an epoch.
 
     Raises:
@@ -71,6 +71,7 @@ class GossipCallback(Callback):
     def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Remember the counters at the beginning of the epoch."""
         self._epoch = epoch
+        scored.pop(self.model, None)
         self._before = self._counters()
 
     def on_test_begin(self, logs: dict[str, Any] | None = None) -> None:
@@ -82,15 +83,15 @@ class GossipCallback(Callback):
                 self.model.optimizer.gossip.drain()
                 # The average resets the method's own numbers, such as push-sum's weight.
                 state = training_of(self.model.optimizer.gossip).model.engine.state
-                self._kept = [np.array(v.numpy()) for v in self._replica()], state
+                self._kept = values_of(self._replica()), state
             average_variables(self.model.weights)
 
     def on_test_end(self, logs: dict[str, Any] | None = None) -> None:
         """Restore the replicas, if ``restore`` is set."""
         if self._kept is not None:
             kept, training_of(self.model.optimizer.gossip).model.engine.state = self._kept
-            for variable, values in zip(self._replica(), kept, strict=True):
-                variable.assign(values)
+            scored[self.model] = values_of(without_tables(self.model.weights))
+            assign(self._replica(), kept)
             self.model.optimizer.gossip.merged = False
             self._kept = None
 
@@ -101,7 +102,8 @@ class GossipCallback(Callback):
         if logs is None or gossip is None or not gossip.begun:
             return
         if (observation := session.current().observation) is not None:
-            observation.log(**logs)  # It measures the gossip itself.
+            # It takes single numbers only, and measures the gossip itself.
+            observation.log(**{name: v for name, v in logs.items() if _is_number(v)})
         if self._distance is None:
             self._measure()
         rounds, sent, seconds = (
@@ -118,12 +120,16 @@ class GossipCallback(Callback):
 
     def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
         """Replace all replicas by their mean."""
+        scored.pop(self.model, None)
         if self.merge is not None and session.current().world.size > 1:
             average_variables(self.model.weights)
 
     def _replica(self) -> list[Any]:
         """All variables that a merge changes."""
-        return [*self.model.weights, *training_of(self.model.optimizer.gossip).copies]
+        return [
+            *without_tables(self.model.weights),
+            *training_of(self.model.optimizer.gossip).copies,
+        ]
 
     def _measure(self) -> None:
         """Measure the consensus distance, if that is wanted."""
@@ -137,3 +143,7 @@ class GossipCallback(Callback):
         if gossip is None or not gossip.begun:
             return 0, 0, 0.0
         return gossip.round, gossip.bytes_sent, gossip.seconds
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, int | float) or getattr(value, "shape", None) == ()

@@ -1,0 +1,204 @@
+"""The methods by which a distributed optimizer is stepped, in Keras 3 and in Keras 2.
+
+Each class here goes with ``Distributed``, which has the step itself and all that they share.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Sequence
+from typing import Any, NoReturn
+
+import keras
+import numpy as np
+
+from gossip_hvd.adapter.framework import DENSE
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.tensorflow.keras.arguments import passes_of
+from gossip_hvd.tensorflow.keras.backend import framework
+from gossip_hvd.tensorflow.keras.versions import RELEASE, ops, version_of
+
+Update = Callable[[list[Any]], Any]
+"""The optimizer's own update, given the averaged gradients."""
+
+_Base: Any = object
+"""Stands for ``Distributed`` and the class of a Keras optimizer, which ``distribute`` fills in."""
+
+
+def plain_copy(original: Any, memo: dict[int, Any]) -> Any:
+    """What ``copy.deepcopy`` makes of an object without ``__deepcopy__``."""
+    return copy._reconstruct(original, memo, *original.__reduce_ex__(4))  # type: ignore[attr-defined]
+
+
+class Keras3Step(_Base):  # type: ignore[misc]
+    """For Keras 3, whose optimizers accumulate gradients and unscale them themselves."""
+
+    built: bool
+
+    def apply(self, grads: Sequence[Any], trainable_variables: Any = None, **more: Any) -> Any:
+        """Update variables with averaged gradients, then exchange them with other nodes."""
+        own = super().apply
+        return self._step_together(lambda g, v: own(g, v, **more), grads, trainable_variables)
+
+    def _step(self, update: Update, grads: list[Any], trained: list[Any], rate: list[Any]) -> Any:
+        """Average, update and exchange; of several passes only the last one communicates."""
+        result = update(self._averaged(grads, trained, rate))
+        if (passes := passes_of(self)) == 1:
+            self._exchange(trained, rate)
+        else:
+            updated = ops.equal(self._passes_made() % passes, 0)
+            ops.cond(updated, lambda: self._exchange(trained, rate), lambda: None)
+        return result
+
+    def _averaged(self, grads: list[Any], variables: list[Any], rate: list[Any]) -> Any:
+        """The gradients for Keras; of several passes the last one brings the average of all."""
+        if not grads:  # Keras says what is wrong.
+            return grads
+        # Methods that compute with gradients, and Keras's sums, need them without the loss's scale.
+        passes, scale = passes_of(self), self.loss_scale_factor or 1
+        if passes == scale == 1:
+            return self._gossip_adapter.average(grads, variables, *rate)
+        if passes == 1:
+            means = self._gossip_adapter.average(
+                [ops.divide(g, scale) for g in grads], variables, *rate
+            )
+            return [ops.multiply(g, scale) for g in means]
+        dense = [framework().of_kind(DENSE, g, v) for g, v in zip(grads, variables, strict=True)]
+        sums = [self._accumulated_gradients[self._get_variable_index(v)] for v in variables]
+
+        def of_all_passes() -> list[Any]:
+            means = [(s + g / scale) / passes for g, s in zip(dense, sums, strict=True)]
+            for one in sums:
+                one.assign(ops.zeros_like(one))
+            means = self._gossip_adapter.average(means, variables, *rate)
+            return [g * (passes * scale) for g in means]
+
+        last = ops.equal((self._passes_made() + 1) % passes, 0)
+        return ops.cond(last, of_all_passes, lambda: dense)
+
+    def _passes_made(self) -> Any:
+        return self._iterations if RELEASE >= (3, 5) else self.iterations
+
+    def _build_for(self, variables: Any) -> list[Any]:
+        """The variables of an ``apply``, by default all; builds the optimizer if needed.
+
+        Raises:
+            ValueError: Keras's own, for variables that the optimizer was not built for.
+        """
+        if variables is None:
+            if not self.built:
+                raise ValueError(
+                    "apply without variables: call optimizer.build(trainable_variables) first."
+                )
+            variables = self._trainable_variables
+        wanted: list[Any] = list(variables)
+        if not self.built:
+            version_of(self).build(self, wanted)
+            self.built = True
+        if not self._trainable_variables:  # A wrapper's ``build`` may build the inner one only.
+            keras.optimizers.Optimizer.build(self, wanted)
+        self._check_variables_are_known(wanted)
+        return wanted
+
+    def scale_loss(self, loss: Any) -> Any:
+        """Keras's ``scale_loss``, the only method that is given the loss."""
+        self._note_loss(loss)
+        return super().scale_loss(loss)
+
+    def stateless_apply(self, *args: Any, **kwargs: Any) -> NoReturn:
+        """Refused: a round changes the variables themselves.
+
+        Raises:
+            ConfigError: says what to do instead.
+        """
+        raise ConfigError("stateless_apply leaves no variables that nodes could mix: use apply.")
+
+    def __reduce__(self) -> Any:
+        # Pickle finds a class by its name, and that is the name of the original one.
+        make, *rest = super().__reduce__()
+        bound = getattr(make, "__self__", None) is type(self)
+        return getattr(self._original_class, make.__name__) if bound else make, *rest
+
+    def _ordinary_copy(self, memo: dict[int, Any]) -> Any:
+        return plain_copy(self, memo)
+
+
+class Keras2Step(_Base):  # type: ignore[misc]
+    """For Keras 2, whose optimizers get unscaled gradients and do not accumulate them.
+
+    As with Horovod, ``iterations`` counts backward passes, also those without an update.
+    """
+
+    @property
+    def built(self) -> bool:
+        """Whether the optimizer has made its state for some variables."""
+        return version_of(self).built(self)
+
+    def _step(self, update: Update, grads: list[Any], trained: list[Any], rate: list[Any]) -> Any:
+        """Average, update and exchange; of several passes only the last one does."""
+
+        def whole(own: list[Any]) -> Any:
+            result = update(own and self._gossip_adapter.average(own, trained, *rate))
+            self._exchange(trained, rate)
+            return result
+
+        if (passes := self._wrapping.passes) == 1 or not grads:
+            return whole(grads)
+        count, *sums = self.accumulators(trained)
+        for one, gradient, variable in zip(sums, grads, trained, strict=True):
+            one.assign_add(framework().of_kind(DENSE, gradient, variable))
+
+        def last() -> None:
+            whole([one / passes for one in sums])
+            for one in (count, *sums):
+                one.assign(ops.zeros_like(one))
+
+        def earlier() -> None:
+            self.iterations.assign_add(1)
+
+        ops.cond(count.assign_add(1) >= passes, last, earlier)
+        return self.iterations
+
+    def accumulators(self, variables: Sequence[Any]) -> list[Any]:
+        """The number of passes since the last update, then each variable's sum of gradients."""
+        if self._wrapping.passes == 1:
+            return []
+        # Keras would track and save what an ordinary assignment gives an optimizer.
+        held = vars(self).setdefault("_gossip_hvd_sums", {})
+        make, keys = version_of(self).variable, [framework().key(v) for v in variables]
+        if not held:
+            held["count"] = make(0, "int64", "accumulated_passes")
+        for key, variable in zip(keys, variables, strict=True):
+            if key not in held:
+                held[key] = make(np.zeros(variable.shape), variable.dtype, "gradient_accumulator")
+        return [held[key] for key in ("count", *keys)]
+
+    def _build_for(self, variables: Any) -> list[Any]:
+        """The variables of a step; builds the optimizer for them if needed.
+
+        Raises:
+            KeyError: as in Keras, for variables that a new optimizer was not built for.
+        """
+        version, key = version_of(self), framework().key
+        if not {*map(key, variables)} <= {*map(key, version.trained(self))}:
+            version.build(self, variables)
+            known = {*map(key, version.trained(self))}
+            if unknown := [v.name for v in variables if key(v) not in known]:
+                raise KeyError(
+                    f"The optimizer was not built for the variable {unknown[0]}: call "
+                    "optimizer.build(variables) with all variables before its first step."
+                )
+        self.accumulators(version.trained(self))
+        return list(variables)
+
+    def minimize(self, loss: Any, *args: Any, **kwargs: Any) -> Any:
+        """Keras's ``minimize``, by which ``fit`` gives the optimizer the loss."""
+        if not callable(loss):
+            self._note_loss(loss)
+        return super().minimize(loss, *args, **kwargs)
+
+    def _ordinary_copy(self, memo: dict[int, Any]) -> Any:
+        ours = "gossip", "_wrapping", "_loss", "_gossip_hvd_sums"
+        ordinary = object.__new__(self._original_class)
+        vars(ordinary).update({n: value for n, value in vars(self).items() if n not in ours})
+        return copy.deepcopy(ordinary, memo)

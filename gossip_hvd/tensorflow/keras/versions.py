@@ -1,0 +1,246 @@
+"""What differs between Keras 3 and Keras 2; ``steps`` has the differences within a step.
+
+Keras 2 is the package ``keras`` up to TensorFlow 2.15, and ``tf_keras`` beside Keras 3 after that.
+One process may use both, so the version is that of a model or optimizer: ``version_of``.
+Keras 2 has two families of optimizers, the new ones and ``optimizers.legacy``.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from importlib import import_module
+from types import SimpleNamespace
+from typing import Any
+
+import keras
+import numpy as np
+
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.floors import release
+from gossip_hvd.methods.plan import MOMENTUM, VARIANCE
+
+RELEASE = release(keras.__version__)
+"""Major and minor version of the package ``keras``."""
+
+BUFFERS = {MOMENTUM: ("momentums", "_momentums"), VARIANCE: ("_velocities",)}
+"""The attributes in which Keras's optimizers keep the buffers of a slot."""
+
+LEGACY_BUFFERS = {MOMENTUM: ("m", "momentum"), VARIANCE: ("v", "rms")}
+"""The names that legacy optimizers have for these buffers."""
+
+MULTI: tuple[type, ...] = tuple(
+    kind for name, kind in vars(keras.optimizers).items() if name == "MultiOptimizer"
+)
+"""Keras's optimizer of several optimizers; older versions of Keras have none."""
+
+
+class Keras3:
+    """Models and optimizers of Keras 3.
+
+    Attributes:
+        keras: the package.
+        major: its major version.
+    """
+
+    major = 3
+
+    def __init__(self, package: Any) -> None:
+        self.keras = package
+
+    def optimizers(self, name: str) -> tuple[type, ...]:
+        """The optimizer classes of this name; none if this version has no such optimizer."""
+        return (kind,) if (kind := getattr(self.keras.optimizers, name, None)) else ()
+
+    def built(self, optimizer: Any) -> bool:
+        """Whether the optimizer has made its state for some variables."""
+        return bool(optimizer.built)
+
+    def build(self, optimizer: Any, variables: Sequence[Any]) -> None:
+        """Make the optimizer's state, as its first step would."""
+        with self.keras.name_scope(optimizer.name, caller=optimizer):
+            optimizer.build(variables)
+
+    def trained(self, optimizer: Any) -> list[Any]:
+        """The variables for which the optimizer was built."""
+        return list(optimizer._trainable_variables)
+
+    def state(self, optimizer: Any) -> list[Any]:
+        """The optimizer's own variables, with its learning rate and loss scale."""
+        return list(optimizer.variables)
+
+    def buffers(self, optimizer: Any, slot: str, variables: Sequence[Any]) -> Sequence[Any]:
+        """The momentum or variance of each trained variable, or None; may be empty."""
+        return next((held for n in BUFFERS[slot] if (held := getattr(optimizer, n, None))), [])
+
+    def rate(self, optimizer: Any) -> Any:
+        """The learning rate of the next step, as a tensor."""
+        return ops.convert_to_tensor(optimizer.learning_rate)
+
+    def rename(self, optimizer: Any, name: str) -> None:
+        """Give the optimizer another name."""
+        optimizer.name = name
+
+    def variable(self, values: Any, dtype: str, name: str) -> Any:
+        """A new variable."""
+        return self.keras.Variable(values, dtype=dtype, name=name)
+
+    def steps_per_execution(self, model: Any) -> int:
+        """The number of batches that one call of the training function runs."""
+        steps = model._steps_per_execution if self.major == 2 else model.steps_per_execution
+        return 1 if steps is None else int(steps)
+
+    def begin_with_epoch(self, model: Any, epoch: int) -> None:
+        """Tell a ``fit`` that is beginning its first epoch, as ``BackupAndRestore`` does.
+
+        Raises:
+            ConfigError: in Keras 3.0, whose ``fit`` cannot be told.
+        """
+        if self.major == 3 and RELEASE < (3, 1):
+            raise ConfigError(
+                f"GossipCheckpoint cannot resume with Keras {keras.__version__}, whose fit does "
+                "not let a callback set the first epoch: install Keras 3.1 or newer."
+            )
+        model._initial_epoch = epoch
+
+
+class Keras2(Keras3):
+    """Models and optimizers of Keras 2; the methods are described in ``Keras3``."""
+
+    major = 2
+
+    def __init__(self, package: Any) -> None:
+        super().__init__(package)
+        self._tf = import_module("tensorflow")
+        self._trained: weakref.WeakKeyDictionary[Any, dict[str, Any]] = weakref.WeakKeyDictionary()
+
+    def optimizers(self, name: str) -> tuple[type, ...]:  # noqa: D102
+        places = self.keras.optimizers, self.keras.optimizers.legacy, self.keras.mixed_precision
+        return tuple(getattr(place, name) for place in places if hasattr(place, name))
+
+    def built(self, optimizer: Any) -> bool:  # noqa: D102
+        return bool(self.trained(optimizer))
+
+    def build(self, optimizer: Any, variables: Sequence[Any]) -> None:  # noqa: D102
+        inner = unscaled(optimizer)
+        with self._tf.init_scope():
+            if self._is_legacy(inner):
+                inner._create_all_weights(variables)
+            elif not getattr(inner, "_built", False):
+                with self._tf.name_scope(inner.name or "optimizer"):
+                    inner.build(variables)
+        self.note_built(inner, variables)
+
+    def note_built(self, optimizer: Any, var_list: Iterable[Any]) -> None:
+        """Remember the variables of an optimizer; it keeps only their keys itself."""
+        keys = getattr(optimizer, "_index_dict", None)
+        known = self._trained.setdefault(optimizer, {})
+        for variable in var_list:
+            if keys is None or optimizer._var_key(variable) in keys:
+                known.setdefault(getattr(variable, "_unique_id", variable.name), variable)
+
+    def trained(self, optimizer: Any) -> list[Any]:  # noqa: D102
+        return list(self._trained.get(unscaled(optimizer), {}).values())
+
+    def state(self, optimizer: Any) -> list[Any]:  # noqa: D102
+        inner = unscaled(optimizer)
+        if self._is_legacy(inner):
+            inner._create_hypers()
+            more = [value for _, value in sorted(inner._hyper.items())]
+        else:
+            more = [getattr(inner, "_learning_rate", None)]
+        if inner is not optimizer and optimizer.dynamic:
+            more += [optimizer._loss_scale.current_loss_scale, optimizer.dynamic_counter]
+        more += vars(optimizer).get("_gossip_hvd_sums", {}).values()
+        listed = inner.variables() if callable(inner.variables) else inner.variables
+        return [*listed, *(v for v in more if isinstance(v, self._tf.Variable))]
+
+    def buffers(  # noqa: D102
+        self, optimizer: Any, slot: str, variables: Sequence[Any]
+    ) -> Sequence[Any]:
+        if self._is_legacy(optimizer):
+            names = [n for n in LEGACY_BUFFERS[slot] if n in optimizer.get_slot_names()]
+            return [optimizer.get_slot(v, names[0]) for v in variables] if names else []
+        held = super().buffers(optimizer, slot, variables)
+        return held and [held[optimizer._index_dict[optimizer._var_key(v)]] for v in variables]
+
+    def rate(self, optimizer: Any) -> Any:  # noqa: D102
+        inner = unscaled(optimizer)
+        if self._is_legacy(inner):
+            return inner._decayed_lr(self._tf.float32)
+        rate = inner._learning_rate  # With a schedule, ``learning_rate`` is that of the last step.
+        return self._tf.convert_to_tensor(rate(inner.iterations) if callable(rate) else rate)
+
+    def rename(self, optimizer: Any, name: str) -> None:  # noqa: D102
+        inner = unscaled(optimizer)
+        setattr(inner, "_name" if self._is_legacy(inner) else "name", name)
+
+    def variable(self, values: Any, dtype: str, name: str) -> Any:  # noqa: D102
+        with self._tf.init_scope():
+            return self._tf.Variable(self._tf.cast(values, dtype), name=name, trainable=False)
+
+    def build_model(self, model: Any, batch: Any) -> None:
+        """Make a model's variables by tracing it, given the specification of a batch."""
+        inputs = self.keras.utils.unpack_x_y_sample_weight(batch)[0]
+        self._tf.function(lambda x: model(x, training=True)).get_concrete_function(inputs)
+
+    def _is_legacy(self, optimizer: Any) -> bool:
+        return isinstance(optimizer, self.keras.optimizers.legacy.Optimizer)
+
+
+@functools.cache
+def _version(package: str) -> Keras3:
+    kind = Keras3 if package == "keras" and RELEASE >= (3, 0) else Keras2
+    return kind(import_module(package))
+
+
+def in_use() -> list[Keras3]:
+    """The version of the package ``keras``, then that of ``tf_keras`` if it has been imported."""
+    return [_version(name) for name in ("keras", "tf_keras") if name in sys.modules]
+
+
+def version_of(thing: Any) -> Keras3:
+    """The Keras of a model, layer or optimizer; for anything else, the package ``keras``."""
+    packages = {kind.__module__.partition(".")[0] for kind in type(thing).__mro__}
+    return _version("tf_keras" if "tf_keras" in packages else "keras")
+
+
+def for_each_version(action: Callable[[Keras3], None]) -> None:
+    """Call ``action`` for the package ``keras`` now, and for ``tf_keras`` once it is imported."""
+    action(_version("keras"))
+    if keras.backend.backend() == "tensorflow":  # TensorFlow needs wrapt too.
+        when_imported = import_module("wrapt").register_post_import_hook
+        when_imported(lambda _: action(_version("tf_keras")), "tf_keras")
+
+
+def is_optimizer(thing: Any, name: str = "Optimizer") -> bool:
+    """Whether it is an optimizer of the class that has this name in its Keras."""
+    return isinstance(thing, version_of(thing).optimizers(name))
+
+
+def is_stock(optimizer: Any) -> bool:
+    """Whether the optimizer's class is one of Keras's own."""
+    return type(optimizer).__module__.startswith(("keras.", "tf_keras."))
+
+
+def unscaled(optimizer: Any) -> Any:
+    """The optimizer inside a ``LossScaleOptimizer``; any other one itself."""
+    return getattr(optimizer, "inner_optimizer", optimizer)
+
+
+def _tensorflows_ops() -> Any:
+    """The functions of ``keras.ops`` that the adapter calls, for a process without Keras 3."""
+    tf = import_module("tensorflow")
+    return SimpleNamespace(
+        cast=tf.cast,
+        cond=tf.cond,
+        convert_to_numpy=lambda x: np.array(x.numpy() if hasattr(x, "numpy") else x),
+        convert_to_tensor=tf.convert_to_tensor,
+        zeros_like=tf.zeros_like,
+    )
+
+
+ops: Any = keras.ops if RELEASE >= (3, 0) else _tensorflows_ops()
+"""Operations on tensors of the backend."""

@@ -1,0 +1,58 @@
+"""The Keras under test, which is that of ``tf.keras``, with the names of Keras 3 that tests use.
+
+So the same tests run with Keras 2: on TensorFlow up to 2.15, and with ``TF_USE_LEGACY_KERAS=1``.
+Keras itself is not changed, so the library cannot rely on these names.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from types import SimpleNamespace
+
+import numpy as np
+from which_keras import KERAS, KERAS_2
+
+keras = import_module(KERAS)
+
+MODEL = "h5" if KERAS_2 else "keras"
+"""The ending of models that ``ModelCheckpoint`` saves; in Keras 2.13 it fails for ``.keras``."""
+
+
+class Extended:
+    """A module with more names."""
+
+    def __init__(self, module, **more) -> None:
+        vars(self).update({name: getattr(module, name) for name in dir(module)}, **more)
+
+
+if KERAS_2:
+    import tensorflow as tf
+
+    keras = Extended(
+        keras,
+        Variable=tf.Variable,
+        name_scope=tf.name_scope,
+        backend=Extended(keras.backend, standardize_dtype=lambda dtype: dtype.name),
+        config=SimpleNamespace(
+            set_dtype_policy=keras.mixed_precision.set_global_policy,
+            set_image_data_format=keras.backend.set_image_data_format,
+        ),
+        ops=SimpleNamespace(
+            convert_to_numpy=np.array,
+            convert_to_tensor=tf.convert_to_tensor,
+            is_tensor=tf.is_tensor,
+            ones=tf.ones,
+            zeros=tf.zeros,
+        ),
+        optimizers=Extended(
+            keras.optimizers, LossScaleOptimizer=keras.mixed_precision.LossScaleOptimizer
+        ),
+    )
+
+
+def apply(optimizer, gradients, variables) -> None:
+    """One step, by the method that programs for this version of Keras call."""
+    if KERAS_2:
+        optimizer.apply_gradients(zip(gradients, variables, strict=True))
+    else:
+        optimizer.apply(gradients, variables)
