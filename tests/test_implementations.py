@@ -11,11 +11,14 @@ import time
 import pytest
 from launch import ROOT, SLOWER, environment
 
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.failures import children
 from gossip_hvd.job.bare import launched
 from gossip_hvd.job.binding import _cores
 from gossip_hvd.job.environment import several_ranks
 from gossip_hvd.launching.variables import for_one_machine
 from gossip_hvd.transport import implementations
+from gossip_hvd.transport.mpi import Post
 
 CORES = _cores(os.sched_getaffinity(0))
 LAUNCH = [sys.executable, "-m", "gossip_hvd", "launch", "--hosts", "localhost", "--ranks"]
@@ -39,6 +42,14 @@ def test_one_rank_of_mpich_is_a_rank_also_in_a_step_of_slurm(monkeypatch):
         monkeypatch.setenv(name, f"{value}")
     assert launched()
     assert several_ranks() is None
+
+
+@pytest.mark.parametrize("call", [lambda post: post.send(1, b""), Post.arrived, Post.receive])
+def test_a_forked_child_never_reaches_mpi(call, monkeypatch):
+    """It would use its parent's buffers in shared memory, which crashes a parent of Open MPI 5."""
+    monkeypatch.setattr(children, "_child", True)
+    with pytest.raises(ConfigError, match="forked child"):
+        call(Post(None, None))
 
 
 def test_a_binding_of_the_user_holds_for_both_open_mpis():

@@ -192,6 +192,7 @@ class Post:
 
     def send(self, peer: int, message: bytes) -> None:
         """Start to send; the message is kept until it has been sent."""
+        refuse_in_child()
         self._sending = [pair for pair in self._sending if not pair[0].Test()]
         request = self._comm.Isend([message, self._mpi.BYTE], peer)
         if not request.Test():  # A small message is usually sent at once.
@@ -199,10 +200,12 @@ class Post:
 
     def arrived(self) -> bool:
         """Whether there is a message to receive; receives nothing."""
+        refuse_in_child()
         return bool(self._comm.Iprobe(self._mpi.ANY_SOURCE, self._mpi.ANY_TAG))
 
     def receive(self) -> tuple[int, bytes] | None:
         """The sender and the bytes of one message that has arrived; None if there is none."""
+        refuse_in_child()
         status = self._mpi.Status()
         found = self._comm.Improbe(self._mpi.ANY_SOURCE, self._mpi.ANY_TAG, status)
         if found is None:
