@@ -15,7 +15,7 @@ from setuptools import setup
 # Horovod is missing here on purpose. It must be compiled against the frameworks and the MPI that it
 # shall serve, so an installer that met its name would build it too early, or for the wrong ones.
 REQUIRES = (
-    "matplotlib>=3.6",
+    "matplotlib>=3.7",
     "ml_dtypes>=0.2,<1",
     "mpi4py>=3.1,<5",
     "numpy>=1.23,<3",

@@ -27,6 +27,7 @@ compiler.graph_break = lambda: None  # type: ignore[attr-defined]
 compiler.reset = lambda: None  # type: ignore[attr-defined]
 compiler.trace_rules = SimpleNamespace(add=lambda _: None, clear_lru_cache=lambda: None)  # type: ignore[attr-defined]
 compiler.skipfiles = compiler.trace_rules  # type: ignore[attr-defined]
+compiler.eval_frame = SimpleNamespace(TorchPatcher=SimpleNamespace(patch=None))
 compiler.compiled_autograd = SimpleNamespace(_disable=nullcontext)  # type: ignore[attr-defined]
 compiler.config = SimpleNamespace(error_on_nested_fx_trace=False)  # type: ignore[attr-defined]
 sys.modules.setdefault(compiler.__name__, compiler)

@@ -38,3 +38,19 @@ def a_compiled_iteration(place: Place) -> Values:
             run(*place.batch(step))
     assert not place.real or not [w for w in caught if "gossip_hvd" in str(w.message)]
     return list(model.parameters())
+
+
+@loop()
+def compiled_before_the_optimizer_and_its_schedule(place: Place) -> Values:
+    """Old versions of the compiler take the hooks off ``step``, and a schedule keeps that one."""
+    model = place.mlp()
+    run = torch.compile(model, backend="eager") if place.real else model
+    optimizer = torch.optim.Adamax(model.parameters(), lr=0.01)
+    schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    place.wrap(optimizer, model)
+    for step in range(STEPS):
+        optimizer.zero_grad()
+        loss_of(run, place.batch(step)).backward()
+        optimizer.step()
+        schedule.step()
+    return list(model.parameters())

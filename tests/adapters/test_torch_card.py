@@ -219,6 +219,7 @@ def test_mixing_takes_one_more_cell_at_most(dtype: str, wire: str | None) -> Non
 
 
 @pytest.mark.slow
+@needs("torch", "2.4", "torch.get_device_module")
 def test_the_program_of_make_test_gpu(tmp_path: Path) -> None:
     given = "--ranks", "2", "--out", f"{tmp_path}"
     outcome = launch("import gpu.__main__", 1, *given, launcher="python", limit=300)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import importlib
+import inspect
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -126,3 +127,36 @@ def untraced(function: Function) -> Function:
     """The function, excluded from ``torch.compile``."""
     compiler = importlib.import_module("torch.compiler" if VERSION >= (2, 1) else "torch._dynamo")
     return cast(Function, compiler.disable(function))
+
+
+def _hook_steps_again() -> None:
+    """Let PyTorch's optimizers call their step hooks, where the compiler has stopped that."""
+    base: Any = torch.optim.Optimizer
+    calls_hooks = base.profile_hook_step(base.step).__code__
+    for kind in vars(torch.optim).values():
+        step: Any = getattr(kind, "step", None)
+        if getattr(step, "hooked", False):
+            found = inspect.unwrap(step, stop=lambda one: one.__code__ is calls_hooks)
+            if found.__code__ is not calls_hooks:
+                kind.step = base.profile_hook_step(step)
+
+
+def _keep_step_hooks() -> None:
+    """The first ``torch.compile`` of an old PyTorch turns off the step hooks of all optimizers.
+
+    Nodes would then mix at other times than the method says, without any error. This cannot wait
+    for ``DistributedOptimizer``: a learning rate scheduler keeps the ``step`` that it has found.
+    """
+    patcher = importlib.import_module("torch._dynamo").eval_frame.TorchPatcher
+    patch = patcher.patch
+
+    def patch_and_repair() -> None:
+        patch()
+        _hook_steps_again()
+
+    patcher.patch = staticmethod(patch_and_repair)
+    _hook_steps_again()
+
+
+if VERSION < (2, 3):
+    _keep_step_hooks()
