@@ -12,6 +12,11 @@ def has(package: str, version: str) -> bool:
     return release(version_in_use(package)) >= release(version)
 
 
+def is_exactly(package: str, version: str) -> bool:
+    """Whether the package is installed in this minor version."""
+    return release(version_in_use(package)) == release(version)
+
+
 def needs(package: str, version: str, what: str) -> pytest.MarkDecorator:
     """Skip a test, also one ``on_ranks``, unless the package is at least of this version."""
     reason = f"{what} needs {package} {version}"

@@ -151,7 +151,10 @@ def _(chart: GridChart, axes: Any) -> None:
 
 def _legend(axes: Any, drawn: Any, names: Sequence[str]) -> None:
     figure, labels = axes.figure, [_label(name, 36) for name in names]
-    figure.legend(list(drawn), labels, loc="outside lower left", frameon=False)
+    legend = figure.legend(list(drawn), ["-"] * len(names), loc="outside lower left", frameon=False)
+    # Named afterwards: matplotlib before 3.10 leaves out a label that begins with "_".
+    for text, label in zip(legend.get_texts(), labels, strict=False):
+        text.set_text(label)
     figure.set_figheight(figure.get_figheight() + ROW * len(names))
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 
 import torch
+from installed import is_exactly
 from loops import STEPS, Place, Values, loop, loss_of
 from torch import Tensor
 
@@ -21,7 +22,7 @@ def compiled(place: Place) -> Values:
     return list(model.parameters())
 
 
-@loop()
+@loop(since="2.2" if is_exactly("torch", "2.1") else "2.0")  # 2.1 cannot compile SGD's momentum.
 def a_compiled_iteration(place: Place) -> Values:
     """The compiler must not compile the exchange with other nodes."""
     model = place.mlp()

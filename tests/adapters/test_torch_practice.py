@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 from academic import assert_as_academic, assert_nodes_equal, batch, mlp, plain, sgd, vector
-from installed import needs
+from installed import is_exactly, needs
 from launch import launch
 from rank import Rank
 from ranks import BOTH_SCOPES, Job, on_ranks
@@ -45,6 +45,7 @@ def trained(
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(is_exactly("torch", "2.1"), reason="it cannot compile SGD with momentum")
 @on_ranks([Job(2)])
 def test_compiled_models_and_steps_train_as_plain_ones(me: Rank) -> None:
     for options in TIMINGS:
