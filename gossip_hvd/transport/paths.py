@@ -48,7 +48,7 @@ def open_connections(mpi: Any, comm: MPI.Intracomm, wait: Wait) -> None:
     _complete(mpi, sends, wait)
 
 
-def round_trip(mpi: Any, leaders: MPI.Intracomm, wait: Wait) -> float:
+def round_trip(mpi: Any, leaders: MPI.Comm, wait: Wait) -> float:
     """The longest round trip from this host to some others, in seconds; collective.
 
     Args:
