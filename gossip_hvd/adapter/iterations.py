@@ -95,9 +95,9 @@ class _Search:
         # Ranks have the same reductions, but not the same steps. A step may loop over a closure.
         reduces = not all(event.is_step for event in events)
         in_step = any(model.adapter.step_is_over() is False for model in models)
+        terminator.has_loop |= reduces
         if not (terminator.searching and reduces) or in_step:
             return
-        terminator.has_loop = True
         mine = [
             (number, Event(number, is_step=True) in events, self._steps[number], events[-1].is_step)
             for number in (model.number for model in models)

@@ -144,6 +144,19 @@ def scaled(p):
         p.finish()
 
 
+def line_search(p):
+    """As L-BFGS: the step has a loop of its own around its closure."""
+
+    def closure():
+        for _ in range(20):
+            p.a.zero_grad()
+            p.loss().backward()
+
+    for _ in range(p.done, p.total):
+        p.first.step(closure)
+        p.finish()
+
+
 def backward_elsewhere(p):
     """As on a GPU."""
     with ThreadPoolExecutor(1) as device:
@@ -189,6 +202,7 @@ LOOPS = [
     (backward_elsewhere, ONE, {2: 2}),
     (in_a_thread, ONE, {2: 2}),
     (marked, ONE, {3: 2}),
+    (line_search, ONE, {1: 1}),
 ]
 
 
