@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from gossip_hvd.adapter import iterations
 from gossip_hvd.adapter.constraints import constrain
 from gossip_hvd.adapter.framework import ABSENT, Framework, NodeAverage
 from gossip_hvd.adapter.model import Model
@@ -263,6 +264,9 @@ class VariablesTraining:
             given = averaged if GRADIENTS in self._used else {}
             changed = self.framework.run(self._memory, slots, self._before_step, rate, given)
             averaged = {**averaged, **changed}
+        elif not self._runs_rounds and self.model.session.terminator.follows_steps:
+            assert self._memory is not None
+            self.framework.run(self._memory, (), self._count_step)
         return [averaged[place] for place in places]
 
     def filled(
@@ -351,6 +355,7 @@ class VariablesTraining:
         self._finish_others()
         self._learn(*rate)
         self.model.reduced()
+        self._count_step()
         self.model.before_step()
         if self._used == (GRADIENTS,) and self.model.engine.timing == "awc":
             self.model.after_step()  # Nothing follows the step, which is sure to come.
@@ -371,8 +376,14 @@ class VariablesTraining:
         self._learn(*numbers)
         if not self._acts_before:
             self.model.reduced()
+            self._count_step()
         self.model.after_step()
         self.seconds += time.monotonic() - started
+
+    def _count_step(self) -> None:
+        """For the stop after SIGTERM. No step is skipped here, and a tape's cannot be seen."""
+        iterations.reduced(self.model)
+        iterations.stepped(self.model, on_loop_thread=False)
 
     def _learn(self, rate: float | None = None, loss: float | None = None) -> None:
         if rate is not None:
@@ -384,6 +395,11 @@ class VariablesTraining:
     def _acts_before(self) -> bool:
         """Whether the method does something between the backward pass and the local step."""
         return self.active and (bool(self.model.method.hooks) or GRADIENTS in self._used)
+
+    @property
+    def _runs_rounds(self) -> bool:
+        """Whether a step calls back into Python by itself, even from a graph."""
+        return self.active and bool(self._used)
 
     @property
     def _averages_everywhere(self) -> bool:

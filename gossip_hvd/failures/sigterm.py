@@ -120,8 +120,6 @@ class Terminator:
 
     def stepped(self) -> None:
         """A step is over; the job stops here only if there seems to be no loop around it."""
-        if self.callbacks and not self.latest:  # Keras's fit, whose reductions are not counted
-            self.iteration_ended()
         if self.searching and not self.has_loop and self.step >= (self._last or 0) + NO_LOOP:
             self.leave("inside optimizer.step(), since it is called by no Python loop")
 

@@ -30,6 +30,7 @@ from gossip_hvd.tensorflow.keras.callbacks.base import (
     optimizers_of,
     use_loaded_statistics,
 )
+from gossip_hvd.tensorflow.keras.callbacks.fast_forward import FastForward, position
 from gossip_hvd.tensorflow.keras.callbacks.monitors import restore_monitors, state_of_monitors
 from gossip_hvd.tensorflow.keras.distributed import Distributed
 from gossip_hvd.tensorflow.keras.names import name_of
@@ -44,7 +45,8 @@ _written: set[Path] = set()
 """The checkpoints that this process has saved."""
 
 PARTS = {"epoch", "gossip", "variables"}
-"""What a rank saves; also ``monitors``, if ``fit`` has callbacks that watch a metric."""
+"""What a rank saves; also ``monitors``, if ``fit`` has callbacks that watch a metric, and
+``position``, if SIGTERM has interrupted an epoch."""
 
 
 class GossipCheckpoint(Callback):
@@ -64,8 +66,8 @@ class GossipCheckpoint(Callback):
             epoch.
         on_terminate: whether to save and leave on SIGTERM, which batch systems send before they end
             a job. If any rank receives it, all ranks stop after the same batch, save together and
-            leave with exit code 143. The resumed job repeats the interrupted epoch from its
-            beginning, with the weights of the last batch.
+            leave with exit code 143. The resumed job goes on with the next batch; on other nodes it
+            repeats the interrupted epoch, with the weights of the last batch.
 
     Raises:
         ConfigError: if ``every`` or ``keep`` is less than 1, and when training begins, if the model
@@ -94,7 +96,8 @@ class GossipCheckpoint(Callback):
             raise ConfigError(f"every={every}, keep={keep}: expected 1 or more of both.")
         self.directory, self.every, self.keep, self.resume = located(directory), every, keep, resume
         self.on_terminate = on_terminate
-        self._last_whole_epoch = -1
+        self._last_whole_epoch, self._batches = -1, 0
+        self._forward: FastForward | None = None
         self._callbacks_of_fit: list[Any] = []
         self._monitors: dict[str, Any] = {}
 
@@ -117,6 +120,7 @@ class GossipCheckpoint(Callback):
             session.current().resume(self._go_on)
         if self.on_terminate:
             session.on_terminate(self._leave)
+            session.current().terminator.explicit = True
 
     def _go_on(self) -> None:
         """Restore the newest checkpoint, and say so."""
@@ -136,7 +140,7 @@ class GossipCheckpoint(Callback):
 
     def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Remember the last whole epoch, in case this one is interrupted."""
-        self._last_whole_epoch = epoch - 1
+        self._last_whole_epoch, self._batches = epoch - 1, 0
 
     def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
         """Save and leave, if a rank has received SIGTERM.
@@ -147,12 +151,24 @@ class GossipCheckpoint(Callback):
         if self._monitors:  # Only now have all callbacks begun, and the model has its metrics.
             restore_monitors(self._callbacks_of_fit, self._monitors)
             self._monitors = {}
-        if self.on_terminate:
-            session.current().terminator.stepped()
+        self._batches += 1
+        if self._forward is not None and self._batches < self._forward.batches:
+            self._forward.skip_next(logs)
+        elif self.on_terminate:
+            self._end_fast_forward()
+            session.end_of_iteration()
+
+    def _end_fast_forward(self) -> None:
+        """The resumed epoch has come to the saved batch, or to its end."""
+        if (forward := self._forward) is not None:
+            forward.finish()
+            self.restore()
+            self._forward, self._monitors = None, {}  # These were restored at the first batch.
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Save after every ``every``-th epoch."""
-        self._last_whole_epoch = epoch
+        self._end_fast_forward()
+        self._last_whole_epoch, self._batches = epoch, 0
         if (epoch + 1) % self.every == 0:
             self.save(epoch)
 
@@ -165,9 +181,9 @@ class GossipCheckpoint(Callback):
         # Otherwise Keras would begin the next fit with this epoch too.
         self.model._initial_epoch = None
         if self.on_terminate:
-            terminator = session.current().terminator
-            terminator.stepped()
-            terminator.forget(self._leave)
+            self._forward = None
+            session.end_of_iteration()
+            session.current().terminator.forget(self._leave)
         self._monitors = {}
 
     def _leave(self) -> None:
@@ -192,6 +208,8 @@ class GossipCheckpoint(Callback):
         def content() -> Content:
             values = [np.asarray(v.numpy()) for v in self._variables()]
             state = {"epoch": epoch, "gossip": held, "variables": values}
+            if self._batches and epoch == self._last_whole_epoch:
+                state["position"] = position(self.model, self._batches)
             monitors = self._monitors or state_of_monitors(self._callbacks_of_fit)
             return FORMAT.content({**state, "monitors": monitors} if monitors else state)
 
@@ -227,6 +245,8 @@ class GossipCheckpoint(Callback):
             else:
                 gossip.load_state_dict(state["gossip"])
         self._monitors = state.get("monitors", {})
+        inside = state.get("position") if self.on_terminate else None
+        self._forward = FastForward(self.model, inside) if inside else None
         version_of(self.model).begin_with_epoch(self.model, state["epoch"] + 1)
         return found.path
 
@@ -273,7 +293,7 @@ def _state(party: Party, found: Found) -> dict[str, Any]:
     state = job.state_of(found, party.node, party.place, from_saved)
     if (
         not isinstance(state, dict)
-        or set(state) - {"monitors"} != PARTS
+        or set(state) - {"monitors", "position"} != PARTS
         or not isinstance(state["epoch"], int)
     ):
         raise _foreign(found)
