@@ -49,6 +49,16 @@ def test_the_oldest_stack_has_the_lowest_promised_versions() -> None:
     assert f">={floor.python}," in PROJECT["requires-python"]
 
 
+def test_a_stack_has_the_lowest_versions_of_the_trainers() -> None:
+    (stack,) = (one for one in STACKS if one.name == "trainers")
+    oldest, default = dict(line.split("==") for line in stack.pip), versions.pins("default")
+    for extra in ("lightning", "accelerate", "transformers"):
+        for wanted in map(Requirement, PROJECT["optional-dependencies"][extra]):
+            lowest = next(one.version for one in wanted.specifier if one.operator == ">=")
+            assert oldest[wanted.name] == f"{lowest}.0"
+            assert wanted.specifier.contains(default[wanted.name])
+
+
 @pytest.mark.parametrize(
     ("found", "numpy"),
     [

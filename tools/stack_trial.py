@@ -186,6 +186,8 @@ class User:
             "quick": ["-m", "not slow"],
             "all": [],
         }[tests]
+        if self.trial.name == "trainers" and tests != "all":  # All of their tests are slow.
+            chosen = ["tests/adapters/test_torch_trainers.py"]
         if tests != "few":
             chosen += ["-n", os.environ.get("WORKERS", "3"), "--dist", "loadscope"]
         report = self.folder / "tests.xml"

@@ -77,6 +77,13 @@ STACKS = (
     Stack("easybuild-2023a", "3.11", "1.25", "openmpi=4.1", "3.1", tensorflow="2.15.0"),
     Stack("lumi", "3.10", "1.26", "mpich=4", "3.1", tensorflow="2.16.1"),
     Stack("conda-forge", "3.11", "2", "openmpi=5", "4", torch="2.13", tensorflow="2.21.0"),
+    Stack(
+        "trainers", "3.10", "1.23", "openmpi=4.1", "3.1", torch="2.0",
+        pip=(
+            "lightning==2.1.0", "pytorch_lightning==2.1.0", "torchmetrics==1.2.0",
+            "accelerate==0.30.0", "transformers==4.41.0", "huggingface_hub==0.23.0",
+        ),
+    ),
 )  # fmt: skip
 
 

@@ -19,7 +19,6 @@ from unittest.mock import patch
 import torch
 import transformers
 from accelerate.utils import DistributedType
-from transformers.trainer import TRAINER_STATE_NAME
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.errors import ConfigError
@@ -173,7 +172,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         super()._load_optimizer_and_scheduler(checkpoint)
         # Older versions have not read the trainer's state yet.
-        if checkpoint is not None and (path := Path(checkpoint, TRAINER_STATE_NAME)).is_file():
+        name = transformers.trainer.TRAINER_STATE_NAME
+        if checkpoint is not None and (path := Path(checkpoint, name)).is_file():
             step = transformers.TrainerState.load_from_json(path).global_step
             self.optimizer.optimizer.gossip.begin_at(step)
 

@@ -207,10 +207,8 @@ def checkpoint_and_resume() -> None:
 def averages_of_weights() -> None:
     swa = callbacks.StochasticWeightAveraging(swa_lrs=0.01, swa_epoch_start=1, annealing_epochs=1)
     fitted(callbacks=[swa], max_epochs=4)
-    from torch.optim.swa_utils import get_ema_avg_fn
-
     if hasattr(callbacks, "WeightAveraging"):
-        average = callbacks.WeightAveraging(avg_fn=get_ema_avg_fn(0.5))
+        average = callbacks.WeightAveraging(avg_fn=torch.optim.swa_utils.get_ema_avg_fn(0.5))
         fitted(callbacks=[average], max_epochs=3)
     if hasattr(callbacks, "EMAWeightAveraging"):
         fitted(callbacks=[callbacks.EMAWeightAveraging(decay=0.5)], max_epochs=3)
@@ -255,7 +253,10 @@ def fit_twice() -> None:
 
 def compiled() -> None:
     plain = Model()
-    plain.net.compile(backend="eager")
+    if hasattr(plain.net, "compile"):
+        plain.net.compile(backend="eager")
+    else:  # PyTorch 2.0
+        plain.net = torch.compile(plain.net, backend="eager")
     fitted(plain)
 
 

@@ -55,6 +55,7 @@ def test_hugging_faces_trainer(tmp_path: Path) -> None:
         pytest.skip("transformers is not installed")
     program = Path(__file__).with_name("transformers_job.py")
     environ = {"GOSSIP_HVD_NODE_SIZE": "1", **with_packages("transformers")}
+    environ["GOSSIP_TESTS_HIDDEN"] += " tensorflow"  # Transformers 4 would import it.
     done = launch(program, 2, f"{tmp_path}", limit=120, environ=environ)
     assert done.code == 0, done.text
     assert done.out.count("all passed") == 2

@@ -15,6 +15,7 @@ import pytest
 import tokenizers
 import torch
 import transformers
+from installed import has
 from torch.nn.utils import parameters_to_vector
 from transformers.trainer_pt_utils import distributed_concat
 
@@ -27,6 +28,8 @@ STEPS, RATE = 3, 0.1
 TOKENS = torch.randint(16, (8, 6), generator=torch.Generator().manual_seed(0))
 LABELS = TOKENS.masked_fill(torch.arange(6) > torch.arange(1, 9)[:, None], -100)  # uneven lengths
 LABELS[:, 0] = -100  # Nothing predicts the first token, yet the trainer would count it.
+if not has("transformers", "5.0"):  # Its loss is a mean over batches, not over tokens.
+    LABELS = TOKENS
 SAMPLES = [{"input_ids": x, "labels": y} for x, y in zip(TOKENS, LABELS, strict=True)]
 
 
@@ -73,7 +76,7 @@ def learns_and_resumes_as_one_process() -> None:
         losses.append(loss.item())
 
     trainer = trainer_of("plain")
-    assert "eval_model_preparation_time" in trainer.evaluate()
+    assert "eval_model_preparation_time" in trainer.evaluate() or not has("transformers", "4.44")
     assert "eval_model_preparation_time" not in trainer.evaluate()
     assert trainer.train().training_loss == pytest.approx(sum(losses) / STEPS, rel=1e-5)
     assert trainer.state.log_history[0]["loss"] == pytest.approx(sum(losses[:2]) / 2, rel=1e-4)
@@ -95,6 +98,8 @@ def evaluates_and_saves_the_merged_model() -> None:
     best = {"eval_strategy": "steps", "load_best_model_at_end": True, "greater_is_better": True}
     for name, step, more in (("last", STEPS, {}), ("best", 2, best)):
         trainer = trainer_of(name, "awc", **more)
+        if not has("transformers", "4.42"):  # It saves nothing at the end.
+            trainer.args.save_steps = step
         trainer.train()
         saved = transformers.GPT2LMHeadModel.from_pretrained(FOLDER / name / f"checkpoint-{step}")
         assert torch.equal(weights(trainer.model), weights(saved))
@@ -105,9 +110,9 @@ def the_example_learns() -> None:
     base, text, tuned = FOLDER / "base", FOLDER / "text", FOLDER / "tuned"
     if hvd.rank() == 0:
         letters = tokenizers.models.BPE({"a": 1, "b": 2}, [])
-        transformers.GPT2Tokenizer(tokenizer_object=tokenizers.Tokenizer(letters)).save_pretrained(
-            base
-        )
+        tokenizer = tokenizers.Tokenizer(letters)
+        tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
+        transformers.GPT2TokenizerFast(tokenizer_object=tokenizer).save_pretrained(base)
         gpt2(0).save_pretrained(base)
         text.write_text("ab" * 100)
     hvd.barrier()
