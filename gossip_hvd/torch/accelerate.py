@@ -96,12 +96,10 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         )
         return tuple(prepared[order.index(i)] for i in range(len(args)))
 
-    def prepare_model(
-        self, model: torch.nn.Module, device_placement: Any = None, evaluation_mode: bool = False
-    ) -> Any:
+    def prepare_model(self, model: torch.nn.Module, *args: Any, **kwargs: Any) -> Any:
         """Prepare a model without ``DistributedDataParallel``, and load the weights of rank 0."""
         # All that the evaluation mode leaves out is the wrapper.
-        prepared = super().prepare_model(model, device_placement, evaluation_mode=True)
+        prepared = super().prepare_model(model, *args[:1], **{**kwargs, "evaluation_mode": True})
         hvd.broadcast_parameters(model.state_dict(), root_rank=0)
         return prepared
 
@@ -126,7 +124,7 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
             hvd.DistributedOptimizer(optimizer, named if all_named else None, **self._gossip)
         return super().prepare_optimizer(optimizer, device_placement)
 
-    def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
+    def prepare_data_loader(self, *args: Any, **kwargs: Any) -> Any:
         """Divide a data loader's batches among ranks, all in the same random order.
 
         Every rank reads an ``IterableDataset`` completely and keeps its share, so the samples and
@@ -134,9 +132,10 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         """
         # The seedable sampler replaces a RandomSampler only. Without that option, Accelerate gives
         # other random samplers one generator for all ranks.
-        seedable = self.use_seedable_sampler and isinstance(get_sampler(data_loader), RandomSampler)
+        loader = args[0] if args else kwargs["data_loader"]
+        seedable = self.use_seedable_sampler and isinstance(get_sampler(loader), RandomSampler)
         with patch.object(self.dataloader_config, "use_seedable_sampler", seedable):
-            prepared = super().prepare_data_loader(data_loader, *args, **kwargs)
+            prepared = super().prepare_data_loader(*args, **kwargs)
         sampler = get_sampler(prepared)
         if isinstance(sampler, SeedableRandomSampler):
             sampler.initial_seed = hvd.broadcast_object(sampler.initial_seed)
