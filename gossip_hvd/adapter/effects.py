@@ -47,6 +47,11 @@ class Arguments:
         return cls(name, op == hvd.Sum, predivide, bool(groups), segments)
 
 
+def names_given(**arguments: object) -> tuple[str, ...]:
+    """The names of those arguments that are not empty."""
+    return tuple(name for name, value in arguments.items() if value)
+
+
 def of_rounds(
     method: Method, options: EngineOptions, segments: object, dtypes: Collection[str]
 ) -> Iterator[str]:
@@ -61,7 +66,9 @@ def of_rounds(
     needs, idle = method.needs, f"has no effect with method {method.name!r}"
     for option, why in _reasons(needs, options).items():
         if why and (value := getattr(options, option)) != getattr(EngineOptions(), option):
-            yield f"{option} {value!r} {idle}: {why}."
+            # A round that a step waits for is still put off by it.
+            what = idle.replace("has no effect", "saves no time") if option == "staleness" else idle
+            yield f"{option} {value!r} {what}: {why}."
     if options.wire_dtype is not None and (why := _wire(method, options.wire_dtype, dtypes)):
         yield f"wire_dtype {options.wire_dtype!r} {why}."
     if segments != "blocks" and not (needs.gossiped and needs.segmented):

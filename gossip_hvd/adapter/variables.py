@@ -16,6 +16,7 @@ from typing import Any
 
 from gossip_hvd.adapter import iterations
 from gossip_hvd.adapter.constraints import constrain
+from gossip_hvd.adapter.effects import Arguments
 from gossip_hvd.adapter.framework import ABSENT, Framework, NodeAverage
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.names import comparable
@@ -42,6 +43,7 @@ class Wrapping:
     segments: Segments
     how: NodeAverage
     passes: int = 1
+    ignored: tuple[str, ...] = ()
 
 
 def backend_variable(variable: Any) -> Any:
@@ -84,7 +86,11 @@ class VariablesTraining:
         }
         run_all_owed()
         require_agreement(current.world, "DistributedOptimizer", facts)
-        self.model = Model(current, wrapping.method, wrapping.options)
+        given = Arguments.of(
+            framework.hvd, how.compression, how.op, how.predivide, groups, segments
+        )
+        given = replace(given, ignored=wrapping.ignored)
+        self.model = Model(current, wrapping.method, wrapping.options, given)
         self.model.merging = (
             "callbacks=[hvd.callbacks.GossipCallback()] in fit, or "
             "hvd.average_variables(model.weights)"
@@ -153,6 +159,14 @@ class VariablesTraining:
         given = {id(backend_variable(v)) for v in (*variables, *self.copies)}
         ours = self._variables
         return bool(ours) and all(id(backend_variable(v)) in given for v in ours)
+
+    def among(self, variables: Sequence[Any]) -> list[bool]:
+        """For each variable that is gossiped, whether it is among these; a copy only if it is."""
+        given, copies = (
+            {id(backend_variable(v)) for v in some} for some in (variables, self.copies)
+        )
+        ours = (id(backend_variable(v)) for v in self._variables)
+        return [key in given for key in ours if key in given or key not in copies]
 
     def made_equal(self, variables: Sequence[Any]) -> None:
         """Note that these variables of Keras or the framework are equal on all ranks now."""

@@ -381,6 +381,7 @@ class Engine:
         """Send again what the last round of a stopped job had sent; all ranks must call."""
         assert not self._flying, "drain first"
         plan = self._plan(self.number - 1)
+        self._values.memory.load((*self.method.writes, *self.method.reads))
         sequence = self._next_sequence()
         flight = Flight(self.seat, self.method, self.state, plan, sequence, late=True, again=posted)
         self._leave(flight)

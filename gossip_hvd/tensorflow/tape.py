@@ -21,6 +21,7 @@ from typing import Any
 import horovod.tensorflow as horovod
 import tensorflow as tf
 
+from gossip_hvd.adapter.effects import names_given
 from gossip_hvd.adapter.options import choose
 from gossip_hvd.adapter.variables import VariablesTraining, Wrapping
 from gossip_hvd.buffer.blocks import Segments
@@ -109,7 +110,9 @@ def DistributedGradientTape(  # noqa: N802 - Horovod's name
     chosen, engine, by_user = choose(method, options)
     _require_gradients_only(chosen, engine.timing)
     gradtape.__class__ = _distributed(type(gradtape))  # type: ignore[arg-type]
-    gradtape._wrapping, gradtape._by_user = Wrapping(chosen, engine, segments, how), by_user
+    ignored = names_given(device_dense=device_dense, device_sparse=device_sparse)
+    gradtape._wrapping = Wrapping(chosen, engine, segments, how, ignored=ignored)
+    gradtape._by_user = by_user
     return gradtape
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from gossip_hvd.adapter import same_variables as compared
-from gossip_hvd.adapter.registry import everywhere, running
+from gossip_hvd.adapter.registry import Adapter, broadcasting, everywhere, running
 from gossip_hvd.adapter.variables import trainings
 from gossip_hvd.adapter.variables_front import VariablesGossip, front_of
 from gossip_hvd.errors import ConfigError
@@ -47,12 +47,15 @@ def broadcast_with_state(
     variables: Iterable[Any], root_rank: int, state: Sequence[Any] = ()
 ) -> None:
     """``broadcast_variables``; the names of those that are also in ``state`` are not compared."""
-    variables = without_generators(without_tables(variables))
+    variables = chosen = without_generators(without_tables(variables))
     current = session.current()
     world = current.world
     require_same_variables("broadcast_variables", variables, state, root_rank=root_rank)
-    finish_exchanges(variables)
-    with current.steady():
+
+    def sent(adapter: Adapter) -> list[bool]:
+        return [one for training in trainings([adapter]) for one in training.among(chosen)]
+
+    with broadcasting(world, "finish exchanges", root_rank, sent), current.steady():
         for variable in variables:
             values = np.array(_values(variable), copy=True, order="C")
             world.broadcast(values.reshape(-1).view(np.uint8), root_rank, "broadcast_variables")
@@ -204,16 +207,15 @@ def require_same_variables(
 
 
 def finish_exchanges(variables: Sequence[Any] = ()) -> None:
-    """Finish all exchanges in flight, because weights are about to be set from outside.
+    """Finish all exchanges in flight, because a graph is about to set weights.
 
     Args:
-        variables: those that will be set. If they are all that a gossip trains, its method forgets
-            the older weights too.
+        variables: those that it will set. A method with state for them starts again.
     """
     for training in trainings(everywhere(session.current().world, "finish exchanges")):
-        if training.trains_only(variables):
-            training.model.replaced()
         training.model.drain()
+        if training.model.engine.edits and any(training.among(variables)):
+            training.model.replaced()
 
 
 def wait_for_receivers(world: Any, what: str) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 
 import keras
 
+from gossip_hvd.adapter.effects import names_given
 from gossip_hvd.adapter.options import choose
 from gossip_hvd.adapter.variables import Wrapping
 from gossip_hvd.adapter.variables_front import training_of
@@ -127,7 +128,10 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     accumulate(optimizer, backward_passes_per_step)
     if version_of(optimizer).major == 3 and not isinstance(optimizer, MULTI):
         optimizer = _with_loss_scaling(optimizer)
-    distribute(optimizer, Wrapping(chosen, engine, segments, how, backward_passes_per_step))
+    ignored = names_given(device_dense=device_dense, device_sparse=device_sparse)
+    distribute(
+        optimizer, Wrapping(chosen, engine, segments, how, backward_passes_per_step, ignored)
+    )
     optimizer.enter_job()
     current.notices.begins(chosen.name, engine.timing, by_user)
     warn_of_rounds_without_update(optimizer)
