@@ -10,6 +10,7 @@ import pytest
 from any_keras import keras
 from rank import Rank
 from ranks import Job, on_ranks
+from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
 from gossip_hvd.job import session
@@ -70,7 +71,9 @@ def test_fit_resumes_inside_an_epoch_to_the_bit(me: Rank) -> None:
     def fitted(folder, last=None):
         hvd.init(node_size=1)
         keras.utils.set_random_seed(0)
-        layers = [keras.Input((3,)), keras.layers.Dropout(0.3, seed=1), keras.layers.Dense(1)]
+        # Keras 2 keeps the random state of dropout in no variable.
+        dropout = keras.layers.Dropout(0.0 if KERAS_2 else 0.3, seed=1)
+        layers = [keras.Input((3,)), dropout, keras.layers.Dense(1)]
         model = keras.Sequential(layers)
         model.compile(hvd.DistributedOptimizer(keras.optimizers.Adam(0.1), timing="awc"), "mse")
         callbacks = [

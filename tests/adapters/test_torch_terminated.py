@@ -23,6 +23,8 @@ from gossip_hvd.failures import output
 from gossip_hvd.job import session
 
 ITERATIONS = 6
+SCALES = hasattr(torch.amp, "GradScaler")
+"""Before PyTorch 2.3 there is no loss scaler for the CPU."""
 
 
 class Program:
@@ -43,7 +45,11 @@ class Program:
         self.first, self.second = self.optimizers["a"], self.optimizers.get("b")
         self.schedule = torch.optim.lr_scheduler.ExponentialLR(self.first, 0.9)
         self.first._opt_called = self.first._step_count = 1  # A skipped first step is no mistake.
-        self.scaler = torch.amp.GradScaler("cpu", init_scale=64.0, growth_interval=2)
+        self.scaler = (
+            torch.amp.GradScaler("cpu", init_scale=64.0, growth_interval=2)
+            if SCALES
+            else torch.cuda.amp.GradScaler(enabled=False)
+        )
         self.done, self.total = 0, ITERATIONS
         torch.manual_seed(1 + hvd.rank())
 
@@ -247,7 +253,7 @@ def shared_folder(me):
 def test_loops_stop_between_iterations_and_resume_to_the_bit(me: Rank) -> None:
     programs = []
     for loop, options, stops in LOOPS if me.size == 2 else LOOPS[3::3]:
-        for at, done in stops.items():
+        for at, done in stops.items() if SCALES or loop is not scaled else ():
             with shared_folder(me) as folder:
                 with terminated(me, lambda: programs[-1].save(folder), at) as warn:
                     programs.append(Program(**options))
