@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from gossip_hvd.adapter import iterations
+from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.constraints import constrain
 from gossip_hvd.adapter.effects import Arguments
 from gossip_hvd.adapter.framework import ABSENT, Framework, NodeAverage
@@ -69,6 +70,8 @@ class VariablesTraining:
         seconds: time that training steps have spent in rounds, including waits.
         optimizer: returns the Keras optimizer that has this gossip, and None for a tape.
         copies: the optimizer's own copies of the variables, which are mixed with them.
+        named: the trained variables by name, without the copies.
+        checks: compare the steps with those of other ranks.
     """
 
     def __init__(
@@ -113,7 +116,9 @@ class VariablesTraining:
         self._variables: list[Any] = []
         self.copies: list[Any] = []
         self._labels: list[str] = []
-        self._merged_at = 0
+        self.named: dict[str, Any] = {}
+        self.checks = Checks(self.model)
+        self._merged_at = self._equal_at = 0
         self._in_order = False
         self._differing: set[int] = set()  # gradients that only some ranks had
         self._traced: dict[tuple[int, ...], list[int]] = {}
@@ -135,11 +140,14 @@ class VariablesTraining:
     def merged(self) -> bool:
         """Whether all nodes have equal weights: no round has run since they were made equal."""
         exact = not self.active or self.model.method.name in ALLREDUCES
-        return exact or self.model.engine.number == self._merged_at
+        if exact:  # One gradient keeps ranks equal only if they all take the same step with it.
+            return self.checks.count == self._equal_at or not self.checks.differed
+        return self.model.engine.number == self._merged_at
 
     @merged.setter
     def merged(self, value: bool) -> None:
         self._merged_at = self.model.engine.number if value else -1
+        self._equal_at = self.checks.count if value else -1
 
     def drain(self) -> None:
         """Finish all rounds, and keep the constraints of the variables; all ranks must call."""
@@ -152,7 +160,10 @@ class VariablesTraining:
         """All nodes have the mean of their weights now."""
         if self.active:
             constrain(self._variables)
-        self.merged = True
+        if not (
+            self.model.engine.alone and self.checks.differed
+        ):  # Else its ranks are still apart.
+            self.merged = True
 
     def trains_only(self, variables: Sequence[Any]) -> bool:
         """Whether all that is gossiped is among these variables; False before the first step."""
@@ -233,14 +244,14 @@ class VariablesTraining:
             tensors.setdefault(slot, [found.get(self.framework.key(v)) for v in ordered])
         self._memory = self.framework.memory(layout, tensors)
         self._layout, self._finders = layout, (finder, earlier)
-        self._named_variables = list(by_name.items())[: len(named)]  # without the copies
+        self.named = dict(list(by_name.items())[: len(named)])
         self.model.build(layout, self._memory)
         register(self)
 
     def take_layout_of(self, state: Mapping[str, Any]) -> bool:
         """Change to the layout of a saved state, if it is another of these variables; all call."""
         assert self._memory is not None
-        fields = [self.framework.field(name, v) for name, v in self._named_variables]
+        fields = [self.framework.field(name, v) for name, v in self.named.items()]
         earlier = [layout_of(fields, self._segments, finder) for finder in self._finders]
         if (layout := layout_of_state(self.model, state, [self._layout, *earlier])) is None:
             return False

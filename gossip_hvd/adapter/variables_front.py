@@ -28,7 +28,10 @@ class VariablesGossip(Gossip):
 
     @property
     def merged(self) -> bool:
-        """Whether all nodes have equal weights: no round has run since they were made equal."""
+        """Whether all nodes have equal weights: no round has run since they were made equal.
+
+        Ranks that share one gradient stay equal, unless their hyperparameters are found to differ.
+        """
         return self._training.merged
 
     @merged.setter

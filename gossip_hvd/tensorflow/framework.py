@@ -136,6 +136,13 @@ class TensorFlow:
         return changed
 
 
+def in_xla() -> bool:
+    """Whether what is being traced will be compiled by XLA."""
+    return not tf.executing_eagerly() and bool(
+        control_flow_util.GraphOrParentsInXlaContext(tf.compat.v1.get_default_graph())
+    )
+
+
 def refuse_strategy_and_xla() -> None:
     """Refuse a training step that ``tf.distribute`` distributes too, or that XLA compiles.
 
@@ -148,9 +155,7 @@ def refuse_strategy_and_xla() -> None:
             "and so would gossip_hvd. Use one of them: start one rank for each GPU, and build "
             "model and optimizer outside strategy.scope()."
         )
-    if not tf.executing_eagerly() and control_flow_util.GraphOrParentsInXlaContext(
-        tf.compat.v1.get_default_graph()
-    ):
+    if in_xla():
         raise ConfigError(
             "XLA cannot compile this training step: gradients and weights leave the graph for "
             "other ranks. Use model.compile(..., jit_compile=False), or tf.function without "

@@ -32,6 +32,7 @@ from gossip_hvd.methods.plan import MOMENTUM, VARIANCE
 from gossip_hvd.methods.split_allreduce import splits
 from gossip_hvd.tensorflow.framework import TensorFlow, refuse_strategy_and_xla
 from gossip_hvd.tensorflow.keras.arguments import node_average
+from gossip_hvd.tensorflow.keras.checked_steps import taped
 from gossip_hvd.tensorflow.keras.names import blocks_of, earlier_blocks_of, name_of
 from gossip_hvd.tensorflow.variables import average_existing
 
@@ -159,6 +160,7 @@ class _Distributed:
         for i, gradient in zip(of_variables, averaged, strict=True):
             flat[i] = gradient
         training.exchange()
+        taped(training, averaged, variables)
         return tf.nest.pack_sequence_as(sources, flat)
 
     def jacobian(self, *args: Any, **kwargs: Any) -> Any:

@@ -11,11 +11,14 @@ from typing import Any
 import numpy as np
 
 from gossip_hvd.adapter import same_variables as compared
+from gossip_hvd.adapter.checks.checks import drifted_in_one_node
+from gossip_hvd.adapter.local_parameters import warn_of_local
 from gossip_hvd.adapter.registry import Adapter, broadcasting, everywhere, running
-from gossip_hvd.adapter.variables import trainings
+from gossip_hvd.adapter.variables import backend_variable, trainings
 from gossip_hvd.adapter.variables_front import VariablesGossip, front_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
+from gossip_hvd.job.agreement import digest, gather_values
 
 
 def broadcast_variables(
@@ -74,6 +77,9 @@ def average_variables(variables: Sequence[Any]) -> None:
     whatever its number of ranks. This also holds for variables that are not trained, such as the
     moving statistics of batch norm. Otherwise every rank counts equally.
 
+    Variables that a plain optimizer trains, beside those of a distributed one, are local to their
+    rank, like sharded embedding tables. They stay as they are, with a warning if they differ.
+
     Args:
         variables: Keras's or TensorFlow's, such as ``model.variables``; the same in the same order
             on all ranks. Integers stay as they are.
@@ -94,11 +100,42 @@ def average_variables(variables: Sequence[Any]) -> None:
     trainers = [one for one in every if any(map(one.trains, variables))]
     for training in trainers:
         front_of(training).average_parameters()
-    for variable in variables:
-        if not any(training.trains(variable) for training in trainers):
-            _average(variable, by_node=bool(trainers))
+    if drifted_in_one_node(current, (one.checks for one in trainers), "average_variables"):
+        for variable in variables:
+            if any(training.trains(variable) for training in trainers):
+                _average(variable, by_node=False)
+        for training in trainers:
+            training.made_equal(variables)
+    rest = [v for v in variables if not any(training.trains(v) for training in trainers)]
+    for variable in _without_local(rest) if trainers and rest else rest:
+        _average(variable, by_node=bool(trainers))
     _renew_constants(variables)
     current.notices.levels()
+
+
+LOCAL = "_gossip_hvd_local"
+"""The attribute of a variable that a plain optimizer has stepped without a distributed tape."""
+
+
+def mark_local(variables: Iterable[Any]) -> None:
+    """Note that each rank trains these variables by itself."""
+    for variable in variables:
+        setattr(backend_variable(variable), LOCAL, True)
+
+
+def _without_local(variables: Sequence[Any]) -> list[Any]:
+    """The variables that no rank trains by itself; all ranks must call."""
+    current = session.current()
+    mine = [
+        (i, digest([np.asarray(_values(v)).tobytes()]))
+        for i, v in enumerate(variables)
+        if hasattr(backend_variable(v), LOCAL) and getattr(v, "trainable", True)
+    ]
+    every = gather_values(current.world, mine, "average_variables")
+    named = [{_path(variables[i]): found for i, found in one} for one in every]
+    warn_of_local(current, "average_variables", named)
+    local = {i for one in every for i, _ in one}
+    return [v for i, v in enumerate(variables) if i not in local]
 
 
 RENEW = "_gossip_hvd_renew"

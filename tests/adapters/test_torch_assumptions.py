@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import shutil
 import tempfile
-from contextlib import contextmanager
 
 import pytest
 import torch
@@ -13,33 +12,11 @@ import torch.distributed as dist
 from rank import Rank
 from ranks import Job, on_ranks
 from torch import nn
+from warned import warned
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.job import session
 
 NODES = [Job(2), Job(3, "node", 2)]
-
-
-@contextmanager
-def warned(me: Rank, *words: str):
-    """Rank 0 logs exactly one warning, which has these words; none if there are no words."""
-    logger, handler, lines = logging.getLogger("gossip_hvd"), logging.Handler(logging.WARNING), []
-    handler.emit = lambda record: lines.append(record.getMessage())
-    logger.addHandler(handler)
-    try:
-        yield
-        reports = session.current().reports
-        for _ in range(3):  # a report, a finding, its echo
-            me.settle()
-            reports.poll()
-        reports._said.clear()  # The next case counts as another job.
-    finally:
-        logger.removeHandler(handler)
-    lines = [line for line in lines if "the nodes have between" not in line]
-    first, *others = me.gather(lines)
-    assert len(first) == bool(words), first
-    assert all(word in first[0] for word in words), first
-    assert not any(others), others
 
 
 def network(dtype=torch.float32):

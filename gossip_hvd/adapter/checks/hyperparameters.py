@@ -177,7 +177,7 @@ def chosen_by_the_user(kind: type, settings: Mapping[str, Any]) -> dict[str, flo
         value = settings.get(name)
         several = isinstance(value, list | tuple)
         for i, one in enumerate(value[:3] if several else [value]):  # type: ignore[index]
-            if isinstance(one, numbers.Real) and not isinstance(one, bool) and math.isfinite(one):
+            if not isinstance(one, bool) and isinstance(one, numbers.Real) and math.isfinite(one):
                 found[f"{name}[{i}]" if several else name] = float(one)
     return found
 

@@ -6,6 +6,7 @@ optimizer does with gradients (clip them, check them, hand them to others), it s
 
 from __future__ import annotations
 
+import functools
 import weakref
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -19,6 +20,7 @@ from gossip_hvd.job import session
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.tensorflow.keras.arguments import history_of
 from gossip_hvd.tensorflow.keras.backend import framework
+from gossip_hvd.tensorflow.keras.checked_steps import checked
 from gossip_hvd.tensorflow.keras.names import blocks_of, earlier_blocks_of, name_of
 from gossip_hvd.tensorflow.keras.overwriting import needs_its_weights_kept, refuse_overwriting
 from gossip_hvd.tensorflow.keras.steps import Keras2Step, Keras3Step
@@ -118,7 +120,9 @@ class Distributed(_Base):  # type: ignore[misc]
 
             def with_averaged(averaged: list[Any]) -> Any:
                 found = dict(zip(places, averaged, strict=True))
-                return update([found.get(i, g) for i, g in enumerate(grads)], variables)
+                every = [found.get(i, g) for i, g in enumerate(grads)]
+                step = functools.partial(update, every, variables)
+                return checked(self._gossip_adapter, self, step, every, variables, grads)
 
             trained = [variables[i] for i in places]
             return self._step(with_averaged, [grads[i] for i in places], trained, rate)

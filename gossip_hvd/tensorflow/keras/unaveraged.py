@@ -15,6 +15,7 @@ from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.names import name_of
 from gossip_hvd.tensorflow.keras.overwriting import refuse_overwriting
 from gossip_hvd.tensorflow.keras.versions import version_of
+from gossip_hvd.tensorflow.variables import mark_local
 
 log = logging.getLogger("gossip_hvd")
 
@@ -51,6 +52,7 @@ def check_step(optimizer: Any, *args: Any, **kwargs: Any) -> None:
         and training.owner == "tape"
         and any(map(training.trains, variables))
     ]
+    mark_local(v for v in variables if not any(tape.trains(v) for tape in tapes))
     with step_of(optimizer):
         for training in tapes:
             refuse_overwriting(optimizer, training)

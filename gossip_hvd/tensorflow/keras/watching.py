@@ -20,6 +20,7 @@ from gossip_hvd.adapter.variables_front import training_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.backend import framework
+from gossip_hvd.tensorflow.keras.checked_steps import follow_plain_steps
 from gossip_hvd.tensorflow.keras.copies import compiled_from, deep_copy, with_wrapping
 from gossip_hvd.tensorflow.keras.distributed import Distributed, mark_held, take_over
 from gossip_hvd.tensorflow.keras.layers import (
@@ -82,6 +83,7 @@ def _watch(version: Keras3) -> None:
     for kind in (keras.optimizers.LossScaleOptimizer, *MULTI):
         _wrap(kind, "build", after=mark_held)
     _wrap(keras.optimizers.Optimizer, "apply", after=framework().untraced(check_step))
+    follow_plain_steps(keras.optimizers.Optimizer, "apply")
 
 
 def _watch_keras_2(version: Keras2) -> None:
@@ -91,6 +93,7 @@ def _watch_keras_2(version: Keras2) -> None:
     for kind, build in ((new, "_build_index_dict"), (legacy, "_create_all_weights")):
         _wrap(kind, build, after=untraced(lambda one, var_list: version.note_built(one, var_list)))
         _wrap(kind, "apply_gradients", after=untraced(check_step))
+        follow_plain_steps(kind, "apply_gradients")
     for kind in version.keras.mixed_precision.LossScaleOptimizer.__subclasses__():
         _wrap(kind, "__init__", after=take_over)
     _wrap(sys.modules[model.__module__].data_adapter.DataHandler, "__init__", after=_build_model)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, TypeGuard
 
 import numpy as np
 import torch
@@ -108,7 +108,7 @@ class CheckedSteps:
         }
         first = next(iter(self._parameters.names), None)
         if first is not None and _is_number(steps := optimizer.state_of(first).get("step")):
-            values[hyperparameters.STATE_STEPS] = int(steps)  # type: ignore[arg-type]
+            values[hyperparameters.STATE_STEPS] = int(steps)
         for which, group in self._groups().items():
             for name, value in hyperparameters.chosen_by_the_user(optimizer.kind, group).items():
                 values[f"the optimizer's {name}{which}"] = value
@@ -139,7 +139,7 @@ def _is_real(parameter: torch.Tensor) -> bool:
     return plain and parameter.is_floating_point()
 
 
-def _is_number(value: Any) -> bool:
+def _is_number(value: Any) -> TypeGuard[Any]:
     if isinstance(value, torch.Tensor):
         return value.numel() == 1
     return isinstance(value, int | float | np.number)

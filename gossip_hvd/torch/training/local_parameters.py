@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import gc
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from typing import Any
 
 import torch
@@ -25,7 +25,7 @@ class Marks:
 
     def add(self, tensors: Iterable[torch.Tensor]) -> None:
         """Mark these tensors, and forget those that are gone."""
-        self._storages = {key: one for key, one in self._storages.items() if not one.expired()}
+        self._storages = {key: one for key, one in self._storages.items() if not one.expired()}  # type: ignore[no-untyped-call]
         self._storages.update((id(t), found) for t in tensors if (found := _storage(t)) is not None)
 
     def __contains__(self, tensor: torch.Tensor) -> bool:
@@ -35,7 +35,7 @@ class Marks:
 
 def _storage(tensor: torch.Tensor) -> StorageWeakRef | None:
     plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
-    return StorageWeakRef(tensor.untyped_storage()) if plain else None
+    return StorageWeakRef(tensor.untyped_storage()) if plain else None  # type: ignore[no-untyped-call]
 
 
 _replicated, _stepped = Marks(), Marks()
@@ -51,7 +51,7 @@ def replicate(current: Session, parameters: Iterable[torch.Tensor]) -> None:
 
 
 def _mark(optimizer: torch.optim.Optimizer, *_: Any) -> None:
-    if type(optimizer).__hash__ and _sizes.get(optimizer) != len(optimizer.param_groups):
+    if isinstance(optimizer, Hashable) and _sizes.get(optimizer) != len(optimizer.param_groups):
         _sizes[optimizer] = len(optimizer.param_groups)
         # Again for a distributed one: the model may have moved since it was wrapped.
         (_replicated if "gossip" in vars(optimizer) else _stepped).add(_held(optimizer))
