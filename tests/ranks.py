@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import functools
 import json
+import sys
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -108,7 +110,14 @@ def on_ranks(jobs: Sequence[Job], *, bare: bool = False) -> Callable[[Callable[.
 
 
 def _marked(job: Job) -> Any:
-    return pytest.param(job, marks=() if job in QUICK else pytest.mark.slow)
+    needed = ("torch", "keras") if job.adapter == "keras-torch" else (job.adapter,)
+    marks = [pytest.mark.skipif(True, reason=f"no {n}") for n in needed if not _installed(n)]
+    return pytest.param(job, marks=marks + [pytest.mark.slow] * (job not in QUICK))
+
+
+@functools.cache
+def _installed(package: str) -> bool:
+    return package in sys.modules or find_spec(package) is not None
 
 
 _known: dict[tuple[int, str], dict[str, str]] = {}

@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import tempfile
 import time
+from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import Path
 from xml.etree import ElementTree
@@ -31,15 +32,17 @@ LIMIT = 3600.0
 ACCURACY = 85.0
 """Per cent that both scripts exceed."""
 
-FEW = (
-    "tests/test_floors.py",
-    "tests/test_mixing.py",
-    "tests/test_group.py",
-    "tests/adapters/test_torch_training.py",
-    "tests/adapters/test_torch_checkpoint.py",
-    "tests/adapters/test_keras_training.py",
-)
-"""Of these files, the tests that are not slow run in every stack."""
+FEW = {
+    "numpy": ("tests/test_floors.py", "tests/test_mixing.py"),
+    "torch": (
+        "tests/test_group.py",
+        "tests/adapters/test_torch_training.py",
+        "tests/adapters/test_torch_checkpoint.py",
+    ),
+    "keras": ("tests/adapters/test_keras_training.py", "-k", "not keras-torch"),
+}
+"""What runs in a stack that has the package, without slow tests, and each in a process of its own:
+some builds of PyTorch from conda-forge crash PyPI's TensorFlow if they are imported before it."""
 
 
 @dataclass
@@ -179,25 +182,22 @@ class User:
         """The checkout's tests, with the stack's pytest."""
         if tests == "none":
             return ""
-        absent = [name for name in ("torch", "keras") if name not in self.trial.versions]
-        few = [file for file in FEW if not any(name in file for name in absent)]
-        chosen = {
-            "few": ["-m", "not slow", *few],
-            "quick": ["-m", "not slow"],
-            "all": [],
-        }[tests]
-        if self.trial.name == "trainers" and tests != "all":  # All of their tests are slow.
-            chosen = ["tests/adapters/test_torch_trainers.py"]
-        if tests != "few":
-            chosen += ["-n", os.environ.get("WORKERS", "3"), "--dist", "loadscope"]
-        report = self.folder / "tests.xml"
-        command = ("python", "-m", "pytest", "-q", "--tb=short", f"--junitxml={report}", *chosen)
-        self.run("tests", *command, where=PROJECT, fail=False)
-        if not report.exists():
-            raise SetupError("pytest has not started")
-        counts = ElementTree.parse(report).getroot()[0].attrib
-        failed, skipped = int(counts["failures"]) + int(counts["errors"]), int(counts["skipped"])
-        passed = int(counts["tests"]) - failed - skipped
+        workers = ("-n", os.environ.get("WORKERS", "3"), "--dist", "loadscope")
+        runs = {name: chosen for name, chosen in FEW.items() if name in self.trial.versions}
+        counts: Counter[str] = Counter()
+        for name, chosen in (runs if tests == "few" else {tests: workers}).items():
+            report = self.folder / f"{name}.xml"
+            command = ["python", "-m", "pytest", "-q", "--tb=short", f"--junitxml={report}"]
+            command += [] if tests == "all" else ["-m", "not slow"]
+            self.run(f"tests-{name}", *command, *chosen, where=PROJECT, fail=False)
+            if not report.exists():
+                raise SetupError("pytest has crashed")
+            found = ElementTree.parse(report).getroot()[0].attrib
+            counts.update(
+                {key: int(found[key]) for key in ("tests", "failures", "errors", "skipped")}
+            )
+        failed, skipped = counts["failures"] + counts["errors"], counts["skipped"]
+        passed = counts["tests"] - failed - skipped
         words = f"{passed} passed" + f", {skipped} skipped" * bool(skipped)
         if failed or not passed:
             raise SetupError(f"{failed} failed, {words}")
