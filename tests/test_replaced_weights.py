@@ -224,6 +224,17 @@ def test_what_a_loop_does_in_every_step_is_no_edit(
     assert not caplog.records
 
 
+@pytest.mark.parametrize(("edits", "warnings"), [(4, 0), (7, 1)])
+def test_edits_that_restart_the_method_again_and_again_are_named_once(
+    edits: int, warnings: int, caplog: Any
+) -> None:
+    both = Both("diloco", "atc")
+    for seed in range(edits):
+        both.set(draw(10 + seed))
+        both.train(3)
+    assert ["starts again" in record.message for record in caplog.records] == [True] * warnings
+
+
 @pytest.mark.parametrize(("name", "timing"), [*FEW, ("pull over noloco", "awc")])
 def test_an_edit_on_one_node_and_after_a_resume_is_noticed(
     name: str, timing: str, caplog: Any

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 import zlib
+from collections import deque
 from collections.abc import Callable, Sequence
 
 import numpy as np
@@ -40,6 +41,9 @@ PRECISION = {"bfloat16": 7, "float16": 10}
 
 FEW = 2
 """New zeros in the sample of a tensor that may be chance."""
+
+RESTARTS, WITHIN = 5, 500
+"""So many restarts within so many rounds are worth a warning."""
 
 GOLDEN = (5**0.5 - 1) / 2
 
@@ -172,6 +176,29 @@ class Edits:
         arrays = {name: data.view(np.float32).copy() for name, data in saved.items()}
         self._numbers.reshape(-1)[...] = arrays.pop("numbers") if "numbers" in arrays else 0
         self._seen = [array.reshape(self._numbers.shape[1], -1) for array in arrays.values()]
+
+
+class RestartNotice:
+    """Tells once that edits recur so often that the method's state has little effect."""
+
+    def __init__(self) -> None:
+        self._rounds: deque[int] = deque(maxlen=RESTARTS)
+        self._told = False
+
+    def restarted(self, seat: Seat, method: Method, number: int) -> None:
+        """An edit before this round has made the method start again."""
+        self._rounds.append(number)
+        span = number - self._rounds[0]
+        if len(self._rounds) == RESTARTS and span <= WITHIN and not (self._told or seat.rank):
+            self._told = True
+            log.warning(
+                "gossip_hvd: the program has changed the weights outside optimizer.step() %d times "
+                "in %d rounds, as Embedding(max_norm=...) and Lookahead do. Each time method %r "
+                "starts again and loses its state, such as the outer momentum. Apply a constraint "
+                "to the whole tensor after every step, as in optimizer.gossip.after_mixing, or "
+                "use a method without such state, like 'local_sgd' or 'crossover'.",
+                *(RESTARTS, span + 1, method.name),
+            )
 
 
 class PruningNotice:

@@ -16,7 +16,7 @@ from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine import hooks
 from gossip_hvd.engine.calendar import ROUNDS, Calendar, Order
 from gossip_hvd.engine.deferred import Deferred
-from gossip_hvd.engine.edits import Edits, PruningNotice, sample_of
+from gossip_hvd.engine.edits import Edits, PruningNotice, RestartNotice, sample_of
 from gossip_hvd.engine.flight import Flight
 from gossip_hvd.engine.lane import Lane
 from gossip_hvd.engine.lowering import Posted
@@ -71,7 +71,7 @@ class Engine:
         self.loss: float | None = None
         self._progress: Progress = progress or CallerProgress()
         self._flying: list[Flight] = []
-        self._pruning = PruningNotice()
+        self._pruning, self._restarts = PruningNotice(), RestartNotice()
         self._sit(seat)
 
     def _sit(self, seat: Seat) -> None:
@@ -247,6 +247,7 @@ class Engine:
                 "method %r starts again from them.",
                 *(self.seat.rank, self.calendar.reductions, self.method.name),
             )
+            self._restarts.restarted(self.seat, self.method, self.calendar.reductions)
             self.replaced()
 
     def _note_mixing(self, *, or_back: bool = False) -> None:
