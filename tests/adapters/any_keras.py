@@ -28,6 +28,33 @@ class Extended:
 if KERAS_2:
     import tensorflow as tf
 
+    class Optimizer(keras.optimizers.Optimizer):
+        """A base for optimizers that are written as for Keras 3."""
+
+        def __init__(self, learning_rate, name="own", **more) -> None:
+            super().__init__(name, **more)
+            self._learning_rate = self._build_learning_rate(learning_rate)
+
+        def __init_subclass__(cls) -> None:
+            def once(self, variables) -> None:  # Keras 2 calls it in every step.
+                if not getattr(self, "_built", False):
+                    build(self, variables)
+                    self._built = True
+
+            build, cls.build = cls.build, once
+
+        def add_variable_from_reference(self, variable, name="copy", **more):
+            return super().add_variable_from_reference(variable, name, **more)
+
+        def _get_variable_index(self, variable) -> int:
+            return self._index_dict[self._var_key(variable)]
+
+        def _update_step(self, gradient, variable) -> None:
+            self.update_step(gradient, variable, self.learning_rate)
+
+        def get_config(self):
+            return {**super().get_config(), "learning_rate": float(self.learning_rate)}
+
     keras = Extended(
         keras,
         Variable=tf.Variable,
@@ -48,6 +75,17 @@ if KERAS_2:
             keras.optimizers, LossScaleOptimizer=keras.mixed_precision.LossScaleOptimizer
         ),
     )
+else:
+    Optimizer = keras.optimizers.Optimizer
+
+
+def constrained(values, constraint):
+    """A variable with a constraint."""
+    if KERAS_2:
+        return tf.Variable(values, constraint=constraint)
+    variable = keras.Variable(values)
+    variable.constraint = constraint
+    return variable
 
 
 def apply(optimizer, gradients, variables) -> None:

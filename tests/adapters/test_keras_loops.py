@@ -347,6 +347,7 @@ class OwnStep(keras.Model):
 @on_ranks(TWO_NODES)
 def test_a_custom_training_step(me: Rank) -> None:
     model = trained(me, sgd(), OwnStep(), epochs=2)
+    model.reset_metrics()  # Keras 2 counts their variables among the weights.
     assert model.optimizer.gossip.round == 8
     assert_one_model(me, model)
 
@@ -384,6 +385,7 @@ def test_repeated_calls_of_fit_and_compile_and_changes_of_trainable(me: Rank) ->
     assert_one_model(me, model)
 
 
+@pytest.mark.keras3
 @on_ranks(TWO_NODES)
 def test_a_layer_that_is_frozen_without_compile_does_not_change(me: Rank) -> None:
     """In this case Keras's optimizer has more variables than there are gradients."""

@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 import numpy as np
 import pytest
-from any_keras import apply, keras
+from any_keras import Optimizer, apply, constrained, keras
 from keras_models import (
     BOTH,
     LAYERS,
@@ -30,6 +30,7 @@ from keras_models import (
 )
 from rank import Rank
 from ranks import Job, on_ranks
+from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
 from gossip_hvd.adapter.variables_front import training_of
@@ -45,7 +46,7 @@ TENSOR = keras.ops.convert_to_tensor
 SGD = keras.optimizers.SGD
 
 
-class Wrapper(keras.optimizers.Optimizer):
+class Wrapper(Optimizer):
     """Hands each gradient to the ``update_step`` of another optimizer."""
 
     def __init__(self, inner):
@@ -77,7 +78,7 @@ class OnCopies(Wrapper):
 
 
 @keras.saving.register_keras_serializable("tests")
-class Lookahead(keras.optimizers.Optimizer):
+class Lookahead(Optimizer):
     """After every step, goes half of the way from its slow weights to the fast ones."""
 
     def build(self, variables):
@@ -89,14 +90,14 @@ class Lookahead(keras.optimizers.Optimizer):
     def update_step(self, gradient, variable, learning_rate):
         slow = self.slow[self._get_variable_index(variable)]
         slow.assign((slow + variable - learning_rate * gradient) / 2)
-        variable.assign(slow.value)
+        variable.assign(slow + 0)
 
 
 class Master(Lookahead):
     def update_step(self, gradient, variable, learning_rate):
         master = self.slow[self._get_variable_index(variable)]
         master.assign_sub(learning_rate * gradient)
-        variable.assign(master.value)
+        variable.assign(master + 0)
 
 
 class ScheduleFree(Lookahead):
@@ -168,7 +169,10 @@ def test_copies_train_as_their_original(me: Rank) -> None:
         if me.rank == 0:  # It needs no other rank.
             copy.deepcopy(copy.deepcopy(model))
         keras.utils.set_random_seed(1)  # A clone draws its weights.
-        for made in (keras.models.clone_model(model), copy.deepcopy(model)):
+        clones = (
+            [] if KERAS_2 else [keras.models.clone_model(model)]
+        )  # Keras 2 does not compile it.
+        for made in (*clones, copy.deepcopy(model)):
             before = values(made)
             made.train_on_batch(*data(me.rank))
             assert made.optimizer.gossip.options.seed == 5
@@ -180,7 +184,7 @@ def test_copies_train_as_their_original(me: Rank) -> None:
 def test_an_ordinary_optimizer_is_named_once(me: Rank) -> None:
     model = eager(optimizer := sgd())
     model.train_on_batch(*data(me.rank))
-    assert type(pickle.loads(pickle.dumps(sgd()))) is type(SGD())
+    assert KERAS_2 or type(pickle.loads(pickle.dumps(sgd()))) is type(SGD())  # Keras 2 cannot.
     with tempfile.TemporaryDirectory() as folder:
         model.save(f"{folder}/model.keras")
         loaded = keras.saving.load_model(f"{folder}/model.keras")
@@ -300,8 +304,7 @@ def test_a_state_without_mixed_copies_is_loaded_by_hand(me: Rank) -> None:
 @on_ranks(TWO_NODES)
 def test_constraints_hold_after_mixing(me: Rank) -> None:
     for options in ({}, {"timing": "awc"}, {"method": "none"}):
-        row = keras.Variable(np.eye(2, dtype="float32")[me.rank])
-        row.constraint = keras.constraints.UnitNorm()
+        row = constrained(np.eye(2, dtype="float32")[me.rank], keras.constraints.UnitNorm())
         optimizer = sgd(**options)
         for _ in range(2):
             apply(optimizer, [keras.ops.zeros(2)], [row])
@@ -313,8 +316,7 @@ def test_constraints_hold_after_mixing(me: Rank) -> None:
 @on_ranks(TWO_NODES)
 def test_constraints_hold_after_the_exchange_in_flight(me: Rank) -> None:
     for call in ("drain", "consensus_distance"):
-        row = keras.Variable(np.eye(2, dtype="float32")[me.rank])
-        row.constraint = keras.constraints.UnitNorm()
+        row = constrained(np.eye(2, dtype="float32")[me.rank], keras.constraints.UnitNorm())
         optimizer = sgd(timing="awc")
         apply(optimizer, [keras.ops.zeros(2)], [row])
         getattr(optimizer.gossip, call)()
@@ -443,7 +445,7 @@ def test_a_train_function_of_the_user_is_kept(me: Rank) -> None:
         assert len(calls) == 1 + again
         assert any("train_function is kept" in line for line in said) == (again and me.rank == 0)
         model.optimizer = sgd()
-    model.jit_compile = True
+    model.jit_compile, model.train_function = True, own
     hvd.callbacks.GossipCallback().set_model(model)
     assert model.train_function is own
 

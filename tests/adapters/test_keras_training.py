@@ -31,6 +31,7 @@ from keras_models import (
 from launch import SLOWER
 from rank import Rank
 from ranks import ALONE, EQUAL_NODES, FEW_RANKS, UNEVEN, Job, on_ranks
+from which_keras import KERAS, KERAS_2
 
 import gossip_hvd.keras as hvd
 from gossip_hvd.errors import ConfigError
@@ -325,6 +326,8 @@ def test_passes_are_added_inside_loss_scaling_too(me: Rank) -> None:
     plain = run(keras.optimizers.SGD(0.05))
     scaled = run(keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(0.05)))
     np.testing.assert_allclose(scaled, plain, atol=1e-6)
+    if not hasattr(keras.optimizers, "MultiOptimizer"):
+        return
     several = keras.optimizers.MultiOptimizer(lambda v: keras.optimizers.SGD(0.1))
     with pytest.raises(ConfigError, match="MultiOptimizer does not accumulate"):
         hvd.DistributedOptimizer(several, backward_passes_per_step=2)
@@ -563,7 +566,7 @@ def test_saved_models_load_without_this_library_and_with_it(me: Rank) -> None:
     assert "gossip" not in vars(plain.optimizer)
     if me.rank == 0:
         program = (
-            f"import sys, keras\nloaded = keras.saving.load_model({path!r})\n"
+            f"import sys, {KERAS} as keras\nloaded = keras.saving.load_model({path!r})\n"
             "print(type(loaded.optimizer).__name__)\n"
             "assert not any('gossip_hvd' in name for name in sys.modules)"
         )
@@ -651,6 +654,10 @@ def test_accurate_keeps_replicas_equal_through_an_overflow(me: Rank) -> None:
     before = values(model)
     for factor in np.float32([1e30 if me.rank else 1, 1, 1]):
         model.train_on_batch(x[:8] * factor, y[:8])
-    np.testing.assert_equal(keras.ops.convert_to_numpy(optimizer.dynamic_scale), 128)
+    scale = optimizer.loss_scale if KERAS_2 else optimizer.dynamic_scale
+    np.testing.assert_equal(keras.ops.convert_to_numpy(scale), 128)
     assert len(set(me.gather(values(model).tobytes()))) == 1
-    assert np.abs(values(model) - before).max() == pytest.approx(0.02, rel=0.05)  # two steps
+    # Two steps. Keras 2 counts the skipped one in Adam's bias correction, which shortens them.
+    assert np.abs(values(model) - before).max() == pytest.approx(
+        0.0177 if KERAS_2 else 0.02, rel=0.05
+    )

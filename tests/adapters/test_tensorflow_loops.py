@@ -11,8 +11,10 @@ import tensorflow as tf
 from any_keras import keras
 from rank import Rank
 from ranks import Job, on_ranks
+from which_keras import KERAS_2
 
 import gossip_hvd.tensorflow as hvd
+from gossip_hvd.adapter.variables import backend_variable
 from gossip_hvd.errors import ConfigError
 
 TWO_NODES = [Job(2, adapter="tensorflow")]
@@ -159,7 +161,7 @@ def test_a_tape_accepts_other_structures_than_a_list_of_variables(me: Rank) -> N
     assert float(one.gradient(y, [v, unused], unconnected_gradients=zero)[1]) == 0.0
     one, y = tape(lambda: v * x)
     assert float(one.gradient(y, [v], output_gradients=[tf.constant(2.0)])[0]) == 4.0
-    one, y = tape(lambda: kept.value * x)
+    one, y = tape(lambda: backend_variable(kept) * x)
     assert float(one.gradient(y, [kept])[0]) == 2.0
     one, y = tape(lambda: tf.stack([v * x, v]), persistent=True)
     np.testing.assert_allclose(one.jacobian(y, v), [2.0, 1.0])
@@ -189,7 +191,8 @@ def test_autograph_does_not_convert_our_functions(me: Rank) -> None:
         who = hvd.rank() + hvd.size() + hvd.local_rank() + hvd.node() + hvd.node_size()
         assert hvd.is_initialized()
         with tf.GradientTape() as tape:
-            loss = optimizer.scale_loss(tf.reduce_sum(weight * weight))
+            loss = tf.reduce_sum(weight * weight)
+            loss = loss if KERAS_2 else optimizer.scale_loss(loss)
         gradient = tape.gradient(loss, weight)
         optimizer.apply_gradients([(gradient, weight)])
         with tf.GradientTape() as tape:

@@ -201,4 +201,6 @@ class Keras2Step(_Base):  # type: ignore[misc]
         ours = "gossip", "_wrapping", "_loss", "_gossip_hvd_sums"
         ordinary = object.__new__(self._original_class)
         vars(ordinary).update({n: value for n, value in vars(self).items() if n not in ours})
+        strategy = vars(self).get("_distribution_strategy")
+        memo[id(strategy)] = strategy  # TensorFlow refuses to copy it.
         return copy.deepcopy(ordinary, memo)

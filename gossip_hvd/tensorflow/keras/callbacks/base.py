@@ -50,7 +50,9 @@ def keep_outside_xla(model: Any) -> None:
             "gossip_hvd: jit_compile is set to False: XLA cannot compile a training step "
             "that exchanges gradients and weights with other ranks."
         )
+        function = model.train_function
         model.jit_compile = False
+        model.train_function = function  # Keras 2 has dropped it, even one of the user.
         forget_train_function(model, "jit_compile")
 
 
