@@ -77,7 +77,8 @@ def _measured(
 ) -> Iterator[Row]:
     """The figures of the slowest rank, for runs of one library with one round trip."""
     library, round_trip = RUNNERS[runs[0][1]].library, runs[0][0].round_trip
-    plain = [point.run(RUNNERS[name], asked.seconds, asked.steps) for point, name in runs]
+    steps = asked.steps if library in OURS else asked.baseline_steps or asked.steps
+    plain = [point.run(RUNNERS[name], asked.seconds, steps) for point, name in runs]
     arguments = ["--library", library, "--runs", json.dumps(plain), *more]
     if asked.begin_with and round_trip:
         arguments += ["--begin-with", json.dumps(asked.begin_with)]
@@ -126,6 +127,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--turns", type=int, default=3)
     add("--seconds", type=float, default=2.0, help="of each measurement")
     add("--steps", type=int, default=2, help="of each measurement, at least")
+    add("--baseline-steps", type=int, help="the same for other libraries; by default --steps")
     add("--against", type=Path, metavar="CHECKOUT", help="another version of gossip_hvd")
     add("--save", metavar="STEM", help="file name under benchmarks/results")
     return made
