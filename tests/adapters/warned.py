@@ -22,7 +22,7 @@ def warned(me: Rank, *words: str):
         for _ in range(3):  # a report, a finding, its echo
             me.settle()
             reports.poll()
-        reports._said.clear()  # The next case counts as another job.
+        reports._said.discard("local parameters")  # It is said once in a job.
     finally:
         logger.removeHandler(handler)
     lines = [line for line in lines if "the nodes have between" not in line]

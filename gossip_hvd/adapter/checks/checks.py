@@ -38,10 +38,10 @@ class Checks:
         self.count, self._era, self._next_probe = 0, [0, 0], FIRST
         self._differed = False
         self._hyperparameters = Hyperparameters(self._send, self._differs, gossips=self._gossips)
-        self._updates = SharedUpdates(method.name, self._reports.warn)
+        self._updates = SharedUpdates(method.name, self._warn)
         self.rows = RareRows(
             method.name,
-            self._reports.warn,
+            self._warn,
             enabled=exchanges and current.world.rank == 0,
             gossips=self._gossips,
         )
@@ -110,6 +110,10 @@ class Checks:
         else:
             self._hyperparameters.hear(sender, message)
 
+    def _warn(self, topic: str, text: str) -> None:
+        """Once for each model: a later one may be trained wrongly for another reason."""
+        self._reports.warn(f"{topic} of {self._number}", text)
+
     def _send(self, report: dict[str, Any]) -> None:
         """Send hyperparameters to the neighbours in a binary tree, so that no rank gets many."""
         rank = self._session.world.rank
@@ -125,7 +129,7 @@ class Checks:
             if self._gossips
             else "The ranks share their gradients, so their weights drift apart."
         )
-        self._reports.warn(
+        self._warn(
             "hyperparameters",
             f"ranks differ in {what}: rank {a} has {first} and rank {b} has {second}, after "
             f"{count} gradient reductions. {effect} Run schedulers on every rank, and give them a "
