@@ -15,6 +15,7 @@ from torch import nn
 from warned import warned
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.torch.training.local_parameters import local_among
 
 NODES = [Job(2), Job(3, "node", 2)]
 
@@ -370,3 +371,11 @@ def test_rare_rows_are_named_and_the_remedies_work(me: Rank) -> None:
         exact = table_after(me, torch.optim.SGD, method="allreduce")
         assert table_after(me, torch.optim.SGD, **gossip) == pytest.approx(exact)
         table_after(me, adam, frequent=8, **gossip)  # as in text, where few words are most of it
+
+
+def test_a_parameter_with_a_distributed_master_copy_is_not_local() -> None:
+    model = torch.nn.Sequential(torch.nn.Linear(4, 8, bias=False), torch.nn.LayerNorm(8))
+    model(torch.ones(4)).sum().backward()
+    named, direct = dict(model.named_parameters()), list(model[1].parameters())
+    assert list(local_among(named, direct)) == ["0.weight"]
+    assert not local_among(named, [*direct, model[0].weight.detach().clone()])

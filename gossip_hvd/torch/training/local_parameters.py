@@ -82,5 +82,7 @@ def local_among(
             one for one in gc.get_objects() if issubclass(type(one), torch.optim.Optimizer)
         )
         held = {p for optimizer in optimizers for p in _held(optimizer)}
-    # A gradient shows one that the program updates by hand.
-    return {n: p for n, p in others.items() if p in _stepped or p in held or p.grad is not None}
+    # A gradient shows one that the program updates by hand, unless it does so from a master copy.
+    masters = {p.shape for p in known.difference(named.values())}
+    by_hand = {p for p in others.values() if p.grad is not None and p.shape not in masters}
+    return {n: p for n, p in others.items() if p in _stepped or p in held or p in by_hand}
