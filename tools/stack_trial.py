@@ -42,7 +42,7 @@ FEW = {
     "keras": ("tests/adapters/test_keras_training.py", "-k", "not keras-torch"),
 }
 """What runs in a stack that has the package, without slow tests, and each in a process of its own:
-some builds of PyTorch from conda-forge crash PyPI's TensorFlow if they are imported before it."""
+PyPI's TensorFlow may crash if it is imported after a Horovod built for conda-forge's PyTorch."""
 
 
 @dataclass
