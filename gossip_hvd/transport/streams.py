@@ -133,7 +133,8 @@ class Connection:
         # The sizes of the buffers are left to the kernel: setting one turns its autotuning off.
         for option, value in (
             (socket.TCP_NODELAY, 1),
-            (socket.TCP_NOTSENT_LOWAT, FRAME),
+            # Linux's number: conda-forge's Python 3.10 is built without the name.
+            (getattr(socket, "TCP_NOTSENT_LOWAT", 25), FRAME),
             (socket.TCP_USER_TIMEOUT, int(1000 * min(timeout, 86400))),
             (socket.TCP_KEEPIDLE, 20),
             (socket.TCP_KEEPINTVL, 1),

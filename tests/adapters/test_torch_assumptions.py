@@ -9,6 +9,7 @@ import tempfile
 import pytest
 import torch
 import torch.distributed as dist
+from installed import needs
 from rank import Rank
 from ranks import Job, on_ranks
 from torch import nn
@@ -223,6 +224,7 @@ def test_hyperparameters_and_step_counts_that_differ_are_named_once(me: Rank) ->
         train(me, between=sets("lr", 0.01, 0))
 
 
+@needs("torch", "2.3", "a GradScaler for the CPU")
 @on_ranks([Job(2)])
 def test_a_schedule_may_lag_where_a_loss_scaler_has_skipped_a_step(me: Rank) -> None:
     for factor, words in ((1.0, ()), (0.5, ("the learning rate",))):
