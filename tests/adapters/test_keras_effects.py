@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-import keras
 import numpy as np
+from any_keras import keras
 from keras_models import lines
 from rank import Rank
 from ranks import Job, on_ranks

@@ -242,5 +242,16 @@ def _tensorflows_ops() -> Any:
     )
 
 
-ops: Any = keras.ops if RELEASE >= (3, 0) else _tensorflows_ops()
+def _keras_ops() -> Any:
+    """``keras.ops``, whose newer versions cannot make an array of NumPy 1 from a variable."""
+    if release(np.__version__) >= (2, 0):
+        return keras.ops
+
+    def convert_to_numpy(x: Any) -> Any:
+        return keras.ops.convert_to_numpy(x.value if isinstance(x, keras.Variable) else x)
+
+    return SimpleNamespace(**{**vars(keras.ops), "convert_to_numpy": convert_to_numpy})
+
+
+ops: Any = _keras_ops() if RELEASE >= (3, 0) else _tensorflows_ops()
 """Operations on tensors of the backend."""
