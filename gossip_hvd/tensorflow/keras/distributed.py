@@ -169,7 +169,7 @@ class Distributed(_Base):  # type: ignore[misc]
             # A legacy optimizer of Keras 2 takes on more variables at any time. Graphs that were
             # traced before go on with the old gossip.
             if self.gossip.begun and version_of(self).major == 2:
-                del vars(self)["gossip"]
+                del self.__dict__["gossip"]
                 self.enter_job()
             _refuse_inside_another(self)
             with step_of(self):  # Once it is built, an optimizer shows more.
@@ -236,7 +236,7 @@ def take_over(scaler: Any, *args: Any, **kwargs: Any) -> None:
     vars(scaler).update(moved)
     if "gossip" in moved:
         training_of(scaler.gossip).optimizer = weakref.ref(scaler)
-        vars(inner)["gossip"] = scaler.gossip
+        object.__setattr__(inner, "gossip", scaler.gossip)
 
 
 def _refuse_inside_another(optimizer: Any) -> None:

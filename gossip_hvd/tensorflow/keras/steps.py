@@ -164,7 +164,7 @@ class Keras2Step(_Base):  # type: ignore[misc]
         if self._wrapping.passes == 1:
             return []
         # Keras would track and save what an ordinary assignment gives an optimizer.
-        held = vars(self).setdefault("_gossip_hvd_sums", {})
+        held = self.__dict__.setdefault("_gossip_hvd_sums", {})
         make, keys = version_of(self).variable, [framework().key(v) for v in variables]
         if not held:
             held["count"] = make(0, "int64", "accumulated_passes")

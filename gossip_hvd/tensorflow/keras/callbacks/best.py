@@ -52,6 +52,8 @@ class BestModelCheckpoint(ForEveryKeras, keras.callbacks.ModelCheckpoint):  # ty
         ...     history = model.fit(np.ones((8, 4)), np.ones((8, 2)), callbacks=[best], verbose=0)
     """
 
+    best: Any
+
     def __init__(
         self,
         monitor: str = "val_loss",

@@ -45,7 +45,7 @@ class MetricAverageCallback(Callback):
             return
         world, entries = session.current().world, dict(_entries(logs))
         values = {name: _numbers(holder[key]) for name, (holder, key) in entries.items()}
-        found = {name: values[name] for name in sorted(values) if values[name] is not None}
+        found = {name: value for name in sorted(values) if (value := values[name]) is not None}
         shapes = {name: list(np.shape(value)) for name, value in found.items()}
         if every := gather_if_different(world, shapes, "the metrics of MetricAverageCallback"):
             scalars = [name for name, shape in shapes.items() if not shape]
