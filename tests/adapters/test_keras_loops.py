@@ -27,6 +27,7 @@ from keras_models import (
 )
 from rank import Rank, reset_framework
 from ranks import Job, on_ranks
+from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
 from gossip_hvd.errors import ConfigError
@@ -361,6 +362,8 @@ def test_moving_averages_differ_between_replicas_until_they_are_merged(me: Rank)
         callbacks = [hvd.callbacks.GossipCallback()]
         model = trained(me, hvd.DistributedOptimizer(inner), epochs=2, callbacks=callbacks)
         assert_one_model(me, model)
+    if KERAS_2:  # It has no such callback.
+        return
     swap = keras.callbacks.SwapEMAWeights(swap_on_epoch=True)
     inner = keras.optimizers.SGD(0.1, use_ema=True, ema_momentum=0.5)
     model = trained(me, hvd.DistributedOptimizer(inner), epochs=2, callbacks=[swap, *callbacks])
@@ -421,8 +424,9 @@ def test_all_settings_of_the_optimizer_one_after_the_other(me: Rank) -> None:
     x, y = data(me.rank)
     lower = keras.callbacks.ReduceLROnPlateau(monitor="loss", patience=0, min_delta=10.0)
     schedule = keras.optimizers.schedules.ExponentialDecay(0.1, 2, 0.5)
+    accumulating = {} if KERAS_2 else {"gradient_accumulation_steps": 2}
     for optimizer, callbacks in (
-        (keras.optimizers.Adam(0.05, gradient_accumulation_steps=2), []),
+        (keras.optimizers.Adam(0.05, **accumulating), []),
         (keras.optimizers.LossScaleOptimizer(keras.optimizers.Adam(0.05)), []),
         (keras.optimizers.SGD(schedule, clipnorm=1.0), []),
         (keras.optimizers.SGD(0.1), [hvd.callbacks.MetricAverageCallback(), lower]),

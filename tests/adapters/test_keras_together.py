@@ -169,9 +169,8 @@ def test_copies_train_as_their_original(me: Rank) -> None:
         if me.rank == 0:  # It needs no other rank.
             copy.deepcopy(copy.deepcopy(model))
         keras.utils.set_random_seed(1)  # A clone draws its weights.
-        clones = (
-            [] if KERAS_2 else [keras.models.clone_model(model)]
-        )  # Keras 2 does not compile it.
+        clone = keras.models.clone_model(model)  # Older versions of Keras do not compile it.
+        clones = [clone] if getattr(clone, "optimizer", None) is not None else []
         for made in (*clones, copy.deepcopy(model)):
             before = values(made)
             made.train_on_batch(*data(me.rank))
