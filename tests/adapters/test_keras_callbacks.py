@@ -29,6 +29,7 @@ from keras_models import (
 )
 from rank import Rank
 from ranks import FEW_RANKS, Job, on_ranks
+from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
 from gossip_hvd.errors import CheckpointError, ConfigError
@@ -290,7 +291,7 @@ def check_resuming(me: Rank, **options) -> None:
                 LAYERS.Input((FEATURES,)),
                 LAYERS.Dense(8),
                 LAYERS.BatchNormalization(),
-                LAYERS.Dropout(0.3, seed=me.rank),
+                LAYERS.Dropout(0.0 if KERAS_2 else 0.3, seed=me.rank),  # no variable in Keras 2
                 LAYERS.Dense(CLASSES),
             ]
         )

@@ -10,6 +10,7 @@ import time
 import numpy as np
 import pytest
 from any_keras import apply, keras
+from installed import needs
 from keras_models import (
     BOTH,
     CLASSES,
@@ -340,7 +341,8 @@ def test_embeddings_with_and_without_dense_gradients(me: Rank) -> None:
     results = []
     for dense in (False, True):
         keras.utils.set_random_seed(3)
-        model = keras.Sequential([LAYERS.Embedding(20, 4), LAYERS.Flatten(), LAYERS.Dense(CLASSES)])
+        table = LAYERS.Embedding(20, 4, **({"input_length": 4} if KERAS_2 else {}))
+        model = keras.Sequential([table, LAYERS.Flatten(), LAYERS.Dense(CLASSES)])
         compiled(sgd(sparse_as_dense=dense), model).fit(
             x, y, batch_size=8, verbose=0, shuffle=False
         )
@@ -512,6 +514,7 @@ def test_an_overflow_on_one_rank_stops_no_other_rank(me: Rank) -> None:
     assert optimizer.gossip.round == 4
 
 
+@needs("tensorflow", "2.14", "bfloat16 without an abort in oneDNN")
 @on_ranks(ONE_SCOPE)
 def test_mixed_bfloat16_and_bfloat16_weights(me: Rank) -> None:
     for policy in ("mixed_bfloat16", "bfloat16"):
