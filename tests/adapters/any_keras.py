@@ -77,6 +77,8 @@ if KERAS_2:
     )
 else:
     Optimizer = keras.optimizers.Optimizer
+    if np.__version__.startswith("1."):  # A new keras.ops cannot read a variable there.
+        keras = Extended(keras, ops=import_module("gossip_hvd.tensorflow.keras.versions").ops)
 
 
 def constrained(values, constraint):
