@@ -131,7 +131,7 @@ def test_delayed_rounds_hide_the_latency_as_the_cost_model_says(rate, round_trip
     assert seconds <= 1.2 * max(compute, bound)
     speeds = Speeds(rate, round_trip / 2, mixing=1e15, message=0.0)
     predicted = predict(method, Job.of(2, 1, nbytes, compute, 8), speeds, **options)
-    assert predicted.seconds == pytest.approx(seconds, rel=0.1)
+    assert predicted.seconds == pytest.approx(seconds, rel=0.15)
 
 
 def test_a_late_receiver_stores_no_more_than_the_credit():

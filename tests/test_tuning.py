@@ -53,7 +53,22 @@ def test_programs_that_a_rank_starts_do_not_inherit_the_connections(environ, mon
     monkeypatch.setattr(os, "environ", environ)
     with tuning.applied():
         assert environ[LINKS] == "9"
-    assert [name for name in environ if "links" in name or "latency" in name] == []
+    assert {name for name in environ if "btl_tcp" in name} == {f"{PREFIX}btl_tcp_flags"}
+
+
+def test_large_messages_take_one_connection_unless_the_user_has_asked_for_more(
+    environ, monkeypatch
+):
+    monkeypatch.setattr(os, "environ", environ)
+    second = {what: f"{PREFIX}btl_tcp_{what}_lo:1" for what in ("latency", "bandwidth")}
+    with tuning.applied():
+        assert [environ.get(name) for name in second.values()] == ["100", "1"]
+    environ[LINKS] = "3"
+    with tuning.applied():
+        assert [environ.get(name) for name in second.values()] == ["100", None]
+    environ[f"{PREFIX}btl_tcp_latency"] = "7"
+    with tuning.applied():
+        assert second["latency"] not in environ
 
 
 OVER_TCP = """

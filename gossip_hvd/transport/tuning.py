@@ -13,6 +13,7 @@ import socket
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -66,8 +67,7 @@ def settings(environ: Mapping[str, str] = os.environ) -> dict[str, Setting]:
 
 def connections(environ: Mapping[str, str] = os.environ) -> int:
     """How many TCP connections Open MPI may open between two ranks, over all interfaces."""
-    given = _given(environ).get("btl_tcp_links")
-    links = int(given.value) if given and given.value.isdecimal() else _links(environ)
+    links = _effective_links(environ)
     return links * len(_interfaces()) if links > 1 else 1
 
 
@@ -76,9 +76,10 @@ def applied() -> Iterator[None]:
     """Start MPI within this."""
     ours = {name: one.value for name, one in settings(os.environ).items() if one.source == OURS}
     # A job that this process starts later would not open its connections safely; see ``paths``.
-    temporary = {}
-    if links := ours.pop(f"{PREFIX}btl_tcp_links", None):
-        temporary = {f"{PREFIX}btl_tcp_links": links, **_equal_links(int(links))}
+    name, links = f"{PREFIX}btl_tcp_links", _effective_links(os.environ)
+    temporary = _use_of_links(links, striped=name not in ours) if links > 1 else {}
+    if name in ours:
+        temporary[name] = ours.pop(name)
     os.environ.update(ours | temporary)
     for name, value in MPICH_YIELDS.items():
         os.environ.setdefault(name, value)
@@ -97,16 +98,37 @@ def _links(environ: Mapping[str, str]) -> int:
     return next(n for n in range(CONNECTIONS, 0, -2) if n == 1 or n * size <= SOCKETS)
 
 
-def _equal_links(links: int) -> dict[str, str]:
-    """Open MPI ranks all but the first connection as slower, and sends no eager message on them."""
+def _effective_links(environ: Mapping[str, str]) -> int:
+    given = _given(environ).get("btl_tcp_links")
+    return int(given.value) if given and given.value.isdecimal() else _links(environ)
+
+
+def _use_of_links(links: int, *, striped: bool) -> dict[str, str]:
+    """Let eager messages take all connections in turn, and large messages only the first.
+
+    Open MPI would do the opposite. Our data travel in eager messages only on links with latency. On
+    other links one connection is faster: under BBR the slowest of several delays every message.
+    A user who has asked for the connections keeps large messages ``striped`` over them.
+    """
+    every = list(product(_interfaces(), range(links)))
+    wanted = {f"btl_tcp_latency_{name}:{i}": 100 for name, i in every}
+    if not striped:
+        wanted |= {f"btl_tcp_bandwidth_{name}:{i}": 1 if i else _weight(name) for name, i in every}
+        wanted |= {"pml_ob1_max_send_per_range": len(every), "btl_tcp_rndv_eager_limit": 256}
     given = _given(os.environ)
-    if any(name.startswith("btl_tcp_latency") for name in given):
-        return {}
     return {
-        f"{PREFIX}btl_tcp_latency_{interface}:{link}": "100"
-        for interface in _interfaces()
-        for link in range(links)
+        PREFIX + name: f"{value}"
+        for name, value in wanted.items()
+        if not any(map(name.startswith, given.keys() - {"pml", "btl"}))
     }
+
+
+def _weight(interface: str) -> int:
+    """Proportional to the interface's speed, and so large that a weight of 1 gets no byte."""
+    megabits = 0
+    with suppress(OSError, ValueError):
+        megabits = int(Path("/sys/class/net", interface, "speed").read_text())
+    return 10_000 * min(max(megabits, 1_000), 400_000)
 
 
 def _interfaces() -> list[str]:
