@@ -300,7 +300,7 @@ FAULTS: tuple[Fault, ...] = (
         "import tensorflow\n"
         "import gossip_hvd.keras as hvd\n"
         "if os.getenv('PMIX_RANK', os.getenv('PMI_RANK')) == '1':\n"
-        "    tensorflow.__version__ = '2.0.0'\n"
+        "    tensorflow.__version__ = '2.99.0'\n"
         "mark()\n"
         "hvd.init(node_size=1)",
         1,
@@ -311,7 +311,7 @@ FAULTS: tuple[Fault, ...] = (
         "hosts with different packages",
         "mark()\n"
         "if os.getenv('PMIX_RANK', os.getenv('PMI_RANK')) == '1':\n"
-        "    torch.__version__ = '1.0'\n"
+        "    torch.__version__ = '2.99.0'\n"
         "train(9)",
         1,
         differs("the version of torch"),
