@@ -104,7 +104,8 @@ class Curve:
                 steps = [self.mean(point, name) for point in points]
                 axes.plot(rates, steps, "o-", color=colour, label=RUNNERS[name].title, markersize=4)
         limits = [self.limit(point, "awc") for point in points]
-        axes.plot(rates, limits, "k:", label="lower bound in float32")
+        bound = "bare TCP, one model in float32" if distant else "lower bound in float32"
+        axes.plot(rates, limits, "k:", label=bound)
         axes.set_xticks(rates, labels)
         low, high = axes.get_ylim()
         ticks = [t for t in (0.02, 0.05, 0.1, 0.2, 0.3, 0.5, 1, 2, 5, 10, 20) if low <= t <= high]

@@ -141,7 +141,8 @@ class Rank:
         if add is not None:
             add(parser)
         prefix = "PMI" if "PMI_RANK" in os.environ else "OMPI_COMM_WORLD"  # MPICH, or Open MPI
-        rank, size = int(os.environ[f"{prefix}_RANK"]), int(os.environ[f"{prefix}_SIZE"])
+        # `launch` starts a node of one rank without mpirun.
+        rank, size = int(os.getenv(f"{prefix}_RANK", "0")), int(os.getenv(f"{prefix}_SIZE", "1"))
         return cls(parser.parse_args(), rank, size)
 
     @property
