@@ -156,7 +156,10 @@ def test_rank_0_resumes_from_its_file_beside_a_model_without_variables(me: Rank)
         if me.rank == 0:
             with tempfile.TemporaryDirectory() as folder:
                 model.save(f"{folder}/{name}")
-                model = hvd.load_model(f"{folder}/{name}")
+                with lines() as found:
+                    model = hvd.load_model(f"{folder}/{name}")
+            warned = "does not load the optimizer's state" in "".join(found)
+            assert warned == (int(model.optimizer.iterations) == 0), name
             assert isinstance(model.optimizer, family.Adam)
             model.optimizer.learning_rate = 0.0
         else:

@@ -62,6 +62,13 @@ def load_model(
     if getattr(model, "optimizer", None) is not None:
         if version.major == 3 and _lacks_variables(model):
             _rebuild_optimizer(model, filepath)
+        if version.major == 2 and _is_saved_model(filepath) and not int(model.optimizer.iterations):
+            log.warning(
+                "gossip_hvd: Keras does not load the optimizer's state from the SavedModel %s: its "
+                "momentum and step count, and so a learning-rate schedule, start again. To resume "
+                "training, save an .h5 file or use hvd.callbacks.GossipCheckpoint.",
+                filepath,
+            )
         passes = getattr(model.optimizer, "gradient_accumulation_steps", None)
         if passes and "backward_passes_per_step" not in arguments:
             log.warning(
@@ -85,12 +92,18 @@ def _reader_of(filepath: Any) -> Keras3:
     return others[0] if others and _is_of_keras_2(filepath) else first
 
 
+def _is_saved_model(filepath: Any) -> bool:
+    """Whether it is a local folder in TensorFlow's SavedModel format."""
+    is_path = isinstance(filepath, str | os.PathLike)
+    return is_path and os.path.exists(os.path.join(filepath, "saved_model.pb"))
+
+
 def _is_of_keras_2(filepath: Any) -> bool:
     """Whether Keras 2 has written it; for a remote file, whether ``tf.keras`` is Keras 2."""
     if isinstance(filepath, h5py.File):
         return str(filepath.attrs.get("keras_version")).removeprefix("b'").startswith("2.")
     if os.path.isdir(filepath):
-        return os.path.exists(os.path.join(filepath, "saved_model.pb"))
+        return _is_saved_model(filepath)
     if h5py.is_hdf5(filepath):
         with h5py.File(filepath, "r") as file:
             return _is_of_keras_2(file)
