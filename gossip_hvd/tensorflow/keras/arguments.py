@@ -18,8 +18,8 @@ from gossip_hvd.methods.plan import MOMENTUM
 from gossip_hvd.tensorflow.keras.nesting import nested
 from gossip_hvd.tensorflow.keras.versions import (
     BUFFERS,
+    CLIPS_EACH_PASS,
     MULTI,
-    RELEASE,
     is_optimizer,
     unscaled,
     version_of,
@@ -74,7 +74,7 @@ def require_eager_tensorflow(optimizer: Any) -> None:
     Raises:
         ConfigError: says what to do.
     """
-    if version_of(optimizer).major != 2:
+    if not version_of(optimizer).tensorflow_only:
         return
     if keras.backend.backend() != "tensorflow":
         raise ConfigError(
@@ -94,7 +94,7 @@ def accumulate(optimizer: Any, passes: int) -> None:
     Raises:
         ConfigError: if the optimizer has another number already, or was built without one.
     """
-    if passes == 1 or version_of(optimizer).major == 2:
+    if passes == 1 or not version_of(optimizer).accumulates:
         return
     if isinstance(optimizer, MULTI):
         raise ConfigError(
@@ -139,13 +139,13 @@ def passes_of(optimizer: Any) -> int:
     """
     passes: int | None = optimizer.gradient_accumulation_steps
     clips = optimizer.clipnorm or optimizer.global_clipnorm or optimizer.clipvalue
-    sees_each = _has_own_step(optimizer) or (clips and RELEASE < (3, 5))
+    sees_each = _has_own_step(optimizer) or (clips and CLIPS_EACH_PASS)
     return passes if passes and not sees_each else 1
 
 
 def warn_of_rounds_without_update(optimizer: Any) -> None:
     """Say so if the accumulation of gradients saves no exchange."""
-    if version_of(optimizer).major == 2:
+    if not version_of(optimizer).accumulates:
         return
     passes = max(one.gradient_accumulation_steps or 1 for one in nested(optimizer))
     current = session.current()

@@ -23,7 +23,7 @@ from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.checked_steps import checked
 from gossip_hvd.tensorflow.keras.names import blocks_of, earlier_blocks_of, name_of
 from gossip_hvd.tensorflow.keras.overwriting import needs_its_weights_kept, refuse_overwriting
-from gossip_hvd.tensorflow.keras.steps import Keras2Step, Keras3Step
+from gossip_hvd.tensorflow.keras.steps import STEPS, Keras3Step
 from gossip_hvd.tensorflow.keras.unaveraged import step_of, stepping
 from gossip_hvd.tensorflow.keras.versions import version_of
 from gossip_hvd.tensorflow.keras.weight_copies import copies_of
@@ -35,7 +35,7 @@ def distribute(optimizer: Any, wrapping: Wrapping) -> None:
     The wrapping belongs to the class, so ``from_config`` makes distributed optimizers too.
     """
     base, version = getattr(optimizer, "_original_class", type(optimizer)), version_of(optimizer)
-    step, saving = Keras3Step if version.major == 3 else Keras2Step, version.keras.saving
+    step, saving = STEPS[version.major], version.keras.saving
     if not isinstance(wrapping.how.groups, int):  # They list variables that a copy does not have.
         object.__setattr__(optimizer, "_wrapping", wrapping)
         wrapping = replace(wrapping, how=replace(wrapping.how, groups=0))
@@ -168,7 +168,7 @@ class Distributed(_Base):  # type: ignore[misc]
         if not all(self.gossip.trains(v) for v in variables):
             # A legacy optimizer of Keras 2 takes on more variables at any time. Graphs that were
             # traced before go on with the old gossip.
-            if self.gossip.begun and version_of(self).major == 2:
+            if self.gossip.begun and not version_of(self).fixed_variables:
                 del self.__dict__["gossip"]
                 self.enter_job()
             _refuse_inside_another(self)

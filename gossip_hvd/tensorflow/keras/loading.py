@@ -60,9 +60,13 @@ def load_model(
     version, objects = _reader_of(filepath), {**known, **(custom_objects or {})}
     model = version.keras.models.load_model(filepath, custom_objects=objects)
     if getattr(model, "optimizer", None) is not None:
-        if version.major == 3 and _lacks_variables(model):
+        if version.h5_loses_variables and _lacks_variables(model):
             _rebuild_optimizer(model, filepath)
-        if version.major == 2 and _is_saved_model(filepath) and not int(model.optimizer.iterations):
+        if (
+            version.saved_models
+            and _is_saved_model(filepath)
+            and not int(model.optimizer.iterations)
+        ):
             log.warning(
                 "gossip_hvd: Keras does not load the optimizer's state from the SavedModel %s: its "
                 "momentum and step count, and so a learning-rate schedule, start again. To resume "

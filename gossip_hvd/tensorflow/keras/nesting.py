@@ -30,4 +30,4 @@ def unnamed_state(optimizer: Any) -> list[Any]:
 
     In Keras 2 these names depend on whether the model was loaded from a file.
     """
-    return variables_of(optimizer) if version_of(optimizer).major == 2 else []
+    return [] if version_of(optimizer).stable_state_names else variables_of(optimizer)

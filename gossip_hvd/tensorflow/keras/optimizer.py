@@ -126,7 +126,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     if name is not None:
         version_of(optimizer).rename(optimizer, name)
     accumulate(optimizer, backward_passes_per_step)
-    if version_of(optimizer).major == 3 and not isinstance(optimizer, MULTI):
+    if version_of(optimizer).compile_wraps_scaler and not isinstance(optimizer, MULTI):
         optimizer = _with_loss_scaling(optimizer)
     ignored = names_given(device_dense=device_dense, device_sparse=device_sparse)
     distribute(

@@ -69,10 +69,7 @@ def _after_a_move(optimizer: Any, dtype: str) -> tuple[Any, list[Any]]:
 
 def _step(twin: Any, pair: list[Any], gradient: float) -> None:
     full = ops.cast(np.full((2, 2), gradient, np.float32), pair[0].dtype)
-    if version_of(twin).major == 3:
-        twin.apply([full] * 2, pair)
-    else:
-        twin.apply_gradients([(full, one) for one in pair])
+    version_of(twin).apply(twin, [full] * 2, pair)
 
 
 def _distance(one: Any, other: Any) -> float:

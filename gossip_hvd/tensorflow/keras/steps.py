@@ -204,3 +204,7 @@ class Keras2Step(_Base):  # type: ignore[misc]
         strategy = vars(self).get("_distribution_strategy")
         memo[id(strategy)] = strategy  # TensorFlow refuses to copy it.
         return copy.deepcopy(ordinary, memo)
+
+
+STEPS: dict[int, type] = {2: Keras2Step, 3: Keras3Step}
+"""By the major version of Keras."""

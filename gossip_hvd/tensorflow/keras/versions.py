@@ -25,6 +25,9 @@ from gossip_hvd.methods.plan import MOMENTUM, VARIANCE
 RELEASE = release(keras.__version__)
 """Major and minor version of the package ``keras``."""
 
+CLIPS_EACH_PASS = RELEASE < (3, 5)
+"""Whether an optimizer that accumulates clips every gradient, and not their mean."""
+
 BUFFERS = {MOMENTUM: ("momentums", "_momentums"), VARIANCE: ("_velocities",)}
 """The attributes in which Keras's optimizers keep the buffers of a slot."""
 
@@ -43,9 +46,20 @@ class Keras3:
     Attributes:
         keras: the package.
         major: its major version.
+        accumulates: whether its optimizers accumulate gradients themselves.
+        compile_wraps_scaler: whether ``compile`` puts its loss scaling around our optimizer.
+        checks_file_ending: whether ``ModelCheckpoint`` does so when it is made.
+        stable_state_names: whether an optimizer's variables keep their names when it is loaded.
+        h5_loses_variables: whether an optimizer from an .h5 file lacks its variables.
+        saved_models: whether ``load_model`` reads a SavedModel, without the optimizer's state.
+        fixed_variables: whether an optimizer refuses variables that it was not built for.
+        tensorflow_only: whether it needs TensorFlow 2 in eager mode.
     """
 
     major = 3
+    accumulates = compile_wraps_scaler = checks_file_ending = True
+    stable_state_names = h5_loses_variables = fixed_variables = True
+    saved_models = tensorflow_only = False
 
     def __init__(self, package: Any) -> None:
         self.keras = package
@@ -87,6 +101,14 @@ class Keras3:
         """A new variable."""
         return self.keras.Variable(values, dtype=dtype, name=name)
 
+    def apply(self, optimizer: Any, gradients: Sequence[Any], variables: Sequence[Any]) -> None:
+        """Take a step."""
+        optimizer.apply(gradients, variables)
+
+    def monitor_op(self, monitor: str, mode: str) -> Any:
+        """What compares two values of a metric; None if the callback asks the model's metrics."""
+        return None
+
     def steps_per_execution(self, model: Any) -> int:
         """The number of batches that one call of the training function runs."""
         steps = model._steps_per_execution if self.major == 2 else model.steps_per_execution
@@ -110,6 +132,9 @@ class Keras2(Keras3):
     """Models and optimizers of Keras 2; the methods are described in ``Keras3``."""
 
     major = 2
+    accumulates = compile_wraps_scaler = checks_file_ending = False
+    stable_state_names = h5_loses_variables = fixed_variables = False
+    saved_models = tensorflow_only = True
 
     def __init__(self, package: Any) -> None:
         super().__init__(package)
@@ -180,6 +205,14 @@ class Keras2(Keras3):
     def variable(self, values: Any, dtype: str, name: str) -> Any:  # noqa: D102
         with self._tf.init_scope():
             return self._tf.Variable(self._tf.cast(values, dtype), name=name, trainable=False)
+
+    def apply(  # noqa: D102
+        self, optimizer: Any, gradients: Sequence[Any], variables: Sequence[Any]
+    ) -> None:
+        optimizer.apply_gradients(list(zip(gradients, variables, strict=True)))
+
+    def monitor_op(self, monitor: str, mode: str) -> Any:  # noqa: D102
+        return self.keras.callbacks.ModelCheckpoint("", monitor, mode=mode).monitor_op
 
     def build_model(self, model: Any, batch: Any) -> None:
         """Make a model's variables by tracing it, given the specification of a batch."""

@@ -64,7 +64,7 @@ class BestModelCheckpoint(ForEveryKeras, keras.callbacks.ModelCheckpoint):  # ty
         filepath: Any = None,
     ) -> None:
         # Keras 3 checks the file's ending at once; Keras 2 knows more formats.
-        checked = filepath is not None and all(version.major == 3 for version in in_use())
+        checked = filepath is not None and all(version.checks_file_ending for version in in_use())
         unnamed = "unnamed.weights.h5" if save_weights_only else "unnamed.keras"
         super().__init__(
             filepath=filepath if checked else unnamed,
@@ -82,10 +82,8 @@ class BestModelCheckpoint(ForEveryKeras, keras.callbacks.ModelCheckpoint):  # ty
         """Keras's ``set_model``, which comes before the training step is traced."""
         super().set_model(model)
         keep_outside_xla(model)
-        if getattr(self, "monitor_op", None) is None and (version := version_of(model)).major == 2:
-            # Keras 3 would ask the model's metrics which values are better.
-            own = version.keras.callbacks.ModelCheckpoint("", self.monitor, mode=self._mode)
-            self.monitor_op = own.monitor_op
+        if getattr(self, "monitor_op", None) is None:
+            self.monitor_op = version_of(model).monitor_op(self.monitor, self._mode)
 
     def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
         """Check that there is a path.
