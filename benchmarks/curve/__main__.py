@@ -77,6 +77,10 @@ def _measured(
 ) -> Iterator[Row]:
     """The figures of the slowest rank, for runs of one library with one round trip."""
     library, round_trip = RUNNERS[runs[0][1]].library, runs[0][0].round_trip
+    if library == "elastic" and len(runs) > 1:  # A fault-tolerant job has one optimizer.
+        for run in runs:
+            yield from _measured(asked, [run], *more)
+        return
     steps = asked.steps if library in OURS else asked.baseline_steps or asked.steps
     plain = [point.run(RUNNERS[name], asked.seconds, steps) for point, name in runs]
     arguments = ["--library", library, "--runs", json.dumps(plain), *more]

@@ -98,14 +98,18 @@ def one_step(run: dict[str, Any]) -> tuple[Callable[[], float], Callable[[], obj
         return seconds_of(barrier)  # The root is done before its data have arrived.
 
     def average() -> float:
+        for parameter in model.parameters():
+            parameter.data.fill_(me.rank)  # Equal weights may not be sent.
         if ours:
             hvd.average_parameters(model)
         else:
             hvd.grouped_allreduce_([parameter.data for parameter in model.parameters()])
+        assert all(one[-1, -1] == (me.size - 1) / 2 for one in model.parameters())
         return seconds_of(barrier)
 
     step = {None: train, "broadcast": broadcast, "average": average}[run["operation"]]
-    return step, optimizer.gossip.drain if ours else lambda: None
+    # This also keeps the optimizer alive, without which its parameters would not be gossiped.
+    return step, lambda: ours and optimizer.gossip.drain()
 
 
 def measured(run: dict[str, Any]) -> dict[str, float]:
