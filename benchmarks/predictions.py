@@ -30,8 +30,8 @@ from rich.table import Table
 from benchmarks.race.contenders import CONTENDERS, Contender
 from benchmarks.testbed import NAME, NETWORK, Testbed, TestbedError, exit_on_sigterm
 from gossip_hvd.costs import Job, Speeds, Study
-from gossip_hvd.costs.units import bits_per_second
 from gossip_hvd.methods import method_of
+from gossip_hvd.units import bits_per_second
 
 RESULTS = Path(__file__).parent / "results"
 RACES = ("race", "race-8x1", "methods", "stragglers")
@@ -183,11 +183,15 @@ def main() -> int:
     parser.add_argument(
         "--rates", default="200mbit,100mbit", help="rates of the links (default %(default)s)"
     )
+    parser.add_argument("--round-trip", type=float, help="milliseconds between two hosts")
     parser.add_argument("--steps", type=int, default=12, help="steps of each method")
     parser.add_argument("--name", default=NAME, help="prefix of the hosts' names")
     parser.add_argument("--network", type=int, default=NETWORK, help="addresses are 10.77.THIS.x")
     asked = parser.parse_args()
     made = partial(Testbed, name=asked.name, network=asked.network)
+    stem = "predictions-latency" if asked.round_trip else "predictions"
+    if asked.round_trip:
+        made = partial(made, round_trip=asked.round_trip)
     rates = asked.rates.split(",")
     if asked.throttled:
         return throttled(made(4, rates[0]), rates[0])
@@ -197,7 +201,7 @@ def main() -> int:
         for rate in rates:
             rows += measured(made(hosts, rate), ranks, rate, asked.steps)
             plain = [asdict(row) | {"error": row.error} for row in rows]
-            (RESULTS / "predictions.json").write_text(json.dumps(plain, indent=1) + "\n")
+            (RESULTS / f"{stem}.json").write_text(json.dumps(plain, indent=1) + "\n")
     console = Console()
     console.print(table(rows))
     wrong = sum(abs(row.error) > 0.1 for row in rows)

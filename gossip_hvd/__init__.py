@@ -7,6 +7,7 @@ Importing this package does no work: pick an adapter, ``import gossip_hvd.torch 
 import sys
 from typing import Any
 
+from gossip_hvd.compat.moved import OldNames, todays, todays_name
 from gossip_hvd.errors import (
     ConfigError,
     GossipError,
@@ -18,15 +19,14 @@ from gossip_hvd.errors import (
     PlanError,
     StallError,
 )
-from gossip_hvd.moved import MOVED, OldNames, todays
 
 __version__ = "0.1.0"
 
-sys.meta_path.append(OldNames())
+sys.meta_path.insert(0, OldNames())
 
 
 def __getattr__(name: str) -> Any:
-    if f"{__name__}.{name}" in MOVED:
+    if todays_name(f"{__name__}.{name}"):
         return todays(f"{__name__}.{name}")
     if name == "run":
         raise AttributeError(

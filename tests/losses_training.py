@@ -23,11 +23,12 @@ from losses import RESETS, Job, all_agree
 from rows import LAYOUT, OPTIMIZERS, ROWS, SEED, SLOTS, Quadratic, rate_at
 
 from gossip_hvd.buffer.memory import Memory, PlainMemory
+from gossip_hvd.elastic.engine import ElasticNodes
+from gossip_hvd.elastic.view import View
+from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.errors import NodeLostError
-from gossip_hvd.membership.engine import LastingEngine
-from gossip_hvd.membership.view import View
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.topology.nodes import Cluster
 
@@ -39,28 +40,24 @@ OFFSET = 1.0
 FIXED_SIZE = ("ceca 1-port", "gossipgrad cube")
 """Rows whose options work only with some numbers of nodes."""
 
-LASTING = {
-    name: row
-    for name, row in ROWS.items()
-    if GRADIENTS not in row.method.writes and name not in FIXED_SIZE
-}
-"""Rows that can lose nodes; methods that exchange gradients are refused (``LastingJob``)."""
+LASTING = {name: row for name, row in ROWS.items() if name not in FIXED_SIZE}
+"""Rows that can lose nodes."""
 
 NAMES = sorted({row.method.name for row in LASTING.values()})
 """Their methods."""
 
 
-class RecordingEngine(LastingEngine):
+class RecordingNodes(ElasticNodes):
     """Records the weights before and after the mean with which a view begins."""
 
     records: dict[tuple[int, str, int], Any]
 
-    def _level(self) -> Steps:
-        weights = self.seat.values.memory[WEIGHTS].view(np.float64)  # type: ignore[index]
-        self.records[self._view.number, "before", self.seat.rank] = weights.copy()
-        self.records[self._view.number, "trained", self.seat.rank] = self._trained
-        yield from super()._level()
-        self.records[self._view.number, "after", self.seat.rank] = weights.copy()
+    def level(self) -> Steps:
+        weights = self.engine.seat.values.memory[WEIGHTS].view(np.float64)  # type: ignore[index]
+        self.records[self._view.number, "before", self.engine.seat.rank] = weights.copy()
+        self.records[self._view.number, "trained", self.engine.seat.rank] = self._trained
+        yield from super().level()
+        self.records[self._view.number, "after", self.engine.seat.rank] = weights.copy()
 
 
 class Training(Job):
@@ -102,13 +99,13 @@ class Training(Job):
         """Copy the optimizer's history and all counters, but give the new rank other weights."""
         for slot in (WEIGHTS, *SLOTS):
             self.memories[rank][slot][...] = self.memories[source][slot]
-        self.memories[rank][WEIGHTS].view(np.float64)[...] += OFFSET
-        engine = self.engines[source]
-        self.engines[rank].join_at(engine.reductions, engine.averages)
+        nodes = self.engines[source].membership
+        self.memories[rank][WEIGHTS].view(np.float64)[...] += 0 if nodes.steps_alike else OFFSET
+        self.engines[rank].membership.join_at(nodes.reductions, nodes.averages)
         self.left[rank] = self.left[source]
         self.programs[rank] = self.program(rank, joins=True)
 
-    def engine(self, rank: int) -> LastingEngine:
+    def engine(self, rank: int) -> Engine:
         """Make the engine of one rank."""
         wires: list[Any] = []
 
@@ -118,17 +115,16 @@ class Training(Job):
             wires[:] = [self.board.wire(rank, view.number + 1)]
             return Seat(view.cluster, rank, LAYOUT, wires[0], memory)
 
-        engine = RecordingEngine(
-            self.members[rank],
-            take,
-            self.memories[rank],
+        nodes = RecordingNodes(self.members[rank], take)
+        nodes.records = self.records
+        return Engine(
+            nodes.first_seat(self.memories[rank]),
             self.row.method.fitted(self.row.optimizer),
             seed=SEED,
             timing=self.timing,
             staleness=self.staleness,
+            membership=nodes,
         )
-        engine.records = self.records
-        return engine
 
     def program(self, rank: int, joins: bool = False) -> Iterator[Any]:
         """The training loop of one rank, as a user would write it."""
@@ -137,19 +133,20 @@ class Training(Job):
         node = rank // self.node_size % len(self.cluster.nodes)
         if joins:
             self.members[rank].must_wait()
-            yield from engine.across_views(engine.average_with_new_nodes())
+            yield from engine.membership.guard(engine.membership.average_with_new_nodes())
         for t in range(STEPS - self.left[rank], STEPS):
             gradient = self.task.of(node, slots[WEIGHTS])
             slots[GRADIENTS][...] = self.gradients.setdefault((self.node_of(rank)[0], t), gradient)
             engine.learn(rate_at(t))
             engine.loss = (4.0 + node) / (1 + t)
-            engine.reduced()
+            yield from engine.membership.guard(engine.reduced() or iter(()))
             engine.before_step()
             OPTIMIZERS[self.row.optimizer](rate_at(t))(slots)
-            yield from engine.across_views(engine.after_step())
+            yield from engine.membership.guard(engine.after_step())
             self.left[rank] -= 1
             yield from self.commit(rank)
-        yield from engine.across_views(engine.average())
+        if not engine.method.needs.replicated:
+            yield from engine.membership.guard(engine.average())
         self.left[rank] = -1
 
     def commit(self, rank: int) -> Iterator[Any]:
@@ -163,7 +160,7 @@ class Training(Job):
             yield
         if member.view.number > number:
             engine = self.engines[rank]
-            yield from engine.across_views(engine.average_with_new_nodes())
+            yield from engine.membership.guard(engine.membership.average_with_new_nodes())
 
     def run_turn(self) -> None:
         """Let every rank do a small part of its program, in random order."""
@@ -231,6 +228,9 @@ def run(name: str, timing: str, seed: int, fired: Counter[float] | None = None) 
         return "none"  # The others may not continue, since a silent host may still work.
     assert len({one.tobytes() for one in weights}) == 1, f"{name}, {timing}, seed {seed}: differ"
     assert np.abs(weights[0].view(np.float64)).max() < 10, f"{name}, {timing}, seed {seed}"
+    for slot in SLOTS if job.row.method.needs.replicated else ():
+        states = {job.memories[rank][slot].tobytes() for rank in job.living}
+        assert slot == GRADIENTS or len(states) == 1, f"{name}, {timing}, seed {seed}: {slot}"
     require_means(job)
     joined = max(map(max, (view.ranks for view in job.views))) >= job.cluster.size
     return f"{len(job.living) // ranks} of {nodes} nodes" + ", a new node joined" * joined

@@ -7,8 +7,9 @@ import pytest
 from test_engine import UNEVEN, all_ranks_equal, descend, descended, simulation, total
 
 from gossip_hvd.engine.choice import Choice, Times, choose, possible
-from gossip_hvd.engine.choosing import TRIAL, ChoosingEngine
+from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.state import checked, plain_state, set_state
+from gossip_hvd.engine.tuner import TRIAL, AutoTuner
 from gossip_hvd.methods import LocalSGD, Schedule
 
 BOTH = Choice("auto", "auto")
@@ -44,19 +45,22 @@ def test_only_timings_of_the_method_are_possible():
     assert {choice.timing for choice in possible(BOTH, ("atc",))} == {"atc"}
 
 
-class Timed(ChoosingEngine):
+class Timed(AutoTuner):
     """Only the last rank has a link whose exchanges take time."""
 
     exchange = 0.0
 
-    def _measured(self):
-        return super()._measured()._replace(compute=1.0, exchange=self.exchange)
+    def _measured(self, engine):
+        return super()._measured(engine)._replace(compute=1.0, exchange=self.exchange)
 
 
 def job(exchange, asked=BOTH, method=None):
     made, said = simulation(UNEVEN, method), []
-    made.engines = [Timed(one.seat, one.method, asked, said.append) for one in made.engines]
-    made.engines[-1].exchange = exchange
+    made.engines = [
+        Engine(one.seat, one.method, tuner=Timed(one.method, asked, said.append))
+        for one in made.engines
+    ]
+    made.engines[-1].tuner.exchange = exchange
     return made, said
 
 
@@ -88,7 +92,7 @@ def test_a_saved_job_keeps_its_choice_on_other_links():
     second.fill(first.nodes())
     for old, new in zip(first.engines, second.engines, strict=True):
         saved = checked(plain_state(old), new)
-        assert new.chosen is None, "a check must change nothing"
+        assert new.tuner.chosen is None, "a check must change nothing"
         set_state(new, saved)
     assert np.array_equal(train(first, 12).nodes(), train(second, 12).nodes())
     assert not said
@@ -96,10 +100,10 @@ def test_a_saved_job_keeps_its_choice_on_other_links():
 
 def test_exact_means_leave_nothing_to_choose():
     made, said = job(3.0, method=LocalSGD(period=2))
-    assert {one.chosen for one in train(made, 2 * TRIAL + 1).engines} == {None}
+    assert {one.tuner.chosen for one in train(made, 2 * TRIAL + 1).engines} == {None}
     assert not said
 
 
 def test_a_warm_up_without_mixing_does_not_make_exchanges_seem_rare():
     made, _ = job(0.2, Choice("auto", None), Schedule({0: "none", TRIAL - 1: "crossover"}))
-    assert {one.chosen for one in train(made, TRIAL + 1).engines} == {("awc", None)}
+    assert {one.tuner.chosen for one in train(made, TRIAL + 1).engines} == {("awc", None)}

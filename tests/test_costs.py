@@ -12,6 +12,10 @@ import numpy as np
 import pytest
 
 from benchmarks.predictions import recorded
+from gossip_hvd.analysis.costs.agreement import agreement
+from gossip_hvd.analysis.costs.pace import Beat, pace
+from gossip_hvd.analysis.costs.rounds import LATE, Course
+from gossip_hvd.analysis.costs.wires import BITS, wire_bytes
 from gossip_hvd.cli import main
 from gossip_hvd.costs import (
     Agreement,
@@ -23,15 +27,11 @@ from gossip_hvd.costs import (
     advise,
     predict,
 )
-from gossip_hvd.costs.agreement import agreement
-from gossip_hvd.costs.pace import Beat, pace
-from gossip_hvd.costs.rounds import LATE, Course
-from gossip_hvd.costs.units import bits_per_second, in_words, seconds
-from gossip_hvd.costs.wires import BITS, wire_bytes
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, Crossover, DecentLaM, Gossip, GossipPGA, method_of
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.units import bits_per_second, in_words, seconds
 
 NODES, RANKS = 4, 2
 LINK = Speeds.of_link(1e9)

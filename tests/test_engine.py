@@ -1124,7 +1124,7 @@ def test_an_exchange_is_complete_before_the_end_of_the_step_that_hides_it() -> N
         for k in range(3):
             if k:  # this replaces forward and backward: it ends when the last round has arrived
                 record.wait_for_cells(3 * k)
-            record("update", engine._sequence, 0)
+            record("update", engine.sequence, 0)
             descend(rank, sim.values(rank))
             engine.reduced()
             drive(engine.after_step())

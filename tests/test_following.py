@@ -12,7 +12,7 @@ from losses import Job, SimulatedPost, all_agree
 from repeats import repeats
 
 from gossip_hvd.collectives.handle import Handle
-from gossip_hvd.membership.operations import LastingOperations
+from gossip_hvd.elastic.operations import LastingOperations
 from gossip_hvd.topology.nodes import Cluster
 
 EPOCHS = 2

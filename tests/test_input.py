@@ -10,20 +10,20 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from gossip_hvd.analysis.costs.measured import Measured
+from gossip_hvd.analysis.report import trace
+from gossip_hvd.analysis.report.run import read_run
 from gossip_hvd.costs import Speeds
-from gossip_hvd.costs.measured import Measured
+from gossip_hvd.elastic.launching.hostfile import read_hostfile
+from gossip_hvd.elastic.launching.hosts import Host, ranks_of, read_hosts
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures import memberships
 from gossip_hvd.failures.events import Event
 from gossip_hvd.failures.record import Record, paths_in, read_record, write_record
 from gossip_hvd.failures.redaction import redacted
 from gossip_hvd.info.report import settings
-from gossip_hvd.launching.hostfile import read_hostfile
-from gossip_hvd.launching.hosts import Host, ranks_of, read_hosts
-from gossip_hvd.observe import trace
 from gossip_hvd.observe.command import command_line
 from gossip_hvd.observe.lines import Lines, path_of
-from gossip_hvd.observe.run import read_run
 from gossip_hvd.topology import Custom
 
 RECORD = Record(0, 2, "a", 0, "ValueError: größer", 1.0, "computing", "a.py:1", 0.5, 3, 4)

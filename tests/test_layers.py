@@ -21,27 +21,32 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("__main__",),
     ("cli", "keras"),
     ("commands",),
-    ("info", "measure"),
+    ("info", "costs", "simulate"),
+    ("analysis/measure",),
     ("tensorflow",),  # above torch only because Keras may run on PyTorch
     ("torch",),
     ("torch/training",),
     ("torch/operations", "adapter", "checkpoint"),
-    ("job", "simulate", "launching"),
-    ("simulation",),
-    ("costs", "membership"),
+    ("elastic", "analysis", "compat/saved_layout"),
+    ("job",),
     ("observe",),
+    ("engine/state",),
+    ("compat/state_v1",),
     ("engine", "collectives", "settings"),
     ("methods", "transport"),
     ("buffer", "topology", "failures"),
     ("draws", "schedules", "trees", "__init__"),
-    ("floors", "kinds"),
-    ("errors", "moved", "plain", "quantities"),
+    ("floors", "kinds", "units"),
+    ("errors", "compat", "plain", "quantities"),
 )
 """All layers, the highest first. A unit may import units of lower layers, not of its own layer.
 
-A unit is a folder, or a file directly in the package. The package's ``__init__`` is in a low layer,
+A unit is a folder or a file. The package's ``__init__`` is in a low layer,
 because it imports only the version and the errors.
 """
+
+UPWARDS = ("job/session.py", "gossip_hvd.elastic.session")
+"""The one exception: ``init`` imports fault tolerance if it is asked for."""
 
 IMPORTERS = {
     "mpi4py": ("transport/",),
@@ -117,7 +122,8 @@ def is_module(package: str | None, name: str) -> bool:
 
 def unit(path: Path) -> str:
     """The folder that has its own layer, or the name of a file directly in the package."""
-    folders = ["/".join(path.parts[:depth]) for depth in range(len(path.parts) - 1, 0, -1)]
+    parts = path.with_suffix("").parts
+    folders = ["/".join(parts[:depth]) for depth in range(len(parts), 0, -1)]
     return next(
         (folder for folder in folders if folder in LAYER_OF), path.parts[0].removesuffix(".py")
     )
@@ -144,7 +150,7 @@ def test_imports_go_down_only(path: Path) -> None:
         there = unit_of(one.module)
         if there is None or there == here or one.typing_only or here not in LAYER_OF:
             continue
-        assert LAYER_OF[there] < LAYER_OF[here], (
+        assert LAYER_OF[there] < LAYER_OF[here] or (str(path), one.module) == UPWARDS, (
             f"gossip_hvd/{path}:{one.line} imports {one.module}: {there} is not below {here}"
         )
 
@@ -188,16 +194,16 @@ def test_files_begin_with_a_sentence(path: Path) -> None:
 
 def test_only_one_kind_of_session_knows_that_nodes_may_be_lost() -> None:
     """All others call methods that both kinds have; ``init`` chooses the kind."""
-    theirs = ("membership/", "job/lasting", "job/joining", "job/new_nodes")
+    theirs = ("elastic/", "commands/", "info/check")
     outside = {
         (str(path), one.module)
         for path in FILES
         for one in imports(path)
         if unit_of(one.module)
-        and str(file_of(one.module)).startswith(theirs)
+        and str(file_of(one.module)).startswith("elastic/")
         and not str(path).startswith(theirs)
     }
-    assert outside == {("job/session.py", "gossip_hvd.job.lasting_session")}
+    assert outside == {UPWARDS}
 
 
 def loaded_by(statement: str) -> set[str]:

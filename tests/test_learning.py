@@ -10,9 +10,10 @@ import pytest
 from rows import MU, ROWS, SLOTS, STEPS, Quadratic, simulation, train_both, vectorised
 
 from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.analysis.costs.loads import load_of
+from gossip_hvd.analysis.simulation.optimizers import SGD, Adam, Optimizer
 from gossip_hvd.buffer.residues import ROW, WIDTHS
 from gossip_hvd.costs import Job
-from gossip_hvd.costs.loads import load_of
 from gossip_hvd.engine.state import checked, plain_state, set_state
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import (
@@ -29,7 +30,6 @@ from gossip_hvd.methods import (
 )
 from gossip_hvd.methods.recipes import RECIPES, take_recipe
 from gossip_hvd.simulate import VectorSimulation
-from gossip_hvd.simulation.optimizers import SGD, Adam, Optimizer
 
 timings = pytest.mark.parametrize("timing", ["atc", "awc"])
 

@@ -11,10 +11,10 @@ import numpy as np
 import pytest
 from launch import launch
 
+from gossip_hvd.analysis.measure.busy import Usage, busy, busy_since
+from gossip_hvd.analysis.measure.findings import findings
+from gossip_hvd.analysis.measure.pairs import matchings
 from gossip_hvd.costs import Measured
-from gossip_hvd.measure.busy import Usage, busy, busy_since
-from gossip_hvd.measure.findings import findings
-from gossip_hvd.measure.pairs import matchings
 
 NAMES = ("a", "b", "c", "d", "e")
 
@@ -62,7 +62,7 @@ def test_containers_on_one_machine_do_not_find_each_other_busy(
     def of_four_pods(world, mine, what):
         return [[mine[0], f"pod{rank}", 2.5, 10, 10] for rank in range(4)]
 
-    monkeypatch.setattr("gossip_hvd.measure.busy.gather_values", of_four_pods)
+    monkeypatch.setattr("gossip_hvd.analysis.measure.busy.gather_values", of_four_pods)
     assert busy_since(Usage.now(), SimpleNamespace(world=None)) == []
 
 

@@ -11,11 +11,11 @@ import losses_training
 import pytest
 from repeats import endings, repeats
 
-from gossip_hvd.membership.ballot import BallotKind, BallotMessage, Known, Voter, receive
-from gossip_hvd.membership.encoding import decode, encode, room_for, size_of
-from gossip_hvd.membership.service import Pace
-from gossip_hvd.membership.silence import Silence, patience_of
-from gossip_hvd.membership.view import Position, View, may_continue
+from gossip_hvd.elastic.ballot import BallotKind, BallotMessage, Known, Voter, receive
+from gossip_hvd.elastic.encoding import decode, encode, room_for, size_of
+from gossip_hvd.elastic.service import Pace
+from gossip_hvd.elastic.silence import Silence, patience_of
+from gossip_hvd.elastic.view import Position, View, may_continue
 from gossip_hvd.topology.nodes import Cluster
 
 NODES = ((0, 1), (2,), (3, 4, 5))
@@ -201,12 +201,12 @@ def test_every_method_continues_on_the_remaining_nodes(name: str) -> None:
 def test_the_check_fails_without_the_exact_means(monkeypatch: pytest.MonkeyPatch) -> None:
     """Tests the check itself: without these means, the weights of the ranks differ."""
 
-    def skip_the_mean(engine: losses_training.LastingEngine) -> losses_training.Steps:
-        engine.calendar = engine.calendar.levelled()
+    def skip_the_mean(nodes: losses_training.ElasticNodes) -> losses_training.Steps:
+        nodes.engine.calendar = nodes.engine.calendar.levelled()
         yield from ()
 
-    monkeypatch.setattr(losses_training.RecordingEngine, "_level", skip_the_mean)
-    monkeypatch.setattr(losses_training.LastingEngine, "average", lambda self: iter(()))
+    monkeypatch.setattr(losses_training.RecordingNodes, "level", skip_the_mean)
+    monkeypatch.setattr(losses_training.Engine, "average", lambda self: iter(()))
     with pytest.raises(AssertionError, match="differ"):
         for seed in range(8):
             losses_training.run("gossip", "atc", seed)

@@ -12,6 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gossip_hvd.analysis.report.pairs import messages, pairs
+from gossip_hvd.analysis.report.run import Run, read_run
+from gossip_hvd.analysis.report.trace import HOROVOD, lanes, trace
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.cli import main
 from gossip_hvd.errors import ConfigError
@@ -25,9 +28,6 @@ from gossip_hvd.observe.consensus import WeightSamples
 from gossip_hvd.observe.entries import facts_of_round, facts_of_step
 from gossip_hvd.observe.lines import Lines, RunError, path_of, read_lines
 from gossip_hvd.observe.observation import Wanted
-from gossip_hvd.observe.pairs import messages, pairs
-from gossip_hvd.observe.run import Run, read_run
-from gossip_hvd.observe.trace import HOROVOD, lanes, trace
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport.simulated import Switchboard

@@ -15,9 +15,9 @@ from released.surface import faults
 import gossip_hvd
 from gossip_hvd.checkpoint import manifest
 from gossip_hvd.cli import main
+from gossip_hvd.compat.moved import MOVED
 from gossip_hvd.engine import state
 from gossip_hvd.failures import record
-from gossip_hvd.moved import MOVED
 from gossip_hvd.observe import lines
 
 PACKAGES = ("pytorch_lightning", "lightning", "accelerate", "keras", "tensorflow", "torch", "numpy")

@@ -13,12 +13,12 @@ import numpy as np
 import pytest
 from losses import Job, SimulatedPost, all_agree
 
+from gossip_hvd.elastic.operations import LastingOperations
+from gossip_hvd.elastic.transport.connect import connect_all, listen, tell_ended
+from gossip_hvd.elastic.transport.server import WELCOME, Server, ask
+from gossip_hvd.elastic.transport.sockets import Links, SocketMessage, SocketPost
 from gossip_hvd.errors import PeerLostError
-from gossip_hvd.membership.operations import LastingOperations
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.transport.connect import connect_all, listen, tell_ended
-from gossip_hvd.transport.server import WELCOME, Server, ask
-from gossip_hvd.transport.sockets import Links, SocketMessage, SocketPost
 
 JOB_NUMBER = 17
 """The number by which ranks of one job recognise each other."""

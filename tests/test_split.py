@@ -12,6 +12,7 @@ from rows import SIZES, SLOTS, cluster_of, sgd
 from test_saved import resumed
 
 from gossip_hvd import draws
+from gossip_hvd.analysis.simulation.clock import Clock
 from gossip_hvd.buffer.calm import RARE, Calm
 from gossip_hvd.buffer.directions import FLOOR, MU
 from gossip_hvd.buffer.layout import Field, Layout
@@ -19,14 +20,13 @@ from gossip_hvd.buffer.memory import PlainMemory
 from gossip_hvd.buffer.mixing import dtype_of
 from gossip_hvd.buffer.split import AGREEMENT, Split
 from gossip_hvd.costs import Job, Speeds, Study
-from gossip_hvd.engine.splitting import PATIENCE
+from gossip_hvd.engine.flat_means import BLOCKED
 from gossip_hvd.engine.state import checked, plain_state, set_state
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.methods import AllReduce, RoundedAllReduce, Schedule, SplitAllReduce
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.methods.recipes import take_recipe
 from gossip_hvd.simulate import Simulation, VectorSimulation
-from gossip_hvd.simulation.clock import Clock
 from gossip_hvd.transport.faults import HARMLESS, Faults
 
 SHAPES = ((48, 64), (32,), (64, 8, 3, 2), (4, 8))
@@ -176,7 +176,7 @@ def test_a_value_whose_gradient_is_masked_stays_zero() -> None:
 
 def test_nodes_agree_again_on_directions_that_have_come_apart() -> None:
     sim = overlapping()
-    sides = [engine.split.matrices[0].directions.left for engine in sim.engines]
+    sides = [engine.means.reducer.split.matrices[0].directions.left for engine in sim.engines]
     sides[-1].memory[...] += 1e-3 * np.random.default_rng(0).normal(size=sides[-1].memory.shape)
     for t in range(4, AGREEMENT):
         assert not np.array_equal(sides[0].memory, sides[-1].memory)
@@ -209,7 +209,7 @@ def test_no_step_gets_the_late_part_of_a_gradient_that_was_dropped(how: str) -> 
 def test_several_backward_passes_for_a_step_get_whole_means_and_a_warning(caplog: Any) -> None:
     sim = job(2)
     with caplog.at_level(logging.WARNING, "gossip_hvd"):
-        for t in range(0, PATIENCE + 10, 2):
+        for t in range(0, BLOCKED + 10, 2):
             first, second = gradients(t, 2), gradients(t + 1, 2)
             found = given(sim, given(sim, first, step=False) + second)
             np.testing.assert_allclose(found, (first + second).mean(axis=0), atol=ROUNDING)

@@ -13,12 +13,12 @@ from gossip_hvd import __version__
 from gossip_hvd.buffer.compiled import cache_folder
 from gossip_hvd.cli import main
 from gossip_hvd.commands.arguments import megabytes, milliseconds
-from gossip_hvd.costs.units import bits_per_second, chance_and_time, seconds
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.bare import launched
 from gossip_hvd.job.environment import refuse_other_launchers
 from gossip_hvd.quantities import read_rate, read_size, read_time
 from gossip_hvd.settings import PREFIX, VARIABLES, compared, given, refuse_unknown, setting
+from gossip_hvd.units import bits_per_second, chance_and_time, seconds
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from typing import Any
 from benchmarks.churn.plot import plot
 from benchmarks.churn.summary import summarize
 from benchmarks.testbed import Testbed, exit_on_sigterm
-from gossip_hvd.launching.launch import INCOMPLETE
+from gossip_hvd.elastic.launching.launch import INCOMPLETE
 
 PROGRAM = Path(__file__).with_name("training.py")
 

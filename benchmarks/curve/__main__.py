@@ -18,7 +18,7 @@ from dataclasses import astuple, replace
 from itertools import product
 from pathlib import Path
 
-from benchmarks.curve.points import OURS, RUNNERS, Point, tcp
+from benchmarks.curve.points import OURS, REAL_MODELS, RUNNERS, Point, tcp
 from benchmarks.curve.report import BEFORE, Curve, Row
 from benchmarks.race.__main__ import RESULTS, about
 from benchmarks.race.contenders import Contender
@@ -36,6 +36,8 @@ FIGURES = {
 def main() -> None:
     """Measure, print the tables, and save them if that is asked for."""
     asked = _parser().parse_args()
+    if asked.model:
+        asked.megabytes, asked.compute = [REAL_MODELS[asked.model]], [0.0]
     sizes = [round(1e6 * megabytes) for megabytes in asked.megabytes]
     jobs = product(asked.rates, asked.compute, sizes, asked.layers)
     points = [Point(megabits, *job, round_trip) for (megabits, round_trip), *job in jobs]
@@ -61,7 +63,8 @@ def _turn(asked: argparse.Namespace, points: list[Point]) -> Iterator[Row]:
     jobs = dict.fromkeys(replace(point, megabits=0, round_trip=0.0) for point in points)
     yield from _measured(asked, [(job, "alone") for job in jobs])
     for round_trip in dict.fromkeys(point.round_trip for point in points):
-        bounds = [tcp(RUNNERS[name].bits) for name in asked.runners if round_trip]
+        ours = [RUNNERS[name] for name in asked.runners if RUNNERS[name].library in OURS]
+        bounds = [tcp(runner.bits) for runner in ours if round_trip]
         names = list(dict.fromkeys([*bounds, *asked.runners]))
         every = list(product((p for p in points if p.round_trip == round_trip), names))
         for library in dict.fromkeys(RUNNERS[name].library for name in names):
@@ -84,6 +87,8 @@ def _measured(
     steps = asked.steps if library in OURS else asked.baseline_steps or asked.steps
     plain = [point.run(RUNNERS[name], asked.seconds, steps) for point, name in runs]
     arguments = ["--library", library, "--runs", json.dumps(plain), *more]
+    if asked.model:
+        arguments += ["--model", asked.model]
     if asked.begin_with and round_trip:
         arguments += ["--begin-with", json.dumps(asked.begin_with)]
     contender = Contender(library, library, "curve", (*arguments,), survives=library == "elastic")
@@ -97,7 +102,7 @@ def _measured(
     for (point, name), *found in zip(runs, *(rank["results"] for rank in ranks), strict=True):
         slowest = max(found, key=lambda figures: figures["step"])
         rounded = {figure: round(seconds, 6) for figure, seconds in slowest.items()}
-        yield {"point": astuple(point), "runner": name, **rounded}
+        yield {"point": astuple(point), "runner": name, "hosts": asked.hosts, **rounded}
 
 
 def _link(text: str) -> tuple[int, float]:
@@ -124,7 +129,8 @@ def _parser() -> argparse.ArgumentParser:
     add("--compute", type=float, nargs="+", default=[0.2], help="seconds of sleep in a step")
     add("--megabytes", type=float, nargs="+", default=[34.0], help="of the model in float32")
     add("--layers", type=int, nargs="+", default=[8], help="tensors of the model")
-    usual = ["horovod", "ddp", "atc", "awc", "awc-8"]
+    add("--model", choices=list(REAL_MODELS), help="compute with this model, in place of sleep")
+    usual = ["horovod", "ddp", "backward", "atc", "awc", "awc-8"]
     add("--runners", nargs="+", choices=list(RUNNERS)[1:], default=usual)
     add("--hosts", type=int, default=2)
     add("--ranks-per-host", type=int, default=1)

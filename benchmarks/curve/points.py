@@ -11,6 +11,9 @@ PAYLOAD = 1448 / 1514
 OURS = ("gossip", "elastic")
 """The libraries that are gossip_hvd: over MPI, and as a fault-tolerant job over sockets."""
 
+REAL_MODELS = {"distilgpt2": 328.0, "resnet50": 102.0}
+"""Megabytes of the models that really compute; see ``benchmarks/race/real_models.py``."""
+
 STEADY = 4
 """Steps that are not counted on a link with latency, where TCP's slow start takes long."""
 
@@ -36,26 +39,49 @@ class Runner:
     @property
     def waits(self) -> bool:
         """Whether it exchanges after the computation, not during it."""
-        return self.library in OURS and self.options.get("timing", "atc") == "atc"
+        return self.options.get("timing") == "atc"
+
+    @property
+    def in_backward(self) -> bool:
+        """Whether it is gossip_hvd with its default timing."""
+        return self.library in OURS and "timing" not in self.options
+
+    def copies(self, hosts: int) -> float:
+        """How many times a link carries the model in a step of gossip_hvd."""
+        reduces = self.options.get("recipe") == "accurate" or "allreduce" in self.options.values()
+        return 2 * (hosts - 1) / hosts if reduces else 1.0
 
 
 def _narrow(timing: str, bits: int) -> Runner:
     options = {"timing": timing, "wire_dtype": f"int{bits}"}
-    return Runner(f"gossip_hvd, {timing.upper()}, {bits} bits", options=options, bits=bits + 1 / 8)
+    name = "blocking" if timing == "atc" else "delayed"
+    return Runner(f"gossip_hvd, {name}, {bits} bits", options=options, bits=bits + 1 / 8)
 
 
 RUNNERS = {
     "alone": Runner("one rank alone", "alone", bits=0),
     "horovod": Runner("Horovod", "horovod"),
+    "horovod-tuned": Runner("Horovod, MPI tuned", "horovod-tuned"),
     "horovod-fp16": Runner("Horovod, fp16", "horovod", {"compression": "fp16"}, 16),
+    "horovod-fp16-tuned": Runner("… MPI tuned", "horovod-tuned", {"compression": "fp16"}, 16),
     "ddp": Runner("PyTorch DDP", "ddp"),
-    "atc": Runner("gossip_hvd, default (ATC)"),
-    "awc": Runner("gossip_hvd, AWC", options={"timing": "awc"}),
+    "ddp-4": Runner("PyTorch DDP, 4 MB buckets", "ddp", {"bucket_cap_mb": 4}),
+    "ddp-fp16": Runner("… fp16", "ddp", {"bucket_cap_mb": 4, "hook": "fp16"}, 16),
+    # Over gloo, PowerSGD needs one bucket.
+    "ddp-powersgd": Runner("… PowerSGD", "ddp", {"bucket_cap_mb": 1e4, "hook": "powersgd"}, 1),
+    "backward": Runner("gossip_hvd, default (backward)"),
+    "backward-8": Runner("… 8 bits", options={"wire_dtype": "int8"}, bits=8 + 1 / 8),
+    "allreduce": Runner("gossip_hvd, all-reduce", options={"method": "allreduce"}),
+    "atc": Runner("gossip_hvd, blocking", options={"timing": "atc"}),
+    "awc": Runner("gossip_hvd, delayed", options={"timing": "awc"}),
     "awc-one-peer": Runner("… one peer", options={"timing": "awc", "method": "gossip"}),
     "awc-16": Runner("… 16 bits", options={"timing": "awc", "wire_dtype": "bfloat16"}, bits=16),
     **{f"{when}-{bits}": _narrow(when, bits) for when in ("atc", "awc") for bits in (8, 6, 4)},
-    "accurate": Runner("gossip_hvd, quantized all-reduce", options={"recipe": "accurate"}, bits=7),
-    "elastic-atc": Runner("gossip_hvd, fault-tolerant, ATC", "elastic"),
+    "accurate": Runner(
+        "gossip_hvd, quantized all-reduce", options={"recipe": "accurate"}, bits=7.5
+    ),
+    "elastic-backward": Runner("gossip_hvd, fault-tolerant", "elastic"),
+    "elastic-atc": Runner("gossip_hvd, fault-tolerant, ATC", "elastic", {"timing": "atc"}),
     "elastic-awc": Runner("gossip_hvd, fault-tolerant, AWC", "elastic", {"timing": "awc"}),
     **{
         f"{prefix}{operation}": Runner(f"{title}, {operation}", library, operation=operation)
@@ -104,7 +130,7 @@ class Point:
         step = max(self.compute + self.nbytes / 5e8, self.wire(runner.bits), 0.01)
         steps = max(least, round(seconds / step))
         # The first round of a narrow wire travels in full.
-        warm_up = 3 if step < 0.5 or runner.bits < 16 else 1
+        warm_up = 3 if step < 0.5 or runner.bits < 16 else 2
         warm_up = STEADY if self.round_trip else warm_up
         if runner.operation:
             steps, warm_up = 3, 1

@@ -25,6 +25,9 @@ UNLIMITED = 25_000
 COLOURS = {
     "horovod": "#d55e00",
     "ddp": "#e69f00",
+    "ddp-4": "#a67c00",
+    "backward": "#000000",
+    "accurate": "#cc79a7",
     "atc": "#56b4e9",
     "awc": "#0072b2",
     "awc-8": "#009e73",
@@ -46,7 +49,9 @@ class Curve:
         return mean(row[figure] for row in self.turns[point][name])
 
     def limit(self, point: Point, name: str) -> float:
-        """Seconds of a step: the longer of computation and wire, or their sum under ATC.
+        """Seconds of a step: the longer of computation and wire, or their sum if it blocks.
+
+        During backward it is forward + max(the rest of a step alone, wire).
 
         On a link with latency the wire's time is that of bare TCP, as it was measured.
         """
@@ -60,6 +65,9 @@ class Curve:
             wire = self.mean(point, tcp(runner.bits))
         if runner.operation:
             return wire
+        wire *= runner.copies(self.turns[point][name][0].get("hosts", 2))
+        if runner.in_backward and point.compute:
+            return max(alone, point.compute / 3 + wire)
         return alone + wire if runner.waits or not point.compute else max(alone, wire)
 
     def table(self, figure: str = "step") -> Iterator[str]:

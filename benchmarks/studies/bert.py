@@ -14,15 +14,15 @@ import numpy as np
 import torch
 from transformers import BertForMaskedLM, BertTokenizer
 
+from gossip_hvd.analysis.simulation.optimizers import Adam
+from gossip_hvd.analysis.simulation.problems.problem import layout_for
+from gossip_hvd.analysis.simulation.problems.samples import Samples, Shards
+from gossip_hvd.analysis.simulation.study import SimulatedTraining
+from gossip_hvd.analysis.simulation.vector import VectorSimulation
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.commands.simulate import DECAYS, add_arguments
 from gossip_hvd.methods import method_of
 from gossip_hvd.methods.recipes import take_recipe
-from gossip_hvd.simulation.optimizers import Adam
-from gossip_hvd.simulation.problems.problem import layout_for
-from gossip_hvd.simulation.problems.samples import Samples, Shards
-from gossip_hvd.simulation.study import SimulatedTraining
-from gossip_hvd.simulation.vector import VectorSimulation
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.torch.problems.modules import ModuleProblem
 

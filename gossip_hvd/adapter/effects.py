@@ -12,6 +12,7 @@ from gossip_hvd.engine.widths import narrow_slots
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.needs import Needs
 from gossip_hvd.methods.plan import GRADIENTS, MOMENTUM, WEIGHTS
+from gossip_hvd.methods.timing import BACKWARD
 
 COMPRESSORS = {"NoneCompressor": "none", "FP16Compressor": "fp16"}
 """Horovod has these classes once for each framework."""
@@ -65,7 +66,10 @@ def of_rounds(
     """
     needs, idle = method.needs, f"has no effect with method {method.name!r}"
     for option, why in _reasons(needs, options).items():
-        if why and (value := getattr(options, option)) != getattr(EngineOptions(), option):
+        if why and (value := getattr(options, option)) not in (
+            getattr(EngineOptions(), option),
+            BACKWARD,
+        ):
             # A round that a step waits for is still put off by it.
             what = idle.replace("has no effect", "saves no time") if option == "staleness" else idle
             yield f"{option} {value!r} {what}: {why}."
@@ -80,15 +84,17 @@ def _reasons(needs: Needs, options: EngineOptions) -> dict[str, str]:
     silent = "" if needs.exchanges else "it sends nothing"
     waits = "" if needs.late else silent or "a step waits for each of its exchanges"
     timing = waits
-    if needs.replicated and not needs.late:
+    if needs.replicated and options.timing == AUTO:
+        timing = ""
+    elif needs.replicated and not needs.late:
         timing += "; recipe='accurate' with timing='awc' overlaps an all-reduce"
-    elif needs.late and not needs.gossiped and options.timing == AUTO:
-        timing = "it overlaps only with timing='awc'"
     unchecked = silent or "gradients are never checked" * (needs.writes == (GRADIENTS,))
     return {
         "timing": timing,
         "staleness": waits,
-        "progress": waits or "it needs timing='awc'" * (options.timing == "atc"),
+        "progress": ""
+        if options.timing == BACKWARD
+        else waits or "it needs timing='awc'" * (options.timing == "atc"),
         "nan_policy": unchecked * (options.nan_policy == "skip"),
         "chunk_bytes": silent,
         "asks": silent,

@@ -7,10 +7,9 @@ from collections import deque
 from collections.abc import Collection, Iterable
 from itertools import pairwise
 
-from gossip_hvd.costs.units import amount
 from gossip_hvd.engine.engine import Engine
-from gossip_hvd.engine.splitting import SplittingEngine
 from gossip_hvd.failures.events import Event
+from gossip_hvd.units import amount
 
 ROUNDS = 10
 """After how many rounds, from the first exchange on, the sentence is made."""
@@ -45,7 +44,7 @@ class FirstRounds:
         Returns:
             The sentence, once there were enough rounds and two of them have exchanged something.
         """
-        if isinstance(engine, SplittingEngine) and engine.number <= engine.split.calm.warm_up:
+        if engine.means and engine.number <= engine.means.reducer.warm_up:
             return None
         self._waits.append((since, time.monotonic()))
         seat, sent = engine.seat, engine.seat.record.bytes_sent
@@ -72,7 +71,7 @@ class FirstRounds:
 
     def _overlap(self, engine: Engine) -> str:
         """The end of the sentence: how much of the exchange the computation hides, or could."""
-        if engine.timing == "atc":
+        if engine.timing == "atc" and not engine.backward:
             could = "awc" in engine.method.timings
             return "; on a slow link, timing='awc' sends while the next step computes" * could
         events = [e for e in list(engine.seat.record.events) if e.time >= self._waits[0][0]]

@@ -8,10 +8,10 @@ from contextlib import suppress
 from typing import Any
 
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.old_members import Rounds
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.registry import run_all_owed
 from gossip_hvd.buffer.layout import Layout
+from gossip_hvd.compat.old_members import Rounds
 from gossip_hvd.engine.consensus import copy_of_weights, mean_over_nodes, squared_distance
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.state import begin_at, plain_state, set_state

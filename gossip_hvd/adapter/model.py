@@ -1,7 +1,7 @@
 """Runs the rounds of one model on this rank, for all frameworks.
 
-An adapter reports the events of a step: ``reduced``, ``before_step``, ``after_step``. The engine's
-calendar says what follows from each, and ``Model`` waits until it is done.
+An adapter reports the events of a step: ``ready``, ``reduced``, ``before_step``, ``after_step``.
+The engine says what follows from each, and ``Model`` waits until it is done.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import itertools
 import logging
 import time
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -20,17 +20,20 @@ from gossip_hvd.adapter.first_rounds import FirstRounds
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Memory
+from gossip_hvd.engine.backward import Source
 from gossip_hvd.engine.choice import AUTO, Choice
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import Operation, Steps, ThreadProgress, drive
 from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.tuner import AutoTuner
 from gossip_hvd.errors import BrokenOffError, ConfigError
 from gossip_hvd.failures.events import Recorder
+from gossip_hvd.failures.interrupts import put_off
 from gossip_hvd.failures.waits import while_waiting
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods import Method
-from gossip_hvd.methods.allreduce import ALLREDUCES
 from gossip_hvd.methods.plan import WEIGHTS
+from gossip_hvd.methods.timing import of_method
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import Wire
 
@@ -89,8 +92,7 @@ class Model:
         self._arguments = arguments or effects.Arguments()
         self.number, self.skipped = next(_counter), 0
         self.key = f"gossip_hvd.{self.number}"
-        asked = Choice(options.timing, options.wire_dtype)
-        self._new_engine = current.add_model(method, asked, options.nan_policy)
+        self._new_engine = current.add_model(method, options.nan_policy)
         self._unfinished: Operation | None = None
         self._aside: Operation | None = None
         self._broken: BaseException | None = None
@@ -117,7 +119,7 @@ class Model:
     @property
     def delegated(self) -> bool:
         """Whether Horovod itself averages the gradients of all ranks, so that no round runs."""
-        return self.method.name == "allreduce" and self.session.scope == "world"
+        return self.method.by_horovod and self.session.scope == "world"
 
     @property
     def slots(self) -> tuple[str, ...]:
@@ -185,17 +187,37 @@ class Model:
                 fp16=self._arguments.compression == "fp16",
             )
 
-        return self._new_engine(
-            seat, memory, seed=chosen.seed, staleness=chosen.staleness, progress=progress
-        )
+        asked, tuner = Choice(of_method(chosen.timing), chosen.wire_dtype), None
+        if AUTO in asked and not self.method.reduces_late(asked.timing):
+            tuner = AutoTuner(self.method, asked, self.session.notices.tells)
+        how = {"timing": chosen.timing, "staleness": chosen.staleness, "tuner": tuner}
+        return self._new_engine(seat, memory, seed=chosen.seed, progress=progress, **how)
 
     # The events of a step, in their order ------------------------------------------------------
+
+    def ready(self, fields: Iterable[int], source: Source) -> None:
+        """The node has averaged the gradients of these fields, while backward goes on."""
+        self._without_waiting(lambda: self.engine.ready(fields, source))
+
+    def end_of_backward(self) -> None:
+        """No more fields will be ``ready``."""
+        self._without_waiting(self.engine.end_of_backward)
+
+    def _without_waiting(self, call: Callable[[], None]) -> None:
+        if self.delegated or self.broken or self.ended or self._unfinished or self._aside:
+            return
+        with put_off():
+            try:
+                call()
+            except BaseException as error:
+                self._fail(error)
+                raise
 
     def reduced(self) -> None:
         """The node has averaged its gradients: one more round is owed."""
         self._record.mark("reduced")
         if self.delegated or self.engine.alone:
-            self.session.reduced_alone()
+            self.engine.membership.reduced_alone()
             return
         if self.run_overdue():
             self.count_step()
@@ -274,7 +296,7 @@ class Model:
             return nullcontext()
         self.count_step()
         self._keep_weights()
-        self._aside = Operation(self.session.across_losses(self.engine.after_step()))
+        self._aside = Operation(self.engine.membership.guard(self.engine.after_step()))
         return while_waiting(self._poll_aside)
 
     def _poll_aside(self) -> None:
@@ -296,7 +318,7 @@ class Model:
 
     def meet_new_nodes(self) -> None:
         """Begin to train with nodes that have just joined; all ranks must call, at a commit."""
-        self.run(self.session.meet_new_nodes())
+        self.run(self.engine.membership.average_with_new_nodes())
 
     def break_off(self, why: str) -> None:
         """Raise BrokenOffError now and in every later round: the weights fit no other node's."""
@@ -326,7 +348,7 @@ class Model:
                 f"({self._broken}), and cannot be finished: replicas no longer fit together. "
                 "Restore a checkpoint in a new job, or end this one."
             ) from self._broken
-        steps = self.session.across_losses(steps)
+        steps = self.engine.membership.guard(steps)
         # Wait: first for an operation that was interrupted.
         number = self.engine.number
         since = time.monotonic() if self._first else 0.0
@@ -340,7 +362,7 @@ class Model:
         if self.session.observation is not None:
             self.session.observation.ran(self.engine)
         # All-reduce keeps replicas equal, and with "none" the user wants them to differ.
-        if self.engine.number > number and self.method.name not in (*ALLREDUCES, "none"):
+        if self.engine.number > number and self.method.needs.drifts:
             self.session.notices.parts(self.merging)
         if (
             self._first

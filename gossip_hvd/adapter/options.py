@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from collections.abc import Callable
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 from gossip_hvd.buffer.layout import require_aligned
 from gossip_hvd.buffer.residues import WIDTHS
 from gossip_hvd.collectives.reductions import OF_A_NODE, reduction
+from gossip_hvd.engine.backward import why_it_blocks
 from gossip_hvd.engine.choice import AUTO
 from gossip_hvd.engine.finite import NAN_POLICIES
 from gossip_hvd.engine.widths import NARROW
 from gossip_hvd.errors import ConfigError, unknown
+from gossip_hvd.job.notices import Start
 from gossip_hvd.methods import Method, method_of
 from gossip_hvd.methods.recipes import take_recipe
 from gossip_hvd.methods.staleness import LONGEST
+from gossip_hvd.methods.timing import BACKWARD, PAPERS, TIMINGS
 from gossip_hvd.settings import given, setting
 from gossip_hvd.transport.traffic import Traffic
 
-TIMINGS = ("atc", "awc", AUTO)
 PROGRESS = ("auto", "thread", "hooks")
 FEWEST_ASKS = 4
 PIECE, CELL = 1 << 18, 1 << 22
@@ -31,9 +34,10 @@ class EngineOptions:
 
     Attributes:
         seed: seed of all random choices.
-        timing: ``"atc"`` exchanges after the local step; ``"awc"`` exchanges during the next
-            forward and backward, and merges at their end. With ``"auto"``, here or as
-            ``wire_dtype``, the job measures its first rounds and chooses (see ``engine.choice``).
+        timing: ``"backward"`` overlaps the exchange with the backward pass; ``"atc"`` (given as
+            ``"blocking"`` too) exchanges after the local step; ``"awc"`` (``"delayed"``) exchanges
+            during the next forward and backward, and merges at their end. With ``"auto"``, here or
+            as ``wire_dtype``, the job measures its first rounds and chooses (``engine.choice``).
         staleness: with ``"awc"``, how many rounds late an exchange may be merged; nodes then mix
             more slowly (see ``staleness.py``).
         wire_dtype: ``"int8"``, ``"int6"`` or ``"int4"`` sends each weight in so many bits, relative
@@ -77,8 +81,9 @@ class EngineOptions:
         taken = {name: value for name, value in taken.items() if value is not None}
         taken["seed"] = setting("SEED", taken.get("seed"))
         made = cls(**taken)
-        if made.timing not in TIMINGS:
-            raise unknown("timing", made.timing, TIMINGS)
+        if made.timing not in (*TIMINGS, AUTO):
+            raise unknown("timing", made.timing, (*TIMINGS, AUTO))
+        made = replace(made, timing=PAPERS.get(made.timing, made.timing))
         if made.wire_dtype not in (*WIRE_DTYPES, *NARROW, AUTO):
             known = [*filter(None, WIRE_DTYPES), "int4+int8", AUTO]
             raise unknown("wire_dtype", made.wire_dtype, known)
@@ -89,7 +94,8 @@ class EngineOptions:
         if not 0 <= made.staleness <= LONGEST or (made.staleness and made.timing != "awc"):
             raise ConfigError(
                 f"staleness={made.staleness} with timing={made.timing!r}: staleness is 0 or more "
-                f"rounds, up to {LONGEST}, and only timing='awc' leaves an exchange in flight."
+                f"rounds, up to {LONGEST}, and only timing='awc' ('delayed') leaves an exchange in "
+                "flight."
             )
         require_aligned("chunk_bytes", made.largest)
         if made.asks is not None and made.asks < 1:
@@ -115,13 +121,26 @@ class EngineOptions:
 
 
 def choose(
-    method: str | Method | None, options: dict[str, Any]
-) -> tuple[Method, EngineOptions, bool]:
-    """What a user's arguments stand for, and whether the user has named the method."""
-    method = take_recipe(method, options)
+    method: str | Method | None,
+    options: dict[str, Any],
+    blocks: Callable[[Method], str] = lambda _: "only PyTorch's optimizers overlap with backward",
+) -> tuple[Method, EngineOptions, Start]:
+    """What a user's arguments stand for, and what the first line of the run says of them.
+
+    Args:
+        method: as given; None for the default.
+        options: all other keyword arguments.
+        blocks: why the adapter cannot overlap a method with backward; empty if it can.
+    """
+    method, default = take_recipe(method, options), options.get("timing") is None
     common = EngineOptions.take(options)
     chosen = method_of(setting("METHOD", method), EngineOptions.names(), **options)
-    return chosen, common, given("METHOD", method)
+    reason = ""
+    if default or common.timing == BACKWARD:
+        reason = blocks(chosen) or why_it_blocks(chosen)
+        common = replace(common, timing="atc" if reason else BACKWARD)
+    loud = not given("METHOD", method) or bool(reason and not default)
+    return chosen, common, Start(chosen.name, common.timing, reason, given("METHOD", method), loud)
 
 
 def require_reducible(hvd: Any, op: Any, predivide: float, passes: int, *, world: bool) -> None:

@@ -24,14 +24,13 @@ from gossip_hvd.adapter.names import comparable
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.registry import Adapter, everywhere, register, run_all_owed
 from gossip_hvd.adapter.same_variables import agreed_layout
-from gossip_hvd.adapter.saved_layout import Rearranged, layout_of_state, warn_of_unmixed_copies
 from gossip_hvd.buffer.blocks import BlockFinder, Segments, layout_of
 from gossip_hvd.buffer.memory import Memory
+from gossip_hvd.compat.saved_layout import Rearranged, layout_of_state, warn_of_unmixed_copies
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods import Method
-from gossip_hvd.methods.allreduce import ALLREDUCES
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 
 
@@ -139,7 +138,7 @@ class VariablesTraining:
     @property
     def merged(self) -> bool:
         """Whether all nodes have equal weights: no round has run since they were made equal."""
-        exact = not self.active or self.model.method.name in ALLREDUCES
+        exact = not self.active or self.model.method.needs.replicated
         if exact:  # One gradient keeps ranks equal only if they all take the same step with it.
             return self.checks.count == self._equal_at or not self.checks.differed
         return self.model.engine.number == self._merged_at

@@ -8,8 +8,8 @@ from typing import Any
 
 from gossip_hvd.adapter.front import Gossip
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.old_members import forward
 from gossip_hvd.adapter.variables import VariablesTraining
+from gossip_hvd.compat.old_members import forward
 
 _fronts: weakref.WeakValueDictionary[int, VariablesGossip] = weakref.WeakValueDictionary()
 

@@ -36,8 +36,13 @@ class Card(ABC):
         """
 
     @abstractmethod
-    def mix(self, slot: str, cell: Cell, sent: Array | None, terms: Terms) -> Peak:
-        """``x ← x + Σⱼ wⱼ (rⱼ − sent)`` in one more cell of memory; None stands for x itself."""
+    def mix(
+        self, slot: str, cell: Cell, sent: Array | None, terms: Terms, *, predicted: bool = False
+    ) -> Peak:
+        """``x ← x + Σⱼ wⱼ (rⱼ − sent)`` in one more cell of memory; None stands for x itself.
+
+        If ``sent`` was ``predicted`` and equals x, the bits are those for None.
+        """
 
     @abstractmethod
     def change(self, cell: Cell, sent: Array, terms: Terms) -> tuple[Any, Peak]:

@@ -28,6 +28,21 @@ FAST int gossip_halve(long n, const float *x, const float *r, float *out) {
     RESULTS(out[i] = (x[i] + r[i]) * 0.5f);
 }
 
+/* mixed + (x - s); if x is s this adds -0, which changes no bit. */
+static inline float corrected(float mixed, float x, float s) {
+    uint32_t wrong = -(uint32_t)(x != s);
+    return mixed + value_of((bits_of(x - s) & wrong) | (0x80000000u & ~wrong));
+}
+
+FAST int gossip_blend_predicted(long n, float w, float rest, const float *s, const float *r,
+                                float *x) {
+    RESULTS(x[i] = corrected(s[i] * rest + r[i] * w, x[i], s[i]));
+}
+
+FAST int gossip_halve_predicted(long n, const float *s, const float *r, float *x) {
+    RESULTS(x[i] = corrected((s[i] + r[i]) * 0.5f, x[i], s[i]));
+}
+
 FAST int gossip_difference(long n, float w, const float *r, const float *s, float *out) {
     RESULTS(out[i] = apart(r[i], s[i]) * w);
 }

@@ -70,6 +70,33 @@ def combine(
         _combine_fresh(now, received, weights, out)
 
 
+def combine_predicted(
+    now: Array, sent: Array, received: Sequence[Array], weights: Sequence[float]
+) -> bool:
+    """``now ← W sent + (now − sent)``; returns True if the result is known to be finite.
+
+    Where ``sent`` equals ``now``, these are the bits of ``combine`` for values that were sent in
+    place.
+    """
+    if len(received) == 1 and loops.fit(now, sent, received[0]):
+        name, factors = _loop_for(weights[0])
+        return loops.run(f"{name}_predicted", factors, sent, received[0], now)
+    scratch, wide = np.empty(min(BLOCK, now.size), now.dtype), accumulator(now.dtype)
+    with np.errstate(invalid="ignore"):
+        for part in cache_blocks(now.size if received else 0):
+            mixed, guess = scratch[: part.stop - part.start], sent[part]
+            combine(guess, guess, [values[part] for values in received], weights, out=mixed)
+            if (wrong := now[part] != guess).any():
+                corrected = mixed.astype(wide) + minus(now[part], guess, wide)
+                mixed[wrong] = corrected[wrong]
+            now[part] = mixed
+    return False
+
+
+def _loop_for(weight: float) -> tuple[str, tuple[float, ...]]:
+    return ("halve", ()) if weight == 0.5 else ("blend", (weight, 1.0 - weight))
+
+
 def in_one_pass(
     now: Array, sent: Array, received: Sequence[Array], weights: Sequence[float], out: Array
 ) -> bool | None:
@@ -78,8 +105,7 @@ def in_one_pass(
         return None
     if sent is not now:
         return loops.run("add_difference", weights, now, received[0], sent, out)
-    weight = weights[0]
-    name, factors = ("halve", ()) if weight == 0.5 else ("blend", (weight, 1.0 - weight))
+    name, factors = _loop_for(weights[0])
     return loops.run(name, factors, now, received[0], out)
 
 

@@ -8,6 +8,8 @@ import shutil
 import sys
 from pathlib import Path
 
+from gossip_hvd.analysis.measure.bench import BenchOptions, BenchResults, measure
+from gossip_hvd.analysis.measure.team import Team
 from gossip_hvd.commands.arguments import (
     PROCESSES,
     home_path,
@@ -19,18 +21,16 @@ from gossip_hvd.commands.arguments import (
     whole,
 )
 from gossip_hvd.commands.tables import console, show
-from gossip_hvd.costs.units import counted, in_words
+from gossip_hvd.elastic.launching.attended import Attended
+from gossip_hvd.elastic.launching.variables import for_one_machine
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.info.check import ENVIRONMENT
 from gossip_hvd.job.bare import bare_job, launched
-from gossip_hvd.launching.attended import Attended
-from gossip_hvd.launching.variables import for_one_machine
-from gossip_hvd.measure.bench import BenchOptions, BenchResults, measure
-from gossip_hvd.measure.team import Team
 from gossip_hvd.plain import as_json
 from gossip_hvd.quantities import figure
 from gossip_hvd.settings import PREFIX, refuse_unknown, setting
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.units import counted, in_words
 
 NAME = "bench"
 HELP = "measure the links of this cluster and the steps of the main methods"

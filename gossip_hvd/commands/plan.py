@@ -10,6 +10,11 @@ from collections.abc import Sequence
 from typing import Any
 
 from gossip_hvd.adapter.options import WIRE_DTYPES, EngineOptions
+from gossip_hvd.analysis.costs import Advice, Job, Measured, Prediction, Speeds, Study, advise
+from gossip_hvd.analysis.costs.advice import METHODS as ADVISED
+from gossip_hvd.analysis.costs.advice import passed_over
+from gossip_hvd.analysis.costs.job import NODES, RANKS
+from gossip_hvd.analysis.costs.wires import BITS
 from gossip_hvd.commands import peers
 from gossip_hvd.commands.arguments import (
     SEGMENTS,
@@ -20,18 +25,13 @@ from gossip_hvd.commands.arguments import (
     whole,
 )
 from gossip_hvd.commands.tables import console, show
-from gossip_hvd.costs import Advice, Job, Measured, Prediction, Speeds, Study, advise
-from gossip_hvd.costs.advice import METHODS as ADVISED
-from gossip_hvd.costs.advice import passed_over
-from gossip_hvd.costs.job import NODES, RANKS
-from gossip_hvd.costs.units import bits_per_second, chance_and_time, counted, in_words, seconds
-from gossip_hvd.costs.wires import BITS
 from gossip_hvd.engine.collector import collector_paused
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.methods import METHODS, method_of
 from gossip_hvd.plain import as_json
 from gossip_hvd.quantities import figure
 from gossip_hvd.settings import refuse_unknown
+from gossip_hvd.units import bits_per_second, chance_and_time, counted, in_words, seconds
 
 NAME = "plan"
 HELP = "predict what a step costs with every method, timing and wire dtype"

@@ -8,15 +8,15 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from gossip_hvd.analysis.simulation.problems.consensus import Consensus
+from gossip_hvd.analysis.simulation.problems.fashion import fashion_samples, small_fashion_samples
+from gossip_hvd.analysis.simulation.problems.library import CHARACTERS, library_samples
+from gossip_hvd.analysis.simulation.problems.perceptron import Perceptron
+from gossip_hvd.analysis.simulation.problems.problem import Problem
+from gossip_hvd.analysis.simulation.problems.quadratic import Quadratic
+from gossip_hvd.analysis.simulation.problems.samples import Samples, Shards
+from gossip_hvd.analysis.simulation.problems.teacher import teacher_samples
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.simulation.problems.consensus import Consensus
-from gossip_hvd.simulation.problems.fashion import fashion_samples, small_fashion_samples
-from gossip_hvd.simulation.problems.library import CHARACTERS, library_samples
-from gossip_hvd.simulation.problems.perceptron import Perceptron
-from gossip_hvd.simulation.problems.problem import Problem
-from gossip_hvd.simulation.problems.quadratic import Quadratic
-from gossip_hvd.simulation.problems.samples import Samples, Shards
-from gossip_hvd.simulation.problems.teacher import teacher_samples
 
 CONTEXT = 64
 """Characters that the transformer sees."""

@@ -9,14 +9,14 @@ from dataclasses import replace
 from itertools import count
 from pathlib import Path
 
+from gossip_hvd.analysis.costs import Measured, Speeds
+from gossip_hvd.analysis.costs.observed import predicted
+from gossip_hvd.analysis.report.drawing import write_png
+from gossip_hvd.analysis.report.page import page
+from gossip_hvd.analysis.report.report import Report, charts
+from gossip_hvd.analysis.report.run import read_run
+from gossip_hvd.analysis.report.trace import write_trace
 from gossip_hvd.commands.arguments import home_path, whole
-from gossip_hvd.costs import Measured, Speeds
-from gossip_hvd.costs.observed import predicted
-from gossip_hvd.observe.drawing import write_png
-from gossip_hvd.observe.page import page
-from gossip_hvd.observe.report import Report, charts
-from gossip_hvd.observe.run import read_run
-from gossip_hvd.observe.trace import write_trace
 
 NAME = "report"
 HELP = "show what observed runs spent their time on: a page, pictures, a trace"

@@ -15,6 +15,14 @@ import numpy as np
 from gossip_hvd import __version__
 from gossip_hvd.adapter.effects import of_rounds
 from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.analysis.costs import Job, Speeds
+from gossip_hvd.analysis.costs.rounds import LONGEST, Course
+from gossip_hvd.analysis.simulation.clock import Clock
+from gossip_hvd.analysis.simulation.curves import plot, require_matplotlib, write_csv, write_json
+from gossip_hvd.analysis.simulation.optimizers import OPTIMIZERS
+from gossip_hvd.analysis.simulation.problems.problem import layout_for
+from gossip_hvd.analysis.simulation.study import Point, SimulatedTraining
+from gossip_hvd.analysis.simulation.vector import VectorSimulation
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.commands.arguments import (
     SEGMENTS,
@@ -29,22 +37,14 @@ from gossip_hvd.commands.arguments import (
 )
 from gossip_hvd.commands.problems import HIDDEN, PROBLEMS, choose
 from gossip_hvd.commands.tables import console, show
-from gossip_hvd.costs import Job, Speeds
-from gossip_hvd.costs.rounds import LONGEST, Course
-from gossip_hvd.costs.units import bits_per_second, chance_and_time, in_words, seconds
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, Method, method_of
 from gossip_hvd.methods.recipes import RECIPES, take_recipe
 from gossip_hvd.quantities import figure
 from gossip_hvd.schedules import warm_up_and_decay
 from gossip_hvd.settings import refuse_unknown, setting
-from gossip_hvd.simulation.clock import Clock
-from gossip_hvd.simulation.curves import plot, require_matplotlib, write_csv, write_json
-from gossip_hvd.simulation.optimizers import OPTIMIZERS
-from gossip_hvd.simulation.problems.problem import layout_for
-from gossip_hvd.simulation.study import Point, SimulatedTraining
-from gossip_hvd.simulation.vector import VectorSimulation
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.units import bits_per_second, chance_and_time, in_words, seconds
 
 NAME = "simulate"
 HELP = "train many virtual nodes on this machine, and print how good and how alike they get"

@@ -2,10 +2,11 @@
 
 The answer is the first of ``CHOICES`` whose step is nearly as short as the shortest:
 
-    step = compute + part · t   under ATC,   compute + part · max(0, t − compute)   under AWC,
+    step = compute + part · max(0, t − hidden) ,
 
-where t is the time of an exchange on that wire, and ``part`` of all steps have one. Fewer bits do
-not shorten the latency in t, and add the trip of the receiver's answer.
+where t is the time of an exchange on that wire, and ``part`` of all steps have one. A blocking
+exchange hides nothing, one during backward what follows the first gradient, a delayed one a whole
+step. Fewer bits do not shorten the latency in t, and add the trip of the receiver's answer.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from gossip_hvd.buffer.residues import WIDTHS
+from gossip_hvd.methods.timing import BACKWARD
 
 AUTO = "auto"
 
@@ -22,6 +24,9 @@ TOLERANCE = 1.05
 
 NARROWING = 1e8
 """Values a second that a core writes to a narrow wire, reads from it and mixes."""
+
+SPLITTING, TIMELY = 5e7, 0.15
+"""Values a second that a core splits for a delayed all-reduce; the part of it that blocks."""
 
 BRIEF = 0.015
 """Seconds of an exchange that fewer bits do not shorten: its messages cost more than its bytes."""
@@ -65,6 +70,8 @@ class Times(NamedTuple):
         values: how many it receives in such a round.
         bits: of each value in memory.
         latency: seconds of one way to the farthest peer, if that counts.
+        hidden: seconds from the first gradient to the round; 0 if nothing can be sent then.
+        split: for all-reduce, bits when it is delayed over bits when it is not; otherwise 0.
     """
 
     compute: float
@@ -73,6 +80,8 @@ class Times(NamedTuple):
     values: float
     bits: float
     latency: float = 0.0
+    hidden: float = 0.0
+    split: float = 0.0
 
     def step(self, choice: Choice, measured: Choice) -> float:
         """Seconds of a step with this choice, if the times were ``measured`` with that one."""
@@ -84,7 +93,14 @@ class Times(NamedTuple):
             narrow = seconds * WIDTHS[choice.wire_dtype].bits / self.bits
             seconds = max(narrow, self.values / NARROWING, BRIEF)
         if choice.timing != "awc":
-            return self.compute + self.part * (seconds + latency)
+            return self.compute + self.part * max(0.0, seconds + latency - self.hidden)
+        if self.split:
+            compute = self.compute + self.values / SPLITTING
+            return (
+                max(compute, self.split * seconds + latency)
+                + TIMELY * self.split * seconds
+                + latency
+            )
         seconds = pipelined(self.compute, seconds, latency)
         return self.compute + self.part * max(0.0, seconds - self.compute)
 
@@ -105,6 +121,8 @@ def choose(choices: Sequence[Choice], times: Times) -> tuple[Choice, str]:
         if chosen == choices[0]
         else f"it should take {steps[chosen]:.3g} s instead of {steps[choices[0]]:.3g} s"
     )
+    if chosen.timing == "atc" and times.hidden:
+        chosen = chosen._replace(timing=BACKWARD)
     return chosen, (
         f"a step computes for {times.compute:.3g} s and an exchange takes {times.exchange:.3g} s, "
         f"so {gain}"

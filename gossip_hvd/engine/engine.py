@@ -1,6 +1,13 @@
-"""Runs the rounds of one model on one rank, in the order that its calendar says.
+"""The engine: runs the rounds of one model on one rank.
 
-Every operation is a generator that yields the flight it waits for. A caller may block on it
+The life of a step, from top to bottom in ``Engine``:
+
+    ready         a gradient is final     its chunks are sent, if the timing is "backward"
+    reduced       all gradients are       a round is due; an all-reduce is waited for here
+    before_step   the optimizer begins    the method may prepare the weights
+    after_step    it has stepped          send the chunks that are left, wait, mix
+
+Every operation that waits is a generator that yields what it waits for. A caller may block on it
 (``progress.drive``), poll it from a hook, or, in a simulation, alternate with other ranks.
 """
 
@@ -8,15 +15,27 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import TYPE_CHECKING
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import Cell
+from gossip_hvd.buffer.layout import LARGE_IF_ROUNDED, Cell
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine import hooks
+from gossip_hvd.engine.backward import (
+    EarlyRound,
+    PipelinedMean,
+    PredictedGossip,
+    Source,
+    Staging,
+    why_it_blocks,
+)
 from gossip_hvd.engine.calendar import ROUNDS, Calendar, Order
 from gossip_hvd.engine.deferred import Deferred
 from gossip_hvd.engine.edits import Edits, PruningNotice, RestartNotice, sample_of
+from gossip_hvd.engine.flat_means import FlatMeans
 from gossip_hvd.engine.flight import Flight
 from gossip_hvd.engine.lane import Lane
 from gossip_hvd.engine.lowering import Posted
@@ -25,11 +44,53 @@ from gossip_hvd.engine.reports import reported
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.engine.vote import Vote
 from gossip_hvd.failures.waits import Subject
-from gossip_hvd.methods.contract import Method, State
+from gossip_hvd.methods.contract import Context, Method, State
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS, Round, damped, exact_mean, halved
 from gossip_hvd.methods.staleness import damping
+from gossip_hvd.methods.timing import BACKWARD, of_method
+
+if TYPE_CHECKING:
+    from gossip_hvd.engine.tuner import AutoTuner
 
 log = logging.getLogger("gossip_hvd")
+
+
+class FixedNodes:
+    """The membership of an engine whose nodes never change; ``elastic/engine.py`` has the other."""
+
+    def attach(self, engine: Engine) -> None:
+        """The engine has been made."""
+
+    def newest(self) -> AbstractContextManager[None]:
+        """Within it the engine has the newest nodes, and they stay."""
+        return nullcontext()
+
+    def may_start(self, number: int) -> bool:
+        """Whether this round may start now, before it is due."""
+        return True
+
+    def guard(self, steps: Steps, rest: Callable[[], Steps] | None = None) -> Steps:
+        """Run an operation of the engine; if nodes change meanwhile, ``rest`` in its place."""
+        return steps
+
+    def run(self, order: Order, round_: Callable[[], Steps]) -> Steps:
+        """Run a round that is due."""
+        return round_()
+
+    def together(self, operation: Callable[[], Steps]) -> Steps:
+        """Run an operation that all nodes have to complete."""
+        return operation()
+
+    def level(self) -> Steps:
+        """Give all nodes the mean of their weights, after nodes have changed."""
+        return iter(())
+
+    def average_with_new_nodes(self) -> Steps:
+        """Begin to train with nodes that have just joined."""
+        return iter(())
+
+    def reduced_alone(self) -> None:
+        """The node has averaged its gradients, and no round follows."""
 
 
 class Engine:
@@ -39,14 +100,20 @@ class Engine:
         seat: this rank's place, wire and values.
         method: plans the rounds and mixes what arrives.
         seed: of every random choice; equal on all ranks.
-        timing: ``"atc"``: exchange after the local step, x ← Σ W (x − γd); ``"awc"``: exchange
-            during the next forward and backward, x ← Σ W x − γ d(x).
+        timing: ``"blocking"`` (``"atc"``): exchange after the local step, x ← Σ W (x − γd);
+            ``"backward"``: the same, but chunks leave when they are ``ready``, if the method allows
+            it; ``"delayed"`` (``"awc"``): exchange during the next step, x ← Σ W x − γ d(x).
         staleness: under AWC, how many steps an exchange may be late before a step waits for it. If
             the method is ``linear``, the next round is sent meanwhile; otherwise it stays owed.
-        progress: polls late flights; by default the caller does.
+        progress: polls exchanges while the program computes; by default the caller does.
+        tuner: chooses timing and wire after some rounds; None if they are given.
+        membership: says which nodes take part; by default they never change.
 
     Attributes:
-        calendar: which rounds have run, which are owed, and what follows from an event.
+        calendar: the scheduler: which rounds have run, and what follows from an event.
+        backward: whether rounds start during backward; equal on all ranks.
+        sequence: the number of the last flight, equal on all ranks.
+        means: runs the rounds of a method that has a ``Reducer``; otherwise None.
         loss: of this node, equal on all its ranks; for methods with ``needs_loss``.
         edits: notices that the program has changed the weights; None if the method keeps nothing
             but differences between nodes.
@@ -64,37 +131,69 @@ class Engine:
         timing: str = "atc",
         staleness: int = 0,
         progress: Progress | None = None,
+        tuner: AutoTuner | None = None,
+        membership: FixedNodes | None = None,
     ) -> None:
-        method.require_timing(timing)
         self.method, self.staleness, self._seed = method, staleness, seed
-        self.calendar = Calendar.of(method, timing, staleness)
+        self.calendar = Calendar.of(method, of_method(timing), staleness)
+        self.tuner, self.membership = tuner, membership or FixedNodes()
         self.loss: float | None = None
+        self.means: FlatMeans | None = None
+        self.backward = timing == BACKWARD and not why_it_blocks(method)
         self._progress: Progress = progress or CallerProgress()
         self._flying: list[Flight] = []
+        self._early: EarlyRound | None = None
         self._pruning, self._restarts = PruningNotice(), RestartNotice()
-        self._sit(seat)
+        self.sit(seat)
+        self.method.require_timing(self.timing)
+        self.membership.attach(self)
 
-    def _sit(self, seat: Seat) -> None:
-        """Take a place among nodes, where the method starts."""
+    def sit(self, seat: Seat) -> None:
+        """Take a place among nodes, where the method starts; exchanges under way are dropped."""
+        for one in self._polled:
+            self._progress.release(one)
+        if self._early:
+            self._early.close()
+        method, nodes = self.method, len(seat.cluster.nodes)
+        if method.needs.quantized and method.needs.replicated:
+            seat = seat.recut(large=LARGE_IF_ROUNDED)
         self.seat, self._values = seat, seat.values
-        nodes, segments = len(seat.cluster.nodes), len(seat.layout.segments)
-        self.state = self.method.start(nodes, segments, self._seed)
+        self.state = method.start(nodes, len(seat.layout.segments), self._seed)
         for names, size, arrays in (
-            (self.method.arrays, seat.share.nbytes, self._values.arrays),
-            (self.method.replicas, seat.layout.nbytes, self._values.replicas),
+            (method.arrays, seat.share.nbytes, self._values.arrays),
+            (method.replicas, seat.layout.nbytes, self._values.replicas),
         ):
             for name in names:
                 arrays.setdefault(name, np.zeros(size, np.uint8))
         seat.lanes += [Lane() for _ in range(self.calendar.beside + 1 - len(seat.lanes))]
         self._flying.clear()
-        self._sequence = 0
-        self.edits = Edits(seat.layout) if self.method.anchored else None
-        self._unpruned = False
+        self.sequence, self._early, self._blocks, self._unpruned = 0, None, False, False
+        self._staging: Staging | None = None
         self._overwritten: list[tuple[Cell, Array]] | None = None
+        self._make_reducer()
+        if self.tuner:  # Other nodes may have other links.
+            self.tuner.use(self, None)
+
+    def retime(self, method: Method, timing: str, wire_dtype: str | None) -> None:
+        """Go on with another timing and wire; all ranks must call, with nothing in flight."""
+        reduced_late = self.method.reduces_late(self.timing)
+        self.method, self.calendar = method, self.calendar.timed(of_method(timing))
+        self.backward = timing == BACKWARD and not why_it_blocks(method)
+        self.seat, self._staging = self.seat.recut(wire_dtype=wire_dtype), None
+        if self.method.reduces_late(timing) != reduced_late:
+            self._make_reducer()
+
+    def _make_reducer(self) -> None:
+        seat, method, reducer = self.seat, self.method, None
+        if method.reduces_late(self.timing):
+            reducer = method.reducer(seat.layout, len(seat.cluster.nodes), self.staleness)
+        self.means = FlatMeans(seat, reducer, self._progress, method.name) if reducer else None
+        watched = method.anchored or reducer is not None
+        self.edits = Edits(seat.layout, masks=reducer is not None) if watched else None
 
     @property
     def timing(self) -> str:
-        """As it is now; see the argument."""
+        """As the method sees it now: ``"atc"``, also during backward, or ``"awc"``."""
         return self.calendar.timing
 
     @property
@@ -109,13 +208,13 @@ class Engine:
 
     @property
     def alone(self) -> bool:
-        """True with one node: nothing is ever exchanged."""
-        return len(self.seat.cluster.nodes) == 1
+        """True with one node whose ranks have equal weights: nothing is exchanged."""
+        return len(self.seat.cluster.nodes) == 1 and self.calendar.level
 
     @property
     def in_flight(self) -> bool:
         """True while an exchange is under way behind the computation."""
-        return bool(self._flying)
+        return bool(self._flying or (self.means and self.means.flying))
 
     @property
     def posted(self) -> Posted | None:
@@ -129,30 +228,60 @@ class Engine:
 
     # The life of a step: what follows from each event is in ``Calendar.orders`` ----------------
 
+    def ready(self, fields: Iterable[int], source: Source) -> None:
+        """Backward has finished the gradients of these fields: send their chunks, if possible."""
+        if self._early is None and not self._blocks:
+            if self.tuner:
+                self.tuner.backward_begins()
+            idle = not (self.owed or self.deferred or self.alone) and self.calendar.level
+            if self.backward and idle and self.membership.may_start(self.number):
+                self._early = self._start_early(source)
+            if self._early is None:
+                self._blocks = True
+                return
+            self._progress.take(self._early)
+        if self._early is not None and not self.owed:
+            self._early.add(fields)
+            self.poll()
+
+    def end_of_backward(self) -> None:
+        """Copy what is still to be sent of the gradients, before the program may change them."""
+        self._blocks = False
+        if self._early is not None:
+            self._progress.release(self._early)
+            self._early.poll()
+            self._progress.take(self._early)
+
     def reduced(self) -> Steps | None:
         """The node has averaged its gradients: one more round is owed.
 
         Returns:
             The operation that runs it, if the local step needs its result; otherwise None.
         """
-        self._notice_edit()
-        self._pruning.reduced(self.seat)
-        orders = list(self.calendar.orders("reduced"))
-        while orders and orders[0].action not in ROUNDS:
-            self._do(orders.pop(0))
-        return self._carry_out(orders) if orders else None
+        with self.membership.newest():
+            self._notice_edit()
+            self._pruning.reduced(self.seat)
+            orders = list(self.calendar.orders("reduced"))
+            while orders and orders[0].action not in ROUNDS:
+                self.do(orders.pop(0))
+        return self.membership.guard(self._carry_out(orders), self._after_step) if orders else None
 
     def before_step(self) -> None:
         """The optimizer is about to step."""
         self._unpruned = bool(self.method.arrays)
         for order in self.calendar.orders("before_step"):
-            self._do(order)
+            self.do(order)
 
     def after_step(self) -> Steps:
         """The optimizer has stepped, or leaves the step out: run the rounds that are due."""
+        return self.membership.guard(self._after_step(), self._after_step)
+
+    def _after_step(self) -> Steps:
+        if self.means and self.calendar.stepping is not None:
+            self.means.reducer.stepped()
         orders = list(self.calendar.orders("after_step"))
         if orders and orders[0].action == "after_step":  # The method's hook completes the step.
-            self._do(orders.pop(0))
+            self.do(orders.pop(0))
         # Rounds on a copy change nothing: the next reduction looks for an edit.
         watched = self.edits if self.deferred is None else None
         if watched and (now := self._sample()) is not None:
@@ -177,7 +306,9 @@ class Engine:
     def replaced(self) -> None:
         """The program has replaced the weights: forget what belongs to the old ones."""
         for order in self.calendar.orders("replaced"):
-            self._do(order)
+            self.do(order)
+        if self.means:
+            self.means.reducer.replaced()
 
     # Weights that change from outside; the rule is in ``methods/contract.py`` --------------------
 
@@ -206,7 +337,7 @@ class Engine:
             self.replaced()
         elif whole:
             self._leave_out()
-        for flight in self._flying:
+        for flight in self._unmerged:
             flight.apart = flight.ignored
         yield from self._drain()
         if whole and not edited and self.calendar.begun:
@@ -227,7 +358,7 @@ class Engine:
         """Merge nothing of the exchanges under way, nor what has been merged into a copy."""
         if self.deferred is not None:
             self._values.memory = self.deferred.under
-        for flight in self._flying:
+        for flight in self._unmerged:
             flight.ignored = True
         self.state = self.method.levelled(self.state)
 
@@ -268,11 +399,11 @@ class Engine:
             if order.patient and self._flying:
                 late = late or not (yield from self._arrived())
             if order.action not in ROUNDS:
-                self._do(order)
+                self.do(order)
             elif not (late and order.patient):
                 yield from self._run(order)
 
-    def _do(self, order: Order) -> None:
+    def do(self, order: Order) -> None:
         """Carry out an order that concerns this rank only."""
         self.calendar = self.calendar.done(order)
         if order.action == "begin":
@@ -288,8 +419,20 @@ class Engine:
     def poll(self) -> None:
         """Poll the exchanges in flight once, unless a thread does it."""
         if isinstance(self._progress, CallerProgress):
-            for flight in self._flying:
-                self._progress.arrived(flight)
+            for one in self._polled:
+                self._progress.arrived(one)
+
+    @property
+    def _unmerged(self) -> list[Flight]:
+        """The flights that will change the weights."""
+        early = self._early
+        return [*self._flying, *([early.flight] if isinstance(early, PredictedGossip) else [])]
+
+    @property
+    def _polled(self) -> list[Flight | EarlyRound]:
+        """All that travels while the program computes."""
+        means = self.means.flying if self.means else []
+        return [*self._flying, *means, *filter(None, [self._early])]
 
     # Between two steps ------------------------------------------------------------------------
 
@@ -315,8 +458,10 @@ class Engine:
     def owes_weights(self) -> bool:
         """Whether a round that is owed or under way changes more than gradients."""
         owed = range(self.number, self.calendar.reductions)
-        return any({*f.round.slots} - {GRADIENTS} for f in self._flying) or any(
-            self.method.when(number) == "step" for number in owed
+        return (
+            not self.calendar.level
+            or any({*flight.round.slots} - {GRADIENTS} for flight in self._flying)
+            or any(self.method.when(number) == "step" for number in owed)
         )
 
     def drain(self) -> Steps:
@@ -330,7 +475,16 @@ class Engine:
     def _drain(self) -> Steps:
         self.commit()
         yield from self._carry_out(self.calendar.due(awaited=True))
+        yield from self.merge_all()
+
+    def merge_all(self) -> Steps:
+        """Complete all that is under way; all ranks must call."""
+        if early := self._take_early():  # It is not due, so its backward has raised.
+            yield from early.abandon()
+            early.close()
         yield from self._bring_in(self._flying)
+        if self.means:
+            yield from self.means.wait()
 
     def discard(self) -> Steps:
         """Finish all rounds, since peers wait for them, and change no weights."""
@@ -338,12 +492,18 @@ class Engine:
             self.defer()
         yield from self.run_owed()
         self.replaced()
-        yield from self._bring_in(self._flying)
+        yield from self.merge_all()
 
     def together(self, operation: Callable[[], Steps]) -> Steps:
         """Drain, then run an operation that all nodes have to complete."""
-        yield from self.drain()
-        yield from operation()
+
+        def drained_first() -> Steps:
+            yield from self.drain()
+            if not self.calendar.level:
+                yield from self.membership.level()
+            yield from operation()
+
+        return self.membership.together(drained_first)
 
     def average(self, slot: str = WEIGHTS) -> Steps:
         """Replace a slot by its exact mean over nodes, the same bits on every rank."""
@@ -363,7 +523,7 @@ class Engine:
     def mean_of(self, seat: Seat, slot: str, method: Method) -> Steps:
         """Replace a slot of the seat's memory by its mean over nodes; drain first."""
         plan = exact_mean(self.number, seat.node, len(seat.cluster.nodes), slot)
-        flight = Flight(seat, method, self.state, plan, self._next_sequence())
+        flight = Flight(seat, method, self.state, plan, self.next_sequence())
         while not flight.poll():
             yield flight
 
@@ -374,16 +534,18 @@ class Engine:
         start again, since their size was that of the old model.
         """
         self.calendar = self.calendar.at(before.number)
-        self.loss, self._sequence = before.loss, before._sequence
+        self.loss, self.sequence = before.loss, before.sequence
+        if self.tuner:
+            self.tuner.use(self, before.tuner.chosen if before.tuner else None)
         if before.state.segments == self.state.segments:
             self.state = before.state
 
     def post_again(self, posted: Posted) -> None:
         """Send again what the last round of a stopped job had sent; all ranks must call."""
         assert not self._flying, "drain first"
-        plan = self._plan(self.number - 1)
+        plan = self.plan(self.number - 1)
         self._values.memory.load((*self.method.writes, *self.method.reads))
-        sequence = self._next_sequence()
+        sequence = self.next_sequence()
         flight = Flight(self.seat, self.method, self.state, plan, sequence, late=True, again=posted)
         self._leave(flight)
 
@@ -394,6 +556,64 @@ class Engine:
     # One round -------------------------------------------------------------------------------
 
     def _run(self, order: Order) -> Steps:
+        """Run a round that is due, within what the tuner and the membership do around it."""
+
+        def round_() -> Steps:
+            steps = self._round(Order("post", order.number))
+            return self.tuner.timed(self, order.number, steps) if self.tuner else steps
+
+        return self.membership.run(order, round_)
+
+    def _round(self, order: Order) -> Steps:
+        if self.means:
+            self.calendar = self.calendar.done(order)
+            yield from self.means.run(self.seat, self.state, order.number, self.next_sequence)
+            return
+        early = self._take_early()
+        if early is None and self.backward and self.method.needs.replicated:
+            early = self._start_early(None)  # Other ranks may have started it during backward.
+        if early is not None:
+            self.calendar = self.calendar.done(order)
+            self.state = early.flight.state
+            complete = yield from early.finish()
+            early.close()
+            if complete:
+                self._finish(early.flight)
+            else:
+                yield from self._post(early.flight.round, self._context, None)
+            return
+        yield from self._plan_and_post(order)
+
+    def _start_early(self, source: Source | None) -> EarlyRound | None:
+        """Start the next round without a chunk; None if it cannot travel during backward."""
+        seat, method, number, context = self.seat, self.method, self.number, self._context
+        state = method.observe(self.state, number, context)
+        plan = self.plan(number, state)
+        averages = method.needs.replicated and [s.rule for s in plan.stages] == ["mean", "copy"]
+        gossips = method.overlaps(plan) and [s.rule for s in plan.stages] == ["mix"]
+        if not (averages or (gossips and source)):
+            return None
+        sequence = self.next_sequence()
+        start = partial(
+            Flight, method=method, state=state, round_=plan, sequence=sequence, context=context
+        )
+        if source and gossips:
+            return PredictedGossip(start, seat, source)
+        self._staging = self._staging or Staging(seat)
+        return PipelinedMean(start, seat, source, self._staging)
+
+    def _take_early(self) -> EarlyRound | None:
+        """The round that has started during backward, which the caller polls from now on."""
+        early, self._early = self._early, None
+        if early:
+            self._progress.release(early)
+        return early
+
+    @property
+    def _context(self) -> Context:
+        return reported(self.method, self._values.rates, self.loss, self.timing)
+
+    def _plan_and_post(self, order: Order) -> Steps:
         """Merge the flights under way, except those that may stay late, and post the next round.
 
         The next round follows cell by cell if it can: a merged cell is final, so it is sent while
@@ -410,10 +630,14 @@ class Engine:
             if ahead.own_note.size:  # the next plan may depend on notes
                 yield from self._merge(ahead)
         # The method plans; a round that runs at once needs all older ones in the weights.
-        context = reported(self.method, self._values.rates, self.loss, self.timing)
+        context = self._context
         self.state = self.method.observe(self.state, order.number, context)
-        plan = self._plan(order.number)
+        plan = self.plan(order.number)
         self.calendar = self.calendar.done(order)
+        yield from self._post(plan, context, ahead)
+
+    def _post(self, plan: Round, context: Context, ahead: Flight | None) -> Steps:
+        """Send a round; ``ahead`` is a delayed flight that is being merged."""
         late = self.calendar.flies_late(plan)
         if not late:
             yield from self._bring_in(self._flying)
@@ -430,7 +654,7 @@ class Engine:
             self.method,
             self.state,
             plan,
-            self._next_sequence(),
+            self.next_sequence(),
             late=late,
             context=context,
             behind=ahead,
@@ -449,8 +673,9 @@ class Engine:
         if ahead is not None:
             yield from self._await_siblings(ahead)
 
-    def _plan(self, number: int) -> Round:
-        plan = self.method.plan(self.state, number, self.seat.node)
+    def plan(self, number: int, state: State | None = None) -> Round:
+        """What this node sends and receives in a round; by default from the present state."""
+        plan = self.method.plan(state or self.state, number, self.seat.node)
         return damped(halved(plan) if self.seat.fp16 else plan, damping(self.calendar.beside))
 
     def _leave(self, flight: Flight) -> None:
@@ -479,7 +704,7 @@ class Engine:
         """The flights that have arrived on all ranks of the node."""
         found = [self._progress.arrived(flight) for flight in self._flying]
         if self.seat.siblings and self._flying:
-            vote = Vote(self.seat, self._sequence + 1, found)
+            vote = Vote(self.seat, self.sequence + 1, found)
             while not vote.poll():
                 self.poll()
                 yield vote
@@ -515,6 +740,7 @@ class Engine:
             flight.finished = True
             self.state = self.method.finish(self.state, flight.round, flight.own_note, flight.notes)
 
-    def _next_sequence(self) -> int:
-        self._sequence += 1
-        return self._sequence
+    def next_sequence(self) -> int:
+        """The number of a new flight."""
+        self.sequence += 1
+        return self.sequence

@@ -8,12 +8,13 @@ what they will change is computed before.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 import numpy as np
 
-from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.buffer.layout import Cell
+from gossip_hvd.buffer.memory import Bytes, PlainMemory
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.scaled import key_of
 from gossip_hvd.engine.cells import Key, SlotMessage, SlotState
@@ -59,6 +60,9 @@ class Flight:
         behind: a late flight that still uses the same memory; call ``follow`` until it is merged.
         again: what this flight had sent before its job was stopped; None for a new flight.
         lane: its memory; by default the first, for one flight at a time.
+        held: whether cells wait until ``admit`` is called for them.
+        predicted: whether a late flight sends predictions of the values that it is merged into.
+        only: the one stage that it runs, without the gather in the node; None for the whole round.
 
     Attributes:
         ignored: whether the weights were replaced meanwhile. Then the messages still arrive, since
@@ -80,6 +84,9 @@ class Flight:
         behind: Flight | None = None,
         again: Posted | None = None,
         lane: Lane | None = None,
+        held: bool = False,
+        predicted: bool = False,
+        only: int | None = None,
     ) -> None:
         self.seat, self.method, self.state, self.round = seat, method, state, round_
         self.sequence, self.late, self.lane = sequence, late, lane or seat.lanes[0]
@@ -87,11 +94,13 @@ class Flight:
         self.notes: dict[int, Array] = {}
         note = again.note if again else method.note(state, round_.number, context or Context())
         self.own_note, self._again = np.asarray(note, np.float64), again
-        self._stage, self._behind = -1, behind
+        self._stage, self._behind = (only or 0) - 1, behind
+        self._held, self._predicted, self._only = held, predicted, only
         self._exchange: Exchange | None = None
         self._gather: Gather | None = None
         self._copied: set[Key] = set()  # by the merge of the flight ahead
-        seat.record.mark("round", sequence, round_.number, round_)
+        if not only:
+            seat.record.mark("round", sequence, round_.number, round_)
         self._next_stage()
         if behind is not None:
             self.follow()
@@ -117,8 +126,32 @@ class Flight:
             self._next_stage()
         if self._exchange is None and (self._gather is None or self._gather.done):
             self.done = True
-            self.seat.record("done", self.sequence, self._stage)
+            if self._only != 0:
+                self.seat.record("done", self.sequence, self._stage)
         return self.done
+
+    @property
+    def held(self) -> list[Cell]:
+        """The cells that have not been admitted."""
+        return [states[0].cell.place for states in self._waiting.values()]
+
+    def admit(
+        self, cells: Iterable[Cell], read: Callable[[Cell, Bytes], None] | None = None
+    ) -> None:
+        """Exchange these held cells from now on; ``read`` gives their values, if not memory."""
+        if indices := [cell.index for cell in cells]:
+            self._outbox.read = read
+            self._admit(indices)
+
+    def is_done_with(self, cell: Cell) -> bool:
+        """Whether a cell that was admitted has been sent and mixed."""
+        return not any(state.pending for state in self._ours.cells[cell.index])
+
+    def retire(self) -> bool:
+        """Its engine has been deleted; returns whether to poll it to its end, since peers wait."""
+        if self.late:  # It sends copies, so the tensors may be freed.
+            self.seat.values.memory = PlainMemory()
+        return True
 
     def follow(self) -> None:
         """Exchange the cells that the flight ahead has merged and sent, since these are final.
@@ -217,7 +250,8 @@ class Flight:
     # One stage -------------------------------------------------------------------------------
 
     def _next_stage(self) -> None:
-        self._stage += 1
+        over = self._stage == self._only
+        self._stage = len(self.round.stages) if over else self._stage + 1
         self._exchange = None
         self._open: dict[Key, SlotState] = {}  # what is still to be mixed
         if self._stage >= len(self.round.stages):
@@ -225,7 +259,9 @@ class Flight:
                 self._gather.release_all(but=set())
             return
         self._prepare(self.round.stages[self._stage])
-        if self._behind is None:
+        if self._held:
+            self.lane.lay(self._ours.incoming, self._ours.outgoing)
+        elif self._behind is None:
             self._admit_all()
             if self._mixes and self._last:
                 self._open_gather()
@@ -234,6 +270,8 @@ class Flight:
         """Lower the stage to cells and peers, and exchange the notes."""
         seat = self.seat
         self._early = self.late and self.method.linear and stage.rule == "mix"
+        if self._predicted and seat.wire_dtype is None:  # Its merge needs ŷ and r apart.
+            self._early = False
         self._ours = Lowered(seat, stage, late=self.late, early=self._early)
         self._waiting = dict(self._ours.cells)
         # Notes travel first: the merge of a cell needs those of its senders.
@@ -265,6 +303,7 @@ class Flight:
             notes=self.notes,
             own_note=self.own_note,
             where=self._where,
+            predicted=self._predicted,
         )
         instead = partial(self.method.message, self.state, self.round.number)
         self._outbox = Outbox(
@@ -301,7 +340,7 @@ class Flight:
             # The merge needs the note of each node that the values come from.
             state.missing += 1 + (transfer.peer in self._missing_notes)
             messages.append(self._message(state, peer, data))
-        if self._early:
+        if self._early and (cell.rounded or not self._predicted):
             room = memory[len(state.sources) * cell.room :] if cell.change else memory
             state.room = room[: cell.size * cell.wide.itemsize].view(cell.wide)
         return messages
@@ -322,8 +361,9 @@ class Flight:
 
     def _put_out(self, state: SlotState) -> Bytes:
         """The message to send: in place if nothing changes it meanwhile, otherwise a copy."""
-        if isinstance(self._merging, OnCard) and self._merging.fetches(again=bool(self._again)):
-            return self._merging.put_out(state, self.lane, late=self.late)
+        merging, given = self._merging, self._outbox.read is not None
+        if isinstance(merging, OnCard) and not given and merging.fetches(again=bool(self._again)):
+            return merging.put_out(state, self.lane, late=self.late)
         try:
             return self._outbox.put(state, copied=state.key in self._copied)
         except FloatingPointError:

@@ -14,7 +14,7 @@ from functools import cached_property
 import numpy as np
 
 from gossip_hvd.buffer import loops
-from gossip_hvd.buffer.mixing import Array, add, combine, difference, in_one_pass
+from gossip_hvd.buffer.mixing import Array, add, combine, combine_predicted, difference, in_one_pass
 from gossip_hvd.engine.cells import SlotState
 from gossip_hvd.engine.finite import Arrived, finite, healthy, policy_of, refusal
 from gossip_hvd.engine.narrow import Narrow
@@ -45,6 +45,7 @@ class Merging:
         notes: the peers' notes, filled as they arrive.
         own_note: this node's note.
         where: rank, node and round, for errors.
+        predicted: whether the cells' copies are predictions of the present values.
 
     Attributes:
         plain: whether the stage is X ← W X, for which the method need not be asked.
@@ -62,11 +63,13 @@ class Merging:
         notes: Mapping[int, Array],
         own_note: Array,
         where: str,
+        predicted: bool = False,
     ) -> None:
         self._seat, self._method, self._state = seat, method, state
         self._round, self._stage, self._narrow = round_, stage, narrow
         self._notes, self._own_note, self._where = notes, own_note, where
-        self._one_slot = is_plain(method)
+        self._predicted = predicted
+        self._one_slot = predicted or is_plain(method)
         self.plain = stage.rule == "mix" and self._one_slot
 
     def prepare(self, cell: SlotState) -> None:
@@ -110,7 +113,8 @@ class Merging:
             passes = _add_change(cell, now, cell.change, sent if renews else None)
         elif slots is None:
             arrived = self._arrived(cell, sent)
-            passes = _mix_plainly(now, sent, arrived)
+            corrects = self._predicted and not cell.cell.rounded
+            passes = (_mix_predicted if corrects else _mix_plainly)(now, sent, arrived)
         else:
             arrived, passes = self._arrived(cell, sent), False
             with np.errstate(invalid="ignore"):  # the policy decides about what is not finite
@@ -171,6 +175,12 @@ def _mix_plainly(now: Array, sent: Array, arrived: Arrived) -> bool:
     with np.errstate(invalid="ignore"):
         combine(now, sent, received, weights, out=now)
     return False
+
+
+def _mix_predicted(now: Array, sent: Array, arrived: Arrived) -> bool:
+    """x ← W ŷ + (y − ŷ); returns True if the result is known to be finite."""
+    received = [values[: now.size] for _, values in arrived]
+    return combine_predicted(now, sent[: now.size], received, [t.weight for t, _ in arrived])
 
 
 def _add_change(cell: SlotState, now: Array, change: Array, copy: Array | None) -> bool:

@@ -90,7 +90,8 @@ class OnCard(Merging):
 
     def _mix(self, cell: SlotState) -> None:
         arrived = cell.received if cell.copy is None else self._arrived(cell, cell.copy)
-        peak = self._card.mix(cell.slot, cell.cell.place, cell.copy, _terms(arrived))
+        corrects, place = self._predicted and not cell.cell.rounded, cell.cell.place
+        peak = self._card.mix(cell.slot, place, cell.copy, _terms(arrived), predicted=corrects)
         check = self._check(cell, peak, arrived)
         if cell.copy is None or self._method.linear:
             self._card.before_save(check)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 
 from gossip_hvd.buffer.formats import Format
+from gossip_hvd.buffer.layout import Cell
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.numpy_compat import cast_into
@@ -31,6 +33,7 @@ class Outbox:
         before: what a stopped job had sent of each cell, and its message if that is known.
         key: of the random numbers with which this node rounds its part in a mean.
         final: whether the stage is the round's last, in which a mean sends its results.
+        read: gives the values of the next cells of a late flight; None for those in memory.
     """
 
     values: Values
@@ -41,6 +44,7 @@ class Outbox:
     before: Mapping[Key, tuple[Bytes, Bytes | None]]
     key: int
     final: bool
+    read: Callable[[Cell, Bytes], None] | None = None
 
     def put(self, state: SlotState, *, copied: bool) -> Bytes:
         """The message of a cell; ``copied`` if the last merge has left its values in the arena.
@@ -52,7 +56,7 @@ class Outbox:
         if cell.scaled:
             return self._in_bits(state, cell.scaled)
         other = self._other(state)
-        lying = None if copied else memory.stretch(state.slot, place.start, place.stop)
+        lying = None if copied or self.late else memory.stretch(state.slot, place.start, place.stop)
         # From where the values lie; then their merge must wait until they are sent.
         unchanged = other is None and not self.late and not cell.rounded
         if unchanged and lying is not None:
@@ -73,10 +77,13 @@ class Outbox:
         elif cell.width and lying is not None and not self.late and self.instead is None:
             source = lying.view(cell.own)  # They stay until a narrow wire has been written.
         elif not copied:
-            memory.read(state.slot, place.start, place.stop, outgoing[: cell.seen])
+            (self.read or partial(self._read, state.slot))(place, outgoing[: cell.seen])
         if cell.width:
             self.narrow.take(state, source, message)
         return message
+
+    def _read(self, slot: str, place: Cell, out: Bytes) -> None:
+        self.values.memory.read(slot, place.start, place.stop, out)
 
     def _in_bits(self, state: SlotState, scaled: Format) -> Bytes:
         """A message of a rounded mean. The sender of a result takes what all others read."""
@@ -89,7 +96,11 @@ class Outbox:
         return message
 
     def _other(self, state: SlotState) -> Array | None:
-        if self.instead is None or self.before:
+        cell = state.cell
+        if self.read and cell.dtype != cell.own:
+            self.read(cell.place, values := np.empty(cell.place.nbytes, np.uint8))
+            return values.view(cell.own)
+        if self.instead is None or self.before or self.read:
             return None
         with self.values.opened(state.cell.place) as views:
             return self.instead(state.slot, state.cell.place.unit, views)

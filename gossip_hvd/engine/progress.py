@@ -13,9 +13,7 @@ import weakref
 from collections.abc import Iterator
 from typing import Protocol
 
-from gossip_hvd.buffer.memory import PlainMemory
 from gossip_hvd.engine.collector import collector_paused
-from gossip_hvd.engine.flight import Flight
 from gossip_hvd.failures.interrupts import put_off
 from gossip_hvd.failures.waits import Facts, Subject, waiting
 
@@ -31,16 +29,30 @@ SHORTEST_PAUSE, LONGEST_PAUSE = 5e-5, 1e-3
 NOTHING = Facts("an exchange is being prepared")
 
 
+class Polled(Protocol):
+    """A flight, or a round that has started during backward."""
+
+    @property
+    def arrived(self) -> bool:
+        """Whether there is nothing more to poll for."""
+
+    def poll(self) -> bool:
+        """Move its messages."""
+
+    def retire(self) -> bool:
+        """Its engine has been deleted; returns whether to go on polling it."""
+
+
 class Progress(Protocol):
     """Polls late flights until they have arrived."""
 
-    def take(self, flight: Flight) -> None:
+    def take(self, flight: Polled) -> None:
         """Poll ``flight`` from now on."""
 
-    def arrived(self, flight: Flight) -> bool:
+    def arrived(self, flight: Polled) -> bool:
         """True once ``flight`` may be landed; raises the error of its transfers."""
 
-    def release(self, flight: Flight) -> None:
+    def release(self, flight: Polled) -> None:
         """Release ``flight``, arrived or not: the caller polls it from now on."""
 
     def close(self) -> None:
@@ -50,16 +62,16 @@ class Progress(Protocol):
 class CallerProgress:
     """Polls a flight when the caller asks whether it has arrived, for example from a hook."""
 
-    def take(self, flight: Flight) -> None:
+    def take(self, flight: Polled) -> None:
         """Nothing to prepare."""
 
-    def arrived(self, flight: Flight) -> bool:
+    def arrived(self, flight: Polled) -> bool:
         """Poll once."""
         if not flight.arrived:
             flight.poll()
         return flight.arrived
 
-    def release(self, flight: Flight) -> None:
+    def release(self, flight: Polled) -> None:
         """Nothing to release."""
 
     def close(self) -> None:
@@ -79,7 +91,7 @@ class ThreadProgress:
     """Polls flights in a thread of its own, which sleeps while nothing is in flight."""
 
     def __init__(self) -> None:
-        self._flights: list[Flight] = []
+        self._flights: list[Polled] = []
         self._work = threading.Event()
         # Held while the thread polls, so that a flight leaves it between two polls.
         self._polling = threading.Lock()
@@ -90,20 +102,20 @@ class ThreadProgress:
         self._thread.start()
         _living.add(self)
 
-    def take(self, flight: Flight) -> None:
+    def take(self, flight: Polled) -> None:
         """Poll ``flight`` from the thread until it has arrived."""
         with self._polling:
             self._flights.append(flight)
             self._since = time.monotonic()
             self._work.set()
 
-    def arrived(self, flight: Flight) -> bool:
+    def arrived(self, flight: Polled) -> bool:
         """True once the thread has released the flight."""
         if self._error is not None:
             raise self._error
         return flight.arrived
 
-    def release(self, flight: Flight) -> None:
+    def release(self, flight: Polled) -> None:
         """Stop polling ``flight``."""
         with self._polling:
             self._let_go(flight)
@@ -132,9 +144,7 @@ class ThreadProgress:
             with self._polling:
                 self._poll()
                 if self._retired:
-                    # Late flights send copies, so the tensors may be freed.
-                    for flight in (flight for flight in self._flights if flight.late):
-                        flight.seat.values.memory = PlainMemory()
+                    self._flights = [flight for flight in self._flights if flight.retire()]
                     if not self._flights:
                         return
             # It always sleeps, so that the program gets the lock.
@@ -153,7 +163,7 @@ class ThreadProgress:
         if not (self._flights or self._retired):
             self._work.clear()
 
-    def _let_go(self, flight: Flight) -> None:
+    def _let_go(self, flight: Polled) -> None:
         if flight in self._flights:
             self._flights.remove(flight)
 

@@ -5,11 +5,12 @@ exchange in flight, what this rank has sent is saved. A round is a function of i
 a restart every rank sends the same again and receives what it would have received. So saving does
 not wait for other ranks and does not change the run, and a restarted run has the same bits.
 
-A state whose meaning changes gets a new ``VERSION``; ``earlier`` reads the older ones.
+A state whose meaning changes gets a new ``VERSION``; ``compat/state_v1.py`` reads the older ones.
 """
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import json
 from collections.abc import Mapping, Sequence
@@ -20,6 +21,7 @@ import numpy as np
 
 from gossip_hvd.buffer.layout import ALIGN, Layout
 from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.compat.state_v1 import completed, is_first, posted_of
 from gossip_hvd.engine.checking import (
     LARGEST,
     as_bytes,
@@ -30,12 +32,9 @@ from gossip_hvd.engine.checking import (
     take,
 )
 from gossip_hvd.engine.choice import Choice
-from gossip_hvd.engine.choosing import ChoosingEngine, choice_of
-from gossip_hvd.engine.earlier import completed, is_first, posted_of
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.lowering import Lowered, Posted
 from gossip_hvd.engine.seat import Seat
-from gossip_hvd.engine.splitting import SplittingEngine
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.methods.contract import Context, State, restored
 from gossip_hvd.methods.plan import Round
@@ -66,7 +65,7 @@ class Saved:
             next step takes them over.
         chosen: what ``"auto"`` had chosen; None if nothing.
         cell: see ``Seat``; a narrow wire rounds cell by cell, so a job goes on with its own.
-        split: what ``SplittingEngine.saved`` returned, as far as it is of use here.
+        split: what ``Reducer.saved`` returned, as far as it is of use here.
         edits: what ``Edits.saved`` returned; empty if that is not known.
     """
 
@@ -103,8 +102,8 @@ def plain_state(engine: Engine) -> dict[str, Any]:
         "layout": fingerprint(seat.layout),
         "round": engine.number,
         **({"cell": seat.cell} if seat.cell else {}),
-        **({"chosen": chosen._asdict()} if (chosen := choice_of(engine)) else {}),
-        **({"split": engine.saved()} if isinstance(engine, SplittingEngine) else {}),
+        **({"chosen": chosen._asdict()} if (chosen := _choice(engine)) else {}),
+        **({"split": engine.means.saved()} if engine.means else {}),
         **({"edits": engine.edits.saved()} if engine.edits else {}),
         "state": asdict(engine.state),
         "mass": engine.method.mass(engine.state, engine.number),
@@ -134,8 +133,8 @@ def plain_state(engine: Engine) -> dict[str, Any]:
 
 def set_state(engine: Engine, saved: Saved) -> None:
     """Continue a drained engine from a saved state; all ranks must call."""
-    if isinstance(engine, ChoosingEngine):
-        engine.use(saved.chosen)
+    if engine.tuner:
+        engine.tuner.use(engine, saved.chosen)
     engine.seat = engine.seat.recut(cell=saved.cell)
     values = engine.seat.values
     engine.calendar = engine.calendar.at(saved.round, begun=saved.begun)
@@ -158,8 +157,8 @@ def set_state(engine: Engine, saved: Saved) -> None:
             np.copyto(deferred.now[slot], now)
     if saved.posted is not None:
         engine.post_again(saved.posted)
-    if isinstance(engine, SplittingEngine):
-        engine.restore(saved.split)
+    if engine.means:
+        engine.means.restore(saved.split, engine.state, engine.number, engine.next_sequence)
 
 
 def begin_at(engine: Engine, number: int) -> None:
@@ -183,6 +182,10 @@ def fingerprint(layout: Layout) -> str:
         f"{len(layout.fields)} parameters, {len(layout.segments)} segments, {layout.nbytes} bytes, "
         f"{digest[:16]}"
     )
+
+
+def _choice(engine: Engine) -> Choice | None:
+    return engine.tuner.chosen if engine.tuner else None
 
 
 def _wire(engine: Engine) -> dict[str, Any]:
@@ -215,8 +218,11 @@ def checked(plain: Any, engine: Engine) -> Saved:
         raise CheckpointError(
             f"a saved state of version {version}; this gossip_hvd reads versions 1 to {VERSION}."
         )
-    if isinstance(engine, ChoosingEngine):
-        engine = engine.as_saved(plain)
+    if engine.tuner:  # Check it against a copy of the engine that has the saved choice.
+        tuner = copy.copy(engine.tuner)
+        engine = copy.copy(engine)
+        engine.tuner = tuner
+        tuner.use(engine, tuner.saved_in(plain))
     seat, method = engine.seat, engine.method
     nodes = [list(ranks) for ranks in seat.cluster.nodes]
     expected = {
@@ -248,7 +254,7 @@ def checked(plain: Any, engine: Engine) -> Saved:
         _distances(plain if own else {}),
         posted,
         _deferred(plain, engine),
-        choice_of(engine),
+        _choice(engine),
         _cell(plain) or (posted.cell if posted else None),
         _split(plain, engine, own=own),
         _edits(plain if own else {}, engine),
@@ -303,9 +309,9 @@ def _arrays(plain: Mapping[str, Any], key: str, mine: Mapping[str, Bytes]) -> di
 
 def _split(plain: Mapping[str, Any], engine: Engine, *, own: bool) -> dict[str, Bytes]:
     """The entry ``split``, if both jobs have the timing ``"awc"`` and one memory format."""
-    if "split" not in plain or not isinstance(engine, SplittingEngine):
+    if "split" not in plain or not engine.means:
         return {}
-    theirs, mine = take(plain, "split", Mapping), engine.saved()
+    theirs, mine = take(plain, "split", Mapping), engine.means.saved()
     if not np.array_equal(take(theirs, "axes", np.ndarray), mine["axes"]):
         return {}
     names = ["axes", "common", "sent", "stepped"] if own else ["common"]
@@ -317,7 +323,7 @@ def _edits(plain: Mapping[str, Any], engine: Engine) -> dict[str, Bytes]:
     """The entry ``edits``, which states of earlier versions lack."""
     if "edits" not in plain or engine.edits is None:
         return {}
-    if isinstance(engine, SplittingEngine) and not _split(plain, engine, own=True):
+    if engine.means and not _split(plain, engine, own=True):
         return {}
     theirs, sizes = take(plain, "edits", Mapping), engine.edits.sizes
     return {n: as_bytes(theirs[n], sizes[n], f"edits[{n!r}]") for n in sizes if n in theirs}

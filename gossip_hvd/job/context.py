@@ -10,12 +10,8 @@ from typing import Any, Protocol, TypeVar
 
 from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.collectives.named import NamedOperations
-from gossip_hvd.engine.choice import AUTO, Choice
-from gossip_hvd.engine.choosing import ChoosingEngine
 from gossip_hvd.engine.engine import Engine
-from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.seat import Seat
-from gossip_hvd.engine.splitting import engine_for
 from gossip_hvd.engine.state import Saved, checked
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.failures.sigterm import Terminator
@@ -32,13 +28,11 @@ from gossip_hvd.job.notices import Notices
 from gossip_hvd.job.reports import Reports
 from gossip_hvd.job.shuffle import RingShuffle
 from gossip_hvd.methods import Method
-from gossip_hvd.methods.split_allreduce import splits
 from gossip_hvd.observe.observation import Observation, Wanted
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.transport import Wire
-from gossip_hvd.transport.mpi import MpiWire, Post
-from gossip_hvd.transport.sockets import SocketPost
+from gossip_hvd.transport import Mail, Wire
+from gossip_hvd.transport.mpi import MpiWire
 from gossip_hvd.transport.world import SHUTDOWN, Part, World
 
 T = TypeVar("T")
@@ -98,7 +92,7 @@ class Session:
     node_comm: Any
     arguments: dict[str, Any]
     operations: NamedOperations
-    post: Post | SocketPost
+    post: Mail
     notices: Notices
     terminator: Terminator
     process_sets: dict[str, Any] = field(default_factory=dict)
@@ -172,7 +166,7 @@ class Session:
         """The largest number of nodes that a round of this job may have."""
         return len(self.cluster.nodes)
 
-    def add_model(self, method: Method, asked: Choice, nan_policy: str) -> Callable[..., Engine]:
+    def add_model(self, method: Method, nan_policy: str) -> Callable[..., Engine]:
         """Returns what makes a model's engines of seating, memory and options; all call."""
         # The communicator of a model that all ranks have deleted is used again.
         taken = set[int]().union(*gather_values(self.world, sorted(self.wires), "wire"))
@@ -183,10 +177,7 @@ class Session:
             self.reports = Reports(post, self.world.rank, lambda: ranks)
 
         def make(seating: Seating, memory: Memory, **options: Any) -> Engine:
-            seat = seating(self.cluster, self.world.rank, wire, memory)
-            if AUTO in asked and not splits(method, asked.timing):
-                return ChoosingEngine(seat, method, asked, self.notices.tells, **options)
-            return engine_for(seat, method, timing=asked.timing, **options)
+            return Engine(seating(self.cluster, self.world.rank, wire, memory), method, **options)
 
         return make
 
@@ -200,17 +191,6 @@ class Session:
     def before_rebuilding(self, finish: Callable[[], None]) -> None:
         """Finish with a model's engine, since the parameters that it trains have changed."""
         finish()
-
-    def meet_new_nodes(self) -> Steps:
-        """The operation by which a model begins with nodes that have just joined."""
-        return iter(())
-
-    def across_losses(self, steps: Steps) -> Steps:
-        """An operation of an engine as this job runs it."""
-        return steps
-
-    def reduced_alone(self) -> None:
-        """The node has averaged its gradients, and no round follows."""
 
     def shuffle(self, shard: Sequence[Bytes], batch: int, seed: int) -> RingShuffle:
         """This rank's part in a ring shuffle of samples."""

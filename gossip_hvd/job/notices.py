@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import logging
+from typing import NamedTuple
 
 from gossip_hvd.failures.output import say
-from gossip_hvd.methods.allreduce import ALLREDUCES
+from gossip_hvd.methods.contract import Method
+from gossip_hvd.methods.timing import PAPERS
 from gossip_hvd.topology.nodes import Cluster
 
 log = logging.getLogger("gossip_hvd")
@@ -25,6 +27,25 @@ def one_node(ranks: int) -> str:
     )
 
 
+class Start(NamedTuple):
+    """What the first line of a run says.
+
+    Attributes:
+        method: its name.
+        timing: the one in use.
+        reason: why that is not ``"backward"``; empty if it is, or the user has chosen another.
+        chosen: whether the user has chosen a method.
+        loud: whether the line is a warning, which Python shows even if logging is not configured:
+            the author of a script for Horovod does not expect that nodes have different weights.
+    """
+
+    method: str
+    timing: str
+    reason: str
+    chosen: bool
+    loud: bool
+
+
 class Notices:
     """Remembers whether the nodes' replicas differ, and warns if the program ignores it.
 
@@ -39,28 +60,22 @@ class Notices:
         self._described = self._weighed = False
         self._remedy = ""
 
-    def begins(self, method: str, timing: str, chosen: bool) -> None:
-        """Log the method when the first optimizer is wrapped.
-
-        Args:
-            method: name of the method.
-            timing: ``"atc"`` or ``"awc"``.
-            chosen: whether the user has chosen a method. If not, the line is a warning, which
-                Python shows even if logging is not configured: the author of a script for Horovod
-                does not expect that nodes have different weights.
-        """
+    def begins(self, start: Start) -> None:
+        """Log method and timing when the first optimizer is wrapped."""
         if self._begun or self._rank or self._nodes == 1:
             return
         self._begun = True
+        names = {paper: plain for plain, paper in PAPERS.items()}
         log.log(
-            logging.INFO if chosen else logging.WARNING,
-            "gossip_hvd: %d nodes train by method %r (timing %r): how many nodes there are decides "
-            "the result.%s",
+            logging.WARNING if start.loud else logging.INFO,
+            "gossip_hvd: %d nodes train by method %r (timing %r%s): how many nodes there are "
+            "decides the result.%s",
             self._nodes,
-            method,
-            timing,
+            start.method,
+            names.get(start.timing, start.timing),
+            f", since {start.reason}" if start.reason else "",
             ""
-            if chosen
+            if start.chosen
             else " This is the default method: each node keeps weights of its own and mixes them "
             "with other nodes' after every step. method='allreduce' is what Horovod does.",
         )
@@ -84,16 +99,16 @@ class Notices:
         elif log.level <= logging.INFO:
             say(f"gossip_hvd: {sentence}\n")
 
-    def uneven(self, cluster: Cluster, method: str) -> None:
+    def uneven(self, cluster: Cluster, method: Method) -> None:
         """Warn that nodes of different sizes count the same with an optimizer such as Adam.
 
         Args:
             cluster: the nodes. Their gradients are scaled by their sizes, which has no effect on
                 optimizers that divide by the size of the gradient.
-            method: name of the method; with all-reduce every rank counts the same.
+            method: with all-reduce every rank counts the same.
         """
         uneven = len(set(map(len, cluster.nodes))) > 1
-        if uneven and method not in ALLREDUCES and not (self._weighed or self._rank):
+        if uneven and not method.needs.replicated and not (self._weighed or self._rank):
             self._weighed = True
             log.warning(
                 "gossip_hvd: the nodes have between %d and %d ranks. With this optimizer each node "

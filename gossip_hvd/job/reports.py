@@ -12,8 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
 
 from gossip_hvd.failures.messages import Mailbox
-from gossip_hvd.transport.mpi import Post
-from gossip_hvd.transport.sockets import SocketPost
+from gossip_hvd.transport import Mail
 
 log = logging.getLogger("gossip_hvd")
 
@@ -37,9 +36,7 @@ class Reports:
         addresses: returns the address of every world rank; they change when nodes are lost.
     """
 
-    def __init__(
-        self, post: Post | SocketPost, me: int, addresses: Callable[[], Sequence[int]]
-    ) -> None:
+    def __init__(self, post: Mail, me: int, addresses: Callable[[], Sequence[int]]) -> None:
         self._post, self._mailbox = post, Mailbox(post)
         self._me, self._addresses = me, addresses
         self._listeners: weakref.WeakValueDictionary[int, Listener] = weakref.WeakValueDictionary()

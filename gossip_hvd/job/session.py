@@ -24,7 +24,6 @@ from gossip_hvd.job.context import Horovod, Session
 from gossip_hvd.job.environment import refuse_other_launchers
 from gossip_hvd.job.guard import end_if_uncaught, guarded
 from gossip_hvd.job.horovod import start_horovod
-from gossip_hvd.job.lasting_session import lasting_session
 from gossip_hvd.job.notices import Notices, one_node
 from gossip_hvd.job.versions import BENEATH, versions
 from gossip_hvd.job.workers import hand_down, inherited, refuse_in_worker
@@ -282,9 +281,12 @@ def _start(arguments: dict[str, Any]) -> Session:
     refuse_other_launchers(MPI.COMM_WORLD.Get_size())
     warn_if_bound()
     watch = guarded(MPI, comm)
-    connected = lasting_session if arguments["on_node_loss"] == "continue" else _connected
     try:
-        return connected(MPI, comm, watch, arguments)
+        if arguments["on_node_loss"] == "continue":
+            from gossip_hvd.elastic.session import lasting_session
+
+            return lasting_session(MPI, comm, watch, arguments)
+        return _connected(MPI, comm, watch, arguments)
     except ConfigError:
         watch.close()  # The program may catch the error, go on without us, and end MPI.
         raise

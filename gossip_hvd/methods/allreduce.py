@@ -25,9 +25,6 @@ from gossip_hvd.methods.needs import NO_GOSSIP, Needs
 from gossip_hvd.methods.plan import GRADIENTS, Round, exact_mean
 from gossip_hvd.methods.registry import registered
 
-ALLREDUCES = ("allreduce", "rounded_allreduce", "rotated_allreduce", "split_allreduce")
-"""Names of the methods with which all nodes step with one gradient, and so stay equal."""
-
 
 @registered
 @dataclass(frozen=True)
@@ -50,6 +47,10 @@ class AllReduce(Method):
     def needs(self) -> Needs:
         """The step needs the result, so nothing can be merged later."""
         return replace(NO_GOSSIP, timings=("atc",), writes=(GRADIENTS,), averages=(GRADIENTS,))
+
+    @property
+    def by_horovod(self) -> bool:
+        return self.name == AllReduce.name
 
     def when(self, number: int) -> Moment:
         return "reduction"

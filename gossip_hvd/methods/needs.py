@@ -77,6 +77,11 @@ class Needs:
         """Whether all nodes step with one gradient in every round, and so stay equal."""
         return self.writes == (GRADIENTS,) and not self.gossiped
 
+    @property
+    def drifts(self) -> bool:
+        """Whether nodes exchange something, and yet have weights of their own."""
+        return self.exchanges and not self.replicated
+
 
 NO_GOSSIP = Needs(gossips=(), late=False, segmented=False)
 """The needs of a method none of whose rounds has the rule ``"mix"``."""

@@ -77,4 +77,4 @@ def take_recipe(method: str | Method | None, options: dict[str, Any]) -> str | M
             f"recipe='accurate' with wire_dtype={wire!r}, which would change nothing: say how "
             "narrow its gradients are with the option bits, from 2 to 8."
         )
-    return (options.get("timing") == "awc" and recipe.overlapping) or recipe.method
+    return (options.get("timing") in ("awc", "delayed") and recipe.overlapping) or recipe.method

@@ -27,10 +27,10 @@ from typing import ClassVar
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.allreduce import AllReduce
-from gossip_hvd.methods.contract import State
+from gossip_hvd.methods.contract import Method, State
 from gossip_hvd.methods.needs import Needs
 from gossip_hvd.methods.plan import Round
-from gossip_hvd.methods.registry import registered
+from gossip_hvd.methods.registry import METHODS, registered
 
 
 @registered
@@ -56,6 +56,13 @@ class RoundedAllReduce(AllReduce):
     @property
     def needs(self) -> Needs:
         return replace(super().needs, averages=(), quantized=True)
+
+    def delayed(self) -> Method:
+        """``split_allreduce``; the default of 7 bits becomes its default of 4."""
+        if self.name != RoundedAllReduce.name:
+            return self
+        given = {} if self.bits == RoundedAllReduce.bits else {"bits": self.bits}
+        return METHODS["split_allreduce"](**given)
 
     def start(self, nodes: int, segments: int, seed: int) -> State:
         if self.bits not in range(2, 9):

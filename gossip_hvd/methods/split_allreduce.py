@@ -28,14 +28,18 @@ the rest for later sketches. Gur-Ari et al., "Gradient descent happens in a tiny
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from numbers import Integral
 from typing import ClassVar
 
+import numpy as np
+
 from gossip_hvd.buffer.layout import Layout
-from gossip_hvd.buffer.split import Split
+from gossip_hvd.buffer.memory import Bytes, Memory
+from gossip_hvd.buffer.split import AGREEMENT, Split
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.methods.contract import Method, State
+from gossip_hvd.methods.contract import WAIT, Method, Reducer, State, Vector
 from gossip_hvd.methods.needs import Needs
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.methods.registry import registered
@@ -83,27 +87,83 @@ class SplitAllReduce(RoundedAllReduce):
                 raise ConfigError(f"{self}: {name} is a whole number, 1 or more.")
         return super().start(nodes, segments, seed)
 
+    def reduces_late(self, timing: str) -> bool:
+        return timing == "awc"
 
-def splits(method: Method, timing: str) -> bool:
-    """Whether a method's mean has a late part with this timing."""
-    return isinstance(method, SplitAllReduce) and timing == "awc"
+    def reducer(self, layout: Layout, nodes: int, staleness: int, held: int = 1) -> Reducer | None:
+        if staleness:
+            raise ConfigError(
+                f"staleness={staleness} does not fit method {self.name!r}, whose mean is always "
+                "one step late: leave it out."
+            )
+        split = Split(layout, GRADIENTS, int(self.directions), int(self.warm_up))
+        return SplitReducer(self, split, held) if split.matrices and nodes > 1 else None
 
 
-def split_for(
-    method: Method, layout: Layout, nodes: int, timing: str, staleness: int
-) -> Split | None:
-    """The split of a model; None if nothing of it is late.
+class SplitReducer:
+    """The rounds of ``split_allreduce`` under AWC; see ``Reducer``.
 
-    Raises:
-        ConfigError: for options that do not fit.
+    The late average changes no tensor of the program, so it may end at any time: no drain and no
+    checkpoint changes the run.
+
+    Args:
+        method: plans the late average.
+        split: of the model; equal on all nodes.
+        held: the number of nodes whose gradients it is given.
     """
-    if not (isinstance(method, SplitAllReduce) and splits(method, timing)):
-        return None
-    if staleness:
-        raise ConfigError(
-            f"staleness={staleness} does not fit method {method.name!r}, whose mean is always one "
-            "step late: leave it out."
-        )
-    method.start(nodes, len(layout.segments), 0)
-    split = Split(layout, GRADIENTS, int(method.directions), int(method.warm_up))
-    return split if split.matrices and nodes > 1 else None
+
+    def __init__(self, method: Method, split: Split, held: int) -> None:
+        self.split, self.warm_up = split, split.calm.warm_up
+        self.vectors = {"timely": (TIMELY, split.timely_size), "late": (method, split.late_size)}
+        self._own = np.zeros((held, split.late_size), np.float32)
+        self._stepped = self._replaced = False
+
+    def round(
+        self, number: int, nodes: Sequence[Memory], vectors: Mapping[str, Vector]
+    ) -> Iterator[str | None]:
+        split, timely, late = self.split, vectors["timely"].values, vectors["late"]
+        if number % AGREEMENT == AGREEMENT - 1:
+            split.propose(timely[0])
+            timely[1:] = timely[0]
+            yield from ("timely", WAIT)
+            split.agree(timely[0])
+        for memory, sketch, own in zip(nodes, timely, self._own, strict=True):
+            split.take(memory, sketch, own, stepped=self._stepped, replaced=self._replaced)
+        self._stepped = self._replaced = False
+        yield from ("timely", WAIT)
+        split.give(nodes[0], timely[0], late.values[0])  # g ← T + (Ḡ′ − T′)
+        late.values[:, late.share] = self._own[:, late.share]
+        yield "late"
+        if not split.calm.overlaps:
+            yield WAIT
+            split.complete(nodes[0], late.values[0])
+
+    def stepped(self) -> None:
+        self._stepped = True
+
+    def replaced(self) -> None:
+        """The late part belongs to the old weights, as if its gradient had had no step."""
+        self._stepped, self._replaced = False, True
+
+    def saved(self, vectors: Mapping[str, Vector]) -> dict[str, Bytes]:
+        """What all ranks have in ``common``, and what this one has ``sent`` late."""
+        axes = np.array([n for matrix in self.split.matrices for n in matrix.field.shape], np.int64)
+        return {
+            "axes": axes.view(np.uint8),
+            "common": self.split.saved(),
+            "sent": self._own[0, vectors["late"].share].copy().view(np.uint8),
+            "stepped": np.array([self._stepped], np.uint8),
+            **({"replaced": np.ones(1, np.uint8)} if self._replaced else {}),
+        }
+
+    def restore(self, saved: Mapping[str, Bytes], vectors: Mapping[str, Vector]) -> Sequence[str]:
+        """If a rank lacks its own entries, no step gets the late average."""
+        late = vectors["late"]
+        self._own[...], self._stepped, self._replaced = 0, False, "replaced" in saved
+        if "common" in saved:
+            self.split.restore(saved["common"])
+        if "sent" in saved:
+            self._own[0, late.share] = saved["sent"].view(np.float32)
+            self._stepped = bool(saved["stepped"][0])
+        late.values[:, late.share] = self._own[:, late.share]
+        return ["late"]

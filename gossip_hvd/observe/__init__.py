@@ -4,7 +4,5 @@ Every model has a ``Recorder`` (``failures/events.py``), which is told of every 
 transfers. If somebody observes, the recorder also keeps them in a list, ``heard``; if not, that
 costs one comparison an event. ``account`` reads the list and says what each step and each round
 took. ``observation`` tells this to a file (``lines``), to TensorBoard and to the user's callback.
-
-``run`` reads the files of all ranks. ``times``, ``pairs`` and ``curves`` compare ranks, ``report``
-says what is worth knowing, and ``page``, ``png`` and ``trace`` show it.
+``analysis/report`` reads these files.
 """

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.seat import Seat
@@ -10,7 +10,6 @@ from gossip_hvd.failures.events import Recorder
 from gossip_hvd.observe.account import Account, RoundTaken, StepTaken
 from gossip_hvd.observe.consensus import TAGS, Estimate, WeightSamples
 from gossip_hvd.transport import Wire
-from gossip_hvd.transport.sockets import SocketWire
 
 
 def period_of(engine: Engine) -> float | None:
@@ -89,5 +88,6 @@ class ObservedModel:
 
 
 def _second(wire: Wire) -> Wire:
-    assert isinstance(wire, SocketWire), "only those of lost and new nodes change"
-    return wire.second()
+    """Another wire to the same peers; only the sockets of a fault-tolerant job are asked."""
+    second: Wire = cast(Any, wire).second()
+    return second

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import cache
 from typing import Any
 
@@ -27,9 +28,9 @@ from gossip_hvd.adapter.variables import VariablesTraining, Wrapping
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
+from gossip_hvd.job.notices import Start
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import MOMENTUM, VARIANCE
-from gossip_hvd.methods.split_allreduce import splits
 from gossip_hvd.tensorflow.framework import TensorFlow, refuse_strategy_and_xla
 from gossip_hvd.tensorflow.keras.arguments import node_average
 from gossip_hvd.tensorflow.keras.checked_steps import taped
@@ -108,12 +109,14 @@ def DistributedGradientTape(  # noqa: N802 - Horovod's name
         groups=num_groups if groups is None else groups,
         process_set=process_set,
     )
-    chosen, engine, by_user = choose(method, options)
+    chosen, engine, start = choose(method, options)
     _require_gradients_only(chosen, engine.timing)
+    if engine.timing == "auto" and chosen.delayed().reduces_late("awc"):
+        engine = replace(engine, timing="atc")  # The only one that a tape can have.
     gradtape.__class__ = _distributed(type(gradtape))  # type: ignore[arg-type]
     ignored = names_given(device_dense=device_dense, device_sparse=device_sparse)
     gradtape._wrapping = Wrapping(chosen, engine, segments, how, ignored=ignored)
-    gradtape._by_user = by_user
+    gradtape._start = start
     return gradtape
 
 
@@ -124,7 +127,7 @@ def _require_gradients_only(method: Method, timing: str) -> None:
             f"method {method.name!r} needs the learning rate, the loss or the optimizer's history, "
             "and a tape sees none of them: use DistributedOptimizer."
         )
-    if splits(method, timing):
+    if method.reduces_late(timing):
         raise ConfigError(
             f"method {method.name!r} with timing='awc' gives most of a gradient to the next step, "
             "and a tape does not see which gradients get a step: use DistributedOptimizer, or "
@@ -136,7 +139,7 @@ class _Distributed:
     """Methods that replace those of a tape; a distributed tape's class inherits from this first."""
 
     _wrapping: Wrapping
-    _by_user: bool
+    _start: Start
 
     @tf.autograph.experimental.do_not_convert  # type: ignore[untyped-decorator]
     def gradient(self, target: Any, sources: Any, *args: Any, **kwargs: Any) -> Any:
@@ -154,7 +157,7 @@ class _Distributed:
             return gradients
         flat = tf.nest.flatten(gradients, expand_composites=False)
         variables = list(of_variables.values())
-        training = _training_of(variables, self._wrapping, self._by_user)
+        training = _training_of(variables, self._wrapping, self._start)
         filled, _ = training.filled([flat[i] for i in of_variables], variables)
         averaged = average_existing(training.average, filled, variables)
         for i, gradient in zip(of_variables, averaged, strict=True):
@@ -195,7 +198,7 @@ _trainings: dict[tuple[object, ...], tuple[VariablesTraining, dict[str, str]]] =
 """The gossip of each list of variables, and the arguments of its first tape."""
 
 
-def _training_of(variables: list[Any], wrapping: Wrapping, by_user: bool) -> VariablesTraining:
+def _training_of(variables: list[Any], wrapping: Wrapping, start: Start) -> VariablesTraining:
     """The gossip of these variables; made when the first tape computes their gradients.
 
     Raises:
@@ -211,7 +214,7 @@ def _training_of(variables: list[Any], wrapping: Wrapping, by_user: bool) -> Var
     for key in [k for k, (g, _) in _trainings.items() if g.model.session is not current]:
         del _trainings[key]
     if keys not in _trainings:
-        current.notices.begins(wrapping.method.name, wrapping.options.timing, by_user)
+        current.notices.begins(start)
         training = VariablesTraining(current, TensorFlow(), wrapping, owner="tape")
         _trainings[keys] = training, asked
         training.begin([(name_of(v), v) for v in variables], blocks_of, earlier=earlier_blocks_of)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import logging
+from collections import deque
 
 import torch
 
 from gossip_hvd.adapter.checks.checks import drifted_in_one_node
 from gossip_hvd.adapter.local_parameters import warn_of_local
 from gossip_hvd.adapter.registry import everywhere
+from gossip_hvd.collectives.handle import Handle
 from gossip_hvd.job import session
 from gossip_hvd.torch.operations.tensors import array_of, overwrite
 from gossip_hvd.torch.training.events import trainings
@@ -16,6 +18,9 @@ from gossip_hvd.torch.training.local_parameters import local_among
 from gossip_hvd.torch.training.masks import digests_of_ranks, require_equal_masks
 
 log = logging.getLogger("gossip_hvd")
+
+AT_ONCE = 1 << 24
+"""Values that are averaged at the same time, so that tensors share their round trips."""
 
 
 def average_parameters(
@@ -68,8 +73,8 @@ def average_parameters(
     weight, parts = 1.0, current.world.size
     if trainers:
         weight, parts = 1.0 / len(current.node_ranks), len(current.cluster.nodes)
-    for tensor in _different([t for t in rest.values() if t.is_floating_point() or t.is_complex()]):
-        _average(tensor, weight, parts)
+    floats = [t for t in rest.values() if t.is_floating_point() or t.is_complex()]
+    _average(_different(floats), weight, parts)
 
 
 def _different(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
@@ -86,13 +91,19 @@ def _different(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
 
 
 @torch.no_grad()
-def _average(tensor: torch.Tensor, weight: float, parts: int) -> None:
+def _average(tensors: list[torch.Tensor], weight: float, parts: int) -> None:
     """tensor ← Σ weight · tensor / parts over all ranks, summed in double precision."""
-    target = torch.view_as_real(tensor.data) if tensor.is_complex() else tensor.data
-    work = target.to("cpu", torch.float64, copy=True).contiguous().mul_(weight)
-    flat = array_of(work)
-    handle = session.current().operations.submit(
-        "allreduce", None, [flat], [work.shape], [flat], awaited=True, op="sum"
-    )
-    handle.wait()
-    overwrite(target, work.div_(parts).to(target.dtype))
+    under_way: deque[tuple[Handle, torch.Tensor, torch.Tensor]] = deque()
+    values = 0
+    for i, tensor in enumerate(tensors, 1):
+        target = torch.view_as_real(tensor.data) if tensor.is_complex() else tensor.data
+        work = target.to("cpu", torch.float64, copy=True).contiguous().mul_(weight)
+        flat, submit = array_of(work), session.current().operations.submit
+        handle = submit("allreduce", None, [flat], [work.shape], [flat], op="sum")
+        under_way.append((handle, target, work))
+        values += work.numel()
+        while under_way and (values > AT_ONCE or i == len(tensors)):
+            handle, target, work = under_way.popleft()
+            handle.wait()
+            overwrite(target, work.div_(parts).to(target.dtype))
+            values -= work.numel()

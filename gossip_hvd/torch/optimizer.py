@@ -6,6 +6,7 @@ import itertools
 import warnings
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Any
 
 import horovod.torch as horovod
@@ -20,6 +21,7 @@ from gossip_hvd.methods import Method
 from gossip_hvd.torch.compiler import keep_compiler_out
 from gossip_hvd.torch.operations.process_sets import is_world
 from gossip_hvd.torch.training.gradients import Named
+from gossip_hvd.torch.training.prediction import why_unpredicted
 from gossip_hvd.torch.training.reducers import ReductionOptions
 from gossip_hvd.torch.training.torch_front import TorchGossip
 from gossip_hvd.torch.training.wrapped import is_distributed
@@ -110,18 +112,18 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         _groups_of(named, num_groups, groups),
     )
     # Ours concern what happens between nodes; the method must suit the optimizer.
-    chosen, engine, by_user = choose(method, options)
+    chosen, engine, start = choose(method, options, partial(why_unpredicted, type(optimizer)))
     _refuse_searches(optimizer, chosen, current.scope, len(current.cluster.nodes))
     _refuse_ascent(optimizer, chosen)
     if type(optimizer).__name__ != "SGD":
-        current.notices.uneven(current.cluster, chosen.name)
+        current.notices.uneven(current.cluster, chosen)
     # The gossip attaches itself to the optimizer.
     offered = given_names or []
     with collector_paused():
         TorchGossip(
             current, optimizer, named, reduction, engine, chosen, segments, offered, weight_copies
         )
-    current.notices.begins(chosen.name, engine.timing, by_user)
+    current.notices.begins(start)
     return optimizer
 
 
@@ -211,9 +213,9 @@ def _refuse_searches(
 
     Each evaluation is a backward, so each owes a round, and nodes would not make equally many.
     """
-    delegated = method.name == "allreduce" and scope == "world"
+    delegated = method.by_horovod and scope == "world"
     if isinstance(optimizer, torch.optim.LBFGS) and nodes > 1:
-        if delegated or method.name == "none":
+        if delegated or not method.needs.exchanges:
             return
         raise ConfigError(
             f"method {method.name!r} with LBFGS, which evaluates its closure several times in one "

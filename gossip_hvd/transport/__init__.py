@@ -21,6 +21,19 @@ EAGER = 65_000
 """Bytes that Open MPI sends over TCP without a handshake."""
 
 
+class Mail(Protocol):
+    """Messages of any length between ranks; never blocks."""
+
+    def send(self, peer: int, message: bytes) -> None:
+        """Start to send."""
+
+    def receive(self) -> tuple[int, bytes] | None:
+        """The sender and the bytes of one message that has arrived; None if there is none."""
+
+    def free(self) -> None:
+        """Release what it holds once all messages have been sent; collective."""
+
+
 class Wire(Protocol):
     """Point-to-point messages between the ranks of one job; never blocks.
 

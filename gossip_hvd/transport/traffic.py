@@ -39,7 +39,8 @@ SHORTER = 4
 """How many times less is in flight then; the smallest part has one message."""
 
 Turn = tuple[int, int]
-"""Flight and stage; the smaller one is the older one."""
+"""Flight and stage. Stages of one flight may overlap; then each has the whole limit, since the
+later one waits for the earlier one of other ranks."""
 
 
 class Sharing(NamedTuple):
@@ -172,13 +173,14 @@ class Traffic:
         older = sum(
             moving
             for (other, _), moving in self._in_flight.items()
-            if other < turn and self._moved_at[other] >= now - LATE
+            if other[0] < turn[0] and self._moved_at[other] >= now - LATE
         )
         if not (mine or older):
             return True
         if self._adapts:
             limit = self._adapted(limit, self._piece or nbytes, sharing)
-        return turn == min(self._waiting) and mine + nbytes <= round((limit - older) * part)
+        oldest = turn[0] == min(self._waiting)[0]
+        return oldest and mine + nbytes <= round((limit - older) * part)
 
     def _adapted(self, least: int, piece: int, sharing: Sharing) -> int:
         """Bytes in flight that keep the link busy, and give each peer its part."""

@@ -27,8 +27,6 @@ model = torch.nn.Linear(4, 2)
 hvd.broadcast_parameters(model.state_dict(), root_rank=0)
 sgd = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
 options = {"method": "crossover", "timing": sys.argv[1]}
-with pytest.raises(hvd.ConfigError, match=f"auto.* {REFUSED}"):
-    hvd.DistributedOptimizer(sgd, timing="auto")
 optimizer = hvd.DistributedOptimizer(sgd, model.named_parameters(), **options)
 with pytest.raises(hvd.ConfigError, match=f"on_terminate {REFUSED}"):
     hvd.on_terminate(print)

@@ -27,7 +27,8 @@ torch.manual_seed(17 * returned)
 model = torch.nn.Sequential(torch.nn.Linear(4, 40), torch.nn.Linear(40, 40), torch.nn.Linear(40, 2))
 adam = torch.optim.Adam(model.parameters(), lr=0.01)
 schedule = torch.optim.lr_scheduler.ExponentialLR(adam, 0.99)
-optimizer = hvd.DistributedOptimizer(adam, model.named_parameters(), timing=sys.argv[1])
+options = {"recipe" if sys.argv[1] == "accurate" else "timing": sys.argv[1]}
+optimizer = hvd.DistributedOptimizer(adam, model.named_parameters(), **options)
 sampler = hvd.elastic.ElasticSampler(range(100_000))
 # since: the step at which the node has joined again. sizes: each new number of nodes.
 state = hvd.elastic.TorchState(
@@ -64,6 +65,9 @@ def train(state) -> None:
         )
         assert len(positions) == hvd.size(), positions
         assert all(one == positions[0] for one in positions), positions
+        if "recipe" in options:
+            moments = [one["exp_avg_sq"].tolist() for one in adam.state.values()]
+            assert all(one == moments for one in hvd.allgather_object(moments))
         time.sleep(0.05)
         state.check_host_updates()
     assert state.sizes == [2, 3]

@@ -19,10 +19,10 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from gossip_hvd.buffer.layout import Cell, Layout
 from gossip_hvd.buffer.mixing import dtype_of
 from gossip_hvd.engine.choice import Choice
-from gossip_hvd.engine.choosing import ChoosingEngine
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.on_card import suits_a_card
 from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.tuner import AutoTuner
 from gossip_hvd.errors import NotFiniteError, PlanError
 from gossip_hvd.methods import METHODS, Crossover, Gossip, Method, method_of
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
@@ -177,11 +177,12 @@ def test_auto_counts_queued_work_as_computation() -> None:
     with a_card() as device:
         nodes = Nodes(device, Crossover(), "atc", node_size=1)
     seat, seconds = nodes.sim.engines[0].seat, []
-    engine = ChoosingEngine(seat, Crossover(), Choice("auto", "auto"), print, lambda: sum(seconds))
+    tuner = AutoTuner(Crossover(), Choice("auto", "auto"), print, lambda: sum(seconds))
+    engine = Engine(seat, Crossover(), tuner=tuner)
     nodes.sim.engines[0] = engine
     seat.values.card._streams.here(lambda: seconds.append(1.0))
     nodes.train(1)
-    assert engine._measured()[:2] == (1.0, 0.0)
+    assert tuner._measured(engine)[:2] == (1.0, 0.0)
 
 
 class Allocations(TorchDispatchMode):

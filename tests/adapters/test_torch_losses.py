@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
 from nodes import train, train_and_return
 
+from gossip_hvd.analysis.report.report import Report
+from gossip_hvd.analysis.report.run import read_run
 from gossip_hvd.failures.memberships import read_changes
-from gossip_hvd.observe.report import Report
-from gossip_hvd.observe.run import read_run
 
 pytestmark = pytest.mark.slow
 
 LOSING_TWO = Path(__file__).with_name("lasting_job.py")
 RETURNING = Path(__file__).with_name("returning_job.py")
+RECIPES = Path(__file__).with_name("elastic_recipes.py")
 EPOCHS = Path(__file__).with_name("lasting_epochs.py")
 SAVING = Path(__file__).with_name("lasting_checkpoints.py")
 
@@ -38,7 +40,23 @@ def test_training_continues_until_one_node_is_left(tmp_path: Path) -> None:
     assert max(numbers[0]) <= run.lost[0] <= min(numbers[1])
 
 
-@pytest.mark.parametrize("timing", ["atc", "awc"])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"recipe": "accurate"},
+        {"recipe": "accurate", "timing": "delayed"},
+        {"recipe": "decentralized"},
+        {"timing": "auto", "wire_dtype": "auto"},
+    ],
+    ids=str,
+)
+def test_recipes_and_auto_survive_a_lost_node(options: dict[str, str]) -> None:
+    """The program compares the weights, and under all-reduce the optimizer's state."""
+    outcome = train([str(RECIPES), json.dumps(options)])
+    assert outcome.out.splitlines() == ["2 ranks, 40 rounds"] * 2, outcome.text
+
+
+@pytest.mark.parametrize("timing", ["backward", "awc", "accurate"])
 def test_a_restarted_node_joins_with_the_state_of_the_others(timing: str, tmp_path: Path) -> None:
     """The program compares steps, rounds, learning rates and weights of all ranks."""
     observed = {"GOSSIP_HVD_OBSERVE": str(tmp_path)}

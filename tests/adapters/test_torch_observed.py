@@ -16,9 +16,9 @@ import torch
 from ranks import Job, on_ranks
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.analysis.report.pairs import pairs
+from gossip_hvd.analysis.report.run import Run, read_run
 from gossip_hvd.observe.observation import Observation
-from gossip_hvd.observe.pairs import pairs
-from gossip_hvd.observe.run import Run, read_run
 
 STEPS = 6
 

@@ -7,11 +7,11 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from gossip_hvd.simulation.optimizers import AdamW  # noqa: E402
-from gossip_hvd.simulation.problems.perceptron import Perceptron  # noqa: E402
-from gossip_hvd.simulation.problems.problem import Weights  # noqa: E402
-from gossip_hvd.simulation.problems.samples import Shards  # noqa: E402
-from gossip_hvd.simulation.problems.teacher import teacher_samples  # noqa: E402
+from gossip_hvd.analysis.simulation.optimizers import AdamW  # noqa: E402
+from gossip_hvd.analysis.simulation.problems.perceptron import Perceptron  # noqa: E402
+from gossip_hvd.analysis.simulation.problems.problem import Weights  # noqa: E402
+from gossip_hvd.analysis.simulation.problems.samples import Shards  # noqa: E402
+from gossip_hvd.analysis.simulation.problems.teacher import teacher_samples  # noqa: E402
 from gossip_hvd.torch.problems.convolutional import convolutional  # noqa: E402
 from gossip_hvd.torch.problems.modules import ModuleProblem  # noqa: E402
 from gossip_hvd.torch.problems.transformer import Transformer  # noqa: E402

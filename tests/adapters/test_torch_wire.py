@@ -11,7 +11,7 @@ from rank import Rank
 from ranks import Job, on_ranks
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.engine import choosing
+from gossip_hvd.engine import tuner
 from gossip_hvd.errors import ConfigError, PeerLostError
 from gossip_hvd.job import session
 from gossip_hvd.transport.mpi import MpiWire
@@ -81,8 +81,8 @@ def test_auto_changes_timing_and_wire_and_a_saved_state_keeps_them(rank: Rank) -
 
     (first, old), (second, new) = made(), made()
     with pytest.MonkeyPatch.context() as patch:  # as if the link were very slow
-        patch.setattr(choosing, "choose", lambda choices, times: (choices[-1], f"{times}"))
-        train(first, old, choosing.TRIAL + 2)
+        patch.setattr(tuner, "choose", lambda choices, times: (choices[-1], f"{times}"))
+        train(first, old, tuner.TRIAL + 2)
     saved = old.gossip.state_dict()
     assert saved["chosen"] == {"timing": "awc", "wire_dtype": "int4"}
     second.data.copy_(first)

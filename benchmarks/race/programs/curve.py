@@ -3,6 +3,7 @@
 import argparse
 import gc
 import json
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -11,17 +12,22 @@ from typing import Any
 import numpy as np
 import torch
 
+from benchmarks.race.contenders import TUNED
+from benchmarks.race.ddp_hooks import data_parallel
 from benchmarks.race.model import Rank, SleepingModel
+from benchmarks.race.real_models import RealModel
 from benchmarks.race.streams import Streams
 from benchmarks.testbed import Testbed
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--library", choices=["alone", "tcp", "gossip", "elastic", "horovod", "ddp"]
+        "--library",
+        choices=["alone", "tcp", "gossip", "elastic", "horovod", "horovod-tuned", "ddp"],
     )
     parser.add_argument("--runs", type=json.loads, help="see benchmarks.curve.points.Point.run")
     parser.add_argument("--begin-with", type=json.loads, help="Mbit/s and ms of the first steps")
+    parser.add_argument("--model", help="see benchmarks.race.real_models")
     parser.add_argument("--checkout", help="take gossip_hvd from this folder")
 
 
@@ -30,6 +36,10 @@ library = me.arguments.library
 torch.set_num_threads(1)
 if me.arguments.checkout:
     sys.path.insert(0, me.arguments.checkout)
+if library == "horovod-tuned":
+    library, far = "horovod", me.arguments.runs[0]["round_trip"]
+    # A small send buffer helps only without latency.
+    os.environ.update({k: v for k, v in TUNED.items() if not (far and k.endswith("sndbuf"))})
 ours = library in ("gossip", "elastic")
 if ours:
     import gossip_hvd.torch as hvd
@@ -71,7 +81,7 @@ def wrapped(model: torch.nn.Module, options: dict[str, Any]) -> tuple[Any, Any]:
     """The model and its optimizer, as the library trains them."""
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-3, momentum=0.9)
     if library == "ddp":
-        return torch.nn.parallel.DistributedDataParallel(model, init_sync=False), optimizer
+        return data_parallel(model, **options), optimizer
     if library == "alone":
         return model, optimizer
     if "compression" in options:
@@ -84,7 +94,8 @@ def one_step(run: dict[str, Any]) -> tuple[Callable[[], float], Callable[[], obj
     if library == "tcp":
         streams = Streams(world, me.arguments.ranks_per_host, run)
         return streams.exchange, streams.close
-    plain = SleepingModel(run["nbytes"], run["compute"], run["layers"])
+    size, real = (run["nbytes"], run["compute"], run["layers"]), me.arguments.model
+    plain = RealModel(real, me.rank) if real else SleepingModel(*size)
     model, optimizer = wrapped(plain, run["options"])
 
     def train() -> float:
@@ -148,7 +159,7 @@ def least_work(nbytes: int) -> dict[str, float]:
         "mixing": lambda: np.add(mine, theirs, out=mine),
     }
     set_links(0)
-    times = np.median([[seconds_of(call) for call in calls.values()] for _ in range(15)], axis=0)
+    times = np.median([[seconds_of(call) for call in calls.values()] for _ in range(7)], axis=0)
     return dict(zip(calls, times.tolist(), strict=True))
 
 

@@ -12,9 +12,10 @@ from typing import Any
 import torch
 from torch.nn.functional import cross_entropy
 
+from benchmarks.race.ddp_hooks import data_parallel
 from benchmarks.race.model import Rank
 from benchmarks.race.turns import await_turn
-from gossip_hvd.simulation.problems.library import CHARACTERS, library_samples
+from gossip_hvd.analysis.simulation.problems.library import CHARACTERS, library_samples
 from gossip_hvd.torch.problems.transformer import Transformer
 
 CONTEXT, BATCH, RATE = 64, 8, 2e-3
@@ -30,6 +31,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         choices=["none", "fp16"],
         help="use Horovod with this compression; by default gossip_hvd",
     )
+    parser.add_argument("--powersgd", action="store_true", help="use DDP with PowerSGD instead")
     parser.add_argument(
         "--options", type=json.loads, default={}, help="options of DistributedOptimizer"
     )
@@ -38,12 +40,15 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 me = Rank.parse(add_options)
 arguments = me.arguments
 torch.set_num_threads(1)
-if arguments.compression:
+ours = not (arguments.compression or arguments.powersgd)
+if not ours:
     import horovod.torch as hvd
 else:
     import gossip_hvd.torch as hvd
 hvd.init()
 me.rank, me.size = hvd.rank(), hvd.size()  # MPI counts only the ranks of one host if it is a job.
+if arguments.powersgd:
+    torch.distributed.init_process_group("gloo", rank=me.rank, world_size=me.size)
 
 samples = library_samples(CONTEXT)
 texts, labels = torch.tensor(samples.inputs), torch.tensor(samples.labels).long()
@@ -58,6 +63,8 @@ def wrapped(seed: int) -> tuple[Transformer, Any]:
     if arguments.compression:
         options = {"compression": getattr(hvd.Compression, arguments.compression)}
     plain = torch.optim.AdamW(model.parameters(), RATE)
+    if arguments.powersgd:
+        return data_parallel(model, "powersgd", bucket_cap_mb=1e4), plain
     optimizer = hvd.DistributedOptimizer(plain, model.named_parameters(), **options)
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
     return model, optimizer
@@ -90,7 +97,7 @@ def trained(seed: int) -> dict[str, list[float]]:
             optimizer.zero_grad()
             cross_entropy(model(texts[chosen]), labels[chosen].flatten()).backward()
             optimizer.step()
-        if not arguments.compression:
+        if ours:
             optimizer.gossip.drain()
         hvd.barrier()
         clock += time.monotonic() - begin

@@ -32,9 +32,9 @@ class Checks:
         current, number, method = model.session, model.number, model.method
         assert current.reports is not None
         self._session, self._reports, self._number = current, current.reports, number
-        exchanges = not (model.delegated or current.stays_alone or method.name == "none")
+        exchanges = not (model.delegated or current.stays_alone or not method.needs.exchanges)
         self._gossips = exchanges and not method.needs.replicated
-        self.enabled = method.name != "none" and (current.world.size > 1 or exchanges)
+        self.enabled = method.needs.exchanges and (current.world.size > 1 or exchanges)
         self.count, self._era, self._next_probe = 0, [0, 0], FIRST
         self._differed = False
         self._hyperparameters = Hyperparameters(self._send, self._differs, gossips=self._gossips)

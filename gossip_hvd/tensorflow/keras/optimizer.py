@@ -120,7 +120,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         average_passes=average_aggregated_gradients,
         process_set=process_set,
     )
-    chosen, engine, by_user = choose(method, options)
+    chosen, engine, start = choose(method, options)
     chosen = fitted(chosen, optimizer)
     # The optimizer takes them on, and joins those of the other ranks.
     if name is not None:
@@ -133,7 +133,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         optimizer, Wrapping(chosen, engine, segments, how, backward_passes_per_step, ignored)
     )
     optimizer.enter_job()
-    current.notices.begins(chosen.name, engine.timing, by_user)
+    current.notices.begins(start)
     warn_of_rounds_without_update(optimizer)
     return optimizer
 

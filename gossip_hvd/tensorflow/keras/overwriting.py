@@ -52,7 +52,7 @@ def needs_its_weights_kept(training: VariablesTraining) -> bool:
     ends_with_the_mean = (nodes, method.name, timing) == (2, "crossover", "atc")
     if ends_with_the_mean and training.optimizer() is not None:  # A tape mixes before the step.
         return False
-    return nodes != 1 and method.name != "none" and WEIGHTS in method.writes
+    return nodes != 1 and method.needs.exchanges and WEIGHTS in method.writes
 
 
 def _overwrites(optimizer: Any) -> bool:

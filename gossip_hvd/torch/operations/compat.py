@@ -81,6 +81,12 @@ def after_accumulating(parameter: torch.Tensor, hook: Callable[[torch.Tensor], N
     return _Undo(remove)
 
 
+def is_last(parameter: torch.Tensor, hook: Any) -> bool:
+    """Whether no hook runs after this result of ``after_accumulating``, as far as is known."""
+    hooks = getattr(parameter, "_post_accumulate_grad_hooks", None)
+    return not hooks or next(reversed(hooks)) == getattr(hook, "id", None)
+
+
 def after_loading(optimizer: torch.optim.Optimizer, hook: Callable[[Any], None]) -> Hook:
     """Call ``hook(optimizer)`` after each ``load_state_dict``; the handle does not hold it."""
     if VERSION >= (2, 1):

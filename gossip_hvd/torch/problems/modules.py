@@ -10,9 +10,9 @@ from torch import nn
 from torch.func import functional_call
 from torch.nn.functional import cross_entropy
 
+from gossip_hvd.analysis.simulation.problems.problem import Score, Weights
+from gossip_hvd.analysis.simulation.problems.samples import Samples, Shards
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.simulation.problems.problem import Score, Weights
-from gossip_hvd.simulation.problems.samples import Samples, Shards
 
 TESTED = 512
 """Test samples that are computed at once."""

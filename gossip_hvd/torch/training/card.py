@@ -96,6 +96,14 @@ class CardMemory(TorchMemory, Card):
             wait()
         super().save(slots)
 
+    def follow(self) -> None:
+        """Let the side stream wait for the gradients that backward has queued so far."""
+        self._streams.follow()
+
+    def aside(self, work: Call) -> None:
+        """Run work on the side stream, and wait for it."""
+        self._streams.aside(work)()
+
     # As a ``Card`` ---------------------------------------------------------------------------
 
     def pinned(self, nbytes: int) -> Bytes:
@@ -121,16 +129,24 @@ class CardMemory(TorchMemory, Card):
         self._streams.follow()
         return _begin(self._streams.aside, work)
 
-    def mix(self, slot: str, cell: Cell, sent: Array | None, terms: Terms) -> Peak:
+    def mix(
+        self, slot: str, cell: Cell, sent: Array | None, terms: Terms, *, predicted: bool = False
+    ) -> Peak:
         """See ``Card.mix``."""
         parts, wide = self._cell(slot, cell), _wide(cell)
         most = max(FEWEST, cell.nbytes // TEMPORARIES // compat.itemsize(wide))
 
         def fresh() -> list[torch.Tensor]:
-            for where, x in parts:
+            for where, x in parts if sent is None else _pieces(parts, most):
+                if sent is not None:
+                    guess = self._to_card(sent[where])
+                    error = (x - guess).masked_fill_(x == guess, -0.0)
+                    x.copy_(guess)
                 x.mul_(1.0 - sum(weight for weight, _ in terms))
                 for weight, values in terms:
                     x.add_(self._to_card(values[where]), alpha=weight)
+                if sent is not None:
+                    x.add_(error)
             return [x for _, x in parts]
 
         def by_differences() -> list[torch.Tensor]:
@@ -139,7 +155,7 @@ class CardMemory(TorchMemory, Card):
                 x.add_(self._difference(own, terms, where, wide))
             return [x for _, x in parts]
 
-        exact = sent is None and wide == getattr(torch, cell.dtype)
+        exact = (sent is None or predicted) and wide == getattr(torch, cell.dtype)
         return _begin(self._streams.here, fresh if exact else by_differences)
 
     def change(self, cell: Cell, sent: Array, terms: Terms) -> tuple[list[torch.Tensor], Peak]:

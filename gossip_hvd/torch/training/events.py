@@ -23,6 +23,7 @@ from gossip_hvd.torch.training.gradients import Named
 from gossip_hvd.torch.training.local_parameters import replicate
 from gossip_hvd.torch.training.parameters import TrainedParameters
 from gossip_hvd.torch.training.projections import Projections
+from gossip_hvd.torch.training.ready import ReadyGradients
 from gossip_hvd.torch.training.reducers import NodeLoss, Reducers, ReductionOptions
 from gossip_hvd.torch.training.reduction import NodeReduction
 from gossip_hvd.torch.training.shadows import LATER, SKIPPED, STEPPED, UNUSED, Shadows
@@ -55,7 +56,7 @@ class Training:
         copies: WeightCopies,
     ) -> None:
         self.model, self.optimizer = model, optimizer
-        self.parameters = TrainedParameters(model, optimizer.history, named, segments, copies)
+        self.parameters = TrainedParameters(model, optimizer, named, segments, copies)
         layout = self.parameters.layout()  # It may be refused: then older optimizers lose nothing.
         _take_over(self.parameters.names, "DistributedOptimizer")
         self.parameters.build(layout)
@@ -68,6 +69,7 @@ class Training:
         self._checked = CheckedSteps(self.checks, optimizer, self.parameters, self.shadows)
         replicate(session, self.parameters.names)
         self._skipping = False
+        self._early: ReadyGradients | None = None  # if the last backward has used it
         self._rates_before: list[float] = []  # learning rates when backward ended
         self._number = 0  # of the latest reduction, counted over all models
         self._reducers = Reducers(model, options.op)
@@ -83,6 +85,19 @@ class Training:
         register(self)
 
     # The events of a step, in their order ------------------------------------------------------
+
+    def begins(self) -> None:
+        """A backward pass begins that ends with a reduction."""
+        parameters = self.parameters
+        unusual = self.shadows.following or parameters.resting or parameters.changed
+        self._early = None if unusual else parameters.early
+        if self._early:
+            self._early.begin()
+
+    def ready(self, parameters: Sequence[torch.Tensor]) -> None:
+        """The node has averaged these gradients, and the round may send their chunks."""
+        if self._early:
+            self.model.ready(self._early.add(parameters), self._early)
 
     def reducing(self) -> None:
         """This rank's gradients are on their way to the node; before any wait."""
@@ -102,6 +117,9 @@ class Training:
     def reduced(self) -> None:
         """The node has averaged its gradients."""
         model = self.model
+        model.end_of_backward()
+        if self._early:
+            self._early.end()
         if self.parameters.resting:
             return
         if not model.delegated:
@@ -136,6 +154,8 @@ class Training:
         self._rates_before = []
         if not self.parameters.resting:
             self._checked.before_step()
+            if self._early:
+                self._early.before_step()
             self.projections.before_step()
             model.before_step()
             self._checked.prepared()
@@ -146,6 +166,8 @@ class Training:
     def after_step(self) -> None:
         """The optimizer has stepped."""
         self._checked.after_step()
+        if self._early:
+            self._early.after_step()
         self.reduction.used()
         self.shadows.agree_on(STEPPED)
         if self.model.session.world.rank == 0:

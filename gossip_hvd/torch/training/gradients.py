@@ -44,11 +44,13 @@ class Launched:
             one rank has none.
         members: whose gradients it reduces.
         prepared: of each, what is reduced in place and how it was compressed.
+        collected: whether its results are in ``grad``.
     """
 
     handles: tuple[Any, ...]
     members: list[Named]
     prepared: list[tuple[torch.Tensor, Any]]
+    collected: bool = False
 
 
 def bundles_of(named: Sequence[Named], groups: Sequence[Sequence[str]]) -> list[Bundle]:

@@ -10,7 +10,6 @@ import horovod.torch as horovod
 import torch
 
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.saved_layout import layout_of_state
 from gossip_hvd.buffer.blocks import (
     BlockFinder,
     Segments,
@@ -19,18 +18,23 @@ from gossip_hvd.buffer.blocks import (
     layout_of,
 )
 from gossip_hvd.buffer.layout import Layout
+from gossip_hvd.compat.saved_layout import layout_of_state
+from gossip_hvd.engine.backward import why_it_blocks
+from gossip_hvd.engine.choice import AUTO
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.deadlock import RETRAINING
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Session
-from gossip_hvd.methods.allreduce import ALLREDUCES
+from gossip_hvd.methods.timing import BACKWARD
 from gossip_hvd.torch.operations import compat
 from gossip_hvd.torch.training import cuda
 from gossip_hvd.torch.training.card import memory_for
 from gossip_hvd.torch.training.gradients import Named
-from gossip_hvd.torch.training.tensor_memory import COMPLEX, NAMES, History, field_of, require_apart
+from gossip_hvd.torch.training.prediction import Predictions, why_unpredicted
+from gossip_hvd.torch.training.ready import ReadyGradients
+from gossip_hvd.torch.training.tensor_memory import COMPLEX, NAMES, field_of, require_apart
 from gossip_hvd.torch.training.weight_copies import MemoryWithCopies, WeightCopies, with_copies
-from gossip_hvd.torch.training.wrapped import weakly
+from gossip_hvd.torch.training.wrapped import WrappedOptimizer, weakly
 
 SAMPLED, VALUES = 4, 64
 """How many parameters show a load, from the first layer to the last, and how much of each."""
@@ -52,6 +56,7 @@ class TrainedParameters:
         resting: whether there are none; then steps make no rounds.
         copies: those that the optimizer keeps of them.
         of_fields: for every field of the layout, the parameter that it holds or is a copy of.
+        early: what rounds send during backward; None if they send nothing.
         polling: by a parameter's id, the hook that moves the exchange, with ``progress="hooks"``.
         state_loaded: whether the program has loaded a state of the optimizer since ``notice_load``.
     """
@@ -61,13 +66,13 @@ class TrainedParameters:
     def __init__(
         self,
         model: Model,
-        history: History,
+        optimizer: WrappedOptimizer,
         named: Sequence[Named],
         segments: Segments,
         copies: WeightCopies,
     ) -> None:
         self._model, self._segments, self.copies = model, segments, copies
-        self._history = history
+        self._optimizer = optimizer
         self.names = {p: name for name, p in named}
         self.known = set(map(id, self.names))
         self.polling: dict[int, Any] = {}
@@ -94,15 +99,24 @@ class TrainedParameters:
         model, by_name = self._model, self._laid_out()
         names, copies = [field.name for field in layout.fields], self.copies.of(by_name)
         tensors = [copies[n].tensor if n in copies else by_name[n] for n in names]
-        if len(model.session.cluster.nodes) > 1 and model.method.name not in (*ALLREDUCES, "none"):
+        if len(model.session.cluster.nodes) > 1 and model.method.needs.drifts:
             require_apart(names, tensors)
-        held = (layout, tensors, model.slots, self._history)
+        held = (layout, tensors, model.slots, self._optimizer.history)
         sent = [copies[n] for n in names if n in copies]
         memory = MemoryWithCopies(*held, sent) if sent else memory_for(model.method, *held)
         model.build(layout, memory, state)
         self._unfrozen = [p.requires_grad for p in self.names]
         self._lacks_copies = len(sent) < len(copies)
         self.of_fields = [copies[n].parameter if n in copies else by_name[n] for n in names]
+        self.early: ReadyGradients | None = None
+        unable = why_it_blocks(model.method) or why_unpredicted(self._optimizer.kind, model.method)
+        idle = model.delegated or model.session.stays_alone
+        if model.options.timing in (BACKWARD, AUTO) and not (unable or idle):
+            self.early = (
+                ReadyGradients(memory, self.of_fields)
+                if model.method.needs.replicated
+                else Predictions(self._optimizer, memory, self.of_fields)
+            )
         parameters = [by_name[n] for n in names if n in by_name]
         self.exchanged = {p for p in parameters if p.requires_grad}
         self.resting = not self.exchanged
@@ -113,9 +127,14 @@ class TrainedParameters:
             if id(p) not in self.polling:
                 self.polling[id(p)] = compat.after_accumulating(p, weakly(self._poll))
 
+    @property
+    def changed(self) -> bool:
+        """Whether parameters were added, frozen or unfrozen since the engine was built."""
+        return self._unfrozen != [p.requires_grad for p in self.names] or self._lacks_copies
+
     def rebuild(self) -> None:
         """Make the engine anew if parameters were added, frozen or unfrozen; on all ranks."""
-        if self._unfrozen == [p.requires_grad for p in self.names] and not self._lacks_copies:
+        if not self.changed:
             return
         self._model.session.before_rebuilding(self._model.drain)
         facts = {f"parameter {n!r}": p.requires_grad for p, n in self.names.items()}

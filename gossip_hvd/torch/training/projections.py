@@ -10,7 +10,6 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.methods.allreduce import ALLREDUCES
 from gossip_hvd.torch.training.gradients import Names
 from gossip_hvd.torch.training.unit_rows import UnitRows
 
@@ -48,7 +47,7 @@ class Projections:
 
     def after_step(self, names: Names) -> None:
         """It has stepped, and nothing is mixed yet."""
-        if self._watching and self._model.method.name not in (*ALLREDUCES, "none"):
+        if self._watching and self._model.method.needs.drifts:
             self._rows.after_step(names)
 
     def averaging(self, names: Names) -> AbstractContextManager[None]:

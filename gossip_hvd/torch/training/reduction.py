@@ -6,6 +6,7 @@ import functools
 import sys
 import threading
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Protocol
@@ -38,6 +39,12 @@ PAUSED = sys.maxsize
 
 class Listener(Protocol):
     """Is told when a reduction begins and ends."""
+
+    def begins(self) -> None:
+        """A backward pass begins that ends with a reduction."""
+
+    def ready(self, parameters: Sequence[torch.Tensor]) -> None:
+        """These gradients have been averaged over the node; in the order in which they began."""
 
     def reducing(self) -> None:
         """This rank's part of a reduction is under way; before any wait."""
@@ -88,6 +95,8 @@ class NodeReduction:
         self._sparse: dict[int, int] = {}  # by parameter, the sparse dimensions of its gradient
         # Whose gradient may yet turn out to be sparse: no rank of the node has had one.
         self._unknown: set[int] = set()
+        self._under_way: deque[Launched] = deque()
+        self._begun = False  # whether the listener knows of this reduction
         self._ending: Callable[[], object | None] = lambda: None
         self.hook_new()
 
@@ -193,11 +202,32 @@ class NodeReduction:
         complete = len(bundle.ready) == len(bundle.members)
         if complete and not bundle.launched and not bundle.ready & self._unknown:
             self._launch(bundle)
+        self._announce(wait=False)
+
+    def _announce(self, *, wait: bool) -> None:
+        """Tell the listener which gradients have been averaged; the order depends on no timing."""
+        listener, under_way = self._listener(), self._under_way
+        if listener is None:
+            return
+        if not self._begun:
+            self._begun = True
+            listener.begins()
+        while under_way and (wait or self._has_ended(under_way[0])):
+            self._collect(launched := under_way.popleft())
+            # A later hook of the program may still change the gradient.
+            final = (p for _, p in launched.members if compat.is_last(p, self.hooked.get(id(p))))
+            listener.ready(list(final))
+
+    @staticmethod
+    def _has_ended(launched: Launched) -> bool:
+        return all(map(hvd.poll, launched.handles))
 
     def _forget(self) -> None:
         """Drop what a backward that raised has left behind."""
+        self._begun = False
         for launched in self._taken():
-            self._wait(launched)
+            if not launched.collected:
+                self._wait(launched)
 
     def _at_end_of_backward(self) -> None:
         self._ending = lambda: None
@@ -218,6 +248,8 @@ class NodeReduction:
         if asked is not None:
             self._learn_kinds(*asked)
             self._launch_rest(but=set())
+        self._announce(wait=True)
+        self._begun = False
         for launched in self._taken():
             self._finish(launched)
         self._complete = True
@@ -283,6 +315,7 @@ class NodeReduction:
 
     def _taken(self) -> Iterator[Launched]:
         """What is under way, forgotten one by one: a wait that raises is not tried again."""
+        self._under_way.clear()
         for bundle in self._bundles:
             bundle.ready.clear()
             while bundle.launched:
@@ -298,6 +331,7 @@ class NodeReduction:
             parts = [(members, prepared)]
         for part in parts:
             bundle.launched.append(Launched(self._begin(*part), *part))
+            self._under_way.append(bundle.launched[-1])
 
     def _begin(
         self, members: list[Named], prepared: list[tuple[torch.Tensor, Any]]
@@ -360,7 +394,11 @@ class NodeReduction:
             gradient = parameter.grad = gradient.to_sparse(self._sparse[key])
         return gradient
 
-    def _finish(self, launched: Launched) -> None:
+    def _collect(self, launched: Launched) -> None:
+        """Wait for an operation, and put its results into ``grad``."""
+        if launched.collected:
+            return
+        launched.collected = True
         results = self._wait(launched)
         for (_, parameter), (tensor, context) in zip(
             launched.members, launched.prepared, strict=True
@@ -378,7 +416,12 @@ class NodeReduction:
             dims = self._sparse.get(id(parameter))
             if dims is not None and not gradient.is_sparse:
                 # The optimizer may know no other kind.
-                gradient = parameter.grad = gradient.to_sparse(dims)
+                parameter.grad = gradient.to_sparse(dims)
+
+    def _finish(self, launched: Launched) -> None:
+        self._collect(launched)
+        for _, parameter in launched.members:
+            gradient: Any = parameter.grad
             if self.options.op == hvd.Sum:
                 self._reduced[id(parameter)] = gradient
             if self._process_set is not None or self._scale != 1.0:

@@ -191,6 +191,18 @@ class TorchMemory(FieldMemory):
         found: Array = torch.cat(parts).cpu().numpy()
         return found
 
+    def fits(self, i: int, tensor: torch.Tensor) -> bool:
+        """Whether a tensor lies in memory as field ``i`` does, so that ``flat`` has its order."""
+        form = self._forms[i]
+        return tensor.shape == form.shape and form.fits(tensor, self._device)
+
+    def follow(self) -> None:
+        """Let ``aside`` see the gradients that backward has computed so far."""
+
+    def aside(self, work: Callable[[], None]) -> None:
+        """Compute with the tensors beside the program, from any thread."""
+        work()
+
     def _tensors(self, slot: str) -> list[torch.Tensor | None]:
         if slot == WEIGHTS:
             return list(self._parameters)

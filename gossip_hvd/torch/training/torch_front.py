@@ -15,10 +15,10 @@ from torch.utils.hooks import RemovableHandle
 from gossip_hvd.adapter.effects import Arguments
 from gossip_hvd.adapter.front import Gossip
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.old_members import forward
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.registry import run_all_owed
 from gossip_hvd.buffer.blocks import Segments
+from gossip_hvd.compat.old_members import forward
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods import Method
@@ -26,6 +26,7 @@ from gossip_hvd.torch.training.events import Training
 from gossip_hvd.torch.training.gradients import Named
 from gossip_hvd.torch.training.masks import Owners, require_equal_masks
 from gossip_hvd.torch.training.parameters import compared, require_own_cards
+from gossip_hvd.torch.training.prediction import Predictions
 from gossip_hvd.torch.training.reducers import ReductionOptions
 from gossip_hvd.torch.training.weight_copies import WeightCopies
 from gossip_hvd.torch.training.wrapped import WrappedOptimizer
@@ -228,6 +229,8 @@ class TorchGossip(Trained):
         """
         self._training.parameters.notice_load()
         state: dict[str, Any] = _arrays_as(torch.from_numpy, super().state_dict(drain=drain))
+        if isinstance(early := self._training.parameters.early, Predictions):
+            state["prediction"] = early.saved()
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -250,6 +253,9 @@ class TorchGossip(Trained):
             0
         """
         super().load_state_dict(_arrays_as(_bytes_of, state))
+        if isinstance(early := self._training.parameters.early, Predictions):
+            own = state["rank"] == self._model.engine.seat.rank
+            early.restore(state.get("prediction") if own else None)
 
     def _unflatten(self) -> None:
         warnings.warn(

@@ -46,7 +46,12 @@ class WeightCopies:
         self._keys: dict[torch.Tensor, tuple[str, ...]] = {}
         self._named = None if named is None else (named,) if isinstance(named, str) else (*named,)
         known = named is None and optimizer.kind.__module__.startswith(ADDING)
-        if current.stays_alone or known or WEIGHTS not in method.writes or method.name == "none":
+        if (
+            current.stays_alone
+            or known
+            or WEIGHTS not in method.writes
+            or not method.needs.exchanges
+        ):
             self._named = ()
         self._unseen = set(self._named or ())
         self.find()

@@ -1,0 +1,38 @@
+"""Predicts a run that was observed: what its steps should have cost on a measured cluster."""
+
+from __future__ import annotations
+
+from gossip_hvd.analysis.costs.job import Job
+from gossip_hvd.analysis.costs.prediction import predict
+from gossip_hvd.analysis.costs.speeds import Speeds
+from gossip_hvd.analysis.report.report import Report
+from gossip_hvd.methods.registry import method_in
+
+
+def predicted(report: Report, speeds: Speeds) -> dict[str, float]:
+    """What a step of the run's first model costs if it computes for as long as it did.
+
+    Args:
+        report: of the run.
+        speeds: of the cluster.
+
+    Returns:
+        Some of ``gossip_hvd.analysis.report.measures.MEASURES``; none if no model has gossiped.
+
+    Raises:
+        ValueError: if the method is none of this library's own.
+    """
+    for facts in report.run.models.values():
+        computing = sum(one.compute + one.node for one in report.times) / max(1, len(report.times))
+        sizes, nodes = facts["segments"].values(), report.run.nodes
+        ranks = max(map(len, nodes))
+        job = Job.of(len(nodes), ranks, sum(sizes), computing, segments=len(sizes))
+        found = predict(
+            method_in(facts["method"]), job, speeds, facts["timing"], facts["wire_dtype"]
+        )
+        return {
+            "step_seconds": found.seconds,
+            "exposed_wait_seconds": found.waiting,
+            "megabytes_sent": found.sent / 1e6,
+        }
+    return {}

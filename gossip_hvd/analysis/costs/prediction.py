@@ -1,0 +1,260 @@
+"""Predicts what a step of one method costs, with one timing and one wire dtype."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache
+
+import numpy as np
+
+from gossip_hvd.analysis.costs.agreement import Agreement, agreement
+from gossip_hvd.analysis.costs.cards import on_card, with_copies
+from gossip_hvd.analysis.costs.footprint import memory
+from gossip_hvd.analysis.costs.job import Job
+from gossip_hvd.analysis.costs.loads import Load, loads_of
+from gossip_hvd.analysis.costs.pace import Beat, Times, pace
+from gossip_hvd.analysis.costs.rounds import Course
+from gossip_hvd.analysis.costs.speeds import (
+    Speeds,
+    exchange_seconds,
+    latency_seconds,
+    merge_seconds,
+    transfer_seconds,
+)
+from gossip_hvd.engine.cells import largest_cell
+from gossip_hvd.engine.choice import pipelined
+from gossip_hvd.methods.contract import Method
+from gossip_hvd.methods.plan import Round
+
+FEWEST = 8
+"""Rounds over which the amount that is exchanged is averaged at least."""
+
+STEPS = 128
+"""Steps for which delays are drawn at least; their first half is not counted."""
+
+DRAWS = 2048
+"""Nodes for which delays are drawn: in several trials if there are fewer, and not for more."""
+
+
+@dataclass(frozen=True)
+class Prediction:
+    """What a step costs on average.
+
+    Attributes:
+        method: name of the method.
+        timing: ``"atc"`` or ``"awc"``.
+        wire_dtype: the dtype to which values are rounded on the wire, or None.
+        sent: bytes that a node sends to others.
+        messages: how many messages that are; each is requested by one of 24 bytes.
+        seconds: of the whole step.
+        waiting: seconds of the step in which no computation hides the exchange.
+        late: seconds of the whole step if nodes are late as the job says.
+        memory: bytes that a rank needs in addition to plain training.
+        agreement: how fast the nodes agree.
+
+    Example:
+        >>> from gossip_hvd.costs import Job, Speeds, predict
+        >>> from gossip_hvd.methods import Crossover
+        >>> job = Job.of(nodes=4, ranks=2, nbytes=34_000_000, compute=1.0)
+        >>> predict(Crossover(), job, Speeds.of_link(1e9), wire_dtype="bfloat16").sent
+        17000000.0
+    """
+
+    method: str
+    timing: str
+    wire_dtype: str | None
+    sent: float
+    messages: float
+    seconds: float
+    waiting: float
+    late: float
+    memory: float
+    agreement: Agreement
+
+
+class Study:
+    """A method in a job: its rounds are planned once for all timings and wire dtypes.
+
+    Args:
+        method: the method.
+        job: the job.
+
+    Example:
+        >>> from gossip_hvd.costs import Job, Speeds, Study
+        >>> from gossip_hvd.methods import Crossover
+        >>> study = Study(Crossover(), Job.of(nodes=4, ranks=2, nbytes=34_000_000, compute=1.0))
+        >>> [round(study.predict(Speeds.of_link(200e6), t).seconds, 1) for t in study.timings]
+        [2.6, 1.6]
+    """
+
+    def __init__(self, method: Method, job: Job) -> None:
+        self.method, self.job = method, job
+        self._course = Course(method, job.nodes, len(job.layout.segments))
+        self._known: dict[tuple[Beat, ...], float] = {}
+        self._counted: dict[int, list[list[Load]]] = {}
+
+    def predict(
+        self, speeds: Speeds, timing: str = "atc", wire_dtype: str | None = None
+    ) -> Prediction:
+        """What a step costs on a cluster with these speeds."""
+        job, late = self.job, timing == "awc"
+        rounds = self._loads(wire_dtype)
+        if on_card(self.method, job):
+            speeds = replace(speeds, mixing=math.inf)
+        beats = [
+            beat_of(loads, job, speeds, wire_dtype, hidden=late and self._overlaps(plan))
+            for loads, plan in zip(rounds, self._plans, strict=True)
+        ]
+        if job.pcie is not None:
+            beats = [
+                with_copies(beat, loads, self.method, job, wire_dtype)
+                for beat, loads in zip(beats, rounds, strict=True)
+            ]
+        # ``pace`` does not count the first half.
+        seconds = pace(beats * 2, job.compute)
+        stages = [load for loads in rounds for load in loads]
+        return Prediction(
+            self.method.name,
+            timing,
+            wire_dtype,
+            sum(load.on_wire(load.sent, job, wire_dtype) for load in stages) / len(beats),
+            sum(load.messages for load in stages) / len(beats),
+            seconds,
+            max(0.0, round(seconds - job.compute, 12)),  # no rounding errors
+            self._delayed(beats) if all(job.late) else seconds,
+            memory(self.method, stages, job, late=late, wire_dtype=wire_dtype),
+            self._agreement,
+        )
+
+    @property
+    def timings(self) -> tuple[str, ...]:
+        """The timings between which there is a choice: one if no round may run during a step."""
+        allowed = self.method.timings
+        overlaps = any(self._overlaps(plan) for plan in self._plans if plan.stages)
+        return allowed if overlaps else allowed[:1]
+
+    def _overlaps(self, plan: Round) -> bool:
+        """Under AWC; the timely part of a split mean is left out, since a job has no shapes."""
+        return self.method.overlaps(plan) or self.method.reduces_late("awc")
+
+    @cached_property
+    def _agreement(self) -> Agreement:
+        return agreement(self._course)
+
+    @cached_property
+    def _plans(self) -> list[Round]:
+        """The rounds of some periods."""
+        period = self._course.period
+        count = period * math.ceil(FEWEST / period)
+        return [plan for _, plan in self._course.first(count)]
+
+    def _loads(self, wire_dtype: str | None) -> list[list[Load]]:
+        """What is exchanged in each stage of each of these rounds, cut into cells for this wire."""
+        cell = largest_cell(self.job.largest, self.job.dtype, wire_dtype)
+        if cell not in self._counted:
+            job = replace(self.job, largest=cell)
+            self._counted[cell] = [[load(job) for load in stages] for stages in self._stages]
+        return self._counted[cell]
+
+    @cached_property
+    def _stages(self) -> list[list[Callable[[Job], Load]]]:
+        return [[loads_of(stage) for stage in plan.stages] for plan in self._plans]
+
+    def _delayed(self, beats: list[Beat]) -> float:
+        """Mean seconds of a step if nodes are late as the job says."""
+        asked = tuple(beats)  # Several wire dtypes may have the same times.
+        if asked not in self._known:
+            meetings = self._meetings
+            met = [
+                replace(beat, peers=sources if beat.hidden else sources | destinations)
+                for beat, (sources, destinations) in zip(
+                    itertools.cycle(beats), meetings, strict=False
+                )
+            ]
+            delays = _delays(len(met), min(self.job.nodes, DRAWS), *self.job.late)
+            self._known[asked] = pace(met, self.job.compute, delays)
+        return self._known[asked]
+
+    @cached_property
+    def _meetings(self) -> list[tuple[frozenset[int], frozenset[int]]]:
+        """The nodes from which node 0 receives, and to which it sends; empty for an exact mean."""
+        count = len(self._plans) * 2 * math.ceil(STEPS / 2 / len(self._plans))
+        nodes = min(self.job.nodes, DRAWS)
+        course = Course(self.method, nodes, len(self.job.layout.segments))
+        stages = [() if p.blocking else p.stages for _, p in course.first(count)]
+        return [
+            (
+                frozenset(t.peer for stage in some for t in stage.receives),
+                frozenset(t.peer for stage in some for t in stage.sends),
+            )
+            for some in stages
+        ]
+
+
+def predict(
+    method: Method,
+    job: Job,
+    speeds: Speeds,
+    timing: str = "atc",
+    wire_dtype: str | None = None,
+) -> Prediction:
+    """What a step of a method costs.
+
+    Args:
+        method: the method.
+        job: its nodes, its model and its computation.
+        speeds: of the cluster.
+        timing: ``"atc"`` exchanges after the local step, ``"awc"`` during the next one.
+        wire_dtype: the dtype to which values are rounded on the wire; None for the model's own.
+
+    Returns:
+        The prediction. For several timings or wire dtypes use ``Study``, which plans once.
+
+    Example:
+        >>> from gossip_hvd.costs import Job, Speeds, predict
+        >>> from gossip_hvd.methods import Crossover
+        >>> job = Job.of(nodes=4, ranks=2, nbytes=34_000_000, compute=1.0)
+        >>> found = predict(Crossover("shift"), job, Speeds.of_link(200e6))
+        >>> f"{found.seconds:.1f} s, of which {found.waiting:.1f} s waiting"
+        '2.6 s, of which 1.6 s waiting'
+    """
+    return Study(method, job).predict(speeds, timing, wire_dtype)
+
+
+def beat_of(
+    loads: list[Load], job: Job, speeds: Speeds, wire_dtype: str | None, *, hidden: bool
+) -> Beat:
+    """How long a round takes, from its loads.
+
+    Processors work while the link does. A round that runs during the next step is merged after it.
+
+    Args:
+        loads: one for each stage.
+        job: the nodes and their model.
+        speeds: of the cluster.
+        wire_dtype: the dtype to which values are rounded on the wire, or None.
+        hidden: whether the round runs during the next step.
+    """
+    if not loads:
+        return Beat(0.0)
+    merging = merge_seconds(loads[-1], job, speeds)
+    seconds = latency = 0.0
+    for load in loads:
+        work = exchange_seconds(load, job, speeds)
+        work += merging if load is loads[-1] and not hidden else 0.0
+        link = transfer_seconds(load, job, speeds, wire_dtype)
+        seconds += max(link, work)
+        latency += latency_seconds(load, speeds, wire_dtype)
+    follows = hidden and speeds.far and len(loads) == 1
+    seconds = pipelined(job.compute, seconds, latency) if follows else seconds + latency
+    return Beat(seconds, hidden=hidden, merging=merging if hidden else 0.0)
+
+
+@lru_cache(maxsize=4)
+def _delays(steps: int, nodes: int, chance: float, seconds: float) -> Times:
+    """By how many seconds each node is late in each step, in several trials."""
+    shape = steps, nodes, max(1, DRAWS // nodes)
+    return np.where(np.random.default_rng(0).random(shape) < chance, seconds, 0.0)

@@ -1,0 +1,71 @@
+"""Finds machines on which other programs compute during a measurement."""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+from gossip_hvd.analysis.measure.team import Team
+from gossip_hvd.job.agreement import gather_values
+
+BUSY = 0.2
+"""A machine is busy if other programs take more than this part of its processors."""
+
+
+class Usage(NamedTuple):
+    """Processor seconds, as one rank sees them.
+
+    Attributes:
+        own: of this rank.
+        used: of all programs on its machine.
+        total: that the machine had, used or not.
+    """
+
+    own: float
+    used: float
+    total: float
+
+    @classmethod
+    def now(cls) -> Usage:
+        """So far; zeros if the system does not tell."""
+        try:
+            ticks = Path("/proc/stat").read_text().split()[1:9]
+        except OSError:
+            return cls(0.0, 0.0, 0.0)
+        seconds = [int(one) / os.sysconf("SC_CLK_TCK") for one in ticks]
+        user, nice, system, *_, stolen = seconds  # Interrupts are left out: they move our bytes.
+        return cls(time.process_time(), user + nice + system + stolen, sum(seconds))
+
+
+def busy_since(before: Usage, team: Team) -> list[str]:
+    """A sentence for each machine that was busy since then; every rank calls it."""
+    used = (b - a for a, b in zip(before, Usage.now(), strict=True))
+    every = gather_values(team.world, [_kernel(), socket.gethostname(), *used], "the load of hosts")
+    # Containers on one machine have names of their own, and see the load of all.
+    names: dict[str, str] = {}
+    return busy((names.setdefault(kernel, host), Usage(*rest)) for kernel, host, *rest in every)
+
+
+def _kernel() -> str:
+    """What all processes of one machine have in common."""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text()
+    except OSError:
+        return socket.gethostname()
+
+
+def busy(ranks: Iterable[tuple[str, Usage]]) -> list[str]:
+    """A sentence for each busy machine, from the host and the usage of each rank."""
+    others: dict[str, float] = {}
+    for host, usage in ranks:
+        if usage.total:
+            others[host] = others.get(host, usage.used / usage.total) - usage.own / usage.total
+    return [
+        f"other programs took {part:.0%} of the processors of {host}, so times may be too long."
+        for host, part in others.items()
+        if part > BUSY
+    ]

@@ -1,0 +1,135 @@
+"""Measures the links between all pairs of nodes, and between the ranks of a node."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip_hvd.analysis.measure.pairs import matchings
+from gossip_hvd.analysis.measure.team import Team
+from gossip_hvd.transport import FAR
+
+FIRST = 1 << 18
+"""Bytes of the first exchange, which only tells how many bytes the next ones need."""
+
+SECONDS, TRIALS = 0.15, 3
+"""How long one measurement of a rate takes, and how many there are; their median counts."""
+
+SLOW_START = 5
+"""Exchanges that find the size of a measurement on a link with latency; two on any other."""
+
+LARGEST = 1 << 26
+"""Bytes that a rank sends at once, at most; it has memory for twice as many."""
+
+PINGS = 10
+"""Round trips of a small message; half of their median is the latency."""
+
+ROUNDS = 64
+"""Rounds of pairs, at most: with more nodes than this, each node measures with so many others."""
+
+ALONE = 8
+"""Pairs that are also measured while all others are silent, at most."""
+
+
+@dataclass(frozen=True)
+class LinkSpeeds:
+    """What was measured.
+
+    Attributes:
+        rates: bytes per second from node i to node j, while as many pairs as possible exchange in
+            both directions; shape (nodes, nodes), NaN if not measured.
+        latencies: seconds of a small message between two nodes, likewise.
+        alone: the rate that a pair has while all others are silent, as a multiple of its rate
+            above; the median of some pairs.
+        inside: bytes per second and seconds between two ranks of one node; None for nodes of one
+            rank.
+    """
+
+    rates: NDArray[np.float64]
+    latencies: NDArray[np.float64]
+    alone: float
+    inside: tuple[float, float] | None
+
+    @property
+    def bandwidth(self) -> float:
+        """The rate of a usual node: the median over nodes of the median over its partners."""
+        return float(np.median(np.nanmedian(self.rates, axis=1)))
+
+    @property
+    def latency(self) -> float:
+        """The median latency between nodes."""
+        return float(np.nanmedian(self.latencies))
+
+    @property
+    def farthest(self) -> float:
+        """The longest latency between nodes."""
+        return float(np.nanmax(self.latencies))
+
+
+def measure_links(team: Team) -> LinkSpeeds:
+    """Measure all links; every rank calls it and has the same result."""
+    nodes = len(team.cluster.nodes)
+    rates, latencies = np.zeros((nodes, nodes)), np.zeros((nodes, nodes))
+    rounds = matchings(nodes)[:ROUNDS]
+    for met in rounds:
+        mate = met.get(team.node)
+        peer = team.partner(mate)
+        latency = _latency(team, peer)
+        rate = _rate(team, peer, latency)
+        if mate is not None:
+            rates[mate, team.node] = rate
+            latencies[mate, team.node] = latency if team.index == 0 else 0.0
+    team.world.reduce(rates, "SUM", "the rates of links")
+    team.world.reduce(latencies, "SUM", "the latencies of links")
+    for table in (rates, latencies):
+        table[table == 0] = np.nan
+    alone = _alone(team, rounds[0], rates, latencies)
+    return LinkSpeeds(rates, latencies, alone, _inside(team))
+
+
+def _latency(team: Team, peer: int | None) -> float:
+    """Seconds of a small message from a peer; 0 without a peer."""
+    team.world.barrier("a measurement")
+    # Two exchanges make a round trip, whichever of the two ranks is ahead.
+    trips = [team.exchange(peer, 8) + team.exchange(peer, 8) for _ in range(PINGS)]
+    return float(np.median(trips)) / 2
+
+
+def _rate(team: Team, peer: int | None, latency: float = 0.0) -> float:
+    """Bytes per second that this rank receives from a peer, without the latency; 0 for no peer."""
+    nbytes, round_trip = FIRST, team.wire.round_trip
+    wanted = max(SECONDS, 8 * round_trip)
+    for _ in range(SLOW_START if round_trip >= FAR else 2):
+        seconds = team.longest(team.exchange(peer, nbytes))
+        nbytes = int(min(LARGEST, max(FIRST, nbytes / max(seconds, 1e-6) * wanted)))
+    # Links with a limit let a burst pass after a pause. The first exchange uses it up.
+    _, *own = [team.exchange(peer, nbytes) for _ in range(1 + TRIALS)]
+    seconds = float(np.median(own))
+    return nbytes / max(seconds - latency, seconds / 8) if peer is not None else 0.0
+
+
+def _alone(
+    team: Team, met: dict[int, int], rates: NDArray[np.float64], latencies: NDArray[np.float64]
+) -> float:
+    """How much faster some pairs are while all others are silent."""
+    found = []
+    for a, b in [pair for pair in met.items() if pair[0] < pair[1]][:ALONE]:
+        mate = {a: b, b: a}.get(team.node)
+        own = _rate(team, team.partner(mate), float(latencies[a, b]))
+        rate = np.array([own if team.node == b else 0.0])
+        team.world.reduce(rate, "SUM", "the rate of one link")
+        found.append(float(rate[0] / rates[a, b]))
+    return float(np.median(found))
+
+
+def _inside(team: Team) -> tuple[float, float] | None:
+    """The rate and the latency between two ranks of a node, while all such pairs exchange."""
+    mate = team.index ^ 1
+    ranks = team.cluster.nodes[team.node]
+    peer = ranks[mate] if mate < len(ranks) else None
+    latency, rate = _latency(team, peer), _rate(team, peer)
+    values = np.array([latency, rate])
+    team.world.reduce(values, "MAX", "the links inside nodes")
+    return (float(values[1]), float(values[0])) if values[1] else None

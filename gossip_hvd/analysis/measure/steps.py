@@ -1,0 +1,79 @@
+"""Measures steps of a method on the real engine; computation is sleep, weights are zeros."""
+
+from __future__ import annotations
+
+import time
+
+import numpy as np
+
+from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.analysis.measure.team import Team
+from gossip_hvd.buffer.layout import Layout
+from gossip_hvd.buffer.memory import PlainMemory
+from gossip_hvd.engine.engine import Engine
+from gossip_hvd.engine.progress import ThreadProgress, drive
+from gossip_hvd.engine.seat import Seat
+from gossip_hvd.methods import Method
+from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
+
+FIRST = 2
+"""Steps that are not counted."""
+
+
+def measure_step(
+    team: Team,
+    method: Method,
+    layout: Layout,
+    compute: float,
+    options: EngineOptions,
+    steps: int,
+) -> float:
+    """Mean seconds of a step, over all ranks; every rank calls it and has the same result.
+
+    Args:
+        team: all ranks.
+        method: how the nodes train together.
+        layout: the model's tensors and segments.
+        compute: seconds of a local step, asleep.
+        options: timing, wire dtype and size of messages.
+        steps: how many are counted.
+    """
+    engine = _engine(team, method, layout, options)
+    for _ in range(FIRST):
+        _step(engine, compute)
+    team.world.barrier("the first steps")
+    begin = time.perf_counter()
+    for _ in range(steps):
+        _step(engine, compute)
+    seconds = np.array([(time.perf_counter() - begin) / steps / team.world.size])
+    drive(engine.drain())
+    engine.close()
+    team.world.reduce(seconds, "SUM", "the time of a step")
+    return float(seconds[0])
+
+
+def _engine(team: Team, method: Method, layout: Layout, options: EngineOptions) -> Engine:
+    slots = dict.fromkeys((WEIGHTS, GRADIENTS, *method.writes, *method.reads))
+    seat = Seat(
+        team.cluster,
+        team.world.rank,
+        layout,
+        team.wire,
+        PlainMemory((slot, np.zeros(layout.nbytes, np.uint8)) for slot in slots),
+        wire_dtype=options.wire_dtype,
+        largest=options.largest,
+        asking=options.traffic(),
+        sending=options.traffic(),
+    )
+    progress = ThreadProgress() if options.timing == "awc" else None
+    return Engine(seat, method, seed=options.seed, timing=options.timing, progress=progress)
+
+
+def _step(engine: Engine, compute: float) -> None:
+    """One training step: the computation, then whatever the method exchanges."""
+    time.sleep(compute)
+    engine.learn(0.1)
+    engine.loss = 1.0
+    drive(engine.reduced() or iter(()))
+    engine.before_step()
+    drive(engine.after_step())

@@ -1,0 +1,335 @@
+"""Runs the rounds of all nodes at once, in the order that their calendar says."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import TypeVar
+
+import numpy as np
+
+from gossip_hvd.analysis.simulation.clock import Clock
+from gossip_hvd.analysis.simulation.exchange import Turn
+from gossip_hvd.analysis.simulation.flat_means import FlatMeans
+from gossip_hvd.analysis.simulation.flight import VectorFlight
+from gossip_hvd.analysis.simulation.mean import Mean, is_mean
+from gossip_hvd.analysis.simulation.table import Table
+from gossip_hvd.analysis.simulation.together import Together
+from gossip_hvd.analysis.simulation.wire import Rounding
+from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.engine import hooks
+from gossip_hvd.engine.calendar import Calendar, Event, Order
+from gossip_hvd.engine.edits import Edits
+from gossip_hvd.engine.reports import reported
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.methods.contract import Context, Method, State
+from gossip_hvd.methods.plan import WEIGHTS, Round, damped, exact_mean
+from gossip_hvd.methods.staleness import LONGEST, damping
+from gossip_hvd.topology.nodes import Cluster
+
+T = TypeVar("T")
+
+
+class VectorRounds:
+    """The rounds of one method on all nodes, which take their steps together.
+
+    Args:
+        table: the nodes' values.
+        method: plans the rounds and mixes what arrives.
+        cluster: the nodes.
+        seed: of every random choice.
+        timing: ``"atc"`` or ``"awc"``.
+        staleness: how many steps late every exchange is merged.
+        wire_dtype: to which dtype values are rounded on the wire.
+        clock: is told when rounds are posted and merged; None for no modelled time.
+
+    Attributes:
+        calendar: which rounds have run, and what follows from an event.
+        states: the method's state on each node; equal states are the same object.
+        losses: of each node, for methods that need them.
+        sent: bytes that each node has sent so far, shape (nodes,).
+    """
+
+    def __init__(
+        self,
+        table: Table,
+        method: Method,
+        cluster: Cluster,
+        *,
+        seed: int,
+        timing: str,
+        staleness: int,
+        wire_dtype: str | None,
+        clock: Clock | None = None,
+    ) -> None:
+        method.require_timing(timing)
+        if not 0 <= staleness <= (LONGEST if timing == "awc" else 0):
+            raise ConfigError(f"staleness={staleness}: 0, or with timing='awc' up to {LONGEST}.")
+        layout, nodes = table.layout, len(cluster.nodes)
+        self.table, self.method, self.clock = table, method, clock
+        self.states = [method.start(nodes, len(layout.segments), seed)] * nodes
+        self.sent = np.zeros(nodes, np.int64)
+        self.losses: Sequence[float] | None = None
+        self.calendar = Calendar.of(method, timing, staleness)
+        self._flying: list[VectorFlight] = []
+        self._segments = layout.segment_grid(cluster.node_sizes)
+        self._parts = layout.part_grid(nodes, cluster.node_sizes)
+        self._rounding = Rounding(wire_dtype, self._segments.cells, nodes, seed)
+        self._together, self._ranks = Together(method), np.array(cluster.node_sizes)
+        late = method.reduces_late(timing)
+        reducer = method.reducer(layout, nodes, staleness, held=nodes) if late else None
+        self._means = FlatMeans(cluster, reducer, clock) if reducer else None
+        watched = (method.anchored or reducer is not None) and nodes > 1
+        self._edits = Edits(layout, nodes, masks=reducer is not None) if watched else None
+        self._starts = np.array(layout.offsets) // table.dtype.itemsize
+        self._restarts, self._unpruned = np.zeros(nodes, bool), np.zeros(nodes, bool)
+        self._ignored: dict[VectorFlight, Array] = {}
+
+    def follow(self, event: Event) -> None:
+        """Carry out what follows from an event; see ``Calendar.orders``."""
+        if self._means and event == "after_step" and self.calendar.stepping is not None:
+            self._means.reducer.stepped()
+        orders = list(self.calendar.orders(event))
+        if event == "reduced":
+            self._notice_edit()
+            if self._restarts.any():
+                self._begin(self.calendar.reductions, self._restarts)
+        elif event == "before_step":
+            self._unpruned[...] = bool(self.method.arrays)
+        elif event == "replaced":
+            self._replace(np.ones_like(self._restarts))
+            return
+        elif self._edits:
+            if orders and orders[0].action == "after_step":
+                self._carry_out([orders.pop(0)])
+            self._edits.stepped(self._sample())
+        self._carry_out(orders)
+        if event == "after_step" and WEIGHTS in self.method.writes:
+            self._note_mixing()
+
+    def _carry_out(self, orders: Iterable[Order]) -> None:
+        for order in orders:
+            if order.patient and self._flying:
+                continue
+            if order.action == "post":
+                self._post(order)
+                continue
+            self.calendar = self.calendar.done(order)
+            if order.action == "begin":
+                self._begin(order.number, np.ones_like(self._restarts))
+            elif order.action in self.method.hooks:
+                self._hook(order)
+
+    def drain(self) -> None:
+        """Run every round that is owed, and merge those in flight."""
+        mixes = any(plan.stages for flight in self._flying for plan in flight.plans)
+        if changes := mixes or bool(self.calendar.owed):
+            self._notice_edit()
+        self._drain()
+        if changes:
+            self._note_mixing()
+
+    def _drain(self) -> None:
+        self._carry_out(self.calendar.due(awaited=True))
+        self._bring_in(self._flying)
+
+    def average(self, slot: str) -> None:
+        """Replace a slot by its exact mean over nodes."""
+        self.drain()
+        self._notice_edit()
+        # The method knows how much each node counts in the mean of the weights.
+        method = self.method if slot == WEIGHTS else Method()
+        plan = exact_mean(self.calendar.posted, 0, len(self.states), slot)
+        if plan.stages:
+            self._mean(method, plan, self._contexts())
+        self.states = shared(map(self.method.levelled, self.states))
+        self._note_mixing(or_back=True)
+
+    # Weights that change from outside, as in ``Engine`` ----------------------------------------
+
+    def broadcast(self, root: int) -> None:
+        """Give all nodes the weights of one."""
+        everybody, table = np.ones_like(self._restarts), self.table
+        if self._edits is None or self._restarts[root] or not self.calendar.begun:
+            edited = True
+        else:
+            apart = len(set(self._edits.origins)) > 1
+            edited = apart or bool(self._edits.found(self._sample(), surely=False)[root])
+        (self._replace if edited else self._leave_out)(everybody)
+        self._drain()
+        old = table[WEIGHTS].copy()
+        table[WEIGHTS][...] = old[root]
+        for node in np.flatnonzero(~self._restarts).tolist() if self.method.arrays else ():
+            cells, state = [(table.everything, old[node])], self.states[node]
+            hooks.copied(table.node(node), cells, self.method, state, self.calendar.posted)
+        self._note_mixing()
+
+    def _replace(self, nodes: Array) -> None:
+        """These nodes start again from their weights."""
+        self._leave_out(nodes)
+        self._restarts |= nodes
+        if self._means:
+            self._means.reducer.replaced()
+        if self.calendar.owed:
+            self._begin(self.calendar.posted, nodes)
+
+    def _leave_out(self, nodes: Array) -> None:
+        for flight in self._flying:
+            self._ignored[flight] = self._ignored.get(flight, False) | nodes
+        pairs = zip(self.states, nodes, strict=True)
+        self.states = shared(self.method.levelled(s) if chosen else s for s, chosen in pairs)
+
+    def _sample(self) -> Array:
+        assert self._edits is not None
+        places = zip(self._starts, self._edits.places, strict=True)
+        columns = np.concatenate([start + some for start, some in places])
+        with np.errstate(over="ignore"):
+            return self.table[WEIGHTS][:, columns].astype(np.float32)
+
+    def _notice_edit(self) -> None:
+        if self._edits and (found := self._edits.notice(self._sample())).any():
+            self._replace(found)
+
+    def _note_mixing(self, *, or_back: bool = False) -> None:
+        if self._edits:
+            self._edits.mixed(self._sample(), or_back=or_back)
+
+    def _prune(self, plans: Sequence[Round]) -> None:
+        """Clear the method's arrays where a weight is zero; see ``hooks.prune``."""
+        if self.calendar.stepping is None or not self._unpruned.any():
+            return
+        nodes = self._unpruned & [bool(plan.stages) for plan in plans]
+        self._unpruned &= ~nodes
+        for start, field in zip(self._starts, self.table.layout.fields, strict=True):
+            columns = slice(start, start + field.size)
+            if nodes.any() and (zero := self.table[WEIGHTS][:, columns] == 0).any():
+                for array in self.table.arrays.values():
+                    array[:, columns][zero & nodes[:, None]] = 0
+
+    # One round -------------------------------------------------------------------------------
+
+    def _post(self, order: Order) -> None:
+        """Merge the rounds that may not be later, and send the next one."""
+        method, number = self.method, order.number
+        self._bring_in([f for f in self._flying if self.calendar.must_merge(f.turn.number)])
+        contexts = self._contexts()
+        self.states = shared(once(lambda s, c: method.observe(s, number, c), self.states, contexts))
+        first = self._plan(0)
+        late = self.calendar.flies_late(first)
+        if not late:
+            self._bring_in(self._flying)
+        if self._means:
+            self.sent += sum(m.sent for m in self._means.run(self._new_turn(method, contexts)))
+        elif is_mean(first, len(self.states)):
+            self._prune([first])
+            self._finish(self._mean(method, first, contexts))
+        else:
+            plans = [first, *map(self._plan, range(1, len(self.states)))]
+            self._prune(plans)
+            flight = VectorFlight(
+                self._new_turn(method, contexts), plans, self._segments, late=late
+            )
+            self._sent(flight, late=late)
+            self._flying.append(flight) if late else self._finish(flight)
+        self.calendar = self.calendar.done(order)
+
+    def _plan(self, node: int) -> Round:
+        plan = self.method.plan(self.states[node], self.calendar.posted, node)
+        return damped(plan, damping(self.calendar.beside))
+
+    def _mean(self, method: Method, plan: Round, contexts: Sequence[Context]) -> Mean:
+        mean = Mean(self._new_turn(method, contexts), plan, self._parts)
+        self._sent(mean)
+        return mean
+
+    def _sent(self, posted: VectorFlight | Mean, *, late: bool = False) -> None:
+        """Count bytes and time; a round that is not late is waited for at once."""
+        self.sent += posted.sent
+        if self.clock is not None:
+            busiest = posted.plans[int(posted.sent.argmax())]
+            self.clock.posted(busiest, posted.links, late=late)
+            if not late:
+                self.clock.merged(posted.turn.number)
+
+    def _bring_in(self, flights: Sequence[VectorFlight]) -> None:
+        """Merge these exchanges, the oldest first."""
+        for flight in tuple(flights):
+            self._flying.remove(flight)
+            self._prune(flight.plans)
+            # Nodes that leave the exchange out get back what they have now.
+            out = np.flatnonzero(self._ignored.pop(flight, False))
+            every = (*self.table.slots.values(), *self.table.arrays.values())
+            kept, states = [(array, array[out]) for array in every], self.states
+            flight.merge()
+            if self.clock is not None:
+                self.clock.merged(flight.turn.number)
+            self._finish(flight)
+            for array, rows in kept:
+                array[out] = rows
+            for node in out:
+                self.states[node] = states[node]
+
+    def _finish(self, done: VectorFlight | Mean) -> None:
+        """Pass the notes to the method."""
+        self.states = shared(
+            self.method.finish(state, plan, note, done.heard(node))
+            for node, (state, plan, note) in enumerate(
+                zip(self.states, done.plans, done.turn.notes, strict=True)
+            )
+        )
+
+    def _new_turn(self, method: Method, contexts: Sequence[Context]) -> Turn:
+        number = self.calendar.posted
+        notes = once(
+            lambda s, c: np.asarray(method.note(s, number, c), np.float64),
+            self.states,
+            contexts,
+        )
+        values = self.table, self._rounding
+        return Turn(number, *values, method, self._together, self.states, notes, self._ranks)
+
+    def _contexts(self) -> list[Context]:
+        """What each node reports to the method."""
+        method, rates, timing = self.method, self.table.rates, self.calendar.timing
+        if self.losses is None or not method.needs_loss:
+            return [reported(method, rates, None, timing)] * len(self.states)
+        return [reported(method, rates, loss, timing) for loss in self.losses]
+
+    # Hooks -----------------------------------------------------------------------------------
+
+    def _begin(self, number: int, nodes: Array) -> None:
+        """Give the method's own arrays on these nodes their first values."""
+        for array in (*self.table.arrays.values(), *self.table.replicas.values()):
+            array[nodes] = 0
+        if "begin" in self.method.hooks and len(self.states) > 1:
+            for node in np.flatnonzero(nodes).tolist():
+                with self.table.node(node).opened(self.table.everything) as slots:
+                    self.method.begin(self.states[node], number, slots)
+        if self._edits:
+            self._edits.begins(self._sample(), nodes)
+        self._restarts = self._restarts & ~nodes
+
+    def _hook(self, order: Order) -> None:
+        """Call a hook of the method on the whole model of each node."""
+        for node, state in enumerate(self.states if len(self.states) > 1 else ()):
+            with self.table.node(node).whole() as parts:
+                getattr(self.method, order.action)(state, order.number, parts)
+
+
+def shared(states: Iterable[State]) -> list[State]:
+    """The same states; equal ones are one object, so that they are found quickly."""
+    known: dict[State, State] = {}
+    return [known.setdefault(state, state) for state in states]
+
+
+def once(
+    function: Callable[[State, Context], T], states: Sequence[State], contexts: Sequence[Context]
+) -> list[T]:
+    """The function's value for each node; it is computed once for the same two objects."""
+    known: dict[tuple[int, int], T] = {}
+    values = []
+    for state, context in zip(states, contexts, strict=True):
+        key = id(state), id(context)
+        if key not in known:
+            known[key] = function(state, context)
+        values.append(known[key])
+    return values

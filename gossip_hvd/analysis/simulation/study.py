@@ -1,0 +1,121 @@
+"""Trains simulated nodes on a problem, and measures how good and how alike they become."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+import numpy as np
+
+from gossip_hvd.analysis.simulation.optimizers import Optimizer
+from gossip_hvd.analysis.simulation.problems.problem import Problem, Score, tensors
+from gossip_hvd.analysis.simulation.vector import VectorSimulation
+from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.methods.plan import GRADIENTS
+
+REPLICAS = 4
+"""How many nodes' models are tested; testing all would take longer than training."""
+
+
+@dataclass(frozen=True)
+class Point:
+    """What was measured after some steps.
+
+    Attributes:
+        step: how many steps have been made.
+        loss: of training, the mean over nodes and over all steps since the last point.
+        merged_loss: of the mean model, on data that no node trains with.
+        merged_accuracy: likewise, from 0 to 1; NaN for problems without right answers.
+        replica_loss: the mean over up to ``REPLICAS`` nodes of their own models' losses.
+        replica_accuracy: likewise.
+        disagreement: Ξ = √((1/n) Σᵢ ‖xᵢ − x̄‖²).
+        sent: bytes that a node has sent so far, the mean over nodes.
+        seconds: modelled time until the last node is here; NaN without a clock.
+    """
+
+    step: int
+    loss: float
+    merged_loss: float
+    merged_accuracy: float
+    replica_loss: float
+    replica_accuracy: float
+    disagreement: float
+    sent: float
+    seconds: float
+
+
+class SimulatedTraining:
+    """One run of a method on a problem.
+
+    Args:
+        simulation: the nodes; its layout is that of the problem's model.
+        problem: gives gradients and scores.
+        optimizer: makes the local steps.
+        rate: the learning rate of each step, by its number.
+    """
+
+    def __init__(
+        self,
+        simulation: VectorSimulation,
+        problem: Problem,
+        optimizer: Optimizer,
+        rate: Callable[[int], float],
+    ) -> None:
+        self.simulation, self._problem = simulation, problem
+        self._optimizer, self._rate = optimizer, rate
+        self._weights = self._tensors(simulation.values())
+        self._gradients = self._tensors(simulation.values(GRADIENTS))
+        for name, values in problem.start().items():
+            self._weights[name][...] = values
+
+    def run(self, steps: int, every: int) -> Iterator[Point | None]:
+        """Make steps; yields a point after each ``every`` steps and at the end, else None."""
+        losses = []
+        for step in range(steps):
+            losses.append(self._step(step))
+            done = step + 1
+            if done % every and done < steps:
+                yield None
+            else:
+                yield self._measured(done, float(np.mean(losses)))
+                losses.clear()
+
+    def _step(self, step: int) -> float:
+        simulation, rate = self.simulation, self._rate(step)
+        losses = self._problem.gradients(self._weights, step, self._gradients)
+        simulation.train(
+            lambda _: simulation.values(GRADIENTS),
+            lambda arrays: self._optimizer.step(arrays, rate),
+            rate,
+            losses.tolist(),
+        )
+        return float(losses.mean())
+
+    def _measured(self, step: int, loss: float) -> Point:
+        values, mean = self.simulation.values(), self.simulation.mean()
+        chosen = values[:: math.ceil(len(values) / REPLICAS)]
+        merged = self._score(mean[None])
+        replicas = merged if (chosen == mean).all() else self._score(chosen)
+        clock = self.simulation.rounds.clock
+        return Point(
+            step,
+            loss,
+            float(merged.losses.mean()),
+            _accuracy(merged),
+            float(replicas.losses.mean()),
+            _accuracy(replicas),
+            self.simulation.disagreement(),
+            float(self.simulation.sent.mean()),
+            math.nan if clock is None else float(clock.now.max()),
+        )
+
+    def _score(self, rows: Array) -> Score:
+        return self._problem.score(self._tensors(rows))
+
+    def _tensors(self, rows: Array) -> dict[str, Array]:
+        return tensors(self._problem, self.simulation.layout, rows)
+
+
+def _accuracy(score: Score) -> float:
+    return math.nan if score.accuracies is None else float(score.accuracies.mean())

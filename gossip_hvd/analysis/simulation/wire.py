@@ -1,0 +1,126 @@
+"""What becomes of the nodes' values on the wire, and what each node learns from what arrives."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from gossip_hvd.analysis.costs.wires import BITS
+from gossip_hvd.buffer.layout import Cell
+from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.buffer.numpy_compat import cast_into
+from gossip_hvd.buffer.residues import WIDTHS, read, rows_of, write
+from gossip_hvd.engine.cells import CellState, on_wire
+from gossip_hvd.engine.distances import Distances, completed, offset_of, values_of
+from gossip_hvd.engine.widths import coarsest, narrow_slots, raise_to
+from gossip_hvd.errors import PlanError, unknown
+from gossip_hvd.methods.plan import VARIANCE
+
+
+class Read(NamedTuple):
+    """What a node finds in the narrow messages of a cell, row by row.
+
+    Attributes:
+        distances: from each peer whose values it gets.
+        steps: the coarsest rounding of a second moment; None for other slots.
+    """
+
+    distances: list[Array]
+    steps: Array | None
+
+
+Found = Mapping[int, Read]
+"""What each node has read."""
+
+
+class Rounding:
+    """How the values of all nodes travel in all rounds that mix.
+
+    Args:
+        wire_dtype: to which dtype values are rounded; None for not at all.
+        cells: of the segments.
+        nodes: how many.
+        seed: of the job.
+
+    Raises:
+        ConfigError: for an unknown ``wire_dtype``.
+    """
+
+    def __init__(
+        self, wire_dtype: str | None, cells: Sequence[Cell], nodes: int, seed: int
+    ) -> None:
+        if wire_dtype is not None and wire_dtype not in BITS:
+            raise unknown("wire_dtype", wire_dtype, BITS)
+        self._dtype, self._seed = wire_dtype, seed
+        self._slots = narrow_slots(wire_dtype)
+        self._known = [Distances(cells, self._slots) for _ in range(nodes if self._slots else 0)]
+
+    def cell(self, place: Cell, slot: str, *, mixes: bool) -> CellState:
+        """One slot of the cell as it travels; only mixing may be rounded."""
+        return on_wire(place, slot, self._dtype if mixes else None)
+
+    def rounded(self, values: Array, cell: CellState) -> Array:
+        """A copy of values, in the dtype in which the peers get them."""
+        sent = np.empty_like(values, cell.dtype)
+        try:
+            cast_into(values, out=sent)
+        except FloatingPointError:
+            raise PlanError(
+                f"a value is too large for wire_dtype={self._dtype!r}. Use wire_dtype='bfloat16', "
+                "or None."
+            ) from None
+        return sent
+
+    def narrow(
+        self,
+        slot: str,
+        cell: CellState,
+        number: int,
+        values: Array,
+        sources: Mapping[int, Sequence[int]],
+    ) -> tuple[Found, Array]:
+        """Send a cell in 8 bits or less for each value.
+
+        A row that a peer cannot read travels again in full. So all peers of a node get the same.
+
+        Args:
+            slot: its name.
+            cell: the cell.
+            number: of the round.
+            values: of each node, shape (nodes, elements); replaced by what the peers get.
+            sources: the nodes that take part, and the peers whose values each of them gets.
+
+        Returns:
+            What the nodes find, for ``learn``, and the bytes that each node sends beside the
+            messages: answers, and rows in full.
+        """
+        assert cell.width is not None
+        found = dict[int, Read]()
+        more = np.zeros(len(values), np.int64)
+        offset = offset_of(self._seed, number, cell.place)
+        messages = {node: np.empty(cell.nbytes, np.uint8) for node in sources}
+        for node, message in messages.items():
+            known = self._known[node].of(slot, cell.place)
+            write(cell.width, values[node], known, offset, message, values[node])
+        for node, peers in sources.items():
+            seen = (messages[one] for one in (node, *peers))
+            found[node] = Read([], coarsest(seen, cell.size) if slot == VARIANCE else None)
+            for peer in peers:
+                distances = read(cell.width, messages[peer], values[node], offset)
+                unread = np.isinf(distances)
+                if unread.any():
+                    distances = completed(distances, values[peer], values[node])
+                    more[peer] += 4 * np.count_nonzero(values_of(unread, cell.size))
+                found[node].distances.append(distances)
+            more[node] += len(peers) * -(-rows_of(cell.size) // 8)
+        return found, more
+
+    def learn(self, slot: str, cell: Cell, found: Found, mixed: Array) -> None:
+        """Keep what the nodes have found, and keep mixed second moments above their rounding."""
+        for node, (distances, steps) in found.items():
+            if distances:
+                self._known[node].learn(slot, cell, distances, WIDTHS[self._slots[slot]].margin)
+            if steps is not None:
+                raise_to(mixed[node], steps)

@@ -1,0 +1,73 @@
+"""Finds a module by the name that it had in an earlier release."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from importlib import import_module
+from importlib.abc import Loader
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+DEPRECATED = {
+    "node": "topology.nodes",
+    "ranks": "job.ranks",
+    "rounds": "methods.plan",
+    "segments": "buffer.layout",
+    "session": "job.session",
+}
+"""Old names that are forwarded with a warning."""
+
+REPORT = "chart curves drawing measures page pairs report run spending times trace"
+SOCKETS = "connect server sockets"
+
+MOVED = {
+    **DEPRECATED,
+    "costs.units": "units",
+    "costs.": "analysis.costs.",
+    "measure": "analysis.measure",
+    "measure.": "analysis.measure.",
+    "simulation": "analysis.simulation",
+    "simulation.": "analysis.simulation.",
+    "launching": "elastic.launching",
+    "launching.": "elastic.launching.",
+    "membership": "elastic",
+    "membership.": "elastic.",
+    **{f"observe.{name}": f"analysis.report.{name}" for name in REPORT.split()},
+    **{f"transport.{name}": f"elastic.transport.{name}" for name in SOCKETS.split()},
+}
+"""Old names below ``gossip_hvd`` and today's; one with a final dot stands for all its modules."""
+
+
+def todays_name(name: str) -> str | None:
+    """The full name of the module that had this one; None if it has not moved."""
+    package, _, old = name.partition(".")
+    first, _, rest = old.partition(".")
+    if package == "gossip_hvd" and old in MOVED:
+        return f"{package}.{MOVED[old]}"
+    if package == "gossip_hvd" and rest and f"{first}." in MOVED:
+        return f"{package}.{MOVED[f'{first}.']}{rest}"
+    return None
+
+
+def todays(name: str) -> ModuleType:
+    """The module that had this name. A warning points at the line that has asked for it."""
+    new = todays_name(name) or name
+    if name.partition(".")[2] in DEPRECATED:
+        warnings.warn(f"{name} is {new} now.", DeprecationWarning, stacklevel=3)
+    return import_module(new)
+
+
+class OldNames(Loader):
+    """For ``sys.meta_path``: an old name is the very module that it stands for, not a copy.
+
+    It must come first there, or a moved package's modules would be loaded a second time.
+    """
+
+    def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
+        """Answer for old names only."""
+        return ModuleSpec(name, self) if todays_name(name) else None
+
+    def exec_module(self, module: ModuleType) -> None:
+        """Put today's module in the place of the empty one that Python has made."""
+        sys.modules[module.__name__] = todays(module.__name__)

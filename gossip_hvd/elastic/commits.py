@@ -1,0 +1,208 @@
+"""Lets new nodes join a running job when the program commits.
+
+A new node asks the oldest node for the program's state. The oldest node sends a copy at its next
+commit, and continues to train. When the new node has received the copy, all ranks wait at the same
+commit (see ``elastic/joining.py``). There the oldest node sends the state again, without its
+large tensors: this updates counters, schedules and the optimizer's step. Then the new node joins,
+and all nodes take the exact mean of the weights, in which those of the new node do not count. Under
+all-reduce the second state is complete instead, since all optimizers must be equal.
+
+State messages have a channel of their own, in which an empty message asks for the state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from gossip_hvd.elastic.job import LastingJob
+from gossip_hvd.engine.progress import Steps, drive
+from gossip_hvd.engine.state import fingerprint
+from gossip_hvd.errors import ConfigError, NoJobError
+from gossip_hvd.failures.waits import Facts
+from gossip_hvd.job.commits import Commits, ProgramState
+
+
+@dataclass(frozen=True)
+class _Wait:
+    """A wait that has no timeout while a state travels, to whichever rank."""
+
+    text: str
+    moved: Callable[[], int]
+
+    def facts(self) -> Facts:
+        return Facts(self.text)
+
+
+class Joining(Commits):
+    """One rank's part when nodes join, on the ranks of the job and on those of a new node.
+
+    Args:
+        lasting: this rank's connections and membership.
+        state: the program's.
+        joined: called first when nodes have joined.
+    """
+
+    def __init__(
+        self, lasting: LastingJob, state: ProgramState, joined: Callable[[], None]
+    ) -> None:
+        self._lasting, self._state, self._joined = lasting, state, joined
+        self._serializer = state.serializer()
+        self._me = self._lasting.links.rank
+        # For each new rank that has a state: its large tensors, and the commit of this state.
+        self._large: dict[int, object] = {}
+        self._sent_at: dict[int, int] = {}
+        self._view = self._lasting.membership.view
+
+    def commit(self, horovods: Callable[[], None]) -> None:
+        """Let waiting nodes join; all ranks must call it at the same points of the program."""
+        drive(self._commit())
+        self._enter_view()
+
+    def sync(self, horovods: Callable[[], None]) -> None:
+        """Load the values of rank 0; a new node loads those of the others, and joins them.
+
+        Raises:
+            ConfigError: if this node has another program or other settings than the others.
+            NoJobError: if the job has ended in the meantime.
+        """
+        self._state.require_whole()
+        self._lasting.sync_calls += 1  # A new node can join only after equally many calls.
+        if not self._lasting.membership.joining:
+            horovods()
+            return
+        drive(self._join())
+        self._serializer.free()
+        self._enter_view()
+        self._state.save()
+
+    def _waits(self, what: str) -> _Wait:
+        return _Wait(f"rank {self._me} waits {what}", self._lasting.membership.moved)
+
+    def _enter_view(self) -> None:
+        """Continue with the nodes that take part now."""
+        previous, view = self._view, self._lasting.membership.view
+        if view is previous:
+            return
+        self._view = view
+        self._lasting.operations.show(view)
+        for model in self._state.models():
+            model.meet_new_nodes()
+        joined = view.joined != previous.joined
+        if joined:
+            self._joined()
+        self._state.changed(joined)
+
+    # Ranks of the job ------------------------------------------------------------------------
+
+    def _commit(self) -> Steps:
+        lasting, membership = self._lasting, self._lasting.membership
+        while lasting.operations.pending:
+            self._poll_models()
+            yield self._waits("at a commit until its operations are complete")
+        membership.commit()
+        self._answer_requests()
+        while membership.must_wait():
+            # If the rank that a new node has asked is lost, the new node now asks this one.
+            self._answer_requests()
+            self._send_updates(membership.halt.waits_at)
+            self._poll_models()
+            yield self._waits("at a commit until a new node has joined")
+
+    def _poll_models(self) -> None:
+        """Move the exchanges in flight: others may need them to get here, and maybe no thread does.
+
+        See ``progress="hooks"``.
+        """
+        for model in self._state.models():
+            model.engine.poll()
+
+    def _answer_requests(self) -> None:
+        """Send the complete state to the new ranks that have asked for it."""
+        members = self._lasting.membership.view.ranks
+        while (message := self._lasting.states.receive()) is not None:
+            sender, data = message
+            if not data and sender not in members:
+                self._send_state(sender, None, 0)
+
+    def _send_updates(self, commit: int) -> None:
+        """Send the state of this commit, once, to the new ranks that have an older one."""
+        new_ranks = self._lasting.membership.new_ranks
+        self._large = {rank: large for rank, large in self._large.items() if rank in new_ranks}
+        whole = any(model.engine.membership.steps_alike for model in self._state.models())
+        for rank, large in list(self._large.items()):
+            if self._sent_at[rank] != commit:
+                self._send_state(rank, None if whole else large, commit)
+
+    def _send_state(self, rank: int, known: object, commit: int) -> None:
+        facts = {"commit": commit, **self._facts()}
+        data, self._large[rank] = self._serializer.serialize(facts, known)
+        self._sent_at[rank] = commit
+        self._lasting.states.send(rank, data)
+
+    def _facts(self) -> dict[str, Any]:
+        parts = [model.engine.membership for model in self._state.models()]
+        return {
+            "what is trained": self._identity(),
+            "operations": self._lasting.operations.counters,
+            "models": [(nodes.reductions, nodes.averages) for nodes in parts],
+        }
+
+    # Ranks of a new node ---------------------------------------------------------------------
+
+    def _join(self) -> Steps:
+        lasting, membership = self._lasting, self._lasting.membership
+        own = sorted(membership.view.ranks)
+        # The first rank of this node receives the state, and sends it to the others.
+        first, siblings = self._me == own[0], own[1:]
+        asked, has_state, commit = -1, False, 0
+        while membership.joining:
+            if membership.failure:
+                raise NoJobError(membership.failure)
+            connected, others = lasting.connector.connect(), membership.others
+            oldest = min(others.ranks, default=-1)
+            # Ask the oldest rank for the state; again, if it is lost.
+            if first and oldest != asked and oldest in lasting.links.peers:
+                lasting.states.send(oldest, b"")
+                asked = oldest
+            while (message := lasting.states.receive()) is not None:
+                _, data = message
+                for sibling in siblings if first else ():
+                    lasting.states.send(sibling, data)
+                commit = self._take_over(self._serializer.load(data))
+                has_state = True
+            # Ready to be voted in, once connected and loaded.
+            membership.prepare(others.number if connected and has_state else -1, commit)
+            yield self._waits(
+                f"to join at a commit of rank {oldest}: do the others call "
+                "state.commit() or state.check_host_updates()?"
+            )
+        membership.must_wait()
+
+    def _take_over(self, facts: dict[str, Any]) -> int:
+        """Take over the counters of the others; returns the commit at which they were sent.
+
+        Raises:
+            ConfigError: if this node has another program or other settings than the others.
+        """
+        here, there = self._identity(), facts["what is trained"]
+        for name in {**here, **there}:
+            if here.get(name) != there.get(name):
+                raise ConfigError(
+                    f"this node cannot join: it has {name} {here.get(name)}, and the others have "
+                    f"{there.get(name)}. Start it with the same program and settings."
+                )
+        for model, counters in zip(self._state.models(), facts["models"], strict=True):
+            model.engine.membership.join_at(*counters)
+        self._lasting.operations.take_over(facts["operations"])
+        return int(facts["commit"])
+
+    def _identity(self) -> dict[str, str]:
+        """What must be equal on all nodes, by name."""
+        found = {**self._lasting.facts, "calls of state.sync()": str(self._lasting.sync_calls)}
+        for model in self._state.models():
+            engine = model.engine
+            found["method"], found["options"] = str(model.method), str(model.options)
+            found["a model of"] = fingerprint(engine.seat.layout)
+        return found

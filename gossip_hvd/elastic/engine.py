@@ -1,0 +1,340 @@
+"""The part of an engine by which its rounds continue when nodes are lost, or new nodes join.
+
+The view after a loss begins with round R, which no rank had begun before. A node that is behind
+takes its steps up to R without exchanges. Then all remaining nodes take the exact mean of their
+weights,
+
+    x_i ← (1/n) Σ_j x_j ,
+
+and the method starts again from there, as at the start of a job: its masses are 1, and its own
+arrays have their first values. So every method continues correctly, whichever messages of older
+rounds have arrived at which node. A cell of these rounds was either mixed completely or not at all,
+and is a weighted mean of nodes' values in both cases.
+
+The weights of a new node, which has not trained yet, do not count in this mean:
+
+    x_i ← Σ_j m_j x_j / Σ_j m_j ,   m_j = 0 if node j is new, otherwise 1 .
+
+A round that exchanges gradients cannot be repaired afterwards, since optimizers keep what they were
+given. So it has a two-phase commit: no rank steps until all have the result. After a loss either
+all survivors keep it, or all repeat the round with their own gradients. Under all-reduce weights
+and optimizer state therefore stay equal, and a new node is sent both at the step where it joins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from gossip_hvd.buffer.memory import Memory
+from gossip_hvd.buffer.mixing import mean
+from gossip_hvd.elastic.service import Membership
+from gossip_hvd.elastic.view import Position, View
+from gossip_hvd.engine.calendar import Order
+from gossip_hvd.engine.engine import Engine, FixedNodes
+from gossip_hvd.engine.progress import Steps
+from gossip_hvd.engine.seat import Seat
+from gossip_hvd.errors import ConfigError, NodeLostError
+from gossip_hvd.failures.waits import Facts
+from gossip_hvd.methods import Method
+from gossip_hvd.methods.contract import Arrival, Context, Slots, State
+from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
+from gossip_hvd.topology.nodes import Cluster
+
+TakeSeat = Callable[[View, Memory], Seat]
+"""Makes this rank's seat in a view, with a wire that no other view uses."""
+
+
+@dataclass(frozen=True)
+class MeanOfTrained(Method):
+    """The mean of the nodes that have trained.
+
+    Attributes:
+        trained: whether this node has.
+    """
+
+    trained: bool = True
+
+    def note(self, state: State, number: int, context: Context) -> Sequence[float]:
+        """m of this node."""
+        return (float(self.trained),)
+
+    def apply(self, state: State, arrival: Arrival, slots: Slots) -> None:
+        """Σ m x / Σ m, or the mean of all nodes if all are new."""
+        if arrival.stage.rule != "mean":
+            super().apply(state, arrival, slots)
+            return
+        now = slots[arrival.slot]
+        values, masses = [now, *arrival.received], [arrival.own_note[0]]
+        masses += [arrival.notes[peer][0] for peer in arrival.peers]
+        trained = [value for value, mass in zip(values, masses, strict=True) if mass]
+        mean(trained or values, out=now)
+
+
+class ElasticNodes(FixedNodes):
+    """The membership of an engine that continues from each view to the next.
+
+    Args:
+        membership: this rank's; it reads from here how far this rank is.
+        take: see ``TakeSeat``.
+
+    Attributes:
+        engine: whose part this is.
+        averages: how many operations of ``together`` are complete, most of them exact averages.
+    """
+
+    engine: Engine
+
+    def __init__(self, membership: Membership, take: TakeSeat) -> None:
+        self._membership, self._take, self._view = membership, take, membership.view
+        self.averages = self._rounds_begun = 0
+        self._trained = not membership.joining
+        self._uncommitted: int | None = None  # the round of gradients that is under way
+
+    def first_seat(self, memory: Memory) -> Seat:
+        """The seat with which the engine is to be made."""
+        return self._take(self._view, memory)
+
+    def attach(self, engine: Engine) -> None:
+        """After a loss, other ranks begin with a mean: they may have trained."""
+        self.engine = engine
+        if self._view.number > 0:
+            self._count_among(self._view, together=False)
+        self._membership.position = self._position
+
+    def _position(self) -> Position:
+        rounds = self.engine.number if self._uncommitted is None else self._uncommitted
+        return Position(max(rounds, self._rounds_begun), self.averages)
+
+    def _count_among(self, view: View, *, together: bool) -> None:
+        calendar = self.engine.calendar.among(view.start.rounds, together=together)
+        # Under all-reduce, nodes have never differed.
+        self.engine.calendar = (
+            calendar.levelled() if self.engine.method.needs.replicated else calendar
+        )
+
+    @property
+    def steps_alike(self) -> bool:
+        """Whether the next round exchanges gradients, so that a new node needs the exact state."""
+        return self.engine.method.when(self.reductions) == "reduction"
+
+    @contextmanager
+    def newest(self) -> Iterator[None]:
+        """The thread of the membership does not vote meanwhile."""
+        with self._membership.lock:
+            self._enter_newest_view()
+            yield
+
+    def may_start(self, number: int) -> bool:
+        """Not while ranks agree on a view. Otherwise a new view begins with a later round."""
+        with self._membership.lock:
+            if self._membership.agreeing or self._membership.view is not self._view:
+                return False
+            if self.engine.method.when(number) == "step":
+                self._rounds_begun = number + 1
+            return True
+
+    def guard(self, steps: Steps, rest: Callable[[], Steps] | None = None) -> Steps:
+        """Run an operation of this engine, also if the view changes in the meantime.
+
+        After a change, the exchange in flight is dropped, and the rounds that are still owed run in
+        the new view.
+
+        Args:
+            steps: the operation.
+            rest: what to run after a change; by default all rounds that are owed.
+
+        Raises:
+            NodeLostError: if the others continue without this rank.
+        """
+        since, moved = self._membership.clock(), None
+        while True:
+            # The thread of the membership must not vote while this part of the operation runs.
+            with self._membership.lock:
+                subject = next(steps, None)
+                changed = self._enter_newest_view()
+            if changed:
+                rest = rest or self.engine.run_owed
+                yield from self.guard(rest(), rest)
+                return
+            if subject is None:
+                return
+            before, moved = moved, subject.moved()
+            if moved != before:
+                since = self._membership.clock()
+            self._membership.waited(since)
+            yield subject
+
+    def together(self, operation: Callable[[], Steps]) -> Steps:
+        """Run an operation of all nodes, such as an exact mean of the weights.
+
+        It returns only when the operation is complete on all ranks. So if a node is lost in the
+        meantime, either all others have the result, or all of them repeat the operation.
+        """
+        wanted = self.averages + 1
+        while self._view.start.averages < wanted:
+            view = self._view
+            yield from self.guard(operation())
+            if self._view is view:
+                self._membership.average_complete(wanted)
+                yield from self.guard(self._until_all_averaged(wanted))
+            if self._view is view:
+                break
+        self.averages = wanted
+
+    def _until_all_averaged(self, count: int) -> Steps:
+        membership = self._membership
+        while membership.agreeing or not membership.all_averaged(count):
+            membership.poll()  # Its thread would let a step wait for milliseconds.
+            yield Facts(
+                f"rank {self.engine.seat.rank} waits until all ranks have completed an average"
+            )
+
+    # Commits: where nodes join ------------------------------------------------------------------
+
+    @property
+    def reductions(self) -> int:
+        """Gradient reductions so far; all ranks have the same number at the same commit."""
+        return self.engine.calendar.reductions
+
+    def join_at(self, reductions: int, averages: int) -> None:
+        """Take over the counters of the other nodes, before this node joins."""
+        with self._membership.lock:
+            self.engine.calendar = self.engine.calendar.at(reductions)
+            self.averages = averages
+
+    def reduced_alone(self) -> None:
+        """Count a reduction while there is no other node, since another one may join later.
+
+        Raises:
+            ConfigError: if this node is to join a running job, and has not joined yet.
+        """
+        if self._membership.joining:
+            raise ConfigError(
+                "this node was started to join a running job, but trains before it has joined. On "
+                "all nodes, train in a function with @hvd.elastic.run, and call "
+                "state.check_host_updates() after each step."
+            )
+        with self._membership.lock:
+            self.engine.calendar = self.engine.calendar.at(self.engine.number + 1)
+
+    def average_with_new_nodes(self) -> Steps:
+        """If nodes have joined at this commit, take the exact mean of all nodes."""
+        with self._membership.lock:
+            self._enter_newest_view()
+        # If a node is lost meanwhile, the others may still be at this commit, and repeat the mean.
+        # Otherwise the next round takes it.
+        while not self.engine.calendar.level and self._begins_here:
+            self.engine.commit()
+            yield from self.guard(self.level())
+
+    @property
+    def _begins_here(self) -> bool:
+        """Whether the view begins at this rank's last commit, where all its ranks have waited."""
+        return 0 < self._view.start.commit == self._membership.halt.commits
+
+    # From one view to the next -----------------------------------------------------------------
+
+    def _enter_newest_view(self) -> bool:
+        """Continue in the newest view; returns whether it is new for this engine."""
+        membership = self._membership
+        if membership.failure:
+            raise NodeLostError(membership.failure)
+        if membership.view is self._view:
+            return False
+        before, view = self.engine.seat.values, membership.view
+        joined, self._view = view.joined != self._view.joined, view
+        together = joined or self._begins_here
+        if together:
+            self._rounds_begun = self.reductions
+        self._count_among(view, together=together)
+        self.engine.sit(self._take(view, before.memory))
+        self.engine.seat.values.rates = before.rates
+        return True
+
+    def run(self, order: Order, round_: Callable[[], Steps]) -> Steps:
+        """Run, level or skip a round, once all ranks agree on the nodes that take part."""
+        engine = self.engine
+        yield from self._agreed()
+        if engine.method.when(order.number) == "reduction" and order.action != "skip":
+            yield from self._committed(order.number, round_)
+            return
+        # This round may become complete while the ranks agree on a new view. So from now on a new
+        # view begins with a later round.
+        self._rounds_begun = order.number + 1
+        if order.action == "post":
+            yield from round_()
+            return
+        if order.action == "level":
+            yield from self.level()
+        engine.calendar = engine.calendar.done(order)
+
+    def _agreed(self) -> Steps:
+        membership, rank = self._membership, self.engine.seat.rank
+        while membership.agreeing or membership.view is not self._view:
+            yield Facts(f"rank {rank} waits until all ranks agree on the remaining nodes")
+
+    def _committed(self, number: int, round_: Callable[[], Steps]) -> Steps:
+        """Run a round of gradients until all nodes of one view have its result."""
+        engine, wanted, owed = self.engine, self.averages + 1, self.engine.owed
+        nbytes = engine.seat.layout.nbytes
+        engine.seat.values.memory.load([GRADIENTS])
+        engine.seat.values.memory.read(GRADIENTS, 0, nbytes, own := np.empty(nbytes, np.uint8))
+
+        def attempt() -> Steps:
+            yield from self._agreed()
+            if not engine.calendar.level:
+                yield from self.level()
+            yield from round_()
+
+        self._uncommitted = number
+        while self._view.start.averages < wanted:
+            view = self._view
+            yield from self.guard(attempt(), rest=lambda: iter(()))
+            if self._view is view and len(view.nodes) == 1:
+                wanted -= 1  # Ranks that know that they are alone run no round.
+                break
+            if self._view is view:
+                self._membership.average_complete(wanted)
+                yield from self.guard(self._until_all_averaged(wanted), rest=lambda: iter(()))
+            if self._view is view:
+                break
+            if self._view.start.averages < wanted:
+                engine.seat.values.memory.write(GRADIENTS, 0, nbytes, own)
+                engine.seat.values.memory.save([GRADIENTS])
+                engine.calendar = replace(engine.calendar, posted=number, owed=owed)
+        self.averages, self._uncommitted = wanted, None
+
+    def level(self) -> Steps:
+        """Give all ranks the exact mean of what rounds exchange, and let the method start from it.
+
+        Beside the weights this may be the optimizer's momentum.
+        """
+        memory, seat = self.engine.seat.values.memory, self._seat_for_mean()
+        slots = tuple(dict.fromkeys((WEIGHTS, *self.engine.method.writes)))
+        slots = tuple(slot for slot in slots if slot != GRADIENTS)
+        memory.load(slots)
+        for slot in slots:
+            yield from self.engine.mean_of(seat, slot, MeanOfTrained(trained=self._trained))
+        memory.save(slots)
+        self._trained = True
+        self.engine.calendar = self.engine.calendar.levelled()
+        if not self.engine.alone:
+            self.engine.do(Order("begin", self.engine.number))
+
+    def _seat_for_mean(self) -> Seat:
+        """This rank's seat. If only one node is left, each of its ranks counts as a node.
+
+        The loss may have interrupted the gather inside the node, so the weights of its ranks may
+        differ.
+        """
+        seat = self.engine.seat
+        if len(seat.cluster.nodes) > 1 or not seat.siblings:
+            return seat
+        ranks = Cluster(tuple((rank,) for rank in seat.cluster.nodes[0]))
+        return Seat(
+            ranks, seat.rank, seat.layout, seat.wire, seat.values.memory, record=seat.record
+        )

@@ -1,0 +1,307 @@
+"""A job that continues when a node is lost, with ``on_node_loss="continue"``.
+
+Each node is an MPI job of its own, since MPI ends a whole job when one of its processes ends.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip_hvd import __version__
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.collectives.handle import Handle
+from gossip_hvd.collectives.request import Response
+from gossip_hvd.elastic.new_nodes import Connector, connect_new_node, pace, timeout
+from gossip_hvd.elastic.operations import LastingOperations
+from gossip_hvd.elastic.service import Membership
+from gossip_hvd.elastic.transport.connect import connect_all, listen
+from gossip_hvd.elastic.transport.sockets import SocketPost, SocketWire
+from gossip_hvd.elastic.view import View
+from gossip_hvd.errors import ConfigError, OperationError
+from gossip_hvd.failures.memberships import Change, write_change
+from gossip_hvd.failures.output import say
+from gossip_hvd.methods import Method
+from gossip_hvd.settings import PREFIX, VARIABLES, compared, setting, stall_limits
+from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.transport import FAR
+from gossip_hvd.transport.world import SHUTDOWN, Part, World
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+log = logging.getLogger("gossip_hvd")
+
+MEMBERSHIP, OPERATIONS, STATES, BEFORE_JOINING, ROUNDS = range(5)
+"""Channels of the sockets; the first is ``streams.HEARTBEATS``.
+
+The rounds of view v have the channel ``ROUNDS + v``. A node that has not joined yet is alone in a
+view with the number -1, so its channel is ``BEFORE_JOINING``.
+"""
+
+SHUFFLES = 1 << 40
+"""The epochs of sample shuffles have the channels after this one."""
+
+BUSY_PAUSE, IDLE_PAUSE = 1e-3, 2e-2
+"""Seconds between two polls of the thread, while operations are under way and otherwise."""
+
+PER_NODE = ("NODE", "NODES", "JOIN")
+"""Settings that may differ between nodes."""
+
+
+class LastingJob:
+    """One rank's connections, membership and world-wide operations, and the thread that polls them.
+
+    Args:
+        connector: accepts connections from new nodes.
+
+    Attributes:
+        connector: as given.
+        links: the connections to all other ranks.
+        membership: knows which nodes take part.
+        post: sends the messages of ``operations``.
+        states: sends the program's state to nodes that join.
+        operations: the world-wide operations.
+        facts: versions and settings by name; those of a node that joins must be equal.
+        sync_calls: how often the program has called ``state.sync()``.
+        shuffles: how many wires for sample shuffles there were; a new node takes over the number.
+    """
+
+    def __init__(self, connector: Connector) -> None:
+        self.facts: dict[str, str] = {}
+        self.sync_calls = self.shuffles = 0
+        self.connector = connector
+        self.links, self.membership = connector.links, connector.membership
+        self.post, self.states = SocketPost(self.links, OPERATIONS), SocketPost(self.links, STATES)
+        self.operations = LastingOperations(self.post, self.membership)
+        self._has_model = False
+        self._wire: SocketWire | None = None
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="gossip-membership", daemon=True)
+        self._thread.start()
+
+    def new_wire(self, view: View) -> SocketWire:
+        """Make the wire for the rounds of a view, and close the wire of the previous view."""
+        if self._wire is not None:
+            self._wire.close()
+        self._wire = self.links.wire(ROUNDS + view.number)
+        return self._wire
+
+    def new_shuffle_wire(self) -> SocketWire:
+        """Make the wire for one epoch of a sample shuffle; all ranks have the same ``shuffles``."""
+        self.shuffles += 1
+        return self.links.wire(SHUFFLES + self.shuffles)
+
+    def add_model(self, method: Method, nan_policy: str) -> None:
+        """Refuse a second model, and methods that cannot continue if a node is lost.
+
+        Raises:
+            ConfigError: names what does not work with ``on_node_loss="continue"``.
+        """
+        if self._has_model:
+            raise ConfigError(
+                "on_node_loss='continue' works with one optimizer in a job, and this is the second."
+            )
+        self._has_model = True
+        if nan_policy == "skip":
+            raise ConfigError(
+                "nan_policy='skip' does not work with on_node_loss='continue': after a loss the "
+                "nodes take an exact mean, which cannot leave values out. Use nan_policy='raise'."
+            )
+        for nodes in range(len(self.membership.others.nodes), 0, -1):
+            try:
+                method.start(nodes, 1, 0)
+            except ConfigError as error:
+                raise ConfigError(
+                    f"on_node_loss='continue': if nodes are lost and {nodes} remain, {method} "
+                    f"cannot continue: {error}"
+                ) from None
+
+    def stop(self) -> None:
+        """Stop the thread once the others have all they need; call it at the end of the program."""
+        self.links.flush(OPERATIONS)
+        self._closed.set()
+        self._thread.join()
+
+    @property
+    def _busy(self) -> bool:
+        """Whether this rank or others wait for messages."""
+        return self.operations.pending or self.membership.busy or self.links.busy
+
+    def _run(self) -> None:
+        previous = self.membership.view
+        while not self._closed.wait(BUSY_PAUSE if self._busy else IDLE_PAUSE):
+            self.membership.report_moved(self.links.moved(OPERATIONS) + self.links.moved(STATES))
+            self.membership.poll()
+            self.operations.poll()
+            view = self.membership.view
+            if view is not previous and self.links.rank == min(view.ranks, default=-1):
+                _report(previous, view)
+            previous = view
+
+
+def _report(previous: View, view: View) -> None:
+    """Print which ranks are lost or have joined, and record it; called on the lowest rank."""
+    lost, joined = sorted(previous.ranks - view.ranks), sorted(view.ranks - previous.ranks)
+    nodes, start = len(view.nodes), view.start.rounds
+    change = Change(view.number, start, nodes, tuple(lost), tuple(joined), time.time())
+    say(
+        f"gossip_hvd: {change}. Ranks {sorted(view.ranks)} take part; hvd.rank() now counts them "
+        "from 0.\n"
+    )
+    if folder := setting("RECORD_DIR"):
+        write_change(Path(folder), min(view.ranks), change)
+
+
+class LastingWorld(World):
+    """All ranks that take part, with the interface of ``World``.
+
+    Args:
+        mpi: the MPI module.
+        comm: the ranks of this node.
+        lasting: this rank's part in the job.
+    """
+
+    def __init__(self, mpi: Any, comm: MPI.Intracomm, lasting: LastingJob) -> None:
+        self._lasting = lasting
+        ranks = range(comm.Get_size())
+        self._node = Part(mpi, comm.Dup(), ranks, comm.Get_rank())
+        self.comm, self.calls, self._mpi = self._node.comm, self._node.calls, mpi
+        self.local_rank, self.local_size = comm.Get_rank(), comm.Get_size()
+        self._closing = False
+        self.enter(lasting.membership.view)
+        links = lasting.links
+        if links.far is None:  # A node that joins has been told.
+            links.far = bool(self.sum([links.round_trip >= FAR], "the round trip")[0])
+
+    def enter(self, view: View) -> None:
+        """Number the ranks and nodes of this view from 0."""
+        me, ranks = self._lasting.links.rank, view.order
+        self.rank, self.size = ranks.index(me), len(ranks)
+        addresses = self._lasting.connector.addresses
+        # Two nodes may be on one host, so the name of a node also has its first rank.
+        hosts = {rank: f"{addresses[node[0]][0]} {node[0]}" for node in view.nodes for rank in node}
+        self.hosts = [hosts[rank] for rank in ranks]
+        self.cross_size = len(view.nodes)
+        self.cross_rank = next(i for i, node in enumerate(view.nodes) if me in node)
+
+    def allgather(self, data: bytes, what: str) -> list[bytes]:
+        """See ``Part.allgather``."""
+        values = np.frombuffer(data, np.uint8)
+        handle = self._lasting.operations.submit(
+            "allgather", self._next(what), [values], [values.shape]
+        )
+        (gathered,), response = _of_all_ranks(handle, what)
+        stops = np.cumsum([rows[0] for rows in response.rows]).tolist()
+        return [gathered[a:b].tobytes() for a, b in zip([0, *stops], stops, strict=False)]
+
+    def broadcast(self, data: Bytes, root: int, what: str) -> None:
+        """See ``Part.broadcast``."""
+        name = self._next(what)
+        submit = self._lasting.operations.submit
+        handle = submit("broadcast", name, [data], [data.shape], [data], root=root)
+        _of_all_ranks(handle, what)
+
+    def reduce(self, values: NDArray[Any], op: str, what: str) -> None:
+        """See ``Part.reduce``."""
+        flat = values.reshape(-1)
+        name = {"PROD": "product"}.get(op, op.lower())
+        submit = self._lasting.operations.submit
+        handle = submit("allreduce", self._next(what), [flat], [flat.shape], [flat], op=name)
+        _of_all_ranks(handle, what)
+
+    def sum(self, values: Sequence[float], what: str) -> NDArray[np.float64]:
+        """See ``Part.sum``."""
+        total = np.array(values, np.float64)
+        self.reduce(total, "SUM", what)
+        return total
+
+    def barrier(self, what: str) -> None:
+        """See ``Part.barrier``. After that of ``SHUTDOWN``, only this node's ranks take part."""
+        if self._closing:
+            self._node.barrier(what)
+            return
+        self._lasting.operations.submit("barrier", self._next(what)).wait()
+        if what == SHUTDOWN:
+            self._closing = True
+            self._lasting.stop()
+
+    def wire(self, number: int | None = None) -> Any:
+        """Raises an error: wires belong to a view, see ``LastingJob.new_wire``."""
+        raise ConfigError("on_node_loss='continue' has no wires between all ranks.")
+
+    def free(self) -> None:
+        """Close the connections."""
+        self._lasting.links.close()
+        self._node.comm.Free()
+
+    def _next(self, what: str) -> str:
+        return self._lasting.operations.next_name(f"world.{what}")
+
+
+def _of_all_ranks(handle: Handle, what: str) -> tuple[list[Any], Response]:
+    """Wait for an operation; returns its results and the response to it.
+
+    Raises:
+        OperationError: if a rank has joined, since its values are missing.
+    """
+    results, response = handle.wait(), handle.response
+    assert response is not None
+    if response.joined:
+        raise OperationError(
+            f"{what}: rank {response.joined[0]} is out of data and has called join(). Make this "
+            "call on all ranks before one of them joins."
+        )
+    return results, response
+
+
+def start_lasting(comm: MPI.Intracomm, arguments: dict[str, Any]) -> LastingJob:
+    """Connect this rank with the ranks of all other nodes.
+
+    Args:
+        comm: the ranks of this node.
+        arguments: those of ``init``.
+
+    Raises:
+        ConfigError: if the nodes are not MPI jobs of their own, or an argument is not supported.
+        PeerLostError: if other ranks do not answer.
+    """
+    hosts, node, running = setting("NODES"), setting("NODE"), setting("JOIN")
+    if hosts is None or node is None or (running is None and node >= len(hosts)):
+        raise ConfigError(
+            "with on_node_loss='continue' each node must be an MPI job of its own. Start the job "
+            "with `python -m gossip_hvd launch --hosts a,b,c python train.py`."
+        )
+    if arguments["horovod_scope"] != "node" or arguments["node_size"] or arguments["comm"]:
+        raise ConfigError(
+            "on_node_loss='continue' needs horovod_scope='node', and does not work with node_size "
+            "or comm."
+        )
+    size, patience, job = comm.Get_size(), min(stall_limits()[1], 3600.0), setting("JOB")
+    addresses = [(host, port + i) for host, port in hosts for i in range(size)]
+    if running is not None:
+        connector = connect_new_node(comm, addresses, running, job, patience, MEMBERSHIP)
+        return LastingJob(connector)
+    rank = node * size + comm.Get_rank()
+    listener = listen(rank, addresses[rank])
+    links = connect_all(rank, addresses, job, patience, listener, complete=False, timeout=timeout())
+    view = View(0, Cluster.grouped(len(addresses), size).nodes)
+    membership = Membership(links.wire(MEMBERSHIP), view, pace=pace())
+    return LastingJob(Connector(links, membership, dict(enumerate(addresses)), job))
+
+
+def facts_of(mpi: Any) -> dict[str, object]:
+    """Versions and settings that must be equal on all ranks, by name."""
+    shared = [name for name in VARIABLES if name not in PER_NODE]
+    return {
+        "the version of gossip_hvd": __version__,
+        "the version of MPI": mpi.Get_library_version(),
+        **{PREFIX + name: compared(name) for name in shared},
+    }

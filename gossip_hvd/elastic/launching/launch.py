@@ -1,0 +1,163 @@
+"""The nodes of one launch, from their start to its last line and its exit code."""
+
+from __future__ import annotations
+
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+
+from gossip_hvd.elastic.launching.attendant import PATIENCE
+from gossip_hvd.elastic.launching.node import Node
+from gossip_hvd.elastic.transport.connect import Address, still_misses, tell_ended
+from gossip_hvd.failures.exits import NO_JOB
+from gossip_hvd.settings import stall_limits
+
+INCOMPLETE = 3
+"""Exit code of a job that has come to its end without some of its nodes."""
+
+LOOK = 0.1
+"""Seconds between two looks at the nodes."""
+
+END = 10.0
+"""Seconds that the others may take to end, once a node has found no job."""
+
+STARTING = 3600.0
+"""Seconds for which ranks wait for each other at the start, at most."""
+
+
+class Launch:
+    """Starts nodes, passes signals on, and starts lost nodes again while others train.
+
+    Args:
+        nodes: not yet started.
+        job: the number of the job.
+        joins: whether they join a job of other nodes.
+    """
+
+    def __init__(self, nodes: Sequence[Node], job: int, joins: bool) -> None:
+        self._nodes, self._job, self._joins = nodes, job, joins
+        self._size = sum(len(node.addresses) for node in nodes)
+        self._codes: dict[int, int] = {}  # of nodes that have ended for good
+        self._signals: list[int] = []
+        self._passed_on = 0
+        self._give_up_at = float("inf")
+        self._never_started: tuple[str, int] | None = None  # the last line and the exit code
+
+    def run(self) -> int:
+        """Run all nodes to their end; returns the exit code."""
+        with ExitStack() as stack:
+            for number in (signal.SIGINT, signal.SIGTERM):
+                before = signal.signal(number, lambda heard, _: self._signals.append(heard))
+                stack.callback(signal.signal, number, before)
+            for node in self._nodes:
+                node.start()
+            stack.callback(self._close)
+            while len(self._codes) < len(self._nodes) and self._never_started is None:
+                time.sleep(LOOK)
+                self._pass_signals_on()
+                for node in self._nodes:
+                    self._look_at(node)
+        line, code = self._never_started or self._outcome()
+        if line:
+            _say(line)
+        return code
+
+    def _close(self) -> None:
+        for node in self._nodes:
+            node.program.end()
+        for node in self._nodes:
+            node.program.close()
+
+    def _pass_signals_on(self) -> None:
+        for number in self._signals[self._passed_on :]:
+            kills = number == signal.SIGINT and self._passed_on > 0
+            if kills:
+                self._give_up_at = min(self._give_up_at, time.monotonic() + PATIENCE)
+            elif number == signal.SIGINT:
+                _say("all nodes are interrupted; another Ctrl-C kills them.")
+            for node in self._nodes:
+                node.restarts = 0
+                node.program.signal(signal.SIGKILL if kills else number)
+            self._passed_on += 1
+
+    def _look_at(self, node: Node) -> None:
+        if node.code is None and time.monotonic() > self._give_up_at:
+            _say(f"{node} does not answer; its program may still run.")
+            node.program.process.kill()
+            node.program.process.wait()
+        if node.number in self._codes or (code := node.code) is None:
+            return
+        if node.lost_at is None:
+            node.lost_at = time.monotonic()
+            node.program.close()
+            if code:
+                _say(f"{node} has ended: {node.ending}")
+            if node.first and not self._signals:
+                self._spare_others_the_wait(node, code)
+        if not (code and node.restarts and self._can_join(code)) or 0 in self._codes.values():
+            self._codes[node.number] = code
+        elif code != NO_JOB or time.monotonic() - node.lost_at > END:
+            node.restarts -= 1
+            node.start()
+
+    def _can_join(self, code: int) -> bool:
+        """Whether there are nodes that a node which has ended with this code can join."""
+        others = [node for node in self._nodes if node.code is None]
+        if code == NO_JOB:
+            # These others may have been started again too, and wait for a job in vain.
+            return any(node.trains for node in others)
+        return bool(others) or self._joins
+
+    def _spare_others_the_wait(self, node: Node, code: int) -> None:
+        """Ranks may still wait for this node: end them if it has failed, else let them begin."""
+        count = len(node.addresses)
+        ranks = range(node.number * count, (node.number + 1) * count)
+        line = f"{node} has failed before it met the others, so the job has not begun."
+
+        def ask(address: Address) -> bool:
+            misses = still_misses(address, ranks[0], self._size, self._job)
+            if misses:
+                self._never_started = line, code
+            return misses is not None
+
+        def tell(address: Address) -> bool:
+            return tell_ended(address, ranks, self._size, self._job)
+
+        # After so long it may have finished the job without the others, which must not repeat it.
+        finished = not code and time.monotonic() - node.since > min(stall_limits()[1], STARTING)
+        if node.has_failed or (node.has_certainly_ended and not finished):
+            call = ask if node.has_failed else tell
+            threading.Thread(target=self._reach_all, args=[call], daemon=True).start()
+
+    def _reach_all(self, call: Callable[[Address], bool]) -> None:
+        """Call each rank of the job's start until it is reached, or has ended."""
+        until = time.monotonic() + STARTING
+        waiting = [(node, address) for node in self._nodes for address in node.addresses]
+        while waiting and time.monotonic() < until:
+            waiting = [
+                (node, address)
+                for node, address in waiting
+                if node.first and node.lost_at is None and not call(address)
+            ]
+            time.sleep(LOOK)
+
+    def _outcome(self) -> tuple[str, int]:
+        """The last line, if something has gone wrong, and the exit code."""
+        lost = [node for node in self._nodes if self._codes[node.number]]
+        worst = max(self._codes.values())
+        if self._signals:
+            return f"the job was ended by {signal.Signals(self._signals[0]).name}.", worst
+        if len(lost) == len(self._nodes):
+            return "no node has come to the end of the program.", worst
+        if lost:
+            share, names = f"{len(lost)} of its {len(self._nodes)}", ", ".join(map(str, lost))
+            return f"the job has ended without {share} nodes: {names}.", INCOMPLETE
+        return "", 0
+
+
+def _say(line: str) -> None:
+    with suppress(OSError):  # Ctrl-C also ends the `tee` that has read our output.
+        sys.stderr.write(f"gossip_hvd: {line}\n")

@@ -1,0 +1,378 @@
+"""World-wide operations matched by name that survive lost ranks.
+
+Every rank sends its request and its values to all others. Each rank then computes the result
+itself, from the values of all ranks of the view, in the order of the ranks. So there is no
+coordinator that could be lost.
+
+An operation must have the same result on all remaining ranks: with the values of a lost rank on all
+of them, or without on all of them. So a rank delivers a result only when all ranks of the view are
+*ready*, which means that each has received the values of all. If a rank is lost, each rank tells
+the others in the next view which operations it has already delivered. All ranks then deliver these
+from the same values. All other operations start again among the ranks of the new view.
+
+When a rank is out of data and has called ``join``, operations go on without its values, as in other
+jobs, and it repeats the steps of the others (see ``following``).
+
+Cost: each of n ranks sends its values n − 1 times, and an operation takes two messages one after
+the other. This suits what training scripts do: metrics, settings, the weights at the start.
+"""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from struct import Struct
+
+import numpy as np
+
+from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.collectives.encoding import decode_requests, encode
+from gossip_hvd.collectives.handle import Handle
+from gossip_hvd.collectives.inline import packed
+from gossip_hvd.collectives.joining import StepReport
+from gossip_hvd.collectives.named import NamedOperations
+from gossip_hvd.collectives.request import Request, Response, agreed
+from gossip_hvd.elastic.contributions import JOIN, Contribution, Contributions, Key, Submitted
+from gossip_hvd.elastic.following import Following
+from gossip_hvd.elastic.results import results_of, values_of_joined
+from gossip_hvd.elastic.service import Membership
+from gossip_hvd.elastic.transport.sockets import SocketPost
+from gossip_hvd.elastic.view import View
+from gossip_hvd.errors import ConfigError, NodeLostError, OperationError
+
+HEADER = Struct("<4q")
+"""The kind of the message, two numbers whose meaning depends on it, and the length of a request."""
+
+REQUEST, READY, ENTERED, STEPS = range(4)
+"""Kinds: a request with its values; a rank is ready; a rank has entered a new view; its steps."""
+
+REMEMBERED = 1024
+"""A rank remembers this number of operations that it has delivered."""
+
+
+class _Handle(Handle):
+    """The handle of an operation whose wait has no timeout while long messages arrive."""
+
+    membership: Membership
+
+    def moved(self) -> int:
+        return self.membership.moved()
+
+
+class LastingOperations(NamedOperations):
+    """Named operations on which all remaining ranks agree; their only process set is 0.
+
+    Args:
+        post: sends messages to the other ranks.
+        membership: this rank's.
+
+    Attributes:
+        program_view: the view that the program sees, for example in ``hvd.size()``. It changes only
+            while the program waits in a call, so the number of ranks always fits to the last sum.
+        listeners: functions that are called with each new ``program_view``.
+        numbers: by kind, how many operations without a name there were; equal on all ranks at the
+            same point of the program.
+    """
+
+    def __init__(self, post: SocketPost, membership: Membership) -> None:
+        self._post, self._membership = post, membership
+        self._me = post.rank
+        self.listeners: list[Callable[[View], None]] = []
+        self._view = self.program_view = self._newest = membership.view
+        self._keeps_ranks = False
+        self._following = Following()
+        super().__init__(*self._numbering(), self._following.steps)
+        self._views = {self._view.number: self._view}
+        self._entering: set[int] = set()
+        self._lost: frozenset[int] = frozenset()
+        self._early: list[tuple[int, bytes]] = []
+        self._serials = itertools.count(1)
+        self.numbers: defaultdict[str, int] = defaultdict(int)
+        self._contributions = Contributions()
+        self._pending: dict[Key, Submitted] = {}
+        self._delivered: deque[tuple[int, dict[int, int]]] = deque(maxlen=REMEMBERED)
+        self._state_lock = threading.RLock()
+
+    def _numbering(self) -> tuple[int, dict[int, tuple[int, ...]]]:
+        """This rank and the process sets, if the remaining ranks are counted from 0."""
+        order = self.program_view.order
+        return order.index(self._me), {0: tuple(range(len(order)))}
+
+    @property
+    def pending(self) -> bool:
+        """Whether this rank waits for an operation."""
+        return bool(self._pending)
+
+    def _submit(
+        self, request: Request, inputs: Sequence[Array], outputs: list[Array], awaited: bool
+    ) -> Handle:
+        kind, name = request.kind, request.name
+        if kind in ("add_process_set", "remove_process_set"):
+            raise ConfigError(
+                "on_node_loss='continue' does not support process sets other than all ranks."
+            )
+        with self._state_lock:
+            self._enter_newest_view()  # The program may already see it.
+            ranks = self.program_view.order
+            if kind == "broadcast":
+                if not 0 <= request.root < len(ranks):
+                    raise OperationError(
+                        f"broadcast {name!r} from rank {request.root}: there are {len(ranks)} "
+                        "ranks, counted from 0."
+                    )
+                request = request._replace(root=ranks[request.root])
+            key = request.members, name
+            if key in self._pending:
+                raise OperationError(
+                    f"an operation with the name {name!r} is still running: use another name."
+                )
+            handle = _Handle(request, self._me, tuple, self._help)
+            handle.membership = self._membership
+            now = self._membership.clock()
+            pending = Submitted(next(self._serials), handle, outputs, now)
+            self._pending[key] = pending
+            only_receives = kind == "broadcast" and request.root != self._me
+            values = b"" if only_receives else b"".join(array.tobytes() for array in inputs)
+            text = encode([packed(request, inputs, self._me)])
+            header = HEADER.pack(REQUEST, pending.serial, 0, len(text))
+            self._send(self._view.ranks, header + text + values)
+            self._add(self._me, key, Contribution(pending.serial, request, values))
+            self._continue(key)
+        return handle
+
+    def next_name(self, kind: str, members: int = 0) -> str:
+        """See ``NamedOperations.next_name``."""
+        self.numbers[kind] += 1
+        return f"{kind}.noname.{self.numbers['join']}.{self.numbers[kind]}"
+
+    @property
+    def counters(self) -> dict[str, int]:
+        """How many operations and steps there were, for a node that joins."""
+        return {**self.numbers, "steps": self._steps.count}
+
+    def take_over(self, counters: Mapping[str, int]) -> None:
+        """On a node that joins: continue with the counters of the others."""
+        self.numbers = defaultdict(int, counters)
+        self._steps.count, self._steps.phase = self.numbers.pop("steps"), self.numbers["join"]
+
+    def shadowed(self, step: int, ranks: Iterable[int]) -> bool:
+        """See ``NamedOperations.shadowed``."""
+        return super().shadowed(step, (self.program_view.order[rank] for rank in ranks))
+
+    def _begin_to_join(self) -> Handle:
+        with self._state_lock:
+            values = np.array([self._following.begin(), self._membership.halt.commits])
+            return self.submit("join", "join", [values], [values.shape])
+
+    def show(self, view: View) -> None:
+        """Let the program see the ranks of this view; call it only while the program waits."""
+        with self._state_lock:
+            self._newest = max(self._newest, view, key=lambda one: one.number)
+            if self._newest is not self.program_view and not self._keeps_ranks:
+                self.program_view = self._newest
+                self.rank, self.sets = self._numbering()
+                for listener in self.listeners:
+                    listener(self.program_view)
+
+    @contextmanager
+    def steady(self) -> Iterator[None]:
+        """Inside this context the program sees the same ranks, also if one of them is lost.
+
+        So several broadcasts that belong together have the same root, or fail.
+        """
+        self._keeps_ranks = True
+        try:
+            yield
+        finally:
+            self._keeps_ranks = False
+            self.show(self._newest)
+
+    def poll(self) -> None:
+        """Handle messages that have arrived, and deliver operations that are complete."""
+        with self._state_lock:
+            if failure := self._membership.failure:
+                while self._pending:
+                    key, pending = self._pending.popitem()
+                    pending.handle.fail(NodeLostError(failure))
+                    if key == JOIN:
+                        self._steps.to_follow.put(None)
+                return
+            if self._pending:
+                self._membership.waited(min(one.since for one in self._pending.values()))
+            self._enter_newest_view()
+            while (message := self._post.receive()) is not None:
+                self._receive(*message)
+
+    def _help(self, handle: Handle) -> None:
+        """Poll often for a short time; called by a thread that waits for this operation."""
+        for _ in range(200):
+            self.poll()
+            if handle.done:
+                return
+            threading.Event().wait(1e-4)
+
+    # Messages --------------------------------------------------------------------------------
+
+    def _send(self, ranks: Iterable[int], message: bytes) -> None:
+        for rank in ranks:
+            if rank != self._me:
+                self._post.send(rank, message)
+
+    def _receive(self, sender: int, message: bytes) -> None:
+        if sender in self._lost:
+            return  # Others may not have received it.
+        kind, first, second, length = HEADER.unpack_from(message)
+        rest = message[HEADER.size :]
+        if kind == REQUEST:
+            (request,) = decode_requests(sender, rest[:length])
+            assert isinstance(request, Request)
+            key = request.members, request.name
+            without_values = request._replace(values=b"")
+            self._add(sender, key, Contribution(first, without_values, rest[length:]))
+            self._continue(key)
+        elif kind == STEPS:
+            self._following.add(sender, decode_requests(sender, rest))
+            self._lead()
+        elif kind == READY:
+            for key, pending in list(self._pending.items()):
+                if pending.serial == first:
+                    pending.ready[second].add(sender)
+                    self._continue(key)
+        elif first > self._view.number:
+            self._early.append((sender, message))
+        elif first == self._view.number:
+            self._has_entered(sender, np.frombuffer(rest, np.int64).reshape(-1, 2).tolist())
+
+    def _add(self, sender: int, key: Key, contribution: Contribution) -> None:
+        if self._contributions.add(sender, key, contribution) and key == JOIN:
+            self._has_joined(sender, contribution)
+
+    # Results ---------------------------------------------------------------------------------
+
+    def _continue(self, key: Key) -> None:
+        """If all values are there, tell the others; if all ranks are ready, deliver the result."""
+        pending, view = self._pending.get(key), self._view
+        if pending is None or self._entering:
+            return
+        members, ready = self._contributions.members(key, view.ranks), pending.ready[view.number]
+        if not members:
+            return
+        if self._me not in ready:
+            ready.add(self._me)
+            for rank in members - {self._me}:
+                serial = self._contributions.first(key, rank).serial
+                self._post.send(rank, HEADER.pack(READY, serial, view.number, 0))
+        if ready >= members:
+            self._deliver(key, view)
+
+    def _deliver(self, key: Key, view: View) -> None:
+        """Compute the result from the values of the ranks of a view, and give it to the caller."""
+        if key == JOIN:
+            # If all ranks have joined, they also have all values of earlier operations.
+            for earlier in [one for one in self._pending if one != JOIN]:
+                self._deliver(earlier, view)
+        pending, taken = self._pending.pop(key), self._contributions.take(key, view.ranks)
+        self._delivered.append((view.number, {r: one.serial for r, one in taken.items()}))
+        self.show(view)
+        if key == JOIN:
+            self._all_have_joined(pending.handle, taken)
+            return
+        # All ranks judge the same requests, so all fail or none does.
+        requests, ranks = {rank: one.request for rank, one in taken.items()}, view.order
+        response = agreed(requests, ranks)
+        roots = {request.root for request in requests.values()} - view.ranks
+        if pending.handle.request.kind == "broadcast" and roots:
+            text = f"broadcast {key[1]!r}: its root, rank {min(roots)}, is lost."
+            response = response._replace(error=text)
+        if response.error:
+            pending.handle.fail(OperationError(response.error))
+            return
+        # A rank that is out of data counts with values that change nothing.
+        absent = values_of_joined(response.request) if response.joined else b""
+        values = {rank: taken[rank].values if rank in taken else absent for rank in ranks}
+        results = results_of(response, values, self._me)
+        for target, result in zip(pending.outputs, results, strict=False):
+            target[...] = result
+        pending.handle.finish(response, pending.outputs or results)
+
+    # Ranks that are out of data ----------------------------------------------------------------
+
+    def _has_joined(self, rank: int, contribution: Contribution) -> None:
+        """Note that a rank is out of data: operations no longer wait for it."""
+        self._membership.halt.paused = True
+        if rank != self._me:
+            self._report(self._following.hear(rank, contribution.last_step))
+        self._lead()
+        for key in list(self._pending):
+            self._continue(key)
+
+    def _lead(self) -> None:
+        joined = self._contributions.joined.keys()
+        if self._me in joined:
+            self._following.lead(self._view.ranks - joined)
+
+    def _report(self, reports: Sequence[StepReport]) -> None:
+        message = HEADER.pack(STEPS, 0, 0, 0) + encode(reports)
+        with self._state_lock:
+            self._send(self._contributions.joined.keys() & self._view.ranks, message)
+
+    def _all_have_joined(self, handle: Handle, taken: Mapping[int, Contribution]) -> None:
+        """All ranks are out of data: begin anew."""
+        self._contributions.drop_older(taken)
+        halt = self._membership.halt
+        halt.commits, halt.paused = max(one.commits for one in taken.values()), False
+        self.numbers = defaultdict(int, join=self.numbers["join"] + 1)
+        error = self._following.finish()
+        for rank, contribution in self._contributions.joined.items():
+            self._has_joined(rank, contribution)  # It is already out of data once more.
+        if error:
+            handle.fail(OperationError(error))
+            return
+        ranks = self.program_view.order
+        order = sorted(taken.keys() & {*ranks}, key=lambda rank: (taken[rank].last_step, rank))
+        handle.finish(Response(handle.request, joined=tuple(map(ranks.index, order))), [])
+
+    # Views -----------------------------------------------------------------------------------
+
+    def _enter_newest_view(self) -> None:
+        if self._membership.view is not self._view:
+            self._enter(self._membership.view)
+
+    def _enter(self, view: View) -> None:
+        """Start with a new view: tell its ranks which operations this rank has delivered."""
+        self._lost |= self._view.ranks - view.ranks
+        self._view = self._views[view.number] = view
+        self._entering = set(view.ranks) - {self._me}
+        if self._contributions.joined:
+            self._report(self._following.all_known())
+        for rank in self._entering:
+            known = [(number, s[rank]) for number, s in self._delivered if rank in s]
+            data = np.array(known, np.int64).reshape(-1, 2).tobytes()
+            self._post.send(rank, HEADER.pack(ENTERED, view.number, 0, 0) + data)
+        early, self._early = self._early, []
+        for sender, message in early:
+            self._receive(sender, message)
+        self._after_entering()
+
+    def _has_entered(self, sender: int, delivered: list[list[int]]) -> None:
+        """Note that a rank has entered the view, and which operations it has delivered before."""
+        view_of = {serial: number for number, serial in delivered}
+        for pending in self._pending.values():
+            pending.delivered_in = view_of.get(pending.serial, pending.delivered_in)
+        self._entering.discard(sender)
+        self._after_entering()
+
+    def _after_entering(self) -> None:
+        """When all ranks have entered: deliver what others have delivered, and repeat the rest."""
+        if self._entering:
+            return
+        for key, pending in list(self._pending.items()):
+            if pending.delivered_in is not None and key in self._pending:
+                self._deliver(key, self._views[pending.delivered_in])
+        self._contributions.forget(self._lost)
+        self._lead()
+        for key in list(self._pending):
+            self._continue(key)

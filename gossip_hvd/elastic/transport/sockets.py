@@ -1,0 +1,455 @@
+"""Messages between the ranks of several MPI jobs, over TCP, and wires for them.
+
+MPI ends a job when one of its processes ends. So if training is to continue after a node is lost,
+each node must be an MPI job of its own, and ranks of different nodes communicate through sockets.
+
+A broken connection loses no message (see ``streams``), and says nothing about the peer: a rank
+counts as ended only when this is confirmed (see ``witness``). ``connect`` makes the connections.
+
+If the receive of a message is already posted, its frames are written directly to its buffer.
+Otherwise they are stored as they arrive, so no size from the network decides an allocation.
+"""
+
+from __future__ import annotations
+
+import logging
+import selectors
+import socket
+import threading
+import time
+import weakref
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.elastic.transport.server import TIMEOUT
+from gossip_hvd.elastic.transport.streams import CONTROL, FRAME, Connection, Header, Peer
+from gossip_hvd.elastic.transport.streams import HEADER as HEADER
+from gossip_hvd.elastic.transport.streams import SocketMessage as SocketMessage
+from gossip_hvd.errors import PeerLostError
+from gossip_hvd.failures.children import off_in_children
+
+log = logging.getLogger("gossip_hvd")
+
+CONTROL_TIMEOUT, BULK_TIMEOUT = 0.6, 3.0
+"""When a connection that drops all packets is replaced, in units of the timeout of ``Links``."""
+
+RECENT = 0.5
+"""Seconds after a frame of a long message in which more of them are expected."""
+
+
+@dataclass(slots=True)
+class _Incoming:
+    """A message whose receive is posted, or of which something has arrived.
+
+    Attributes:
+        transfer: its receive.
+        size: as its sender says.
+        frames: by offset, those that have arrived; None if one is in the receive's buffer.
+    """
+
+    transfer: SocketMessage | None = None
+    size: int | None = None
+    frames: dict[int, memoryview | None] = field(default_factory=dict)
+
+    @property
+    def complete(self) -> bool:
+        return self.size is not None and len(self.frames) * FRAME >= max(1, self.size)
+
+
+class _Channel:
+    """Matches the n-th message of each peer and tag with its n-th receive.
+
+    Attributes:
+        sent: by peer and tag, the number of messages so far.
+        moved: how many frames of long messages have arrived.
+        closed: whether messages are neither sent nor received any more.
+    """
+
+    def __init__(self) -> None:
+        self.sent: Counter[tuple[int, int]] = Counter()
+        self.moved = 0
+        self._posted: Counter[tuple[int, int]] = Counter()
+        self._delivered: Counter[tuple[int, int]] = Counter()
+        self._messages: defaultdict[tuple[int, int, int], _Incoming] = defaultdict(_Incoming)
+        self.closed = False
+
+    def post(self, peer: int, tag: int, transfer: SocketMessage) -> None:
+        self._messages[peer, tag, self._posted[peer, tag]].transfer = transfer
+        self._posted[peer, tag] += 1
+        self._deliver(peer, tag)
+
+    def unread(self) -> list[tuple[int, int, int]]:
+        """Peer, tag and number of the messages that a receive would get at once."""
+        return [
+            key
+            for key, message in self._messages.items()
+            if message.complete and key[2] == self._delivered[key[:2]]
+        ]
+
+    def take(self) -> tuple[int, bytes] | None:
+        for key in self.unread():
+            self._delivered[key[:2]] += 1
+            frames = self._messages.pop(key).frames
+            return key[0], b"".join(frames[offset] or b"" for offset in sorted(frames))
+        return None
+
+    def close(self) -> None:
+        self.closed = True
+        for table in (self.sent, self._messages, self._posted, self._delivered):
+            table.clear()
+
+    def needs(self, peer: int, header: Header) -> bool:
+        if self.closed or header.number < self._delivered[peer, header.tag]:
+            return False
+        return header.offset not in self._messages[peer, header.tag, header.number].frames
+
+    def buffer_for(self, peer: int, header: Header) -> memoryview | None:
+        if not self.needs(peer, header):
+            return None
+        message = self._messages[peer, header.tag, header.number]
+        if message.size not in (None, header.size):
+            raise ValueError(f"{header} in a message of {message.size} bytes")
+        message.size = header.size
+        if message.transfer is not None and len(message.transfer.data) == header.size:
+            return message.transfer.data[header.offset : header.offset + FRAME]
+        self._deliver(peer, header.tag)  # A wrong size is reported at once.
+        return memoryview(_Stored(header.length)) if self.needs(peer, header) else None
+
+    def arrived(self, peer: int, header: Header, data: memoryview) -> None:
+        frames = self._messages[peer, header.tag, header.number].frames
+        frames[header.offset] = data if isinstance(data.obj, _Stored) else None
+        self.moved += header.size > FRAME
+        self._deliver(peer, header.tag)
+
+    def _deliver(self, peer: int, tag: int) -> None:
+        """Complete the receives of a peer and tag, in their order."""
+        while message := self._messages.get(key := (peer, tag, self._delivered[peer, tag])):
+            transfer = message.transfer
+            if transfer is None or message.size is None:
+                return
+            if message.size != len(transfer.data):
+                transfer.wrong_size = message.size
+            elif message.complete:
+                for offset, data in message.frames.items():
+                    if data is not None:
+                        transfer.data[offset : offset + FRAME] = data
+                transfer.done = True
+            else:
+                return
+            del self._messages[key]
+            self._delivered[peer, tag] += 1
+
+
+class _Stored(bytearray):
+    """The data of a frame that has come before its receive."""
+
+
+_open: weakref.WeakSet[Links] = weakref.WeakSet()
+
+
+@off_in_children
+def close_connections() -> None:
+    """Close the connections that a forked child has inherited.
+
+    Otherwise they would stay open after the rank has ended, and other ranks would not notice.
+    """
+    for links in list(_open):
+        links.close_sockets()
+
+
+class Links:
+    """The connections of one rank to all others; several threads may use them.
+
+    Args:
+        rank: this one.
+        sockets: by rank, a connection to other ranks.
+        timeout: seconds for which a peer may be silent.
+
+    Attributes:
+        rank: as given.
+        timeout: as given.
+        far: whether some links of the job are long; equal on all ranks, and None until they agree.
+    """
+
+    def __init__(
+        self, rank: int, sockets: Mapping[int, socket.socket], timeout: float = TIMEOUT
+    ) -> None:
+        self.rank, self.timeout = rank, timeout
+        self.far: bool | None = None
+        self._round_trips: dict[int, float] = {}
+        self._lock = threading.RLock()
+        self._selector = selectors.DefaultSelector()
+        self._peers: dict[int, Peer] = {}
+        self._channels: defaultdict[int, _Channel] = defaultdict(_Channel)
+        self._writing: set[int] = set()
+        self._confirmed: set[int] = set()  # have ended; their last messages may still arrive
+        self._ended: set[int] = set()
+        self._excluded: dict[int, float] = {}  # since when
+        self._closed = threading.Event()
+        self._moved_at = float("-inf")
+        for peer, connection in sockets.items():
+            self.add(peer, connection)
+        _open.add(self)
+
+    @property
+    def peers(self) -> frozenset[int]:
+        """The ranks to which this one can send, whether or not it is connected with them now."""
+        with self._lock:
+            return frozenset(self._peers)
+
+    @property
+    def busy(self) -> bool:
+        """Whether messages wait for a socket, or a long one is arriving."""
+        with self._lock:
+            writes = not self._writing <= self._excluded.keys()
+            return writes or time.monotonic() < self._moved_at + RECENT
+
+    @property
+    def round_trip(self) -> float:
+        """Seconds to the farthest peer and back, as measured while connections were made."""
+        with self._lock:
+            return max(self._round_trips.values(), default=0.0)
+
+    def streams(self, peer: int) -> frozenset[int]:
+        """The streams to a rank that are connected."""
+        with self._lock:
+            return frozenset(self._peers[peer].connections)
+
+    def moved(self, channel: int) -> int:
+        """A number that grows while long messages arrive on a channel."""
+        with self._lock:
+            return self._channels[channel].moved
+
+    def add(self, peer: int, connection: socket.socket, stream: int = CONTROL) -> None:
+        """Add a connection to a rank; it replaces an earlier one of the same stream."""
+        timeout = self.timeout * (CONTROL_TIMEOUT if stream == CONTROL else BULK_TIMEOUT)
+        with self._lock:
+            if self._closed.is_set() or peer in self._confirmed:
+                connection.close()
+                return
+            connections = self._peers.setdefault(peer, Peer()).connections
+            if stream in connections:
+                self._remove(connections[stream])
+            connections[stream] = Connection(connection, peer, stream, timeout)
+            self._selector.register(connection, selectors.EVENT_READ, connections[stream])
+            if peer not in self._excluded and (trip := connections[stream].round_trip()):
+                self._round_trips[peer] = min(trip, self._round_trips.get(peer, trip))
+            self._writing.add(peer)
+            self._connections_changed(peer)
+
+    def confirm_end(self, peer: int) -> None:
+        """Note that the process of a rank has certainly ended."""
+        with self._lock:
+            self._confirmed.add(peer)
+
+    def exclude(self, peer: int) -> None:
+        """Note that this rank continues without another; only heartbeats are still sent to it."""
+        with self._lock:
+            self._excluded[peer] = time.monotonic()
+            self._round_trips.pop(peer, None)
+            if peer in self._peers:
+                self._peers[peer].discard_data()
+
+    def wire(self, channel: int) -> SocketWire:
+        """A wire that exchanges messages only with wires of the same channel."""
+        return SocketWire(self, channel)
+
+    def ended(self, channel: int) -> frozenset[int]:
+        """The ranks that have ended, and whose messages on this channel have all been received."""
+        with self._lock:
+            unread = self._channels[channel].unread() if self._ended else ()
+            return frozenset(self._ended.difference(key[0] for key in unread))
+
+    def flush(self, channel: int) -> None:
+        """Wait, at most for ``timeout``, until all messages of a channel have arrived."""
+        deadline = time.monotonic() + self.timeout
+        while time.monotonic() < deadline:
+            with self._lock:
+                self.poll()
+                awaited = self._peers.keys() - self._confirmed - self._excluded.keys()
+                if not any(self._peers[peer].undelivered(channel) for peer in awaited):
+                    return
+            time.sleep(1e-3)
+
+    def close(self) -> None:
+        """Close all connections; see ``flush``."""
+        with self._lock:
+            self._closed.set()
+            self.close_sockets()
+            self._selector.close()
+
+    def close_sockets(self) -> None:
+        """Close the sockets in this process; a forked child and its rank share them."""
+        for peer in self._peers.values():
+            for connection in peer.connections.values():
+                connection.socket.close()
+
+    # Messages --------------------------------------------------------------------------------
+
+    def send(self, channel: int, peer: int, tag: int, data: Bytes) -> SocketMessage:
+        """Start to send a message."""
+        transfer = SocketMessage(data.data)
+        with self._lock:
+            if peer not in self._ended and not self._channels[channel].closed:
+                sent = self._channels[channel].sent
+                header = Header(channel, tag, data.nbytes, sent[peer, tag], 0)
+                sent[peer, tag] += 1
+                self._peers[peer].send(header, transfer)
+                if self._peers[peer].write():
+                    self._writing.add(peer)
+        return transfer
+
+    def receive(self, channel: int, peer: int, tag: int, data: Bytes) -> SocketMessage:
+        """Post a receive: start to receive a message of exactly ``data.nbytes``."""
+        transfer = SocketMessage(data.data)
+        with self._lock:
+            self._channels[channel].post(peer, tag, transfer)
+        return transfer
+
+    def next_message(self, channel: int) -> tuple[int, bytes] | None:
+        """The sender and the data of the next message; for channels without posted receives."""
+        with self._lock:
+            self.poll()
+            return self._channels[channel].take()
+
+    def poll(self) -> None:
+        """Send and receive as much as is possible without waiting."""
+        with self._lock:
+            for event, _ in self._selector.select(0):
+                self._read(event.data)
+            self._writing = {peer for peer in self._writing if self._peers[peer].write()}
+            for peer in self._confirmed - self._ended:
+                # The control stream is read to its end first: it has the peer's last votes.
+                if CONTROL not in self._peers[peer].connections:
+                    for connection in list(self._peers[peer].connections.values()):
+                        self._remove(connection)
+                    self._peers[peer] = Peer()
+                    self._ended.add(peer)
+
+    def close_channel(self, channel: int) -> None:
+        """Stop using the buffers of a channel, and ignore messages that still arrive for it."""
+        with self._lock:
+            self._channels[channel].close()
+            for peer in self._peers.values():
+                peer.release_buffers(channel)
+
+    # Frames; see ``streams.Receiver`` ----------------------------------------------------------
+
+    def needs(self, peer: int, header: Header) -> bool:
+        """Whether this frame is still missing."""
+        return self._channels[header.channel].needs(peer, header)
+
+    def buffer_for(self, peer: int, header: Header) -> memoryview | None:
+        """Where the data of a frame belongs; None if it is not needed."""
+        return self._channels[header.channel].buffer_for(peer, header)
+
+    def arrived(self, peer: int, header: Header, data: memoryview) -> None:
+        """The buffer of a frame is full."""
+        self._channels[header.channel].arrived(peer, header, data)
+        if header.size > FRAME:
+            self._moved_at = time.monotonic()
+
+    # Connections -----------------------------------------------------------------------------
+
+    def _read(self, connection: Connection) -> None:
+        self._writing.add(connection.peer)  # An acknowledgment, or frames to send again.
+        try:
+            if connection.read(self):
+                return
+        except ValueError as error:
+            log.warning(
+                "rank %d has closed a connection to rank %d, which sent an invalid frame: %s",
+                *(self.rank, connection.peer, error),
+            )
+        self._remove(connection)
+        self._connections_changed(connection.peer)
+
+    def _remove(self, connection: Connection) -> None:
+        self._selector.unregister(connection.socket)
+        connection.shut_down()
+        connection.socket.close()
+        self._peers[connection.peer].remove(connection.stream)
+
+    def _connections_changed(self, peer: int) -> None:
+        """Called, with the lock, when a connection to a rank was added or has broken."""
+
+
+class SocketWire:
+    """Point-to-point messages on one channel; see ``transport.Wire``."""
+
+    def __init__(self, links: Links, channel: int) -> None:
+        self.rank = links.rank
+        self._links, self._channel = links, channel
+
+    @property
+    def round_trip(self) -> float:
+        """Seconds to the farthest peer and back."""
+        return self._links.round_trip
+
+    @property
+    def fragment(self) -> int:
+        """See ``Wire.fragment``: on long links a frame, so that senders need not wait."""
+        return FRAME if self._links.far else 0
+
+    def send(self, peer: int, tag: int, data: Bytes) -> SocketMessage:
+        """Start to send."""
+        return self._links.send(self._channel, peer, tag, data)
+
+    def receive(self, peer: int, tag: int, data: Bytes) -> SocketMessage:
+        """Start to receive exactly ``data.nbytes``."""
+        return self._links.receive(self._channel, peer, tag, data)
+
+    def test(self, handles: list[SocketMessage]) -> list[int]:
+        """Positions of the transfers that are complete.
+
+        Raises:
+            PeerLostError: if a message has another size than expected.
+        """
+        self._links.poll()
+        for transfer in handles:
+            if transfer.wrong_size is not None:
+                raise PeerLostError(
+                    f"rank {self.rank} expected {len(transfer.data)} bytes from another rank and "
+                    f"got {transfer.wrong_size}. Start every rank with the same program and the "
+                    "same settings."
+                )
+        return [i for i, transfer in enumerate(handles) if transfer.done]
+
+    def second(self) -> SocketWire:
+        """A second wire between the same ranks, whose messages are apart."""
+        return SocketWire(self._links, -self._channel)
+
+    def ended(self) -> Collection[int]:
+        """The ranks that have ended, and whose messages on this wire have all been received."""
+        return self._links.ended(self._channel)
+
+    def exclude(self, peer: int) -> None:
+        """See ``Links.exclude``."""
+        self._links.exclude(peer)
+
+    def close(self) -> None:
+        """Stop using all buffers; messages that are being sent still arrive."""
+        self._links.close_channel(self._channel)
+
+
+class SocketPost:
+    """Messages of any length on one channel; see ``transport.mpi.Post``."""
+
+    def __init__(self, links: Links, channel: int) -> None:
+        self.rank = links.rank
+        self._links, self._channel = links, channel
+
+    def send(self, peer: int, message: bytes) -> None:
+        """Start to send."""
+        self._links.send(self._channel, peer, 0, np.frombuffer(message, np.uint8))
+
+    def receive(self) -> tuple[int, bytes] | None:
+        """The sender and the bytes of one message that has arrived; None if there is none."""
+        return self._links.next_message(self._channel)
+
+    def free(self) -> None:
+        """Does nothing: ``Links.close`` closes the connections."""

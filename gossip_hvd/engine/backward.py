@@ -1,0 +1,325 @@
+"""Rounds that start during backward: each chunk is sent when its gradients are ready.
+
+Gossip sends a prediction ŷ of the stepped weights y, and the step ends with
+
+    x ← W ŷ + (y − ŷ) .
+
+A right prediction gives the bits of a blocking round, and any other still conserves the mean over
+nodes. A chunk that is not predicted is sent after the step, with ŷ = y. The messages are those of a
+blocking round, so each rank decides alone what it predicts.
+
+An all-reduce needs no prediction. It averages a copy of the gradients, so a backward that raises,
+or adds to a gradient that was sent, does no harm: then all ranks repeat the round after backward.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from bisect import bisect_left, bisect_right
+from collections import defaultdict, deque
+from collections.abc import Callable, Generator, Iterable, Sequence
+from copy import copy
+from functools import partial
+from typing import Protocol
+
+import numpy as np
+
+from gossip_hvd.buffer.layout import Cell
+from gossip_hvd.buffer.memory import Bytes, PlainMemory
+from gossip_hvd.engine.cells import Key
+from gossip_hvd.engine.flight import Flight
+from gossip_hvd.engine.gather import Gather
+from gossip_hvd.engine.lane import Arena, Lane
+from gossip_hvd.engine.merging import is_plain
+from gossip_hvd.engine.notes import notes_to_receive, notes_to_send, rooms_for_notes
+from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.values import Values
+from gossip_hvd.engine.vote import Vote
+from gossip_hvd.failures.waits import Subject
+from gossip_hvd.methods.contract import Method
+from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
+from gossip_hvd.transport import Wire
+from gossip_hvd.transport.exchange import Exchange, tag_of
+
+BATCH = 1 << 21
+"""Bytes of small chunks that are sent together, so that the transport can fuse their messages."""
+
+_unfinished: dict[int, Wire] = {}
+"""The wires of early rounds. One whose optimizer is deleted before the step keeps receives posted,
+so it must stay alive, or the next optimizer would be given its communicator."""
+
+
+def why_it_blocks(method: Method) -> str:
+    """Why a method's rounds cannot start during backward; empty if they can."""
+    needs = method.needs
+    if needs.hooks or needs.arrays or needs.loss or needs.rate:
+        return f"what method {method.name!r} sends depends on more than the weights"
+    if needs.replicated and is_plain(method):
+        return ""
+    if not (needs.late and needs.gossiped):
+        return f"method {method.name!r} has no gossip of weights to overlap"
+    if not (method.linear and needs.writes == (WEIGHTS,)):
+        return f"what method {method.name!r} sends depends on more than the weights"
+    return ""
+
+
+class Source(Protocol):
+    """What an adapter knows during backward; ``accepts`` and ``read`` run on any thread."""
+
+    @property
+    def intact(self) -> bool:
+        """After backward: whether the gradients are still those that were ready."""
+
+    def accepts(self, field: int) -> bool:
+        """Whether a field that is ready may be sent now."""
+
+    def read(self, chunk: Cell, out: Bytes) -> None:
+        """Write the predicted weights of a chunk, or its gradients; padding is zero."""
+
+
+class EarlyRound(ABC):
+    """One rank's part in a round that has started before it is due.
+
+    Attributes:
+        flight: has the round's plan, state and sequence number.
+    """
+
+    def __init__(self, flight: Flight, source: Source | None) -> None:
+        self.flight, self._source = flight, source
+        self._ready: deque[int] = deque()
+        self._unsent = {chunk.index: chunk for chunk in flight.held}
+        self._chunks_of: dict[int, list[Cell]] = defaultdict(list)
+        self._missing: dict[int, int] = {}
+        layout = flight.seat.layout
+        for chunk in self._unsent.values():
+            first = bisect_right(layout.offsets, chunk.start) - 1
+            stop = bisect_left(layout.offsets, chunk.stop)
+            fields = [i for i in range(first, stop) if layout.fields[i].size]
+            self._missing[chunk.index] = len(fields)
+            for field in fields:
+                self._chunks_of[field].append(chunk)
+        _unfinished[id(flight)] = flight.seat.wire
+
+    def add(self, fields: Iterable[int]) -> None:
+        """The gradients of these fields are final; the next ``poll`` sends their chunks."""
+        self._ready.extend(fields)
+
+    def poll(self) -> bool:
+        """Send the chunks that are complete, and move the messages."""
+        batch: list[Cell] = []
+        room = BATCH
+        while self._ready:
+            for chunk in self._completed_by(self._ready.popleft()):
+                batch.append(self._unsent.pop(chunk.index))
+                if (room := room - chunk.nbytes) <= 0:
+                    self._send(batch, self._source)
+                    batch, room = [], BATCH
+        self._send(batch, self._source)
+        return False
+
+    def _completed_by(self, field: int) -> list[Cell]:
+        chunks = self._chunks_of.pop(field, [])
+        if not (chunks and self._source and self._source.accepts(field)):
+            return []
+        for chunk in chunks:
+            self._missing[chunk.index] -= 1
+        return [chunk for chunk in chunks if not self._missing[chunk.index]]
+
+    def retire(self) -> bool:
+        """Its engine has been deleted: nobody will send the rest."""
+        return False
+
+    def send_rest(self) -> None:
+        """Send the other chunks as they are in memory now."""
+        self.poll()
+        self._chunks_of.clear()
+        rest, self._unsent = list(self._unsent.values()), {}
+        self._send(rest, None)
+
+    def close(self) -> None:
+        """Its messages are complete, or its wire is closed."""
+        _unfinished.pop(id(self.flight), None)
+
+    @property
+    @abstractmethod
+    def arrived(self) -> bool:
+        """Whether all its messages between nodes are complete."""
+
+    @abstractmethod
+    def finish(self) -> Generator[Subject, None, bool]:
+        """Bring its result into the model; returns False if the round must be run again."""
+
+    @abstractmethod
+    def abandon(self) -> Generator[Subject, None, None]:
+        """Complete its messages and change nothing, after a backward that has raised."""
+
+    @abstractmethod
+    def _send(self, chunks: Sequence[Cell], source: Source | None) -> None:
+        """Send these chunks from the source, or else from memory, and poll."""
+
+
+class PredictedGossip(EarlyRound):
+    """x ← W ŷ + (y − ŷ): a delayed flight whose snapshot is the prediction."""
+
+    def __init__(self, start: Callable[..., Flight], seat: Seat, source: Source) -> None:
+        super().__init__(start(seat, late=True, predicted=True, held=True), source)
+
+    @property
+    def arrived(self) -> bool:
+        """See ``EarlyRound``."""
+        return self.flight.arrived
+
+    def finish(self) -> Generator[Subject, None, bool]:
+        """The optimizer has stepped: merge each chunk as it arrives."""
+        flight = self.flight
+        flight.seat.values.memory.load([WEIGHTS])
+        self.send_rest()
+        flight.land()
+        while not flight.poll():
+            yield flight
+        flight.seat.values.memory.save([WEIGHTS])
+        return True
+
+    def abandon(self) -> Generator[Subject, None, None]:
+        """See ``EarlyRound``."""
+        self.flight.ignored = self.flight.apart = True
+        yield from self.finish()
+
+    def _send(self, chunks: Sequence[Cell], source: Source | None) -> None:
+        self.flight.admit(chunks, source.read if source else None)
+        self.flight.poll()
+
+
+class Staging(PlainMemory):
+    """A copy of one rank's shard of the gradients, and the buffers of its mean's second stage."""
+
+    def __init__(self, seat: Seat) -> None:
+        super().__init__({GRADIENTS: np.zeros(seat.share.nbytes, np.uint8)})
+        self.seat, self.lane, self._start = copy(seat), Lane(), seat.share.start
+        self.seat.values = Values(self, seat.layout, seat.share)
+
+    def stretch(self, slot: str, start: int, stop: int) -> Bytes:
+        """The bytes of these addresses, which lie in the shard."""
+        return self[slot][start - self._start : stop - self._start]
+
+    def read(self, slot: str, start: int, stop: int, out: Bytes) -> None:
+        """Copy from the shard."""
+        out[...] = self.stretch(slot, start, stop)
+
+    def write(self, slot: str, start: int, stop: int, values: Bytes) -> None:
+        """Copy into the shard."""
+        self.stretch(slot, start, stop)[...] = values
+
+    def of(self, chunk: Cell) -> Bytes:
+        """The bytes of a chunk."""
+        return self.stretch(GRADIENTS, chunk.start, chunk.stop)
+
+
+class _InPlace(Arena):
+    """Receives the means of an exact all-reduce where they belong, and so needs no memory."""
+
+    def __init__(self, staging: Staging) -> None:
+        super().__init__()
+        self._staging, self._chunks = staging, staging.seat.grid("parts").cells
+
+    def __getitem__(self, key: Key) -> Bytes:
+        return self._staging.of(self._chunks[key[1]])
+
+
+class PipelinedMean(EarlyRound):
+    """An all-reduce whose chunks enter the second stage as soon as they have left the first."""
+
+    def __init__(
+        self, start: Callable[..., Flight], seat: Seat, source: Source | None, staging: Staging
+    ) -> None:
+        stage = partial(start, staging.seat, held=True)
+        super().__init__(stage(only=0), source)
+        self._seat, self._staging, lane = seat, staging, staging.lane
+        if not self.flight.round.stages[1].bits:
+            lane = Lane()
+            lane.incoming = _InPlace(staging)
+        self._second = stage(only=1, lane=lane)
+        self._scattering: list[Cell] = []
+        self._gathering: list[Cell] = []
+
+    @property
+    def arrived(self) -> bool:
+        """See ``EarlyRound``."""
+        return self.flight.done and self._second.done
+
+    def finish(self) -> Generator[Subject, None, bool]:
+        """Backward is over: unless some rank's gradients have changed, copy the means back."""
+        seat, memory = self._seat, self._seat.values.memory
+        memory.load([GRADIENTS])
+        self.send_rest()
+        if not (yield from self._intact_everywhere()):
+            yield from self.abandon()
+            return False
+        gather = Gather(seat, self.flight.round, self.flight.sequence) if seat.siblings else None
+        while self._gathering or not self.arrived or (gather and not gather.done):
+            self._send((), None)
+            for chunk in self._settled(self._second, self._gathering):
+                memory.write(GRADIENTS, chunk.start, chunk.stop, self._staging.of(chunk))
+                if gather:
+                    gather.release("parts", GRADIENTS, chunk.index)
+            if gather:
+                gather.poll()
+            yield self._awaited
+        memory.save([GRADIENTS])
+        return True
+
+    def abandon(self) -> Generator[Subject, None, None]:
+        """See ``EarlyRound``."""
+        self._ready.clear()
+        self._scattering += (rest := list(self._unsent.values()))
+        self._unsent.clear()
+        self.flight.admit(rest)
+        while not self.arrived:
+            self._send((), None)
+            yield self._awaited
+
+    @property
+    def _awaited(self) -> Flight:
+        return self._second if self.flight.done else self.flight
+
+    def _intact_everywhere(self) -> Generator[Subject, None, bool]:
+        """The ranks of a node vote, and each tells its counterparts in all other nodes."""
+        seat, sequence, stage = self._seat, self.flight.sequence, self.flight.round.stages[0]
+        vote = Vote(seat, sequence, [self._source is None or self._source.intact])
+        while not vote.poll():
+            self._send((), None)
+            yield vote
+        mine, tag = np.array(vote.unanimous, np.float64), tag_of("note", sequence, 1)
+        theirs = rooms_for_notes(stage, mine)
+        exchange = Exchange(seat.wire, sequence, 1, gated=False)
+        for note in notes_to_receive(seat, theirs, tag):
+            exchange.hear(note)
+        for message in notes_to_send(seat, stage, mine, tag):
+            exchange.tell(message)
+        while not exchange.done:
+            self._send((), None)
+            exchange.poll()
+            yield self._awaited
+        return bool(np.all([mine, *theirs.values()]))
+
+    def _send(self, chunks: Sequence[Cell], source: Source | None) -> None:
+        for chunk in chunks:
+            if source:
+                source.read(chunk, self._staging.of(chunk))
+            else:
+                memory = self._seat.values.memory
+                memory.read(GRADIENTS, chunk.start, chunk.stop, self._staging.of(chunk))
+        self._scattering += chunks
+        self.flight.admit(chunks)
+        self.flight.poll()
+        self._gathering += (summed := self._settled(self.flight, self._scattering))
+        self._second.admit(summed)
+        self._second.poll()
+
+    @staticmethod
+    def _settled(flight: Flight, chunks: list[Cell]) -> list[Cell]:
+        """Take those out of the list with which the flight is done."""
+        found = [chunk for chunk in chunks if flight.is_done_with(chunk)]
+        if found:
+            chunks[:] = [chunk for chunk in chunks if not flight.is_done_with(chunk)]
+        return found

@@ -1,0 +1,166 @@
+"""Auto-tuning for ``timing="auto"`` and ``wire_dtype="auto"``: measure, then all ranks choose."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Generator, Mapping
+from statistics import median
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from gossip_hvd.engine.choice import AUTO, Choice, Times, choose, possible
+from gossip_hvd.engine.progress import Steps
+from gossip_hvd.errors import CheckpointError
+from gossip_hvd.failures.waits import Facts, Subject
+from gossip_hvd.methods.contract import Method
+from gossip_hvd.methods.timing import of_method
+from gossip_hvd.transport.exchange import Exchange, Message, tag_of
+
+if TYPE_CHECKING:
+    from gossip_hvd.engine.engine import Engine
+
+TRIAL = 8
+"""Rounds before the choice; twice as many each time that none of them has mixed."""
+
+
+class AutoTuner:
+    """The part of an engine that times its first rounds, which block and are not quantized.
+
+    Args:
+        method: the engine's.
+        asked: what the program has given, or ``"auto"``.
+        say: is told the choice and its reason.
+        clock: seconds.
+
+    Attributes:
+        chosen: None until the ranks have chosen.
+    """
+
+    def __init__(
+        self,
+        method: Method,
+        asked: Choice,
+        say: Callable[[str], None],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        if method.needs.replicated and asked.wire_dtype == AUTO:  # It has bits of its own.
+            asked = asked._replace(wire_dtype=None)
+        self._method, self._choices = method, possible(asked, method.delayed().timings)
+        self._say, self._clock = say, clock
+        self.chosen: Choice | None = None
+
+    def use(self, engine: Engine, chosen: Choice | None) -> None:
+        """Go on with this choice, or measure anew; all ranks must call, with nothing in flight."""
+        self.chosen = chosen
+        timing, wire_dtype = chosen or self._choices[0]
+        changes = timing == "awc" != self._choices[0].timing
+        engine.retime(self._method.delayed() if changes else self._method, timing, wire_dtype)
+        self._began: float | None = None
+        self._hidden: list[float] = []
+        self._trial, self._ended = TRIAL, self._clock()
+        self._computed: list[float] = []
+        self._exchanges: list[tuple[float, int]] = []
+
+    def saved_in(self, plain: Mapping[str, Any]) -> Choice | None:
+        """The choice in a saved state; None if it has none that this job may use."""
+        saved = plain.get("chosen") or plain.get("in_flight")
+        found = None
+        if isinstance(saved, Mapping):
+            found = Choice(saved.get("timing", ""), saved.get("wire_dtype"))
+        elif saved is not None:
+            raise CheckpointError("the saved choice of timing and wire_dtype is damaged.")
+        undecided = found == self._choices[0] and not plain.get("chosen")
+        allowed = found and found._replace(timing=of_method(found.timing)) in self._choices
+        return found if allowed and not undecided else None
+
+    def backward_begins(self) -> None:
+        """The first gradient is ready, and the adapter could send it."""
+        self._began = self._clock()
+
+    def timed(self, engine: Engine, number: int, round_: Steps) -> Steps:
+        """Run a round that has not begun yet; choose before it, if the trial is over."""
+        if self.chosen is None and len(self._computed) == self._trial:
+            yield from self._choose(engine, number)
+        if self.chosen is not None:
+            yield from round_
+            return
+        nbytes = _mixed_bytes(engine, number)
+        if nbytes and (card := engine.seat.values.card) is not None:
+            card.finish()  # The host is ahead of the GPU, and would take its work for a slow link.
+        begin, began, self._began = self._clock(), self._began, None
+        self._hidden.append(0.0 if began is None else begin - began)
+        yield from round_
+        self._computed.append(begin - self._ended)
+        self._ended = self._clock()
+        if nbytes:
+            self._exchanges.append((self._ended - begin, nbytes))
+
+    def _measured(self, engine: Engine) -> Times:
+        compute, fields = median(self._computed), engine.seat.layout.fields
+        if not self._exchanges:
+            return Times(compute, 0.0, 0.0, 0.0, 0.0)
+        waited, nbytes = map(median, zip(*self._exchanges, strict=True))
+        # After a warm-up more rounds mix than so far.
+        rounds = len(self._computed)
+        coming = sum(_mixed_bytes(engine, engine.number + i) > 0 for i in range(rounds))
+        part = max(len(self._exchanges), coming) / rounds
+        # A wait for a straggler is not the link's fault, and under AWC a wait shows a part only.
+        link, blocks = engine.seat.asking.link, engine.timing == "atc"
+        exchange = waited if blocks else waited + compute
+        latency = link.round_trip / 2 if link.credit else 0.0
+        if not (latency and blocks):  # Data that come unrequested seem too fast.
+            exchange = min(exchange, latency + nbytes / max(link.rate, 1.0))
+        itemsize = sum(field.nbytes for field in fields) / sum(field.size for field in fields)
+        times = Times(compute, exchange, part, nbytes / itemsize, 8 * itemsize, latency)
+        times = times._replace(hidden=median(self._hidden) if blocks else 0.0)
+        if not self._method.needs.replicated:
+            return times
+        # Both stages have a latency; only a part of the delayed mean is hidden.
+        bits = [_bits_of(one, engine) for one in (self._method, self._method.delayed())]
+        values = sum(field.size for field in fields)
+        return times._replace(values=values, latency=2 * latency, split=bits[1] / bits[0])
+
+    def _choose(self, engine: Engine, number: int) -> Steps:
+        yield from engine.merge_all()
+        times = yield from _largest(engine, self._measured(engine))
+        if not times.part:
+            self._trial *= 2
+            return
+        chosen, reason = choose(self._choices, times)
+        self.use(engine, chosen)
+        other = f" and {engine.method}" if engine.method != self._method else ""
+        self._say(f"{AUTO} has chosen {chosen}{other} from round {number} on: {reason}.")
+
+
+def _bits_of(method: Method, engine: Engine) -> int:
+    return method.plan(engine.state, 0, engine.seat.node).stages[0].bits or 32
+
+
+def _mixed_bytes(engine: Engine, number: int) -> int:
+    """What this rank will receive in a round; exact means of weights always block."""
+    if engine.method.needs.replicated:
+        pairs = ((stage, t) for stage in engine.plan(number).stages for t in stage.receives)
+        return sum(c.nbytes for s, t in pairs for c in engine.seat.carried(s, t.unit, t.slot))
+    stages = [stage for stage in engine.plan(number).stages if stage.rule == "mix"]
+    cells = (c for s in stages for t in s.receives for c in engine.seat.cells(s.grid, t.unit))
+    return sum(cell.nbytes for cell in cells)
+
+
+def _largest(engine: Engine, mine: Times) -> Generator[Subject, None, Times]:
+    """The largest of each number over all ranks: the lowest collects them, and answers."""
+    seat, tag = engine.seat, tag_of("vote", engine.sequence, 1)
+    root, *others = sorted(rank for node in seat.cluster.nodes for rank in node)
+    peers = tuple(others) if seat.rank == root else (root,)
+    rows = np.tile(np.array(mine, np.float64), (1 + len(peers), 1))
+    exchange = Exchange(seat.wire, engine.sequence, 1, gated=False)
+    waits = Facts(f"rank {seat.rank} waits until all ranks choose timing and wire", peers)
+    for sends in (seat.rank != root, seat.rank == root):
+        for peer, row in zip(peers, rows[1:], strict=True):
+            message = Message(peer, tag, (rows[0] if sends else row).view(np.uint8))
+            (exchange.tell if sends else exchange.hear)(message)
+        while not exchange.done:
+            yield waits
+            exchange.poll()
+        rows[0] = rows.max(axis=0)
+    return Times(*rows[0].tolist())

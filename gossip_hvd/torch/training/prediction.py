@@ -1,0 +1,296 @@
+"""Predicts the weights after the next step, so that gossip can send them during backward.
+
+    ŷ = step(x, c·g)
+
+``step`` is the optimizer's own code, run on copies of one chunk, so a prediction is right to the
+bit. Gradient clipping and loss scaling multiply all gradients by one number after backward; c is
+that of the last step.
+
+A wrong prediction moves the nodes apart, so a step is predicted only after a *regular* one, which
+did what a prediction would have said. A loop that edits weights, single gradients or the learning
+rate between backward and step, or leaves steps out, sends after the step, like ``"blocking"``. So
+does the rest of a gradient that is not finite, or far larger than the last ones.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import math
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import astuple, dataclass
+from typing import Any, NamedTuple
+
+import torch
+
+from gossip_hvd.buffer.layout import Cell
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.methods import Method
+from gossip_hvd.torch.training.ready import ReadyGradients
+from gossip_hvd.torch.training.tensor_memory import TorchMemory, flat
+from gossip_hvd.torch.training.wrapped import WrappedOptimizer
+
+log = logging.getLogger("gossip_hvd")
+
+PREDICTED = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
+"""Their steps work element by element. A subclass may do anything."""
+
+SPIKE, DECAY = 3.0, 0.9
+"""A predicted gradient's norm is at most so many times the largest of the last steps, of which
+this part is left after each step."""
+
+ALIKE = 0.02
+"""Relative difference that rounding may cause, if gradients are multiplied after backward."""
+
+RARE = 100
+"""Regular steps after which one that is not regular is taken for an exception."""
+
+PROBED, VALUES = 4, 256
+"""Tensors whose step is compared with its prediction, beside one of each group; values of each."""
+
+
+def why_unpredicted(kind: type[torch.optim.Optimizer], method: Method) -> str:
+    """Why this optimizer's steps cannot overlap with backward; empty if they can."""
+    if method.needs.replicated or kind in PREDICTED:
+        return ""
+    return f"only steps of SGD, Adam and AdamW are predicted, not of {kind.__name__}"
+
+
+@dataclass
+class Trust:
+    """What the last steps say of the next one; a part of the checkpoint.
+
+    Attributes:
+        scale: c.
+        norm: the recent largest norm of this rank's gradients, as the optimizer got them.
+        regular: steps in a row that were regular.
+        needed: how many make the next one predictable.
+    """
+
+    scale: float = 1.0
+    norm: float = 0.0
+    regular: float = 0
+    needed: float = 1
+
+    def broken(self) -> bool:
+        """Count a step that is not regular; returns whether it had been predicted."""
+        predicted = self.regular >= self.needed
+        if predicted and self.regular < RARE:  # The loop may do this every few steps.
+            self.needed = self.regular + 2
+        self.regular = 0
+        return predicted
+
+    def overflowed(self) -> None:
+        """Let the next step block, which shows the new loss scale."""
+        self.regular = min(self.regular, self.needed - 1)
+
+
+class Copy(NamedTuple):
+    """Some elements of a parameter and of all that its step reads."""
+
+    weights: torch.Tensor
+    gradient: torch.Tensor
+    state: dict[str, Any]
+    group: Mapping[str, Any]
+
+
+class Predictions(ReadyGradients):
+    """The ``Source`` of gossip; see ``ReadyGradients`` for the arguments after ``optimizer``."""
+
+    def __init__(
+        self, optimizer: WrappedOptimizer, memory: TorchMemory, parameters: Sequence[torch.Tensor]
+    ) -> None:
+        super().__init__(memory, parameters)
+        self.trust, self._optimizer = Trust(), optimizer
+        self._groups: dict[int, Mapping[str, Any]] = {}
+        self._norms: dict[int, float] = {}
+        self._probes: dict[int, Copy] = {}
+        self._scale: float | None = None
+        self._square, self._awaits_step = 0.0, False
+
+    def saved(self) -> list[float]:
+        """The trust, as plain numbers."""
+        return [float(number) for number in astuple(self.trust)]
+
+    def restore(self, saved: object) -> None:
+        """Go on from the result of ``saved``; after anything else the next step blocks."""
+        fits = isinstance(saved, list) and [*map(type, saved)] == [float] * 4
+        self.trust = Trust(*saved) if fits else Trust()  # type: ignore[misc]
+        self._awaits_step = False
+
+    # During backward ---------------------------------------------------------------------------
+
+    def begin(self) -> None:
+        """See ``ReadyGradients.begin``."""
+        super().begin()
+        if self._awaits_step and math.isfinite(self._square):
+            self._irregular("a backward pass had no step")
+        elif self._awaits_step:  # A loss scaler has skipped it, and changes its scale.
+            self.trust.overflowed()
+        self._norms, self._square, self._awaits_step = {}, 0.0, False
+        groups = self._optimizer.groups
+        self._groups = {id(p): group for group in groups for p in group["params"]}
+
+    def accepts(self, field: int) -> bool:
+        """Whether its step can be predicted, and the gradient so far is of the usual size."""
+        parameter, trust = self._parameters[field], self.trust
+        if not self._predictable(field, parameter):
+            return False
+        (norm,) = self._norms_of([self._gradients[field][0]])
+        self._norms[field] = norm
+        self._square += norm * norm
+        usual = trust.scale * math.sqrt(self._square) <= SPIKE * trust.norm
+        return usual and trust.regular >= trust.needed
+
+    def _predictable(self, field: int, parameter: torch.Tensor) -> bool:
+        group, state = self._groups.get(id(parameter)), self._optimizer.state_of(parameter)
+        if group is None or group.get("differentiable") or parameter.is_complex():
+            return False
+        return all(self._memory.fits(field, one) for one in _elementwise(state).values())
+
+    def read(self, chunk: Cell, out: Bytes) -> None:
+        """Write ŷ."""
+        pieces = list(self._pieces(chunk, out))
+
+        def work() -> None:
+            copies = [self._copy(i, where, host) for i, where, host in pieces]
+            self._step(copies, self.trust.scale)
+            for (_, _, host), one in zip(pieces, copies, strict=True):
+                if one.weights is not host:
+                    host.copy_(one.weights, non_blocking=True)
+
+        self._memory.aside(work)
+
+    def end(self) -> None:
+        """Keep a few values, to see after the step whether it was regular."""
+        measured, groups = sorted(self._norms), self._groups
+        spread = measured[:: max(1, len(measured) // PROBED)]
+        firsts = {id(groups[id(self._parameters[i])]): i for i in measured}
+        self._probes = {}
+        for i in {*spread, *firsts.values()}:
+            one = self._copy(i, slice(VALUES))
+            group = {name: _cloned(value) for name, value in one.group.items()}
+            self._probes[i] = one._replace(gradient=one.gradient.clone(), group=group)
+        self._awaits_step, self._scale = True, None
+        super().end()
+
+    # During the step ---------------------------------------------------------------------------
+
+    def before_step(self) -> None:
+        """Find the number by which the program has multiplied the gradients, if there is one."""
+        gradients = [self._parameters[i].grad for i in self._norms]
+        present = [one for one in gradients if one is not None and not one.is_sparse]
+        if not (self._awaits_step and present and len(present) == len(gradients)):
+            return
+        self._memory.follow()
+        before, now = list(self._norms.values()), self._norms_of(present)
+        scale = math.hypot(*now) / math.hypot(*before) if any(before) else self.trust.scale
+        pairs = zip(before, now, strict=True)
+        if all(abs(b - scale * a) <= ALIKE * (b + ALIKE * max(now)) for a, b in pairs):
+            # A fused optimizer divides by the loss scale itself.
+            self._scale = scale / float(getattr(self._optimizer.itself, "grad_scale", None) or 1)
+
+    def after_step(self) -> None:
+        """Decide whether the next step is predicted."""
+        awaited, self._awaits_step, trust, scale = self._awaits_step, False, self.trust, self._scale
+        if not (awaited and self._norms):
+            return
+        if not math.isfinite(self._square):
+            trust.overflowed()
+        elif scale is None:
+            self._irregular("gradients were changed after backward, and not by one factor")
+        elif not self._as_predicted(scale):
+            self._irregular("weights or the optimizer were changed between backward and step")
+        else:
+            trust.norm = max(DECAY * trust.norm, scale * math.sqrt(self._square))
+            trust.scale, trust.regular = _rounded(scale), trust.regular + 1
+
+    def _as_predicted(self, scale: float) -> bool:
+        probes = list(self._probes.values())
+        before = _joined([one.weights for one in probes])
+        unchanged = abs(scale - 1) < 1e-6
+        self._step(probes, 1.0 if unchanged else scale)
+        expected = _joined([one.weights for one in probes])
+        found = _joined([flat(self._parameters[i])[:VALUES] for i in self._probes])
+        if unchanged:
+            return torch.equal(expected, found)
+        rounding = max(torch.finfo(one.weights.dtype).eps for one in probes) * before.abs()
+        error = torch.where(found == expected, 0, ((found - expected).abs() - rounding).clamp(0))
+        return bool(error.norm() <= ALIKE * (expected - before).nan_to_num(0, 0, 0).norm())
+
+    def _irregular(self, why: str) -> None:
+        if self.trust.broken():
+            log.info(
+                "gossip_hvd: timing='backward' has mispredicted a step, since %s. The mean over "
+                "nodes is exact, and the next steps block; timing='blocking' never predicts.",
+                why,
+            )
+
+    # The optimizer's arithmetic ----------------------------------------------------------------
+
+    def _copy(self, field: int, where: slice, host: torch.Tensor | None = None) -> Copy:
+        """The weights are copied into ``host``, unless they are on a GPU."""
+        parameter = self._parameters[field]
+        state, weights = self._optimizer.state_of(parameter), flat(parameter)[where]
+        some = {name: flat(tensor)[where] for name, tensor in _elementwise(state).items()}
+        in_place = host is not None and host.device == weights.device
+        return Copy(
+            host.copy_(weights) if host is not None and in_place else weights.clone(),
+            flat(self._gradients[field][0])[where],
+            {name: _cloned(value) for name, value in {**state, **some}.items()},
+            self._groups[id(parameter)],
+        )
+
+    def _step(self, copies: Sequence[Copy], scale: float) -> None:
+        """Step the copies by the code of the optimizer's class, without any hook."""
+        kind, groups = self._optimizer.kind, dict[int, dict[str, Any]]()
+        twin = object.__new__(kind)
+        twin.state = defaultdict(dict)
+        for weights, gradient, state, group in copies:
+            # With foreach, Nesterov's step overwrites the gradient.
+            weights.grad = gradient * scale if scale != 1 or group.get("nesterov") else gradient
+            twin.state[weights] = state
+            groups.setdefault(id(group), {**group, "params": []})["params"].append(weights)
+        twin.param_groups = list(groups.values())
+        twin.defaults = {"differentiable": False, **twin.param_groups[0]}
+        with torch.no_grad():
+            inspect.unwrap(kind.step)(twin)
+
+    def _norms_of(self, gradients: Sequence[torch.Tensor]) -> list[float]:
+        found: list[torch.Tensor] = []
+
+        def work() -> None:
+            torch.get_num_threads()  # A new thread takes over this number, and so sums alike.
+            norms = torch.stack([_norm(gradient) for gradient in gradients])
+            found.append(norms.to("cpu", non_blocking=True))
+
+        self._memory.aside(work)
+        return [float(norm) for norm in found[0].tolist()]
+
+
+def _norm(gradient: torch.Tensor) -> torch.Tensor:
+    values = gradient.detach()
+    if values.dtype == torch.float32 and values.is_contiguous():
+        return torch.dot(values.view(-1), values.view(-1)).double().sqrt()  # several times as fast
+    wide = torch.promote_types(values.dtype, torch.float32)
+    norm: torch.Tensor = torch.linalg.vector_norm(values, dtype=wide)
+    return norm.double()
+
+
+def _rounded(scale: float) -> float:
+    """To 9 bits: 1 and a loss scale are exact then, however norms were rounded."""
+    fraction, exponent = math.frexp(scale)
+    return math.ldexp(round(512 * fraction), exponent - 9)
+
+
+def _elementwise(state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
+    return {k: v for k, v in state.items() if k != "step" and isinstance(v, torch.Tensor)}
+
+
+def _cloned(value: Any) -> Any:
+    return value.detach().clone() if isinstance(value, torch.Tensor) else value
+
+
+def _joined(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    return torch.cat([tensor.detach().double() for tensor in tensors])

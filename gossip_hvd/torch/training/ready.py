@@ -1,0 +1,94 @@
+"""The gradients that backward has finished, for rounds that start before it ends."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+
+import torch
+
+from gossip_hvd.buffer.layout import Cell
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.torch.training.tensor_memory import TorchMemory, flat
+
+Piece = tuple[int, slice, torch.Tensor]
+"""A field, which of its elements lie in a chunk, and the host memory for them."""
+
+
+class ReadyGradients:
+    """The ``Source`` of an all-reduce; see ``engine/backward.py``.
+
+    Args:
+        memory: the model's.
+        parameters: of each field.
+    """
+
+    def __init__(self, memory: TorchMemory, parameters: Sequence[torch.Tensor]) -> None:
+        self._memory, self._parameters = memory, parameters
+        self._fields = {id(p): i for i, p in enumerate(parameters)}
+        self._gradients: dict[int, tuple[torch.Tensor, int]] = {}
+        self._unsteady: set[int] = set()
+        self._retried = False
+        self.intact = True
+
+    def begin(self) -> None:
+        """A backward begins that ends with a reduction; the last one may have raised."""
+        self._retried = bool(self._gradients)
+
+    def add(self, parameters: Iterable[torch.Tensor]) -> list[int]:
+        """These gradients are final; returns the fields that can be read as they lie."""
+        fields = []
+        for parameter in parameters:
+            i, gradient = self._fields.get(id(parameter)), parameter.grad
+            if i is None or gradient is None or i in self._unsteady or i in self._gradients:
+                continue
+            if self._memory.fits(i, parameter) and self._memory.fits(i, gradient):
+                self._gradients[i] = gradient, gradient._version
+                fields.append(i)
+        self._memory.follow()
+        return fields
+
+    def end(self) -> None:
+        """Backward is over, and all is read. A gradient that has changed will do so again."""
+        changed = {
+            i
+            for i, (gradient, version) in self._gradients.items()
+            if self._parameters[i].grad is not gradient or gradient._version != version
+        }
+        self.intact = not (changed or self._retried)
+        if not self._retried:
+            self._unsteady |= changed
+        self._gradients, self._retried = {}, False
+
+    def before_step(self) -> None:
+        """The optimizer is about to step."""
+
+    def after_step(self) -> None:
+        """It has stepped."""
+
+    def accepts(self, field: int) -> bool:
+        """All that is ready."""
+        return True
+
+    def read(self, chunk: Cell, out: Bytes) -> None:
+        """Copy the gradients of a chunk."""
+        pieces = list(self._pieces(chunk, out))
+
+        def work() -> None:
+            for i, where, host in pieces:
+                host.copy_(flat(self._gradients[i][0])[where], non_blocking=True)
+
+        self._memory.aside(work)
+
+    def _pieces(self, chunk: Cell, out: Bytes) -> Iterator[Piece]:
+        """What each field has in a chunk; clears the padding in ``out``."""
+        layout, end = self._memory.layout, 0
+        offsets, dtype = layout.offsets, getattr(torch, chunk.dtype)
+        for i in range(bisect_right(offsets, chunk.start) - 1, bisect_left(offsets, chunk.stop)):
+            field, offset = layout.fields[i], offsets[i]
+            a, b = max(chunk.start, offset), min(chunk.stop, offset + field.nbytes)
+            if a < b:
+                out[end : a - chunk.start], end = 0, b - chunk.start
+                where = slice((a - offset) // field.itemsize, (b - offset) // field.itemsize)
+                yield i, where, torch.from_numpy(out[a - chunk.start : end]).view(dtype)
+        out[end:] = 0

@@ -1,0 +1,371 @@
+"""timing="backward": rounds start during backward, and give the weights of blocking rounds."""
+
+from __future__ import annotations
+
+import copy
+import gc
+import itertools
+import logging
+import time
+from functools import partial
+
+import pytest
+import torch
+from gpu.stand_in import a_card
+from rank import Rank
+from ranks import Job, on_ranks
+from torch.optim import SGD, Adam, AdamW
+from torch.utils.checkpoint import checkpoint
+
+import gossip_hvd.torch as hvd
+
+TWO = [Job(2)]
+NODES = [Job(2), Job(3, "node", 2), Job(4)]
+STEPS = 5
+
+
+class Run:
+    """A model of several chunks, with other data on every rank."""
+
+    def __init__(self, rank, make=None, dtype=torch.float32, device="cpu", **options):
+        torch.manual_seed(0)
+        widths = (5, 131, 257, 3)
+        layers = [torch.nn.Linear(a, b) for a, b in itertools.pairwise(widths)]
+        self.model = torch.nn.Sequential(*layers).to(device, dtype)
+        self.parameters = list(self.model.parameters())
+        plain = (make or momentum)(self.parameters)
+        named = self.model.named_parameters()
+        self.optimizer = hvd.DistributedOptimizer(plain, named, chunk_bytes=1 << 15, **options)
+        self.rank, self.step, self.early = rank, 0, []
+
+    def inputs(self):
+        random = torch.Generator().manual_seed(100 * self.step + self.rank.rank)
+        return torch.randn(16, 5, generator=random).to(self.parameters[0])
+
+    def loss(self):
+        return (self.model(self.inputs()) - 1).square().mean()
+
+    def train(self, steps=STEPS, backward=None, between=None, step=None):
+        """Notes for each step whether this rank had sent chunks before it."""
+        for _ in range(steps):
+            self.optimizer.zero_grad()
+            (backward or (lambda run: run.loss().backward()))(self)
+            early = self.optimizer.gossip.engine._early
+            self.early.append(early is not None and not early.flight.held)
+            if between:
+                between(self)
+            (step or (lambda run: run.optimizer.step()))(self)
+            self.step += 1
+        return self
+
+    def weights(self):
+        self.optimizer.gossip.drain()
+        return torch.cat([p.detach().flatten().cpu() for p in self.parameters])
+
+
+def momentum(parameters):
+    return SGD(parameters, 0.02, momentum=0.9)
+
+
+def both(rank, loop=None, **arguments):
+    """The run with the default timing, which must have the bits of a blocking one."""
+    runs = [Run(rank, **arguments, **how).train(**loop or {}) for how in ({}, {"timing": "atc"})]
+    assert runs[0].optimizer.gossip.options.timing == "backward"
+    assert torch.equal(runs[0].weights(), runs[1].weights()), arguments
+    return runs[0]
+
+
+def groups(parameters):
+    return [
+        {"params": parameters[:2], "lr": 0.003, "weight_decay": 0.1},
+        {"params": parameters[2:]},
+    ]
+
+
+OPTIMIZERS = (
+    lambda p: SGD(p, 0.02),
+    lambda p: SGD(p, 0.02, 0.9, 0.1, 0.01),
+    lambda p: SGD(groups(p), 0.02, 0.9, nesterov=True, foreach=True),
+    lambda p: SGD(p, 1e-4, 0.5, maximize=True),
+    lambda p: Adam(groups(p), 1e-3),
+    lambda p: Adam(p, 1e-3, amsgrad=True, weight_decay=0.01, foreach=True),
+    lambda p: AdamW(groups(p), 1e-3, betas=(0.8, 0.9)),
+)
+
+
+@on_ranks(NODES)
+def test_predicted_steps_have_the_bits_of_blocking_ones(rank: Rank) -> None:
+    def schedule(run):
+        run.optimizer.step()
+        for group in run.optimizer.param_groups:
+            group["lr"] *= 0.9
+
+    for make in OPTIMIZERS:
+        assert both(rank, {"step": schedule}, make=make).early == [False, True, True, True, True]
+
+
+@on_ranks(TWO)
+def test_several_threads_predict_the_same_bits(rank: Rank) -> None:
+    before = torch.get_num_threads()
+    torch.set_num_threads(3)
+    try:
+        for make in OPTIMIZERS[1], OPTIMIZERS[-1]:
+            assert all(both(rank, make=make).early[1:])
+    finally:
+        torch.set_num_threads(before)
+
+
+@on_ranks(NODES)
+def test_methods_wires_and_dtypes_keep_their_bits(rank: Rank) -> None:
+    for options in (
+        {"method": "gossip", "topology": "ring"},
+        {"method": "gossip_pga", "period": 3},
+        {"method": "gossipgrad", "payload": "weights"},
+        {"wire_dtype": "int8"},
+        {"wire_dtype": "int4", "method": "gossip", "topology": "ring"},
+        {"wire_dtype": "bfloat16"},
+        {"dtype": torch.bfloat16},
+        {"dtype": torch.bfloat16, "wire_dtype": "int8"},
+        {"dtype": torch.float64},
+        {"progress": "hooks"},
+    ):
+        assert any(both(rank, **options).early), options
+
+
+MEANS = (
+    {"method": "allreduce"},
+    {"method": "allreduce", "compression": hvd.Compression.fp16},
+    {"recipe": "accurate"},
+    {"method": "rotated_allreduce"},
+)
+
+
+@on_ranks(NODES)
+def test_all_reduce_keeps_its_bits_with_any_optimizer_and_clipping(rank: Rank) -> None:
+    for options in MEANS:
+        run = both(rank, {"between": clip}, make=lambda p: torch.optim.RMSprop(p, 1e-3), **options)
+        assert len({one.numpy().tobytes() for one in rank.gather(run.weights())}) == 1
+
+
+@on_ranks(TWO)
+def test_bytes_travel_before_backward_ends(rank: Rank) -> None:
+    def await_bytes(gossip, before, _):
+        until = time.monotonic() + 60
+        while gossip.bytes_sent == before:
+            assert time.monotonic() < until
+            time.sleep(1e-3)
+        seen.append(True)
+
+    seen = []
+    for options in {}, *MEANS:
+        wide = torch.nn.Sequential(*(torch.nn.Linear(600, 600, bias=False) for _ in range(4)))
+        optimizer = hvd.DistributedOptimizer(momentum(wide.parameters()), **options)
+        for last in False, True:
+            optimizer.zero_grad()
+            hidden = wide[0](torch.ones(2, 600))
+            if last:
+                gossip = optimizer.gossip
+                hidden.register_hook(partial(await_bytes, gossip, gossip.bytes_sent))
+            wide[1:](hidden).square().mean().backward()
+            optimizer.step()
+    assert len(seen) == 1 + len(MEANS)
+
+
+def clip(run):
+    assert torch.nn.utils.clip_grad_norm_(run.parameters, 0.05) > 0.05
+
+
+@on_ranks([Job(2), Job(4, "node", 2)])
+def test_clipped_steps_keep_the_mean_and_depend_on_no_timing(rank: Rank) -> None:
+    def step(run):
+        """The mean after the step is that of what plain optimizers would have made."""
+        twin = copy.deepcopy(run.model)
+        for mine, its in zip(run.parameters, twin.parameters(), strict=True):
+            its.grad = mine.grad.clone()
+        SGD(twin.parameters(), 0.1).step()
+        run.optimizer.step()
+        stepped = torch.cat([p.detach().flatten() for p in twin.parameters()])
+        expected, found = (sum(rank.gather(one)) for one in (stepped, run.weights()))
+        torch.testing.assert_close(found, expected, atol=1e-6, rtol=0)
+
+    def made(**options):
+        return Run(rank, lambda p: SGD(p, 0.1), **options)
+
+    run = made().train(8, between=clip, step=step)
+    assert all(run.early[1:])
+    assert torch.equal(run.weights(), made(progress="hooks").train(8, between=clip).weights())
+    blocking, start = made(timing="blocking").train(8, between=clip).weights(), made().weights()
+    assert 0 < (run.weights() - blocking).norm() < 0.05 * (blocking - start).norm()
+
+
+@on_ranks(TWO)
+def test_a_spike_that_clipping_removes_is_not_sent(rank: Rank) -> None:
+    def backward(run):
+        (run.loss() * (1e6 if (run.step, rank.rank) == (3, 0) else 1)).backward()
+
+    def between(run):
+        torch.nn.utils.clip_grad_norm_(run.parameters, 100.0)
+
+    run = both(rank, {"backward": backward, "between": between, "steps": 4})
+    assert run.early == [False, True, True, rank.rank != 0]
+
+
+@on_ranks(TWO)
+def test_a_loss_scaler_keeps_the_bits_also_if_one_node_overflows(rank: Rank) -> None:
+    def backward(run):
+        if not run.step:
+            run.scale = 65536.0
+        overflows = (run.step, rank.rank) == (3, 1)
+        (run.loss() * (float("inf") if overflows else run.scale)).backward()
+
+    def step(run):
+        if all(p.grad.isfinite().all() for p in run.parameters):
+            for p in run.parameters:
+                p.grad.data.div_(run.scale)
+            run.optimizer.step()
+        else:
+            run.scale /= 2
+
+    run = both(rank, {"backward": backward, "step": step, "steps": 8})
+    assert run.early[1:3] + run.early[-2:] == [True] * 4
+
+
+def late_rate(run):
+    run.optimizer.param_groups[0]["lr"] = 0.02 / (1 + run.step / 1000 + 1e-3)
+
+
+def decay_by_hand(run):
+    for p in run.parameters:
+        p.data.mul_(0.999)
+
+
+def clamp(run):
+    for p in run.parameters:
+        p.grad.data.clamp_(-1e-2, 1e-2)
+
+
+def every_second(run):
+    if run.step % 2:
+        run.optimizer.step()
+
+
+@on_ranks(TWO)
+def test_loops_that_cannot_be_predicted_block(rank: Rank) -> None:
+    for loop in (
+        *({"between": f} for f in (late_rate, decay_by_hand, clamp)),
+        {"step": every_second},
+    ):
+        assert not any(both(rank, loop).early), loop
+
+
+@on_ranks([Job(2), Job(3, "node", 2)])
+def test_accumulation_and_unused_parameters_keep_the_bits(rank: Rank) -> None:
+    def twice(run):
+        run.loss().backward()
+        (run.loss() / 2).backward()
+
+    def partly(run):
+        first = (run.step + rank.rank) % 2
+        (run.model[0](run.inputs()).square().mean() / 9 if first else run.loss()).backward()
+
+    for options in {}, MEANS[2]:
+        both(rank, {"backward": twice}, backward_passes_per_step=2, **options)
+        both(rank, {"backward": partly}, **options)
+
+
+@on_ranks(TWO)
+def test_gradients_that_change_during_backward_keep_the_bits(rank: Rank) -> None:
+    def shared(run):
+        """Reentrant checkpoints add to one gradient twice."""
+        inputs = run.inputs().requires_grad_()
+        outputs = [checkpoint(run.model, inputs * k, use_reentrant=True) for k in (1, 2)]
+        sum(outputs).square().mean().backward()
+
+    for options in {}, *MEANS[::2]:
+        both(rank, {"backward": shared}, **options)
+
+
+def failing(run):
+    """A backward that raises after the last layers."""
+
+    def fail(_):
+        raise MemoryError
+
+    hidden = run.model[0](run.inputs() * 3)
+    hidden.register_hook(fail)
+    with pytest.raises(MemoryError):
+        run.model[1:](hidden).square().mean().backward()
+    run.optimizer.zero_grad()
+
+
+@on_ranks(TWO)
+def test_all_reduce_forgets_a_backward_that_raised_on_one_node(rank: Rank) -> None:
+    def retried(run):
+        if (run.step, rank.rank) == (2, 1):
+            failing(run)
+        run.loss().backward()
+
+    for options in MEANS[::2]:
+        both(rank, {"backward": retried}, groups=3, **options)
+
+
+@on_ranks(TWO)
+def test_an_average_after_a_backward_that_raised_sees_no_round(rank: Rank) -> None:
+    for options in {}, MEANS[0]:
+        found = []
+        for timing in "backward", "blocking":
+            run = Run(rank, timing=timing, groups=3, **options).train(2)
+            failing(run)
+            hvd.average_parameters(run.model)
+            found.append(run.train(2).weights())
+        assert torch.equal(*found)
+
+
+@on_ranks(TWO)
+def test_an_optimizer_that_is_deleted_before_its_step_disturbs_no_other(rank: Rank) -> None:
+    run = Run(rank)
+    run.loss().backward()
+    del run
+    gc.collect()
+    both(rank)
+
+
+@on_ranks(TWO)
+def test_a_clipped_run_resumes_to_the_bit(rank: Rank) -> None:
+    first, second = Run(rank).train(3, between=clip), Run(rank)
+    second.model.load_state_dict(first.model.state_dict())
+    second.optimizer.load_state_dict(copy.deepcopy(first.optimizer.state_dict()))
+    second.optimizer.gossip.load_state_dict(first.optimizer.gossip.state_dict())
+    second.step = first.step
+    assert torch.equal(*(run.train(3, between=clip).weights() for run in (first, second)))
+
+
+@on_ranks([Job(2), Job(3, "node", 2)])
+def test_the_gpu_path_keeps_its_bits(rank: Rank) -> None:
+    with a_card() as device:
+        for options in {}, {"wire_dtype": "int8"}, {"dtype": torch.bfloat16}, MEANS[2]:
+            run = both(rank, make=OPTIMIZERS[-1], device=device, **options)
+            assert run.optimizer.gossip.engine.seat.values.card is not None
+            assert "recipe" in options or all(run.early[1:])
+
+
+@on_ranks(TWO, bare=True)
+def test_the_first_line_says_which_timing_a_run_has_and_why(rank: Rank) -> None:
+    class Lines(logging.Handler):
+        def emit(self, record):
+            lines.append(record.getMessage())
+
+    log, handler = logging.getLogger("gossip_hvd"), Lines()
+    for arguments, timing, words in (
+        ({}, "backward", "(timing 'backward')"),
+        ({"timing": "delayed"}, "awc", "(timing 'delayed')"),
+        ({"make": torch.optim.RMSprop}, "atc", "'blocking', since only steps of SGD"),
+        ({"method": "sgp", "timing": "backward"}, "atc", "'blocking', since what method 'sgp'"),
+    ):
+        lines = []
+        hvd.init(node_size=1)
+        log.addHandler(handler)
+        assert Run(rank, **arguments).optimizer.gossip.options.timing == timing
+        log.removeHandler(handler)
+        hvd.shutdown()
+        assert rank.rank or words in lines[0], lines
