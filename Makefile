@@ -69,14 +69,14 @@ bundle:  ## pack test-gpu and its wheels for a machine without a network; ARGS=
 	@$(ANY_PYTHON) tools/bundle.py $(ARGS)
 
 test-links: setup  ## the faults of links too, on hosts of their own; needs root
-	$(IN_VENV) GOSSIP_TESTS=links .venv/bin/python -m pytest -s tests/adapters/test_torch_links.py $(ARGS)
+	$(IN_VENV) GOSSIP_TESTS=links .venv/bin/python -m pytest -s tests/adapters/torch/test_torch_links.py $(ARGS)
 
 soak: setup  ## a thousand seeded runs with faults of every method, and 10,000 steps of real ranks
-	$(IN_VENV) .venv/bin/python tests/soak.py $(ARGS)
+	$(IN_VENV) .venv/bin/python tests/helpers/soak.py $(ARGS)
 	$(IN_VENV) GOSSIP_TESTS=soak .venv/bin/python -m pytest -n $(WORKERS) --dist loadscope
-	$(IN_VENV) .venv/bin/python tests/losses.py
-	$(IN_VENV) .venv/bin/python tests/losses_training.py
-	$(IN_VENV) .venv/bin/python tests/adapters/steady.py
+	$(IN_VENV) .venv/bin/python tests/helpers/losses.py
+	$(IN_VENV) .venv/bin/python tests/helpers/losses_training.py
+	$(IN_VENV) .venv/bin/python tests/helpers/steady.py
 
 churn: setup  ## train on hosts that are killed, stopped, cut off and come back; needs root; ARGS=
 	@$(IN_VENV) .venv/bin/python -m benchmarks.churn $(ARGS)

@@ -1,4 +1,4 @@
-"""Fixtures that several test files share."""
+"""What is collected, which worker runs it, and fixtures that several test files share."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import os
 import re
 import uuid
 from contextlib import ExitStack, suppress
+from importlib.util import find_spec
 from typing import Any
 
 import numpy as np
@@ -14,6 +15,7 @@ import pytest
 import warm
 from hypothesis import settings
 from launch import environment
+from which_keras import KERAS_2
 
 # CUDA builds of PyTorch bring Triton, which crashes if TensorFlow was loaded before it.
 with suppress(ImportError):
@@ -25,8 +27,16 @@ gc.set_threshold(50_000, 20, 20)  # Imports and simulators create many objects a
 settings.register_profile("default", deadline=None)
 settings.load_profile("default")
 
+collect_ignore = [f"adapters/{name}" for name in ("tensorflow", "torch") if not find_spec(name)]
+"""Tests of an adapter are collected only if its framework is installed."""
 
-WHOLE = ("tests/adapters", "tests/test_setup_cache", "tests/test_wheel")
+WHOLE = (
+    "tests/adapters/shared/test_docstrings",
+    "tests/adapters/tensorflow",
+    "tests/adapters/torch",
+    "tests/project/test_setup_cache",
+    "tests/project/test_wheel",
+)
 """The tests of such a file run in one worker, because they share results that take long to make."""
 
 JOB = re.compile(r"(\d+)x\w+-(?:node|world)(-\S+)?\]$")
@@ -61,6 +71,19 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
             super()._reschedule(node)
 
     return Scheduling(config, log)
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Leave out the tests of the other Keras; skipped ones would still join a shared launch."""
+
+    def of_the_other(item: pytest.Item) -> bool:
+        job = item.callspec.params.get("job") if hasattr(item, "callspec") else None
+        on_torch = getattr(job, "adapter", None) == "keras-torch"
+        marked = item.get_closest_marker("keras3" if KERAS_2 else "keras2") is not None
+        return marked or (KERAS_2 and on_torch)
+
+    config.hook.pytest_deselected(items=[item for item in items if of_the_other(item)])
+    items[:] = [item for item in items if not of_the_other(item)]
 
 
 def pytest_collection_finish() -> None:

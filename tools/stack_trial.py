@@ -33,13 +33,13 @@ ACCURACY = 85.0
 """Per cent that both scripts exceed."""
 
 FEW = {
-    "numpy": ("tests/test_floors.py", "tests/test_mixing.py"),
+    "numpy": ("tests/test_floors.py", "tests/buffer/test_mixing.py"),
     "torch": (
-        "tests/test_group.py",
-        "tests/adapters/test_torch_training.py",
-        "tests/adapters/test_torch_checkpoint.py",
+        "tests/collectives/test_group.py",
+        "tests/adapters/torch/test_torch_training.py",
+        "tests/adapters/torch/test_torch_checkpoint.py",
     ),
-    "keras": ("tests/adapters/test_keras_training.py", "-k", "not keras-torch"),
+    "keras": ("tests/adapters/tensorflow/test_keras_training.py", "-k", "not keras-torch"),
 }
 """What runs in a stack that has the package, without slow tests, and each in a process of its own:
 PyPI's TensorFlow may crash if it is imported after a Horovod built for conda-forge's PyTorch."""

@@ -1,0 +1,148 @@
+"""Training with Lightning, Accelerate and Hugging Face's Trainer, if they are installed."""
+
+from __future__ import annotations
+
+import importlib.util
+from pathlib import Path
+
+import pytest
+from launch import PROGRAMS, launch, with_packages
+from nodes import train
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize(("scope", "ranks", "node_size"), [("node", 4, 2), ("world", 2, 1)])
+@pytest.mark.parametrize("package", ["lightning", "accelerate"])
+def test_the_real_package_trains(package: str, scope: str, ranks: int, node_size: int) -> None:
+    if importlib.util.find_spec(package) is None:
+        pytest.skip(f"{package} is not installed: pip install 'gossip_hvd[{package}]'")
+    program = PROGRAMS / f"{package}_job.py"
+    done = launch(
+        program,
+        ranks,
+        f"{node_size}",
+        limit=120,
+        environ={"GOSSIP_HVD_SCOPE": scope},
+    )
+    assert done.code == 0, done.text
+    assert "all passed" in done.out
+
+
+@pytest.mark.parametrize("package", ["lightning.pytorch", "pytorch_lightning"])
+def test_lightnings_guides(package: str) -> None:
+    if importlib.util.find_spec(package.partition(".")[0]) is None:
+        pytest.skip(f"{package} is not installed")
+    # The older package has the same code, so two use cases are enough.
+    few = ("automatic_optimization", "manual_optimization_of_two_networks")
+    uses = few if package == "pytorch_lightning" else ()
+    program = PROGRAMS / "lightning_uses.py"
+    done = launch(program, 2, package, *uses, limit=300)
+    assert done.code == 0, done.text
+    assert "all passed" in done.out
+
+
+def test_accelerates_guides() -> None:
+    if importlib.util.find_spec("accelerate") is None:
+        pytest.skip("accelerate is not installed")
+    done = launch(PROGRAMS / "accelerate_uses.py", 2, limit=240)
+    assert done.code == 0, done.text
+    assert "all passed" in done.out
+
+
+def test_hugging_faces_trainer(tmp_path: Path) -> None:
+    if importlib.util.find_spec("transformers") is None:
+        pytest.skip("transformers is not installed")
+    program = PROGRAMS / "transformers_job.py"
+    environ = {"GOSSIP_HVD_NODE_SIZE": "1", **with_packages("transformers")}
+    environ["GOSSIP_TESTS_HIDDEN"] += " tensorflow"  # Transformers 4 would import it.
+    done = launch(program, 2, f"{tmp_path}", limit=120, environ=environ)
+    assert done.code == 0, done.text
+    assert done.out.count("all passed") == 2
+
+
+LOSING = """
+import os, signal, torch
+from accelerate import utils
+import gossip_hvd.torch as hvd
+from gossip_hvd.torch.accelerate import GossipAccelerator
+
+accelerator = GossipAccelerator(cpu=True)
+model = torch.nn.Linear(3, 2)
+model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+for step in range(6):
+    if step == 2 and os.environ["GOSSIP_HVD_NODE"] == "0":
+        os.kill(os.getpid(), signal.SIGKILL)
+    optimizer.zero_grad()
+    accelerator.backward(model(torch.ones(1, 3)).sum())
+    optimizer.step()
+    assert utils.reduce(torch.ones(1), "mean").item() == 1
+    assert accelerator.num_processes == torch.distributed.get_world_size() == hvd.size()
+accelerator.wait_for_everyone()
+accelerator.on_main_process(print)("ranks", utils.gather_object([accelerator.process_index]))
+"""
+
+
+def test_accelerate_follows_a_job_that_loses_a_node() -> None:
+    if importlib.util.find_spec("accelerate") is None:
+        pytest.skip("accelerate is not installed")
+    assert train(["-c", LOSING], limit=120).out.splitlines() == ["ranks [0, 1]"]
+
+
+SYNCED = """
+import lightning.pytorch as pl
+import torch
+import gossip_hvd.torch as hvd
+from gossip_hvd.torch.lightning import GossipStrategy
+from gossip_hvd.errors import ConfigError
+
+hvd.init(node_size=2)
+
+
+class Model(pl.LightningModule):
+    def __init__(self, norm):
+        super().__init__()
+        self.norm, self.head = norm, torch.nn.Linear(1, 1)
+
+    def training_step(self, batch, index):
+        return self.head(self.norm(batch)).square().mean()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.0)
+
+
+class Own(torch.nn.BatchNorm1d):
+    pass
+
+
+def fit(norm):
+    rows = torch.full((4, 1), float(hvd.rank()))
+    trainer = pl.Trainer(
+        strategy=GossipStrategy(), accelerator="cpu", devices=1, max_steps=1, logger=False,
+        sync_batchnorm=True, use_distributed_sampler=False, enable_checkpointing=False,
+        enable_progress_bar=False, enable_model_summary=False,
+    )
+    trainer.fit(Model(norm), torch.utils.data.DataLoader(rows, batch_size=4))
+    return norm
+
+
+norm = fit(torch.nn.BatchNorm1d(1))
+assert type(norm) is torch.nn.BatchNorm1d, "the plain layer was not restored"
+assert abs(norm.running_mean.item() - 0.05) < 1e-6, norm.running_mean
+try:
+    fit(Own(1))
+except ConfigError as error:
+    assert "sync_batchnorm: layer 'norm' is a Own" in str(error)
+else:
+    raise AssertionError("a layer with another forward pass was accepted")
+assert "from gossip_hvd.torch.pytorch_lightning import GossipStrategy" in repr(GossipStrategy())
+print("all passed")
+"""
+
+
+def test_lightnings_sync_batchnorm_uses_the_ranks_of_a_node() -> None:
+    if importlib.util.find_spec("lightning") is None:
+        pytest.skip("lightning is not installed")
+    done = launch(SYNCED, 2, limit=120)
+    assert done.code == 0, done.text
+    assert done.out.count("all passed") == 2
