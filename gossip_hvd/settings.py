@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from gossip_hvd.errors import ConfigError, nearest, unknown
-from gossip_hvd.methods import METHODS
+from gossip_hvd.methods.registry import ALIASES, METHODS
 from gossip_hvd.quantities import read_time
 
 PREFIX = "GOSSIP_HVD_"
@@ -103,11 +103,11 @@ VARIABLES: dict[str, Variable] = {
     ),
     "NODE_SIZE": Variable(_positive, None, "a number of ranks", "ranks of a virtual node"),
     "METHOD": Variable(
-        _name_of(METHODS),
+        _name_of(METHODS, **ALIASES),
         "crossover",
         f"one of {', '.join(sorted(METHODS))}",
         "how nodes train together",
-        METHODS,
+        (*METHODS, *ALIASES),
     ),
     "SEED": Variable(int, 0, "an integer", "seed of every random choice of peers"),
     "STALL_WARNING": Variable(

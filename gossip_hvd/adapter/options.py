@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, fields, replace
-from typing import Any
+from typing import Any, Literal
 
 from gossip_hvd.buffer.layout import require_aligned
 from gossip_hvd.buffer.residues import WIDTHS
@@ -16,7 +16,7 @@ from gossip_hvd.engine.widths import NARROW
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.job.notices import Start
 from gossip_hvd.methods import Method, method_of
-from gossip_hvd.methods.recipes import take_recipe
+from gossip_hvd.methods.recipes import RECIPES, take_recipe
 from gossip_hvd.methods.staleness import LONGEST
 from gossip_hvd.methods.timing import BACKWARD, PAPERS, TIMINGS
 from gossip_hvd.settings import given, setting
@@ -26,6 +26,16 @@ PROGRESS = ("auto", "thread", "hooks")
 FEWEST_ASKS = 4
 PIECE, CELL = 1 << 18, 1 << 22
 WIRE_DTYPES = (None, "bfloat16", "float16", *WIDTHS)
+
+Timing = Literal["backward", "blocking", "delayed", "auto", "atc", "awc"]
+RecipeName = Literal["accurate", "decentralized"]
+NanPolicy = Literal["raise", "skip", "ignore"]
+WireDtype = Literal[
+    "int8", "int6", "int4", "bfloat16", "float16", "auto",
+    "int8+int8", "int8+int6", "int8+int4",
+    "int6+int8", "int6+int6", "int6+int4",
+    "int4+int8", "int4+int6", "int4+int4",
+]  # fmt: skip
 
 
 @dataclass(frozen=True)
@@ -120,6 +130,11 @@ class EngineOptions:
         return Traffic(self.asks * piece, piece)
 
 
+def specified(**arguments: Any) -> dict[str, Any]:
+    """The keyword arguments that are not None, which stands for an option's default."""
+    return {name: value for name, value in arguments.items() if value is not None}
+
+
 def choose(
     method: str | Method | None,
     options: dict[str, Any],
@@ -132,6 +147,7 @@ def choose(
         options: all other keyword arguments.
         blocks: why the adapter cannot overlap a method with backward; empty if it can.
     """
+    recipe, bits = options.get("recipe"), options.get("bits")
     method, default = take_recipe(method, options), options.get("timing") is None
     common = EngineOptions.take(options)
     chosen = method_of(setting("METHOD", method), EngineOptions.names(), **options)
@@ -140,7 +156,22 @@ def choose(
         reason = blocks(chosen) or why_it_blocks(chosen)
         common = replace(common, timing="atc" if reason else BACKWARD)
     loud = not given("METHOD", method) or bool(reason and not default)
-    return chosen, common, Start(chosen.name, common.timing, reason, given("METHOD", method), loud)
+    note = _fewer_bits(chosen, common.timing, recipe if bits is None else None)
+    start = Start(chosen.name, common.timing, reason, given("METHOD", method), loud, note)
+    return chosen, common, start
+
+
+def _fewer_bits(method: Method, timing: str, recipe: str | None) -> str:
+    """A sentence if delayed timing gives a quantized all-reduce another bit width; else empty."""
+    blocking = method_of(RECIPES[recipe].method) if recipe else method
+    usual, delayed = (one.options().get("bits") for one in (blocking, blocking.delayed()))
+    if usual == delayed:
+        return ""
+    if timing == AUTO:
+        return f"If 'auto' chooses timing 'delayed', gradients get {delayed} bits, not {usual}."
+    if recipe and timing == "awc":
+        return f"With timing 'delayed', recipe {recipe!r} sends {delayed} bits, not {usual}."
+    return ""
 
 
 def require_reducible(hvd: Any, op: Any, predivide: float, passes: int, *, world: bool) -> None:

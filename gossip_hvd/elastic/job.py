@@ -29,6 +29,7 @@ from gossip_hvd.errors import ConfigError, OperationError
 from gossip_hvd.failures.memberships import Change, write_change
 from gossip_hvd.failures.output import say
 from gossip_hvd.methods import Method
+from gossip_hvd.methods.support import why_no_node_loss
 from gossip_hvd.settings import PREFIX, VARIABLES, compared, setting, stall_limits
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import FAR
@@ -115,14 +116,8 @@ class LastingJob:
                 "nan_policy='skip' does not work with on_node_loss='continue': after a loss the "
                 "nodes take an exact mean, which cannot leave values out. Use nan_policy='raise'."
             )
-        for nodes in range(len(self.membership.others.nodes), 0, -1):
-            try:
-                method.start(nodes, 1, 0)
-            except ConfigError as error:
-                raise ConfigError(
-                    f"on_node_loss='continue': if nodes are lost and {nodes} remain, {method} "
-                    f"cannot continue: {error}"
-                ) from None
+        if reason := why_no_node_loss(method, len(self.membership.others.nodes)):
+            raise ConfigError(f"on_node_loss='continue': {reason}")
 
     def stop(self) -> None:
         """Stop the thread once the others have all they need; call it at the end of the program."""

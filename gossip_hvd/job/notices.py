@@ -37,6 +37,7 @@ class Start(NamedTuple):
         chosen: whether the user has chosen a method.
         loud: whether the line is a warning, which Python shows even if logging is not configured:
             the author of a script for Horovod does not expect that nodes have different weights.
+        note: a sentence that follows, and makes the line visible without configured logging.
     """
 
     method: str
@@ -44,6 +45,7 @@ class Start(NamedTuple):
     reason: str
     chosen: bool
     loud: bool
+    note: str = ""
 
 
 class Notices:
@@ -66,19 +68,21 @@ class Notices:
             return
         self._begun = True
         names = {paper: plain for plain, paper in PAPERS.items()}
-        log.log(
-            logging.WARNING if start.loud else logging.INFO,
-            "gossip_hvd: %d nodes train by method %r (timing %r%s): how many nodes there are "
-            "decides the result.%s",
-            self._nodes,
-            start.method,
-            names.get(start.timing, start.timing),
-            f", since {start.reason}" if start.reason else "",
-            ""
-            if start.chosen
-            else " This is the default method: each node keeps weights of its own and mixes them "
-            "with other nodes' after every step. method='allreduce' is what Horovod does.",
-        )
+        reason = f", since {start.reason}" if start.reason else ""
+        line = (
+            f"{self._nodes} nodes train by method {start.method!r} "
+            f"(timing {names.get(start.timing, start.timing)!r}{reason}): how many nodes there are "
+            f"decides the result. {start.note}"
+        ).rstrip()
+        if not start.chosen:
+            line += (
+                " This is the default method: each node keeps weights of its own and mixes them "
+                "with other nodes' after every step. method='allreduce' is what Horovod does."
+            )
+        if start.note and not start.loud:
+            self.tells(line)
+        else:
+            log.log(logging.WARNING if start.loud else logging.INFO, "gossip_hvd: %s", line)
 
     def describes(self, sentence: str) -> None:
         """Tell how the first rounds of the first model went."""

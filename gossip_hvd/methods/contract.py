@@ -261,6 +261,11 @@ class Method:
         return False
 
     @property
+    def averages_a_pair(self) -> bool:
+        """Whether two nodes have the mean of their weights after every blocking round."""
+        return False
+
+    @property
     def linear(self) -> bool:
         """Whether a round is X ← W X; a subclass that mixes in its own way must say so again."""
         needs, *mixes = (

@@ -79,6 +79,10 @@ class Crossover(Method):
     def needs(self) -> Needs:
         return Needs(linear=True)
 
+    @property
+    def averages_a_pair(self) -> bool:
+        return self.stream == 1
+
     def start(self, nodes: int, segments: int, seed: int) -> State:
         if self.peers not in PEERS:
             raise unknown("peers", self.peers, PEERS)

@@ -14,7 +14,7 @@ from gossip_hvd.methods.contract import Method, State
 from gossip_hvd.methods.delegating import Delegating
 from gossip_hvd.methods.needs import NO_GOSSIP, Needs
 from gossip_hvd.methods.plan import Round
-from gossip_hvd.methods.registry import method_of, registered
+from gossip_hvd.methods.registry import canonical, method_of, registered
 
 
 @registered
@@ -58,6 +58,9 @@ class Over(Delegating):
     """
 
     base: str | Method = "gossip"
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "base", canonical(self.base))
 
     @cached_property
     def inner(self) -> Method:

@@ -13,6 +13,9 @@ from gossip_hvd.methods.contract import Method
 METHODS: dict[str, type[Method]] = {}
 """Every method by its name."""
 
+ALIASES = {"quantized_allreduce": "rounded_allreduce"}
+"""Other names of methods. Checkpoints and records hold the name in ``METHODS`` only."""
+
 M = TypeVar("M", bound=Method)
 
 
@@ -22,11 +25,16 @@ def registered(kind: type[M]) -> type[M]:
     return kind
 
 
+def canonical(named: str | Method) -> str | Method:
+    """The name in ``METHODS`` for an alias; anything else as it is."""
+    return ALIASES.get(named, named) if isinstance(named, str) else named
+
+
 def method_of(named: str | Method, beside: Sequence[str] = (), **options: Any) -> Method:
     """The method of that name, with these options.
 
     Args:
-        named: a name from ``METHODS``, or a method object, which is returned as it is.
+        named: a name from ``METHODS`` or ``ALIASES``, or a method object, which is returned as is.
         beside: names of options that the caller takes itself; an error suggests them too.
         options: the method's own options.
 
@@ -48,9 +56,9 @@ def method_of(named: str | Method, beside: Sequence[str] = (), **options: Any) -
                 f"options {sorted(options)} beside a method object: set them on {named!r}."
             )
         return named
-    kind = METHODS.get(named)
+    kind = METHODS.get(ALIASES.get(named, named))
     if kind is None:
-        raise unknown("method", named, METHODS)
+        raise unknown("method", named, [*METHODS, *ALIASES])
     known = [f.name for f in fields(kind)]
     for name in options:
         if name not in known:

@@ -39,6 +39,7 @@ class RoundedAllReduce(AllReduce):
     """The mean of all nodes' gradients before every step, in a few bits for each value.
 
     Values are rounded at random, as in Alistarh et al., "QSGD", NeurIPS 2017 (arXiv 1610.02132).
+    ``"quantized_allreduce"`` is another name for it.
 
     Attributes:
         bits: of each value on the wire, from 2 to 8.

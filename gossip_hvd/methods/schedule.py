@@ -31,7 +31,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.contract import Method, State
 from gossip_hvd.methods.delegating import Delegating
 from gossip_hvd.methods.needs import Needs, union
-from gossip_hvd.methods.registry import method_of, registered
+from gossip_hvd.methods.registry import canonical, method_of, registered
 
 
 @dataclass(frozen=True)
@@ -70,6 +70,11 @@ class Schedule(Delegating):
     name: ClassVar[str] = "schedule"
 
     phases: Mapping[int, str | Method] = field(default_factory=_default)
+
+    def __post_init__(self) -> None:
+        if isinstance(self.phases, Mapping):
+            named = {start: canonical(method) for start, method in self.phases.items()}
+            object.__setattr__(self, "phases", named)
 
     @cached_property
     def methods(self) -> dict[int, Method]:

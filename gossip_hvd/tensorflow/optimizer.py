@@ -7,7 +7,10 @@ from typing import Any
 import horovod.tensorflow as horovod
 import tensorflow as tf
 
+from gossip_hvd.adapter.options import NanPolicy, RecipeName, Timing, WireDtype
+from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.methods import Method
 from gossip_hvd.tensorflow.keras import optimizer as adapter
 
 
@@ -27,6 +30,16 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     groups: Any = None,
     process_set: Any = None,
     scale_local_gradients: bool = True,
+    *,
+    method: str | Method | None = None,
+    segments: Segments = "blocks",
+    recipe: RecipeName | None = None,
+    timing: Timing | None = None,
+    wire_dtype: WireDtype | None = None,
+    bits: int | None = None,
+    staleness: int | None = None,
+    nan_policy: NanPolicy | None = None,
+    seed: int | None = None,
     **gossip: Any,
 ) -> Any:
     """Make a Keras optimizer train together with all other ranks.
@@ -54,8 +67,28 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         groups: in place of ``num_groups``: a number, or lists of variables that form the groups.
         process_set: Horovod's argument; only the set of all ranks is accepted.
         scale_local_gradients: Horovod's argument; without effect, because no gradient stays local.
-        gossip: ``method`` and ``segments``, as for the Keras adapter; options of the exchange
-            (``seed``, ``timing``, …) and of the method (``peers``, ``topology``, …).
+        method: how nodes train together: a name or an object from ``gossip_hvd.methods``. By
+            default ``GOSSIP_HVD_METHOD``, else ``"crossover"``.
+        segments: the parts of the model that have a peer each, as for the Keras adapter.
+        recipe: a tested combination, in place of ``method``. ``"accurate"`` is an all-reduce of
+            gradients quantized to 7 bits, so all nodes keep equal weights. With
+            ``timing="delayed"``, also if ``"auto"`` chooses that, it sends 4 bits instead of 7.
+            ``"decentralized"`` is gossip with three peers in 4 bits, after 25 steps of all-reduce.
+        timing: when nodes communicate. ``"blocking"`` (``"atc"``), the default, does so inside the
+            step. ``"delayed"`` (``"awc"``) overlaps communication with the next step, and mixes one
+            step late. ``"auto"`` measures the first steps and chooses. ``"backward"`` is for
+            ``gossip_hvd.torch``, and blocks here.
+        wire_dtype: quantization of the weights that gossip sends: ``"int8"``, ``"int6"``,
+            ``"int4"``, ``"bfloat16"``, ``"float16"``, or ``"auto"`` to measure and choose. By
+            default they travel as they are. ``"int4+int8"`` is for weights and optimizer state.
+        bits: bit width of a quantized all-reduce, such as ``recipe="accurate"``: 2 to 8.
+        staleness: with ``timing="delayed"``, how many steps an exchange may be late before a step
+            waits for it; by default 0. It helps against stragglers, and nodes mix more slowly.
+        nan_policy: for a NaN or an infinity in a node's weights: ``"raise"`` (the default) ends
+            the job, ``"skip"`` leaves that part out of the exchange, ``"ignore"`` sends it.
+        seed: of the random peers and rounding. By default ``GOSSIP_HVD_SEED``, else 0.
+        gossip: options of the method, such as ``peers``, ``topology`` and ``period``, and of
+            the transport: ``chunk_bytes``, ``asks`` and ``progress``.
 
     Returns:
         The same optimizer, which now has the attribute ``gossip``.
@@ -92,5 +125,14 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         groups,
         process_set,
         scale_local_gradients,
+        method=method,
+        segments=segments,
+        recipe=recipe,
+        timing=timing,
+        wire_dtype=wire_dtype,
+        bits=bits,
+        staleness=staleness,
+        nan_policy=nan_policy,
+        seed=seed,
         **gossip,
     )

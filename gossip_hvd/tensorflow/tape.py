@@ -23,14 +23,14 @@ import horovod.tensorflow as horovod
 import tensorflow as tf
 
 from gossip_hvd.adapter.effects import names_given
-from gossip_hvd.adapter.options import choose
+from gossip_hvd.adapter.options import NanPolicy, RecipeName, Timing, WireDtype, choose, specified
 from gossip_hvd.adapter.variables import VariablesTraining, Wrapping
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.notices import Start
 from gossip_hvd.methods import Method
-from gossip_hvd.methods.plan import MOMENTUM, VARIANCE
+from gossip_hvd.methods.support import why_no_tape
 from gossip_hvd.tensorflow.framework import TensorFlow, refuse_strategy_and_xla
 from gossip_hvd.tensorflow.keras.arguments import node_average
 from gossip_hvd.tensorflow.keras.checked_steps import taped
@@ -53,6 +53,13 @@ def DistributedGradientTape(  # noqa: N802 - Horovod's name
     *,
     method: str | Method | None = None,
     segments: Segments = "blocks",
+    recipe: RecipeName | None = None,
+    timing: Timing | None = None,
+    wire_dtype: WireDtype | None = None,
+    bits: int | None = None,
+    staleness: int | None = None,
+    nan_policy: NanPolicy | None = None,
+    seed: int | None = None,
     **options: Any,
 ) -> tf.GradientTape:
     """Make a tape's ``gradient`` train together with all other ranks.
@@ -81,8 +88,25 @@ def DistributedGradientTape(  # noqa: N802 - Horovod's name
             the model's own blocks, ``"one"`` for the whole model, a number of equally large parts,
             a function from a variable's path to the name of its segment, or a dict from names of
             segments to lists of paths.
-        options: options of the exchange (``seed``, ``timing``, ``staleness``, ``wire_dtype``, …)
-            and of the method (``peers``, ``topology``, …).
+        recipe: a tested combination, in place of ``method``. ``"accurate"`` is an all-reduce of
+            gradients quantized to 7 bits, so all nodes keep equal weights. A tape refuses
+            it with ``timing="delayed"``.
+            ``"decentralized"`` is gossip with three peers in 4 bits, after 25 steps of all-reduce.
+        timing: when nodes communicate. ``"blocking"`` (``"atc"``), the default, does so inside the
+            step. ``"delayed"`` (``"awc"``) overlaps communication with the next step, and mixes one
+            step late. ``"auto"`` measures the first steps and chooses. ``"backward"`` is for
+            ``gossip_hvd.torch``, and blocks here.
+        wire_dtype: quantization of the weights that gossip sends: ``"int8"``, ``"int6"``,
+            ``"int4"``, ``"bfloat16"``, ``"float16"``, or ``"auto"`` to measure and choose. By
+            default they travel as they are. ``"int4+int8"`` is for weights and optimizer state.
+        bits: bit width of a quantized all-reduce, such as ``recipe="accurate"``: 2 to 8.
+        staleness: with ``timing="delayed"``, how many steps an exchange may be late before a step
+            waits for it; by default 0. It helps against stragglers, and nodes mix more slowly.
+        nan_policy: for a NaN or an infinity in a node's weights: ``"raise"`` (the default) ends
+            the job, ``"skip"`` leaves that part out of the exchange, ``"ignore"`` sends it.
+        seed: of the random peers and rounding. By default ``GOSSIP_HVD_SEED``, else 0.
+        options: those of the method, such as ``peers``, ``topology`` and ``period``, and those of
+            the transport: ``chunk_bytes``, ``asks`` and ``progress``.
 
     Returns:
         The same tape.
@@ -109,30 +133,26 @@ def DistributedGradientTape(  # noqa: N802 - Horovod's name
         groups=num_groups if groups is None else groups,
         process_set=process_set,
     )
+    options |= specified(
+        recipe=recipe,
+        timing=timing,
+        wire_dtype=wire_dtype,
+        bits=bits,
+        staleness=staleness,
+        nan_policy=nan_policy,
+        seed=seed,
+    )
     chosen, engine, start = choose(method, options)
-    _require_gradients_only(chosen, engine.timing)
+    if reason := why_no_tape(chosen, engine.timing):
+        raise ConfigError(reason)
     if engine.timing == "auto" and chosen.delayed().reduces_late("awc"):
         engine = replace(engine, timing="atc")  # The only one that a tape can have.
+        start = start._replace(timing="atc", note="")
     gradtape.__class__ = _distributed(type(gradtape))  # type: ignore[arg-type]
     ignored = names_given(device_dense=device_dense, device_sparse=device_sparse)
     gradtape._wrapping = Wrapping(chosen, engine, segments, how, ignored=ignored)
     gradtape._start = start
     return gradtape
-
-
-def _require_gradients_only(method: Method, timing: str) -> None:
-    history = {MOMENTUM, VARIANCE} & {*method.reads, *method.writes}
-    if method.needs_rate or method.needs_loss or history:
-        raise ConfigError(
-            f"method {method.name!r} needs the learning rate, the loss or the optimizer's history, "
-            "and a tape sees none of them: use DistributedOptimizer."
-        )
-    if method.reduces_late(timing):
-        raise ConfigError(
-            f"method {method.name!r} with timing='awc' gives most of a gradient to the next step, "
-            "and a tape does not see which gradients get a step: use DistributedOptimizer, or "
-            "timing='atc'."
-        )
 
 
 class _Distributed:

@@ -12,7 +12,15 @@ from typing import Any
 import horovod.torch as horovod
 import torch
 
-from gossip_hvd.adapter.options import choose, require_reducible
+from gossip_hvd.adapter.options import (
+    NanPolicy,
+    RecipeName,
+    Timing,
+    WireDtype,
+    choose,
+    require_reducible,
+    specified,
+)
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.engine.collector import collector_paused
 from gossip_hvd.errors import ConfigError
@@ -42,6 +50,13 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     method: str | Method | None = None,
     segments: Segments = "blocks",
     weight_copies: str | Iterable[str] | None = None,
+    recipe: RecipeName | None = None,
+    timing: Timing | None = None,
+    wire_dtype: WireDtype | None = None,
+    bits: int | None = None,
+    staleness: int | None = None,
+    nan_policy: NanPolicy | None = None,
+    seed: int | None = None,
     **options: Any,
 ) -> torch.optim.Optimizer:
     """Let an optimizer train together with those of all other ranks.
@@ -74,11 +89,26 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         weight_copies: the keys of ``optimizer.state[parameter]`` that hold copies of the weights,
             such as master weights; they are sent and mixed too. By default new optimizers of the
             same class take some steps on a small matrix to find them; ``()`` says there are none.
-        options: those of the method, such as ``peers`` and ``topology`` (see docs/methods.md), and
-            those of ``gossip_hvd.adapter.options.EngineOptions``: ``timing`` is ``"atc"`` to
-            exchange weights after the step, or ``"awc"`` to do it during the next forward and
-            backward pass; ``wire_dtype="bfloat16"`` halves what is sent; ``seed`` decides all
-            random choices. ``recipe="accurate"`` chooses method and wire.
+        recipe: a tested combination, in place of ``method``. ``"accurate"`` is an all-reduce of
+            gradients quantized to 7 bits, so all nodes keep equal weights. With
+            ``timing="delayed"``, also if ``"auto"`` chooses that, it sends 4 bits instead of 7.
+            ``"decentralized"`` is gossip with three peers in 4 bits, after 25 steps of all-reduce.
+        timing: when nodes communicate. ``"backward"``, the default, overlaps communication with
+            the backward pass; if method or optimizer do not allow that, the job blocks, and its
+            first log line says why. ``"blocking"`` (``"atc"``) communicates inside ``step``.
+            ``"delayed"`` (``"awc"``) overlaps it with the whole next step, and mixes one step late.
+            ``"auto"`` measures the first steps and chooses.
+        wire_dtype: quantization of the weights that gossip sends: ``"int8"``, ``"int6"``,
+            ``"int4"``, ``"bfloat16"``, ``"float16"``, or ``"auto"`` to measure and choose. By
+            default they travel as they are. ``"int4+int8"`` is for weights and optimizer state.
+        bits: bit width of a quantized all-reduce, such as ``recipe="accurate"``: 2 to 8.
+        staleness: with ``timing="delayed"``, how many steps an exchange may be late before a step
+            waits for it; by default 0. It helps against stragglers, and nodes mix more slowly.
+        nan_policy: for a NaN or an infinity in a node's weights: ``"raise"`` (the default) ends
+            the job, ``"skip"`` leaves that part out of the exchange, ``"ignore"`` sends it.
+        seed: of the random peers and rounding. By default ``GOSSIP_HVD_SEED``, else 0.
+        options: those of the method, such as ``peers``, ``topology`` and ``period``, and those of
+            the transport: ``chunk_bytes``, ``asks`` and ``progress``.
 
     Returns:
         The same optimizer.
@@ -112,6 +142,15 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         _groups_of(named, num_groups, groups),
     )
     # Ours concern what happens between nodes; the method must suit the optimizer.
+    options |= specified(
+        recipe=recipe,
+        timing=timing,
+        wire_dtype=wire_dtype,
+        bits=bits,
+        staleness=staleness,
+        nan_policy=nan_policy,
+        seed=seed,
+    )
     chosen, engine, start = choose(method, options, partial(why_unpredicted, type(optimizer)))
     _refuse_searches(optimizer, chosen, current.scope, len(current.cluster.nodes))
     _refuse_ascent(optimizer, chosen)

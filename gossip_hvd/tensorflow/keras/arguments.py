@@ -14,7 +14,7 @@ from gossip_hvd.adapter.options import require_reducible
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method
-from gossip_hvd.methods.plan import MOMENTUM
+from gossip_hvd.methods.support import why_no_keras_sgd
 from gossip_hvd.tensorflow.keras.nesting import nested
 from gossip_hvd.tensorflow.keras.versions import (
     BUFFERS,
@@ -179,13 +179,8 @@ def fitted(method: Method, optimizer: Any) -> Method:
     """
     inner = unscaled(optimizer)
     made = method.fitted(type(inner).__name__)
-    momentum = MOMENTUM in (*made.writes, *made.reads)
-    if momentum and made.needs_rate and is_optimizer(inner, "SGD"):
-        raise ConfigError(
-            f"method {made.name!r} computes with SGD's momentum, and Keras's SGD keeps it "
-            "multiplied by the learning rate. Use Adam or AdamW, or PyTorch's own SGD with "
-            "gossip_hvd.torch."
-        )
+    if is_optimizer(inner, "SGD") and (reason := why_no_keras_sgd(made)):
+        raise ConfigError(reason)
     if made.needs_rate and isinstance(inner, MULTI):
         raise ConfigError(
             f"method {made.name!r} needs the learning rate, and a MultiOptimizer has several."

@@ -11,7 +11,7 @@ from typing import Any
 import keras
 
 from gossip_hvd.adapter.effects import names_given
-from gossip_hvd.adapter.options import choose
+from gossip_hvd.adapter.options import NanPolicy, RecipeName, Timing, WireDtype, choose, specified
 from gossip_hvd.adapter.variables import Wrapping
 from gossip_hvd.adapter.variables_front import training_of
 from gossip_hvd.buffer.blocks import Segments
@@ -50,6 +50,13 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     *,
     method: str | Method | None = None,
     segments: Segments = "blocks",
+    recipe: RecipeName | None = None,
+    timing: Timing | None = None,
+    wire_dtype: WireDtype | None = None,
+    bits: int | None = None,
+    staleness: int | None = None,
+    nan_policy: NanPolicy | None = None,
+    seed: int | None = None,
     **options: Any,
 ) -> Any:
     """Make a Keras optimizer train together with all other ranks.
@@ -82,9 +89,25 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
             the model's own blocks, ``"one"`` for the whole model, a number of equally large parts,
             a function from a variable's path to the name of its segment, or a dict from names of
             segments to lists of paths.
-        options: options of the exchange (``seed``, ``timing``, ``staleness``, ``wire_dtype``, …)
-            and of the method (``peers``, ``topology``, …).
-            ``recipe="accurate"`` chooses method and wire.
+        recipe: a tested combination, in place of ``method``. ``"accurate"`` is an all-reduce of
+            gradients quantized to 7 bits, so all nodes keep equal weights. With
+            ``timing="delayed"``, also if ``"auto"`` chooses that, it sends 4 bits instead of 7.
+            ``"decentralized"`` is gossip with three peers in 4 bits, after 25 steps of all-reduce.
+        timing: when nodes communicate. ``"blocking"`` (``"atc"``), the default, does so inside the
+            step. ``"delayed"`` (``"awc"``) overlaps communication with the next step, and mixes one
+            step late. ``"auto"`` measures the first steps and chooses. ``"backward"`` is for
+            ``gossip_hvd.torch``, and blocks here.
+        wire_dtype: quantization of the weights that gossip sends: ``"int8"``, ``"int6"``,
+            ``"int4"``, ``"bfloat16"``, ``"float16"``, or ``"auto"`` to measure and choose. By
+            default they travel as they are. ``"int4+int8"`` is for weights and optimizer state.
+        bits: bit width of a quantized all-reduce, such as ``recipe="accurate"``: 2 to 8.
+        staleness: with ``timing="delayed"``, how many steps an exchange may be late before a step
+            waits for it; by default 0. It helps against stragglers, and nodes mix more slowly.
+        nan_policy: for a NaN or an infinity in a node's weights: ``"raise"`` (the default) ends
+            the job, ``"skip"`` leaves that part out of the exchange, ``"ignore"`` sends it.
+        seed: of the random peers and rounding. By default ``GOSSIP_HVD_SEED``, else 0.
+        options: those of the method, such as ``peers``, ``topology`` and ``period``, and those of
+            the transport: ``chunk_bytes``, ``asks`` and ``progress``.
 
     Returns:
         The same optimizer, which now has the attribute ``gossip``. Under Keras 3's policy
@@ -97,7 +120,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
 
     Example:
         >>> model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(2)])
-        >>> optimizer = hvd.DistributedOptimizer(keras.optimizers.Adam(1e-3), timing="awc")
+        >>> optimizer = hvd.DistributedOptimizer(keras.optimizers.Adam(1e-3), timing="delayed")
         >>> model.compile(optimizer=optimizer, loss="mse")
         >>> history = model.fit(np.ones((8, 4)), np.ones((8, 2)), verbose=0)
         >>> optimizer.gossip.method.name
@@ -119,6 +142,15 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         passes=backward_passes_per_step,
         average_passes=average_aggregated_gradients,
         process_set=process_set,
+    )
+    options |= specified(
+        recipe=recipe,
+        timing=timing,
+        wire_dtype=wire_dtype,
+        bits=bits,
+        staleness=staleness,
+        nan_policy=nan_policy,
+        seed=seed,
     )
     chosen, engine, start = choose(method, options)
     chosen = fitted(chosen, optimizer)

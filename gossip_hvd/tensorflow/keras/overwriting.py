@@ -49,7 +49,7 @@ def needs_its_weights_kept(training: VariablesTraining) -> bool:
     """Whether nodes agree only over several rounds, each going on from the one before."""
     nodes, method = training.model.session.most_nodes, training.model.method
     timing = training.model.options.timing
-    ends_with_the_mean = (nodes, method.name, timing) == (2, "crossover", "atc")
+    ends_with_the_mean = nodes == 2 and method.averages_a_pair and timing == "atc"
     if ends_with_the_mean and training.optimizer() is not None:  # A tape mixes before the step.
         return False
     return nodes != 1 and method.needs.exchanges and WEIGHTS in method.writes

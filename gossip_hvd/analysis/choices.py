@@ -1,0 +1,175 @@
+"""The table of choices: which arguments of ``DistributedOptimizer`` suit which situation.
+
+``plan``, ``bench`` and ``report`` advise from it, and ``python tools/tables.py`` prints it into the
+manual. Rows are in the order of preference: unquantized before quantized, more bits before fewer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from gossip_hvd.methods import Method, method_of
+from gossip_hvd.methods.recipes import take_recipe
+from gossip_hvd.methods.timing import BACKWARD
+
+PENDING = "not measured yet"
+
+SPEEDS = {
+    "allreduce": PENDING,
+    "default": PENDING,
+    "accurate": PENDING,
+    "int8": PENDING,
+    "accurate-4": PENDING,
+    "delayed-int8": (
+        "to the same loss, 1.04 times as fast as Horovod fp16 at 200 Mbit/s (within noise) and "
+        "1.5 times at 50, with half its bits; in float32 at 1 Gbit/s and 100 ms, 0.35 s a step "
+        "against untuned Horovod's 1.77"
+    ),
+    "decentralized": "not measured",
+    "node-loss": "while no node is lost, the time of a gossip step changes by −1.7 ±2.6 %",
+}
+"""Each row's measured speed against the best baseline at equal bits, from ``benchmarks/results``.
+
+After a change run ``python tools/tables.py``.
+"""
+
+FEW = 16
+"""The most nodes with which one-peer gossip was within about 0.3 points of all-reduce."""
+
+LEGEND = (
+    "*Transfer* is the time in which a node's link carries one float32 copy of the model (100 MB "
+    "at 1 Gbit/s: 0.8 s), and *compute* that of a step on one node. Take the first row that fits; if your "
+    "script needs equal gradients on all nodes, the first that keeps them. "
+    "`python -m gossip_hvd plan` finds it for your numbers. Keras does not overlap with backward, "
+    "so it needs the later rows sooner. Accuracy is against all-reduce, from small simulated "
+    "tasks: points on Fashion-MNIST, test loss on text, ± a 95 % interval."
+)
+
+LAST_RESORT = (
+    "Exchange less often, with larger batches or method='gossip_diloco', which sends a hundredth "
+    "of the bytes in 4 bits (on text 2 % more loss after 4,500 steps; far behind in short runs)."
+)
+
+
+@dataclass(frozen=True)
+class Choice:
+    """One row of the table.
+
+    Attributes:
+        name: its key in ``SPEEDS``.
+        situation: when to take it.
+        arguments: of ``DistributedOptimizer``.
+        accuracy: what it costs, from the studies in ``benchmarks/results/studies``.
+        nodes: the numbers of nodes for which it is advised.
+        call: what to type, if that is not ``arguments``.
+    """
+
+    name: str
+    situation: str
+    arguments: Mapping[str, Any]
+    accuracy: str
+    nodes: range = field(default=range(1, 1 << 31))
+    call: str = ""
+
+    @property
+    def text(self) -> str:
+        """What to type, as Python; the default is spelled out."""
+        arguments = self.arguments or {"method": self.method.name}
+        return self.call or ", ".join(f"{name}={value!r}" for name, value in arguments.items())
+
+    @property
+    def speed(self) -> str:
+        """What was measured."""
+        return SPEEDS[self.name]
+
+    @property
+    def method(self) -> Method:
+        """The method that the arguments stand for."""
+        return self._resolved[0]
+
+    @property
+    def timing(self) -> str:
+        """As asked for; a method or a framework that cannot overlap with backward blocks."""
+        return str(self.arguments.get("timing", BACKWARD))
+
+    @property
+    def wire_dtype(self) -> str | None:
+        """As given, or as the recipe has it."""
+        return self._resolved[1]
+
+    @property
+    def _resolved(self) -> tuple[Method, str | None]:
+        options = dict(self.arguments)
+        named = take_recipe(options.pop("method", None), options)
+        wire, _ = options.pop("wire_dtype", None), options.pop("timing", None)
+        return method_of(named or "crossover", **options), wire
+
+
+CHOICES = (
+    Choice(
+        "allreduce",
+        "Fast link: transfer below a third of compute. Keeps gradients equal",
+        {"method": "allreduce"},
+        "none: this is what Horovod does",
+    ),
+    Choice(
+        "default",
+        f"Transfer up to two thirds of compute, or stragglers; up to {FEW} nodes",
+        {},
+        "+0.08 ±0.18 points with 4 nodes, −0.3 with 16, −0.8 ±0.3 with 64",
+        range(1, FEW + 1),
+    ),
+    Choice(
+        "accurate",
+        "Transfer up to 1.5 times compute; any number of nodes. Keeps gradients equal",
+        {"recipe": "accurate"},
+        "+0.07 ±0.18 points with 64 nodes; text −0.003 ±0.008 with 4",
+    ),
+    Choice(
+        "int8",
+        f"Low bandwidth: transfer up to 2.5 times compute; up to {FEW} nodes",
+        {"wire_dtype": "int8"},
+        "the default's, and −0.08 ±0.07 points (measured with delayed timing)",
+        range(1, FEW + 1),
+    ),
+    Choice(
+        "accurate-4",
+        "Lower bandwidth; any number of nodes. Keeps gradients equal",
+        {"recipe": "accurate", "bits": 4},
+        "+0.03 ±0.10 points with 64 nodes",
+    ),
+    Choice(
+        "delayed-int8",
+        "Lower bandwidth, or high latency: a round trip above a tenth of compute; "
+        f"up to {FEW} nodes",
+        {"timing": "delayed", "wire_dtype": "int8"},
+        "−0.6 points with 16 nodes; text +0.05 with 4",
+        range(1, FEW + 1),
+    ),
+    Choice(
+        "decentralized",
+        f"More than {FEW} nodes with stragglers, and SGD with momentum",
+        {"recipe": "decentralized"},
+        "−0.24 ±0.19 points with 64 nodes; text, with Adam, +0.04 with 4",
+        range(FEW + 1, 1 << 31),
+    ),
+)
+
+NODE_LOSS = Choice(
+    "node-loss",
+    "Nodes get lost (fault tolerance): add to any row",
+    {},
+    "gossip that loses 2 of 4 nodes: text −0.02 ±0.02 against a job of 2",
+    call="python -m gossip_hvd launch",
+)
+
+
+def suitable(nodes: int, *, equal_gradients: bool = False) -> list[Choice]:
+    """The rows for so many nodes; with ``equal_gradients`` only those that all-reduce."""
+    return [
+        row
+        for row in CHOICES
+        if nodes in row.nodes and (row.method.needs.replicated or not equal_gradients)
+    ]

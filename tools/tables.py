@@ -1,0 +1,133 @@
+"""Writes the manual's generated tables between their markers.
+
+    python tools/tables.py            rewrite them in README.md and docs/
+    python tools/tables.py --check    change nothing; fail if one is out of date
+    python tools/tables.py choices    print one
+
+A page asks for a table with the lines ``<!-- table: NAME -->`` and ``<!-- end of table -->``.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+
+from gossip_hvd.analysis.choices import CHOICES, LEGEND, NODE_LOSS, Choice
+from gossip_hvd.engine.backward import why_it_blocks
+from gossip_hvd.engine.on_card import suits_a_card
+from gossip_hvd.methods import METHODS, Method, method_of
+from gossip_hvd.methods.recipes import RECIPES
+from gossip_hvd.methods.registry import ALIASES
+from gossip_hvd.methods.support import why_no_keras_sgd, why_no_node_loss, why_no_tape
+
+ROOT = Path(__file__).resolve().parent.parent
+MARKED = re.compile(r"(<!-- table: (\w+) -->\n).*?(<!-- end of table -->)", re.DOTALL)
+
+FIRST = ("crossover", "gossip_pga", "gossip_aga", "gossipgrad")
+"""The methods of the papers for which this library was written."""
+
+PAPERS = dict.fromkeys(("gossip_aga", "gasloc"), "†") | dict.fromkeys(
+    ("crossover", "gossip_pga", "gossipgrad", "sgp"), "‡"
+)
+"""The footnotes of methods whose rule could not be compared with their paper's text."""
+
+NODES = 64
+YES, NO = "yes", "no"
+
+NOTES = (
+    "Each method has its default options, and every one can block. † The rule could not be "
+    "compared with the paper. ‡ The rule follows the authors' code or slides; the paper's full "
+    "text could not be read. *Backward* needs `gossip_hvd.torch` and, for gossip, SGD, Adam or "
+    "AdamW; otherwise the job blocks. *No effect*: accepted with a warning. *Tape* is "
+    "`DistributedGradientTape`. *GPU* says whether chunks go straight between device and network, "
+    "or the host keeps a copy of the model. Sharding and lost nodes cannot be combined."
+)
+
+
+def markdown(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """A table."""
+    return "".join(f"| {' | '.join(cells)} |\n" for cells in (head, ["---"] * len(head), *rows))
+
+
+def choices() -> str:
+    """The table of choices, and how to read it."""
+
+    def typed(row: Choice) -> str:
+        code = row.text.replace("'", '"')
+        return f"`{code}`" if row.arguments or row.call else "nothing: the default"
+
+    head = ("your situation", "what to type", "speed against the best baseline", "accuracy")
+    rows = [(row.situation, typed(row), row.speed, row.accuracy) for row in (*CHOICES, NODE_LOSS)]
+    return f"{markdown(head, rows)}\n{LEGEND}\n"
+
+
+def features_of(method: Method, delayed: Method | None = None) -> dict[str, str]:
+    """One row of the feature matrix; ``delayed`` is a recipe's method under delayed timing."""
+    needs, late = method.needs, delayed or method
+    knows = needs.optimizers or ("SGD", "Adam", "AdamW")
+    in_keras = [one for one in knows if one != "SGD" or not why_no_keras_sgd(method.fitted(one))]
+    tape = NO if why_no_tape(method, "atc") else YES
+    return {
+        "backward": "blocks" if why_it_blocks(method) else YES,
+        "delayed": NO if "awc" not in late.timings else YES if late.needs.late else "no effect",
+        "quantization": "`wire_dtype`" if needs.gossiped else "`bits`" if needs.quantized else NO,
+        "PyTorch": ", ".join(needs.optimizers) or YES,
+        "Keras": YES if not needs.optimizers and "SGD" in in_keras else ", ".join(in_keras) or NO,
+        "tape": "not delayed" if tape == YES and why_no_tape(late, "awc") else tape,
+        "GPU": "direct" if suits_a_card(method) else "host copy",
+        "lost nodes": NO if why_no_node_loss(method, NODES) else YES,
+        "sharding": YES,
+    }
+
+
+def features() -> str:
+    """The feature matrix: all methods, then the recipes."""
+    rows = {}
+    for name in (*FIRST, *sorted(METHODS.keys() - set(FIRST))):
+        names = (name, *(alias for alias, meant in ALIASES.items() if meant == name))
+        label = " ".join(filter(None, (", ".join(f"`{n}`" for n in names), PAPERS.get(name))))
+        rows[label] = features_of(method_of(name))
+    for name, recipe in RECIPES.items():
+        delayed = method_of(recipe.overlapping or recipe.method)
+        rows[f'`recipe="{name}"`'] = features_of(method_of(recipe.method), delayed)
+    head = ("method", *next(iter(rows.values())))
+    return f"{markdown(head, [(label, *row.values()) for label, row in rows.items()])}\n{NOTES}\n"
+
+
+TABLES: dict[str, Callable[[], str]] = {"choices": choices, "features": features}
+
+
+def filled(text: str) -> str:
+    """A page with today's tables between its markers."""
+    return MARKED.sub(lambda found: f"{found[1]}\n{TABLES[found[2]]()}\n{found[3]}", text)
+
+
+def outdated() -> dict[Path, str]:
+    """The pages whose tables differ from the code, each with its right text."""
+    pages = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
+    texts = {page: page.read_text(encoding="utf-8") for page in pages}
+    return {page: new for page, text in texts.items() if (new := filled(text)) != text}
+
+
+def main() -> int:
+    """Run the command."""
+    parser = argparse.ArgumentParser(description="Write the manual's generated tables.")
+    parser.add_argument("table", nargs="?", choices=TABLES, help="print this one")
+    parser.add_argument("--check", action="store_true", help="fail if a page is out of date")
+    given = parser.parse_args()
+    if given.table:
+        print(TABLES[given.table](), end="")
+        return 0
+    pages = outdated()
+    for page, text in pages.items():
+        print(f"{page.relative_to(ROOT)}: {'out of date' if given.check else 'rewritten'}")
+        if not given.check:
+            page.write_text(text, encoding="utf-8")
+    return int(given.check and bool(pages))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
