@@ -1,0 +1,31 @@
+"""Every method, timing and wire gives the bits, and sends the bytes, that it did at 844b916."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from golden_runs import cases, result
+
+from gossip_hvd.methods import METHODS
+
+GOLDEN = json.loads((Path(__file__).parents[1] / "golden" / "training.json").read_text())
+
+
+@pytest.mark.parametrize("name", sorted({case.split()[0] for case in GOLDEN}))
+def test_results_are_those_of_the_release(name):
+    assert {str(case) for case in cases(name)} == {c for c in GOLDEN if c.split()[0] == name}
+    for case in cases(name):
+        found, known = result(case), GOLDEN[str(case)]
+        if case.uses_blas:
+            # Another last bit may round a rare value to the next level of its codec.
+            close = [abs(a - b) < 1e-4 for a, b in zip(found, known, strict=True)]
+            assert close[0] and sum(close) >= len(close) - 2, str(case)
+        else:
+            assert found == known, str(case)
+
+
+def test_every_method_has_digests():
+    ours = {name for name, kind in METHODS.items() if kind.__module__.startswith("gossip_hvd.")}
+    assert ours == {case.split()[0] for case in GOLDEN}
