@@ -37,9 +37,11 @@ from gossip_hvd.commands.arguments import (
 )
 from gossip_hvd.commands.problems import HIDDEN, PROBLEMS, choose
 from gossip_hvd.commands.tables import console, show
+from gossip_hvd.engine.backward import why_it_blocks
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, Method, method_of
 from gossip_hvd.methods.recipes import RECIPES, take_recipe
+from gossip_hvd.methods.timing import BACKWARD, PAPERS, TIMINGS
 from gossip_hvd.quantities import figure
 from gossip_hvd.schedules import warm_up_and_decay
 from gossip_hvd.settings import refuse_unknown, setting
@@ -108,15 +110,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add(
         "--timing",
-        choices=("atc", "awc"),
+        choices=TIMINGS,
         default="atc",
-        help="mix after a step, or during the next",
+        help="when a round travels: during backward, after the step (blocking or atc, the default), "
+        "or during the next step (delayed or awc)",
     )
     add(
         "--staleness",
         type=whole(0),
         default=0,
-        help="with awc: how many steps late all exchanges are",
+        help="with delayed timing: how many steps late all exchanges are",
     )
     add("--wire-dtype", default=None, help="such as bfloat16 or int4; default: as the weights")
     add("--segments", default="blocks", help="blocks, one, or a number")
@@ -145,6 +148,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="of adam and adamw (default 0.9 0.999)",
     )
     add("--rate", type=amount(), help="the first learning rate")
+    add("--clip", type=amount(), metavar="NORM", help="clip each node's gradient to this norm")
     add("--decay", choices=sorted(DECAYS), default="none", help="of the learning rate")
     add = parser.add_argument_group("the cluster, for modelled seconds").add_argument
     add("--compute-ms", type=milliseconds, default=100.0, help="a step without other machines")
@@ -223,8 +227,12 @@ def _study(given: argparse.Namespace) -> SimulatedTraining:
         staleness=given.staleness,
         wire_dtype=given.wire_dtype,
         clock=_clock(given, layout),
+        clip=given.clip,
     )
-    options = EngineOptions(0, given.timing, given.staleness, given.wire_dtype)
+    if given.timing == BACKWARD and (why := why_it_blocks(method)):
+        print(f"gossip_hvd: timing 'backward' acts as 'blocking': {why}.", file=sys.stderr)
+    timing = PAPERS.get(given.timing, given.timing)
+    options = EngineOptions(0, timing, given.staleness, given.wire_dtype)
     for sentence in of_rounds(method, options, segments, ["float32"]) if given.nodes > 1 else ():
         print(f"gossip_hvd: {sentence}", file=sys.stderr)
     decay = DECAYS[given.decay]
@@ -341,6 +349,9 @@ def _print(points: Sequence[Point], title: str) -> None:
         for point in some
     ]
     show(title, COLUMNS, rows, texts=0, notes=NOTES)
+    if not math.isnan((last := points[-1]).clipped):
+        predicted = f", and {last.predicted:.0%} were predicted" if last.predicted else ""
+        console().print(f"{last.clipped:.0%} of the steps were clipped{predicted}.")
     if not math.isfinite(points[-1].loss):
         console().print("Training has diverged: try a smaller --rate.", style="bold")
 

@@ -24,7 +24,7 @@ from typing import Protocol
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import Cell
+from gossip_hvd.buffer.layout import Cell, Layout
 from gossip_hvd.buffer.memory import Bytes, PlainMemory
 from gossip_hvd.engine.cells import Key
 from gossip_hvd.engine.flight import Flight
@@ -37,7 +37,7 @@ from gossip_hvd.engine.values import Values
 from gossip_hvd.engine.vote import Vote
 from gossip_hvd.failures.waits import Subject
 from gossip_hvd.methods.contract import Method
-from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
+from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS, Round
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.exchange import Exchange, tag_of
 
@@ -61,6 +61,18 @@ def why_it_blocks(method: Method) -> str:
     if not (method.linear and needs.writes == (WEIGHTS,)):
         return f"what method {method.name!r} sends depends on more than the weights"
     return ""
+
+
+def gossips_early(method: Method, plan: Round) -> bool:
+    """Whether this round of a method that does not block can send predictions."""
+    return method.overlaps(plan) and [stage.rule for stage in plan.stages] == ["mix"]
+
+
+def fields_of(layout: Layout, chunk: Cell) -> list[int]:
+    """The fields that have values in a chunk."""
+    first = bisect_right(layout.offsets, chunk.start) - 1
+    stop = bisect_left(layout.offsets, chunk.stop)
+    return [i for i in range(first, stop) if layout.fields[i].size]
 
 
 class Source(Protocol):
@@ -90,11 +102,8 @@ class EarlyRound(ABC):
         self._unsent = {chunk.index: chunk for chunk in flight.held}
         self._chunks_of: dict[int, list[Cell]] = defaultdict(list)
         self._missing: dict[int, int] = {}
-        layout = flight.seat.layout
         for chunk in self._unsent.values():
-            first = bisect_right(layout.offsets, chunk.start) - 1
-            stop = bisect_left(layout.offsets, chunk.stop)
-            fields = [i for i in range(first, stop) if layout.fields[i].size]
+            fields = fields_of(flight.seat.layout, chunk)
             self._missing[chunk.index] = len(fields)
             for field in fields:
                 self._chunks_of[field].append(chunk)

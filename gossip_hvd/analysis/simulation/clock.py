@@ -8,6 +8,8 @@ Each node i has its own time t_i. The seconds of an exchange are those of ``cost
     merged         t_i ← max(t_i, a_i)
 
 a_i is the time at which the last exchange of node i ends: its link carries one after the other.
+An exchange that starts during backward has a head start of two thirds of the computation; its last
+chunk still leaves when backward ends.
 """
 
 from __future__ import annotations
@@ -21,6 +23,9 @@ from gossip_hvd.analysis.costs.loads import load_of
 from gossip_hvd.analysis.costs.prediction import beat_of
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.methods.plan import Round
+
+BACKWARD_SHARE = 2 / 3
+"""The part of a step's computation that is backward."""
 
 Links = Sequence[tuple[Array, Array]]
 """Nodes that receive, and from whom, as equally long arrays."""
@@ -55,7 +60,15 @@ class Clock:
         self.now += self._job.compute + delay * (random.random(len(self.now)) < chance)
         self._steps += 1
 
-    def posted(self, plan: Round, links: Links | None, *, late: bool, part: float = 1.0) -> None:
+    def posted(
+        self,
+        plan: Round,
+        links: Links | None,
+        *,
+        late: bool,
+        part: float = 1.0,
+        early: Array | bool = False,
+    ) -> None:
         """All nodes have posted a round.
 
         Args:
@@ -63,19 +76,30 @@ class Clock:
             links: who receives from whom; None if all wait for all.
             late: whether the round runs during the next step.
             part: of the model's values that it moves.
+            early: whether it has started during backward, on all nodes or on each.
         """
         loads = [load_of(stage, self._job).times(part) for stage in plan.stages]
         beat = beat_of(loads, self._job, self._speeds, self._wire_dtype, hidden=late)
-        ready = self.now.copy()
+        start = self.now - BACKWARD_SHARE * self._job.compute * early
+        arrival = np.maximum(self._ready(start, links, late=late), self._last) + beat.seconds
+        if np.any(early):
+            merging = beat_of(loads, self._job, self._speeds, self._wire_dtype, hidden=True).merging
+            arrival = np.maximum(arrival, self._ready(self.now, links, late=late) + merging)
+        self._last = arrival
+        self._arrivals[plan.number] = arrival, beat.merging
+
+    @staticmethod
+    def _ready(times: Array, links: Links | None, *, late: bool) -> Array:
+        """For each node, the latest of its own time and those of the peers that it waits for."""
+        ready = times.copy()
         if links is None:
             ready[:] = ready.max()
         for nodes, peers in links or ():
-            np.maximum.at(ready, nodes, self.now[peers])
+            np.maximum.at(ready, nodes, times[peers])
             if not late:
                 # Nobody goes on before the peers have taken what was sent to them.
-                np.maximum.at(ready, peers, self.now[nodes])
-        self._last = np.maximum(ready, self._last) + beat.seconds
-        self._arrivals[plan.number] = self._last, beat.merging
+                np.maximum.at(ready, peers, times[nodes])
+        return ready
 
     def merged(self, number: int) -> None:
         """All nodes have waited for a round and merged it."""

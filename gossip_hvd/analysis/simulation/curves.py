@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, fields
+from dataclasses import fields
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -14,7 +14,10 @@ from gossip_hvd.analysis.simulation.study import Point
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.plain import as_json
 
-NAMES = tuple(field.name for field in fields(Point))
+OF_CLIPPING = ("clipped", "predicted")
+"""Files have these curves only if gradients are clipped."""
+
+NAMES = tuple(field.name for field in fields(Point) if field.name not in OF_CLIPPING)
 
 PANELS = {
     "loss": {"loss": "training", "merged_loss": "merged model", "replica_loss": "replicas, mean"},
@@ -30,14 +33,15 @@ def write_csv(points: Sequence[Point], path: Path) -> None:
     """One line for each point; empty cells for what a problem does not have."""
     with path.open("w", newline="") as file:
         writer = csv.writer(file)
-        writer.writerow(NAMES)
+        writer.writerow(names := _names(points))
         for point in points:
-            writer.writerow("" if math.isnan(value) else value for value in asdict(point).values())
+            values = (getattr(point, name) for name in names)
+            writer.writerow("" if math.isnan(value) else value for value in values)
 
 
 def write_json(points: Sequence[Point], options: Mapping[str, Any], path: Path) -> None:
     """The options of the run, and a list for each name of ``Point``; null for what is missing."""
-    curves = {name: [getattr(point, name) for point in points] for name in NAMES}
+    curves = {name: [getattr(point, name) for point in points] for name in _names(points)}
     path.write_text(as_json({"options": options, "curves": curves}, indent=1) + "\n")
 
 
@@ -73,6 +77,10 @@ def plot(points: Sequence[Point], title: str, path: Path) -> None:
     figure.suptitle(title)
     figure.savefig(path, dpi=130, format="png")
     pyplot.close(figure)
+
+
+def _names(points: Sequence[Point]) -> list[str]:
+    return [*NAMES, *(name for name in OF_CLIPPING if _is_known(points, name))]
 
 
 def _is_known(points: Sequence[Point], name: str) -> bool:

@@ -14,9 +14,9 @@ from gossip_hvd.analysis.simulation.table import Rows, Table
 from gossip_hvd.analysis.simulation.together import Together
 from gossip_hvd.analysis.simulation.wire import Found, Rounding
 from gossip_hvd.buffer.layout import Cell, CellGrid
-from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.buffer.mixing import Array, combine_predicted
 from gossip_hvd.methods.contract import Arrival, Method, State
-from gossip_hvd.methods.plan import Stage
+from gossip_hvd.methods.plan import WEIGHTS, Stage
 
 CHUNK = 1 << 18
 """Elements that are mixed in one call; a few arrays of this size fit into a processor's cache."""
@@ -35,6 +35,7 @@ class Turn:
         states: of each node; equal states are the same object.
         notes: of each node.
         ranks: of each node, how many; each of them gets the notes of its peers.
+        predicted: what the nodes send in place of their weights, ŷ; None for the weights.
     """
 
     number: int
@@ -45,6 +46,7 @@ class Turn:
     states: Sequence[State]
     notes: Sequence[Array]
     ranks: Array
+    predicted: Array | None = None
 
     @cached_property
     def by_state(self) -> list[list[int]]:
@@ -154,6 +156,10 @@ class StageOnAllNodes:
         now, stage = rows[slot], self._stages[first]
         assert stage is not None
         copied = self._is_copied(group, posted)
+        received = [posted.values[s].reshape(-1) for s in group.sources[:, part.start : part.stop]]
+        if turn.predicted is not None and not posted.copied[first]:
+            combine_predicted(now, posted.values[nodes].reshape(-1), received, group.weights)
+            return rows
         arrival = Arrival(
             stage,
             slot,
@@ -161,7 +167,7 @@ class StageOnAllNodes:
             peers,
             group.weights,
             posted.values[nodes].reshape(-1) if copied else now,
-            [posted.values[s].reshape(-1) for s in group.sources[:, part.start : part.stop]],
+            received,
             {peer: turn.notes[peer] for peer in peers},
             turn.notes[first],
             turn.number,
@@ -178,7 +184,10 @@ class StageOnAllNodes:
         """What each node sends: its values, or the method's message."""
         turn, rounding = self._turn, self._turn.rounding
         travels = rounding.cell(cell, slot, mixes=self._mixes)
-        values = rounding.rounded(turn.table[slot][:, turn.table.columns(cell)], travels)
+        whole = (
+            turn.predicted if turn.predicted is not None and slot == WEIGHTS else turn.table[slot]
+        )
+        values = rounding.rounded(whole[:, turn.table.columns(cell)], travels)
         copied = np.full(len(values), self._late or travels.rounded)
         for nodes in turn.by_state if self._mixes else ():
             message = self._message(nodes, slot, cell)

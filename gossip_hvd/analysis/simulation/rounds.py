@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from typing import TypeVar
 
 import numpy as np
@@ -12,11 +13,13 @@ from gossip_hvd.analysis.simulation.exchange import Turn
 from gossip_hvd.analysis.simulation.flat_means import FlatMeans
 from gossip_hvd.analysis.simulation.flight import VectorFlight
 from gossip_hvd.analysis.simulation.mean import Mean, is_mean
+from gossip_hvd.analysis.simulation.prediction import Predictor
 from gossip_hvd.analysis.simulation.table import Table
 from gossip_hvd.analysis.simulation.together import Together
 from gossip_hvd.analysis.simulation.wire import Rounding
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine import hooks
+from gossip_hvd.engine.backward import fields_of, gossips_early, why_it_blocks
 from gossip_hvd.engine.calendar import Calendar, Event, Order
 from gossip_hvd.engine.edits import Edits
 from gossip_hvd.engine.reports import reported
@@ -24,6 +27,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.contract import Context, Method, State
 from gossip_hvd.methods.plan import WEIGHTS, Round, damped, exact_mean
 from gossip_hvd.methods.staleness import LONGEST, damping
+from gossip_hvd.methods.timing import BACKWARD, of_method
 from gossip_hvd.topology.nodes import Cluster
 
 T = TypeVar("T")
@@ -37,12 +41,14 @@ class VectorRounds:
         method: plans the rounds and mixes what arrives.
         cluster: the nodes.
         seed: of every random choice.
-        timing: ``"atc"`` or ``"awc"``.
+        timing: ``"backward"``, ``"blocking"`` (``"atc"``) or ``"delayed"`` (``"awc"``).
         staleness: how many steps late every exchange is merged.
         wire_dtype: to which dtype values are rounded on the wire.
         clock: is told when rounds are posted and merged; None for no modelled time.
 
     Attributes:
+        backward: whether rounds start during backward.
+        predictor: has the predictions for the next round; None if the weights are sent.
         calendar: which rounds have run, and what follows from an event.
         states: the method's state on each node; equal states are the same object.
         losses: of each node, for methods that need them.
@@ -61,6 +67,9 @@ class VectorRounds:
         wire_dtype: str | None,
         clock: Clock | None = None,
     ) -> None:
+        self.backward = timing == BACKWARD and not why_it_blocks(method)
+        self.predictor: Predictor | None = None
+        timing = of_method(timing)
         method.require_timing(timing)
         if not 0 <= staleness <= (LONGEST if timing == "awc" else 0):
             raise ConfigError(f"staleness={staleness}: 0, or with timing='awc' up to {LONGEST}.")
@@ -221,32 +230,51 @@ class VectorRounds:
             self.sent += sum(m.sent for m in self._means.run(self._new_turn(method, contexts)))
         elif is_mean(first, len(self.states)):
             self._prune([first])
-            self._finish(self._mean(method, first, contexts))
+            early = self.backward and method.needs.replicated
+            self._finish(self._mean(method, first, contexts, early=early))
         else:
             plans = [first, *map(self._plan, range(1, len(self.states)))]
             self._prune(plans)
-            flight = VectorFlight(
-                self._new_turn(method, contexts), plans, self._segments, late=late
-            )
-            self._sent(flight, late=late)
+            turn, predicted = self._with_predictions(self._new_turn(method, contexts), plans)
+            flight = VectorFlight(turn, plans, self._segments, late=late)
+            self._sent(flight, late=late, early=predicted)
             self._flying.append(flight) if late else self._finish(flight)
         self.calendar = self.calendar.done(order)
+
+    def _with_predictions(self, turn: Turn, plans: Sequence[Round]) -> tuple[Turn, Array | bool]:
+        """The round with ŷ, and which nodes send all of it during backward."""
+        predictor, self.predictor = self.predictor, None
+        if predictor is None:
+            return turn, False
+        early = np.array([gossips_early(self.method, plan) for plan in plans])
+        predictor.learn(early)
+        if predictor.weights is not None and early.any():
+            for cell in self._segments.cells:  # What is not predicted is sent after the step.
+                accepted = predictor.accepted[:, fields_of(self.table.layout, cell)].all(axis=1)
+                exact = ~(early & accepted), self.table.columns(cell)
+                predictor.weights[exact] = self.table[WEIGHTS][exact]
+            turn = replace(turn, predicted=predictor.weights)
+        return turn, early & predictor.accepted.all(axis=1)
 
     def _plan(self, node: int) -> Round:
         plan = self.method.plan(self.states[node], self.calendar.posted, node)
         return damped(plan, damping(self.calendar.beside))
 
-    def _mean(self, method: Method, plan: Round, contexts: Sequence[Context]) -> Mean:
+    def _mean(
+        self, method: Method, plan: Round, contexts: Sequence[Context], *, early: bool = False
+    ) -> Mean:
         mean = Mean(self._new_turn(method, contexts), plan, self._parts)
-        self._sent(mean)
+        self._sent(mean, early=early)
         return mean
 
-    def _sent(self, posted: VectorFlight | Mean, *, late: bool = False) -> None:
+    def _sent(
+        self, posted: VectorFlight | Mean, *, late: bool = False, early: Array | bool = False
+    ) -> None:
         """Count bytes and time; a round that is not late is waited for at once."""
         self.sent += posted.sent
         if self.clock is not None:
             busiest = posted.plans[int(posted.sent.argmax())]
-            self.clock.posted(busiest, posted.links, late=late)
+            self.clock.posted(busiest, posted.links, late=late, early=early)
             if not late:
                 self.clock.merged(posted.turn.number)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
+from copy import copy
 from dataclasses import dataclass
 
 import numpy as np
@@ -32,6 +33,9 @@ class Point:
         disagreement: Ξ = √((1/n) Σᵢ ‖xᵢ − x̄‖²).
         sent: bytes that a node has sent so far, the mean over nodes.
         seconds: modelled time until the last node is here; NaN without a clock.
+        clipped: the share of all nodes' steps so far whose gradient was clipped; NaN without
+            clipping.
+        predicted: the share that was sent during backward as a prediction; likewise.
     """
 
     step: int
@@ -43,6 +47,8 @@ class Point:
     disagreement: float
     sent: float
     seconds: float
+    clipped: float = math.nan
+    predicted: float = math.nan
 
 
 class SimulatedTraining:
@@ -84,11 +90,13 @@ class SimulatedTraining:
     def _step(self, step: int) -> float:
         simulation, rate = self.simulation, self._rate(step)
         losses = self._problem.gradients(self._weights, step, self._gradients)
+        clips = simulation.predictor.limit is not None
         simulation.train(
             lambda _: simulation.values(GRADIENTS),
             lambda arrays: self._optimizer.step(arrays, rate),
             rate,
             losses.tolist(),
+            (lambda arrays: copy(self._optimizer).step(arrays, rate)) if clips else None,
         )
         return float(losses.mean())
 
@@ -97,7 +105,8 @@ class SimulatedTraining:
         chosen = values[:: math.ceil(len(values) / REPLICAS)]
         merged = self._score(mean[None])
         replicas = merged if (chosen == mean).all() else self._score(chosen)
-        clock = self.simulation.rounds.clock
+        clock, predictor = self.simulation.rounds.clock, self.simulation.predictor
+        counts = () if predictor.limit is None else (predictor.clipped, predictor.predicted)
         return Point(
             step,
             loss,
@@ -108,6 +117,7 @@ class SimulatedTraining:
             self.simulation.disagreement(),
             float(self.simulation.sent.mean()),
             math.nan if clock is None else float(clock.now.max()),
+            *(float(count.mean()) / step for count in counts),
         )
 
     def _score(self, rows: Array) -> Score:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
 
 from gossip_hvd.analysis.simulation.clock import Clock
+from gossip_hvd.analysis.simulation.prediction import LocalStep, Predictor
 from gossip_hvd.analysis.simulation.rounds import VectorRounds
 from gossip_hvd.analysis.simulation.table import Table
 from gossip_hvd.buffer.layout import Field, Layout
@@ -18,9 +19,6 @@ from gossip_hvd.topology.nodes import Cluster
 
 Gradients = Callable[[Array], Array]
 """Takes the weights of all nodes, and gives their gradients; both of shape (nodes, elements)."""
-
-LocalStep = Callable[[Mapping[str, Array]], None]
-"""An optimizer's step on the slots of all nodes, by name; changes the weights in place."""
 
 
 class VectorSimulation:
@@ -37,11 +35,14 @@ class VectorSimulation:
         layout: the model's tensors and segments; all tensors have one dtype.
         seed: seed of the method's random choices, such as peers.
         slots: arrays of each node beside its weights, such as ``"gradients"`` and ``"momentum"``.
-        timing: ``"atc"`` exchanges after the local step, ``"awc"`` during the next one.
-        staleness: with ``"awc"``, how many steps late an exchange is merged.
+        timing: ``"blocking"`` (``"atc"``) exchanges after the local step, ``"delayed"`` (``"awc"``)
+            during the next one. ``"backward"`` sends a prediction of the step during backward;
+            without ``clip`` it has the values of ``"blocking"``.
+        staleness: with ``"delayed"``, how many steps late an exchange is merged.
         wire_dtype: ``"bfloat16"`` or ``"float16"`` to send 16-bit values, ``"int8"``, ``"int6"`` or
             ``"int4"`` for fewer bits; None for the weights' own dtype.
         clock: counts the seconds that the steps would take on a cluster; None for no such time.
+        clip: ``train`` scales a node's gradient down to this norm; None for no clipping.
 
     Example:
         A thousand nodes with numbers of their own agree in ten rounds or a few more:
@@ -69,10 +70,12 @@ class VectorSimulation:
         staleness: int = 0,
         wire_dtype: str | None = None,
         clock: Clock | None = None,
+        clip: float | None = None,
     ) -> None:
         nodes = len(cluster.nodes)
         self.method, self.layout = method, layout
         self._table = Table(layout, nodes, method, (WEIGHTS, *slots))
+        self.predictor = Predictor(layout, nodes, clip)
         self.rounds = VectorRounds(
             self._table,
             method,
@@ -136,6 +139,7 @@ class VectorSimulation:
         local_step: LocalStep,
         rate: float | Sequence[float] | None = None,
         losses: Sequence[float] | None = None,
+        predict: LocalStep | None = None,
     ) -> None:
         """Run one training step of every node.
 
@@ -146,6 +150,8 @@ class VectorSimulation:
                 ``"weights"`` and ``"gradients"``, and changes the weights in place.
             rate: the learning rate, or one for each tensor, for methods that need it.
             losses: the loss of each node, for methods that need it.
+            predict: with ``timing="backward"`` and ``clip``, the step that is made on copies of the
+                arrays first. By default ``local_step``, which then must not count its calls.
 
         Example:
             Every node moves towards its own number:
@@ -167,7 +173,14 @@ class VectorSimulation:
         self.rounds.losses = losses
         if self.rounds.clock is not None:
             self.rounds.clock.computed()
+        predictor = self.predictor
+        if self.rounds.backward and not self.method.needs.replicated:
+            predictor.backward(here)
+            if predict or predictor.limit is not None:
+                predictor.predict(self._table.slots, predict or local_step)
+            self.rounds.predictor = predictor
         self.rounds.follow("reduced")
+        predictor.clip(here)
         self.rounds.follow("before_step")
         local_step(self._table.slots)
         self.rounds.follow("after_step")

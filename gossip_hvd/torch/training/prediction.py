@@ -26,6 +26,7 @@ import torch
 
 from gossip_hvd.buffer.layout import Cell
 from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.engine.trust import DECAY, SPIKE, rounded_scale
 from gossip_hvd.methods import Method
 from gossip_hvd.torch.training.ready import ReadyGradients
 from gossip_hvd.torch.training.tensor_memory import TorchMemory, flat
@@ -35,10 +36,6 @@ log = logging.getLogger("gossip_hvd")
 
 PREDICTED = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
 """Their steps work element by element. A subclass may do anything."""
-
-SPIKE, DECAY = 3.0, 0.9
-"""A predicted gradient's norm is at most so many times the largest of the last steps, of which
-this part is left after each step."""
 
 ALIKE = 0.02
 """Relative difference that rounding may cause, if gradients are multiplied after backward."""
@@ -204,7 +201,7 @@ class Predictions(ReadyGradients):
             self._irregular("weights or the optimizer were changed between backward and step")
         else:
             trust.norm = max(DECAY * trust.norm, scale * math.sqrt(self._square))
-            trust.scale, trust.regular = _rounded(scale), trust.regular + 1
+            trust.scale, trust.regular = rounded_scale(scale), trust.regular + 1
 
     def _as_predicted(self, scale: float) -> bool:
         probes = list(self._probes.values())
@@ -276,12 +273,6 @@ def _norm(gradient: torch.Tensor) -> torch.Tensor:
     wide = torch.promote_types(values.dtype, torch.float32)
     norm: torch.Tensor = torch.linalg.vector_norm(values, dtype=wide)
     return norm.double()
-
-
-def _rounded(scale: float) -> float:
-    """To 9 bits: 1 and a loss scale are exact then, however norms were rounded."""
-    fraction, exponent = math.frexp(scale)
-    return math.ldexp(round(512 * fraction), exponent - 9)
 
 
 def _elementwise(state: Mapping[str, Any]) -> dict[str, torch.Tensor]:

@@ -1,0 +1,95 @@
+"""Gradient clipping, and the predictions that ``timing="backward"`` sends in spite of it.
+
+    ŷ = step(x, c·g),    c the clipping factor of the last step
+
+The rules are those of ``torch/training/prediction.py``, for nodes of one rank. Backward reaches the
+last tensor first. The first step is not predicted, nor the rest of a gradient that is far larger
+than the last ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+import numpy as np
+
+from gossip_hvd.buffer.layout import Layout
+from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.engine.trust import DECAY, SPIKE, rounded_scale
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
+
+LocalStep = Callable[[Mapping[str, Array]], None]
+"""An optimizer's step on the slots, by name; changes the weights in place."""
+
+
+class Predictor:
+    """Clips the gradients of some nodes, and predicts their steps; arrays have a row for each node.
+
+    Args:
+        layout: of the model.
+        nodes: how many.
+        clip: the largest norm of a node's gradient; None for no clipping.
+
+    Attributes:
+        clipped: how many steps of each node were clipped, shape (nodes,).
+        predicted: how many were predicted for all tensors.
+        accepted: which tensors are predicted in this step, shape (nodes, tensors).
+        weights: ŷ of this step; None if it is known to be y.
+    """
+
+    def __init__(self, layout: Layout, nodes: int, clip: float | None) -> None:
+        if clip is not None and not clip > 0:
+            raise ConfigError(f"clip={clip}: expected a gradient norm above 0, or None.")
+        self.layout, self.limit = layout, clip
+        self.clipped, self.predicted = np.zeros((2, nodes), np.int64)
+        self.accepted = np.zeros((nodes, len(layout.fields)), bool)
+        self.weights: Array | None = None
+        self._scale, self._recent = np.ones(nodes), np.zeros(nodes)
+        self._trusted = np.zeros(nodes, bool)
+        self._norm, self._factor = np.zeros(nodes), np.ones(nodes)
+
+    def backward(self, gradients: Array) -> None:
+        """Decide which tensors are predicted."""
+        norms = self._norms(gradients)
+        usual = self._scale[:, None] * norms <= SPIKE * self._recent[:, None]
+        self.accepted, self.weights = usual & self._trusted[:, None], None
+        self._norm, self._factor = norms[:, 0], np.ones(len(norms))
+
+    def predict(self, arrays: Mapping[str, Array], step: LocalStep) -> None:
+        """Compute ``weights`` by a step on copies; the arrays may be flat for one node."""
+        copies = {name: array.copy() for name, array in arrays.items()}
+        _multiply(copies[GRADIENTS].reshape(len(self._scale), -1), self._scale)
+        step(copies)
+        self.weights = copies[WEIGHTS].reshape(len(self._scale), -1)
+
+    def clip(self, gradients: Array) -> None:
+        """As ``torch.nn.utils.clip_grad_norm_`` does on each node."""
+        if self.limit is not None:
+            self._factor = np.minimum(1, self.limit / (self._norms(gradients)[:, 0] + 1e-6))
+            self.clipped += self._factor < 1
+            _multiply(gradients, self._factor)
+
+    def learn(self, early: Array) -> None:
+        """The step is over; ``early`` says which nodes' rounds have started during backward."""
+        self.predicted += early & self.accepted.all(axis=1)
+        finite = np.isfinite(self._norm)
+        for node in np.flatnonzero(early & finite):
+            factor = self._factor[node]
+            self._recent[node] = max(DECAY * self._recent[node], factor * self._norm[node])
+            self._scale[node] = rounded_scale(factor)
+        self._trusted[early] = finite[early]
+
+    def _norms(self, gradients: Array) -> Array:
+        """For each tensor, the norm of it and all later ones; shape (nodes, tensors)."""
+        starts = (offset // gradients.itemsize for offset in self.layout.offsets)
+        squares = [
+            np.square(gradients[:, start : start + field.size].astype(np.float64)).sum(axis=1)
+            for start, field in zip(starts, self.layout.fields, strict=False)
+        ]
+        norms: Array = np.sqrt(np.cumsum(squares[::-1], axis=0)[::-1].T)
+        return norms
+
+
+def _multiply(rows: Array, factors: Array) -> None:
+    rows *= factors.astype(rows.dtype)[:, None]
