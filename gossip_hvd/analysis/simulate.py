@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from gossip_hvd.analysis.simulation.backward import Backward
 from gossip_hvd.analysis.simulation.vector import VectorSimulation
 from gossip_hvd.buffer.layout import LARGEST_MESSAGE, Field, Layout, require_aligned
 from gossip_hvd.buffer.memory import PlainMemory
@@ -53,13 +54,16 @@ class Simulation:
         seed: seed of the method's random choices, such as peers.
         order: seed of the order in which ranks take turns and messages arrive.
         slots: arrays of each rank beside its weights, such as ``"gradients"`` and ``"momentum"``.
-        timing: ``"atc"`` exchanges after the local step, ``"awc"`` during the next one.
-        staleness: with ``"awc"``, how many rounds late an exchange may be merged.
+        timing: ``"blocking"`` (``"atc"``) exchanges after the local step, ``"delayed"`` (``"awc"``)
+            during the next one. With ``"backward"``, ``train`` sends a prediction of the step
+            during backward; without ``clip`` it has the values of ``"blocking"``.
+        staleness: with ``"delayed"``, how many rounds late an exchange may be merged.
         wire_dtype: ``"bfloat16"`` or ``"float16"`` to send 16-bit values; ``"int8"``, ``"int6"`` or
             ``"int4"`` to send weights in so many bits; None for the weights' own dtype.
         largest: bytes of the largest message.
         nan_policy: ``"raise"``, ``"skip"`` or ``"ignore"`` a NaN or an infinity.
         faults: delays, losses and failures to simulate; none by default.
+        clip: ``train`` scales a node's gradient down to this norm; None for no clipping.
 
     Example:
         Four nodes on a ring average with their neighbours:
@@ -88,6 +92,7 @@ class Simulation:
         largest: int = LARGEST_MESSAGE,
         nan_policy: str = "raise",
         faults: Faults = NONE,
+        clip: float | None = None,
     ) -> None:
         require_aligned("largest", largest)
         self.cluster, self.layout = cluster, layout
@@ -97,6 +102,7 @@ class Simulation:
         self._dtype = dtype_of(layout.fields[0].dtype)
         self.engines: list[Engine] = []
         self._memories: list[PlainMemory] = []
+        self._backwards: list[Backward] = []
         for rank in range(cluster.size):
             memory = PlainMemory(
                 (slot, np.zeros(layout.nbytes, np.uint8)) for slot in (WEIGHTS, *slots)
@@ -114,6 +120,7 @@ class Simulation:
             )
             engine = Engine(seat, method, seed=seed, timing=timing, staleness=staleness)
             self.engines.append(engine)
+            self._backwards.append(Backward(engine, self._slots(rank), clip))
 
     @classmethod
     def of_vector(cls, nodes: int, method: Method, elements: int = 1, **options: Any) -> Simulation:
@@ -223,6 +230,7 @@ class Simulation:
         local_step: LocalStep,
         rate: float | Sequence[float] | None = None,
         losses: Sequence[float] | None = None,
+        predict: LocalStep | None = None,
     ) -> None:
         """Run one training step of every node with gradients, for every method.
 
@@ -233,6 +241,8 @@ class Simulation:
                 as ``"weights"`` and ``"gradients"``, and changes the weights in place.
             rate: the learning rate, or one for each tensor, for methods that need it.
             losses: the loss of each node, for methods that need it.
+            predict: with ``timing="backward"``, the step that is made on copies of the arrays
+                first. By default ``local_step``, which then must not count its calls.
 
         Example:
             Every node moves towards its own number:
@@ -250,11 +260,18 @@ class Simulation:
             if rate is not None:
                 engine.learn(rate)
             engine.loss = None if losses is None else losses[node]
+        passes = [backward.run(predict or local_step) for backward in self._backwards]
+        for _ in itertools.zip_longest(*passes):  # The ranks take turns, tensor by tensor.
+            pass
         self.run([steps for engine in self.engines if (steps := engine.reduced()) is not None])
         for rank, engine in enumerate(self.engines):
+            self._backwards[rank].clip()
             engine.before_step()
             local_step({name: self.values(rank, name) for name in engine.seat.values.memory.slots})
         self.run([engine.after_step() for engine in self.engines])
+
+    def _slots(self, rank: int) -> dict[str, Array]:
+        return {name: self.values(rank, name) for name in self._memories[rank]}
 
     def drain(self) -> None:
         """Run all rounds that are due, and merge those in flight.

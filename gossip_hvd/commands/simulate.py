@@ -112,8 +112,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--timing",
         choices=TIMINGS,
         default="atc",
-        help="when a round travels: during backward, after the step (blocking or atc, the default), "
-        "or during the next step (delayed or awc)",
+        help="when a round travels: during backward, after the step (blocking or atc, the "
+        "default), or during the next step (delayed or awc)",
     )
     add(
         "--staleness",

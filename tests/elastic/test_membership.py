@@ -198,6 +198,16 @@ def test_every_method_continues_on_the_remaining_nodes(name: str) -> None:
     assert fired, "no reset has held up a message"
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["crossover", "allreduce", "rounded_allreduce"])
+def test_nodes_may_be_lost_during_backward(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    read, chunks = losses_training.Backward.read, []
+    monkeypatch.setattr(losses_training.Backward, "read", lambda *all: chunks.append(read(*all)))
+    for seed in range(repeats(12)):
+        losses_training.run(name, "backward", seed)
+    assert chunks
+
+
 def test_the_check_fails_without_the_exact_means(monkeypatch: pytest.MonkeyPatch) -> None:
     """Tests the check itself: without these means, the weights of the ranks differ."""
 

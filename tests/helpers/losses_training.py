@@ -22,6 +22,7 @@ import numpy as np
 from losses import RESETS, Job, all_agree
 from rows import LAYOUT, OPTIMIZERS, ROWS, SEED, SLOTS, Quadratic, rate_at
 
+from gossip_hvd.analysis.simulation.backward import Backward
 from gossip_hvd.buffer.memory import Memory, PlainMemory
 from gossip_hvd.elastic.engine import ElasticNodes
 from gossip_hvd.elastic.view import View
@@ -131,6 +132,8 @@ class Training(Job):
         engine, memory = self.engines[rank], self.memories[rank]
         slots = {name: memory[name].view(np.float64) for name in memory}
         node = rank // self.node_size % len(self.cluster.nodes)
+        # With clipping, predictions are wrong.
+        backward = Backward(engine, slots, 2.0 if self.timing == "backward" else None)
         if joins:
             self.members[rank].must_wait()
             yield from engine.membership.guard(engine.membership.average_with_new_nodes())
@@ -139,9 +142,12 @@ class Training(Job):
             slots[GRADIENTS][...] = self.gradients.setdefault((self.node_of(rank)[0], t), gradient)
             engine.learn(rate_at(t))
             engine.loss = (4.0 + node) / (1 + t)
+            step = OPTIMIZERS[self.row.optimizer](rate_at(t))
+            yield from backward.run(step)
             yield from engine.membership.guard(engine.reduced() or iter(()))
+            backward.clip()
             engine.before_step()
-            OPTIMIZERS[self.row.optimizer](rate_at(t))(slots)
+            step(slots)
             yield from engine.membership.guard(engine.after_step())
             self.left[rank] -= 1
             yield from self.commit(rank)
@@ -284,7 +290,8 @@ def case_of(method: str, seed: int) -> tuple[str, str]:
     draw = random.Random(f"{method} {seed}")
     rows = [name for name, row in LASTING.items() if row.method.name == method]
     name = draw.choice(rows)
-    return name, draw.choice(LASTING[name].method.timings)
+    timing = draw.choice(LASTING[name].method.timings)
+    return name, "backward" if timing == "atc" and draw.random() < 0.5 else timing
 
 
 if __name__ == "__main__":

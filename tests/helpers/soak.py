@@ -14,7 +14,7 @@ import random
 import sys
 import time
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 
 from rows import ROWS, SLOTS, Quadratic, simulation, train
@@ -50,7 +50,8 @@ def case_of(method: str, seed: int) -> Case:
     name = draw.choice([name for name, row in ROWS.items() if row.method.name == method])
     row = ROWS[name]
     sizes = [n for n in SIZES if n % 2 == 0 or not row.even]
-    return Case(name, draw.choice(sizes), draw.choice(row.method.timings))
+    nodes, timing = draw.choice(sizes), draw.choice(row.method.timings)
+    return Case(name, nodes, "backward" if timing == "atc" and draw.random() < 0.5 else timing)
 
 
 def faults_of(case: Case, seed: int) -> Faults:
@@ -85,8 +86,9 @@ def trained(case: Case, faults: Faults, order: int) -> tuple[list[bytes], int]:
 
 @cache
 def expected(case: Case) -> list[bytes]:
-    """The result of a run without faults."""
-    return trained(case, Faults(), 0)[0]
+    """The result of a run without faults; rounds during backward have the bits of blocking ones."""
+    blocking = replace(case, timing="atc") if case.timing == "backward" else case
+    return trained(blocking, Faults(), 0)[0]
 
 
 def run(method: str, seed: int) -> str:

@@ -20,6 +20,13 @@ def test_faults_are_repaired_or_named(name: str) -> None:
     assert endings(lambda seed: soak.run(name, seed), wanted, 16) >= wanted
 
 
+@pytest.mark.parametrize("name", ["crossover", "allreduce", "rounded_allreduce"])
+def test_faults_during_backward_are_repaired_or_named(name: str) -> None:
+    seeds = [seed for seed in range(200) if soak.case_of(name, seed).timing == "backward"]
+    wanted = {"named", "same after faults"}
+    assert endings(lambda i: soak.run(name, seeds[i % len(seeds)]), wanted, 16) >= wanted
+
+
 @pytest.mark.parametrize("seed", range(3))
 def test_a_seed_repeats_a_run_exactly(seed: int) -> None:
     case = soak.case_of("crossover", seed)
