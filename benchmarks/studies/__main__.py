@@ -24,7 +24,6 @@ from benchmarks.studies.adamw import (
     OVERLAP_ADAMW,
     ROTATED_ADAMW,
 )
-from benchmarks.studies.backward import CLIPPED_IMAGES, CLIPPED_TEXT
 from benchmarks.studies.contract import Study
 from benchmarks.studies.contraction import Contraction
 from benchmarks.studies.gossipgrad import GOSSIPGRAD
@@ -60,8 +59,6 @@ STUDIES: Mapping[str, Study] = {
     "transient": TRANSIENT,
     "gossipgrad": GOSSIPGRAD,
     "timings": TIMINGS,
-    "backward": CLIPPED_IMAGES,
-    "backward_text": CLIPPED_TEXT,
     "text": TEXT,
     "links": Links(),
     "unlimited": UNLIMITED,
