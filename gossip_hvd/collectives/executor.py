@@ -199,10 +199,6 @@ class Executor:
         group.broadcast([target.view(np.uint8) for target in outputs], root)
         return outputs
 
-    def _only_agree(self, response: Response, asked: Asked | None) -> list[Array]:
-        """An operation that is complete as soon as all ranks have asked for it."""
-        return []
-
     def _add_process_set(self, response: Response, asked: Asked | None) -> list[Array]:
         ranks, number = response.request.ranks, response.request.process_set
         self.sets[number] = ranks
@@ -224,9 +220,8 @@ EXECUTE: dict[str, Callable[[Executor, Response, Asked | None], list[Array]]] = 
     "allgather": Executor._allgather,
     "broadcast": Executor._broadcast,
     "alltoall": Executor._alltoall,
-    "barrier": Executor._only_agree,
-    "join": Executor._only_agree,
-    "shutdown": Executor._only_agree,
+    # These are complete as soon as all ranks have asked for them.
+    **dict.fromkeys(("barrier", "join", "shutdown"), lambda *_: []),
     "add_process_set": Executor._add_process_set,
     "remove_process_set": Executor._remove_process_set,
 }

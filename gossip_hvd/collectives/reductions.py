@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from numbers import Integral
 from typing import Any
 
+from gossip_hvd.errors import ConfigError
+
 NAMES = ("Average", "Sum", "Adasum", "Min", "Max", "Product")
 
 OVER_THE_WORLD = tuple(name for name in NAMES if name != "Adasum")
@@ -25,7 +27,7 @@ def reduction(hvd: Any, op: Any, known: Sequence[str], what: str) -> str:
         what: is to be reduced, for the error.
 
     Raises:
-        ValueError: names the reduction and a way out.
+        ConfigError: names the reduction and a way out.
     """
     number = int(op) if isinstance(op, Integral) else None
     found = next((name for name in NAMES if getattr(hvd, name) == number), "")
@@ -39,4 +41,4 @@ def reduction(hvd: Any, op: Any, known: Sequence[str], what: str) -> str:
             "operations of this library after init(horovod_scope='world')."
         )
     listed = ", ".join(known[:-1]) + f" or {known[-1]}"
-    raise ValueError(f"{given} cannot be used for {what}: give op={listed}.{way}")
+    raise ConfigError(f"{given} cannot be used for {what}: give op={listed}.{way}")

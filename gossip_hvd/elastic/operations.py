@@ -53,15 +53,6 @@ REMEMBERED = 1024
 """A rank remembers this number of operations that it has delivered."""
 
 
-class _Handle(Handle):
-    """The handle of an operation whose wait has no timeout while long messages arrive."""
-
-    membership: Membership
-
-    def moved(self) -> int:
-        return self.membership.moved()
-
-
 class LastingOperations(NamedOperations):
     """Named operations on which all remaining ranks agree; their only process set is 0.
 
@@ -129,8 +120,8 @@ class LastingOperations(NamedOperations):
                 raise OperationError(
                     f"an operation with the name {name!r} is still running: use another name."
                 )
-            handle = _Handle(request, self._me, tuple, self._help)
-            handle.membership = self._membership
+            # The wait has no timeout while long messages arrive.
+            handle = Handle(request, self._me, tuple, self._help, self._membership.moved)
             now = self._membership.clock()
             pending = Submitted(next(self._serials), handle, outputs, now)
             self._pending[key] = pending

@@ -291,3 +291,9 @@ def _values(variable: Any) -> Any:
 def dtype_name(variable: Any) -> str:
     """The name of a variable's dtype, whichever framework it belongs to."""
     return str(getattr(variable.dtype, "name", variable.dtype))
+
+
+def assign(variables: Sequence[Any], values: Iterable[Any]) -> None:
+    """Give each variable its values."""
+    for variable, one in zip(variables, values, strict=True):
+        variable.assign(one)

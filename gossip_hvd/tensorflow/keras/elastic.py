@@ -26,7 +26,12 @@ from gossip_hvd.tensorflow.keras.nesting import unnamed_state, variables_of
 from gossip_hvd.tensorflow.keras.saved import FORMAT
 from gossip_hvd.tensorflow.keras.versions import ops
 from gossip_hvd.tensorflow.keras.whole import require_whole
-from gossip_hvd.tensorflow.variables import broadcast_with_state, without_generators, without_tables
+from gossip_hvd.tensorflow.variables import (
+    assign,
+    broadcast_with_state,
+    without_generators,
+    without_tables,
+)
 
 __all__ = [
     "CommitStateCallback",
@@ -55,8 +60,7 @@ class _KeptVariables(ObjectState):  # type: ignore[misc]
 
     def restore(self) -> None:
         """Go back to the copy that was saved last; all ranks must call."""
-        for variable, values in zip(self._variables(), self._saved_values, strict=True):
-            variable.assign(values)
+        assign(self._variables(), self._saved_values)
         super().restore()
 
     def sync(self) -> None:
@@ -93,10 +97,7 @@ class _VariablesState(JoiningState, _KeptVariables):
         return {"variables": values, "others": {n: getattr(self, n) for n in self._saved_state}}
 
     def _load(self, state: dict[str, Any]) -> None:
-        for variable, values in zip(
-            without_generators(self._variables()), state["variables"], strict=True
-        ):
-            variable.assign(values)
+        assign(without_generators(self._variables()), state["variables"])
         for name, value in state["others"].items():
             setattr(self, name, value)
 

@@ -15,6 +15,7 @@ import numpy as np
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.tensorflow.keras.optimizer import DistributedOptimizer
 from gossip_hvd.tensorflow.keras.versions import Keras3, in_use, version_of
+from gossip_hvd.tensorflow.variables import assign
 
 log = logging.getLogger("gossip_hvd")
 
@@ -138,8 +139,7 @@ def _rebuild_optimizer(model: Any, filepath: Any) -> None:
             f"{filepath}: its optimizer has {len(values)} values that do not fit the "
             f"{len(wanted)} variables of the loaded one. Save the model as a .keras file."
         )
-    for variable, value in zip(optimizer.variables, values, strict=True):
-        variable.assign(value)
+    assign(optimizer.variables, values)
     model.optimizer = optimizer
 
 

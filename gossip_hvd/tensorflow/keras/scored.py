@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.tensorflow.variables import without_tables
+from gossip_hvd.tensorflow.variables import assign, without_tables
 
 scored: weakref.WeakKeyDictionary[Any, list[Array]] = weakref.WeakKeyDictionary()
 """For each model, the weights that were validated in this epoch, if it has others by now."""
@@ -22,12 +22,6 @@ scored: weakref.WeakKeyDictionary[Any, list[Array]] = weakref.WeakKeyDictionary(
 def values_of(variables: Sequence[Any]) -> list[Array]:
     """Copies of the variables' values."""
     return [np.array(v.numpy()) for v in variables]
-
-
-def assign(variables: Sequence[Any], values: Sequence[Array]) -> None:
-    """Give each variable its values."""
-    for variable, one in zip(variables, values, strict=True):
-        variable.assign(one)
 
 
 @contextmanager

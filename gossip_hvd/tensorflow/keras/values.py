@@ -8,7 +8,6 @@ import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.collectives.reductions import OVER_THE_WORLD, reduction
-from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.versions import ops
@@ -121,10 +120,7 @@ def _op(default: str, op: Any) -> str:
     """Our name for one of Horovod's reductions, given its name or its constant."""
     hvd = framework().hvd
     op = getattr(hvd, default) if op is None else op
-    try:
-        return reduction(hvd, op, OVER_THE_WORLD, "values under Keras")
-    except ValueError as error:
-        raise ConfigError(str(error)) from None
+    return reduction(hvd, op, OVER_THE_WORLD, "values under Keras")
 
 
 def _computed(kind: str, name: str | None, value: Any, **details: Any) -> Any:

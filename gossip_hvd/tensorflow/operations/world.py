@@ -17,7 +17,7 @@ from horovod.common.exceptions import HorovodInternalError
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.collectives.handle import Handle
 from gossip_hvd.collectives.reductions import OVER_THE_WORLD, reduction
-from gossip_hvd.errors import ConfigError, failing_as
+from gossip_hvd.errors import failing_as
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.operations.names import traced_name
 
@@ -28,10 +28,7 @@ def reduction_name(op: Any) -> str:
     Raises:
         ConfigError: for a reduction that only Horovod can do.
     """
-    try:
-        return reduction(horovod, op, OVER_THE_WORLD, "tensors over the world in scope 'node'")
-    except ValueError as error:
-        raise ConfigError(str(error)) from None
+    return reduction(horovod, op, OVER_THE_WORLD, "tensors over the world in scope 'node'")
 
 
 def world_operation(

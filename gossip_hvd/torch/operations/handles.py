@@ -318,6 +318,5 @@ def _reduction(kind: str, op: Any) -> str:
     try:
         return reduction(horovod, op, OVER_THE_WORLD, f"{kind} over the world in scope 'node'")
     except ValueError as error:
-        if op == horovod.Adasum:  # Horovod supports it, so it is not a wrong value.
-            raise NotImplementedError(str(error)) from None
-        raise
+        # Horovod supports Adasum, so it is not a wrong value.
+        raise (NotImplementedError if op == horovod.Adasum else ValueError)(str(error)) from None

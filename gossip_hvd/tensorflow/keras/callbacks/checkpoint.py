@@ -37,7 +37,7 @@ from gossip_hvd.tensorflow.keras.names import name_of
 from gossip_hvd.tensorflow.keras.nesting import nested, variables_of
 from gossip_hvd.tensorflow.keras.saved import FORMAT, from_saved
 from gossip_hvd.tensorflow.keras.versions import version_of
-from gossip_hvd.tensorflow.variables import dtype_name, without_tables
+from gossip_hvd.tensorflow.variables import assign, dtype_name, without_tables
 
 log = logging.getLogger("gossip_hvd")
 
@@ -272,8 +272,7 @@ class GossipCheckpoint(Callback):
                 f"the {len(here)} of model and optimizer. Build the same model with the same "
                 "optimizer."
             )
-        for variable, value in zip(variables, values, strict=True):
-            variable.assign(value)
+        assign(variables, values)
         use_loaded_statistics(self.model)
 
     def _variables(self) -> list[Any]:

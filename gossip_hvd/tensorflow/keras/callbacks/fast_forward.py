@@ -8,6 +8,8 @@ from typing import Any
 
 import numpy as np
 
+from gossip_hvd.tensorflow.variables import assign
+
 
 def position(model: Any, batches: int) -> dict[str, Any]:
     """What a checkpoint needs of an epoch after so many calls of ``train_function``."""
@@ -48,8 +50,7 @@ class FastForward:
             self._model.train_function = self._train
         variables = _metrics(self._model)
         if [tuple(v.shape) for v in variables] == [value.shape for value in self._values]:
-            for variable, value in zip(variables, self._values, strict=True):
-                variable.assign(value)
+            assign(variables, self._values)
 
 
 def _metrics(model: Any) -> list[Any]:

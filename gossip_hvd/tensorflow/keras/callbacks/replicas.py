@@ -9,8 +9,8 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.observe.model import period_of
 from gossip_hvd.tensorflow.keras.callbacks.base import Callback, gossip_of
-from gossip_hvd.tensorflow.keras.scored import assign, scored, values_of
-from gossip_hvd.tensorflow.variables import average_variables, without_tables
+from gossip_hvd.tensorflow.keras.scored import scored, values_of
+from gossip_hvd.tensorflow.variables import assign, average_variables, without_tables
 
 
 class GossipCallback(Callback):
