@@ -13,8 +13,8 @@ from collections.abc import Callable
 import numpy as np
 
 from gossip_hvd.engine.finite import finite
+from gossip_hvd.failures.activity import in_debugger, user_line
 from gossip_hvd.failures.events import Recorder
-from gossip_hvd.failures.stack import in_debugger, user_line
 from gossip_hvd.failures.waits import Facts, waiting
 from gossip_hvd.failures.watch import TICK
 

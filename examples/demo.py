@@ -33,7 +33,7 @@ from rich.progress import (
 from rich.table import Table
 
 from gossip_hvd.elastic.launching.attended import Attended
-from gossip_hvd.elastic.launching.variables import MPIRUN
+from gossip_hvd.elastic.launching.hosts import MPIRUN
 
 EXAMPLE = Path(__file__).with_name(sys.argv[1] if sys.argv[1:] else "torch_digits.py")
 RANKS = 4

@@ -1,4 +1,4 @@
-"""``hvd.elastic.run`` for all frameworks."""
+"""``hvd.elastic.run``, and the part of a state that lets nodes join, for all frameworks."""
 
 from __future__ import annotations
 
@@ -7,12 +7,18 @@ import os
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from gossip_hvd.adapter.registry import running
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.job import session
+from gossip_hvd.job.context import Commits, ProgramState, Serializer
 
 R = TypeVar("R")
 
 _training: list[Any] = []
 """The states whose functions run now."""
+
+_Base: Any = object
+"""Stands for the state's class, which comes next in the order of its bases."""
 
 
 class NodesJoinedError(BaseException):
@@ -68,3 +74,54 @@ def run(func: Callable[..., R]) -> Callable[..., R]:
             _training.pop()
 
     return wrapper
+
+
+class JoiningState(_Base):  # type: ignore[misc]
+    """Replaces two methods of Horovod's states; the first base of a state.
+
+    A state has a ``_serializer``, and may have methods for what else nodes that join need.
+    """
+
+    _commits = Commits()
+
+    def sync(self) -> None:
+        """Load the values of rank 0; on a node that joins a running job, those of the others.
+
+        Raises:
+            ConfigError: with ``on_node_loss="continue"``, for a state that lacks something.
+        """
+        self._commits_of_job().sync(super().sync)
+
+    def check_host_updates(self) -> None:
+        """Let new nodes join here, with ``on_node_loss="continue"``; all ranks call."""
+        self._commits_of_job().commit(super().check_host_updates)
+
+    def _serializer(self) -> Serializer:
+        """Convert the values of this state to bytes, and back."""
+        raise NotImplementedError
+
+    def _require_whole(self) -> None:
+        """Raise an error if the state lacks what a new node needs; all ranks call."""
+
+    def _divide_again(self) -> None:
+        """Divide data among the new number of ranks."""
+
+    def _commits_of_job(self) -> Commits:
+        state = ProgramState(
+            self._serializer, _models, self._require_whole, self.save, self._changed
+        )
+        self._commits = session.current().commits(state, self._commits)
+        return self._commits
+
+    def _changed(self, joined: bool) -> None:
+        """Nodes have come or gone."""
+        # After a loss ranks are here at different steps, and an epoch goes on as it was divided.
+        if joined:
+            self._divide_again()
+        self.on_reset()
+        if joined:
+            begin_again(self)
+
+
+def _models() -> list[Any]:
+    return [adapter.model for adapter in running()]

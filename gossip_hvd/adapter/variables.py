@@ -16,14 +16,12 @@ from typing import Any
 
 from gossip_hvd.adapter import iterations
 from gossip_hvd.adapter.checks.checks import Checks
-from gossip_hvd.adapter.constraints import constrain
 from gossip_hvd.adapter.effects import Arguments
 from gossip_hvd.adapter.framework import ABSENT, Framework, NodeAverage
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.names import comparable
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.registry import Adapter, everywhere, register, run_all_owed
-from gossip_hvd.adapter.same_variables import agreed_layout
+from gossip_hvd.adapter.same_variables import agreed_layout, comparable
 from gossip_hvd.buffer.blocks import BlockFinder, Segments, layout_of
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.compat.saved_layout import Rearranged, layout_of_state, warn_of_unmixed_copies
@@ -439,3 +437,14 @@ class VariablesTraining:
 def trainings(adapters: Iterable[Adapter]) -> list[VariablesTraining]:
     """Those of Keras and TensorFlow; each is listed from its first step on."""
     return [adapter for adapter in adapters if isinstance(adapter, VariablesTraining)]
+
+
+def constrain(variables: Iterable[Any]) -> None:
+    """Apply the constraints of variables of Keras or TensorFlow again.
+
+    One with a ``rate`` below 1 only moves towards its bounds, and would move twice in a step.
+    """
+    for variable in variables:
+        constraint = getattr(variable, "constraint", None)
+        if constraint is not None and getattr(constraint, "rate", 1) == 1:
+            variable.assign(constraint(variable))

@@ -23,7 +23,7 @@ HEADER = Struct("<q")
 
 
 class StateSerializer:
-    """Converts the state of a program to bytes, and loads it; see ``job.commits.Serializer``.
+    """Converts the state of a program to bytes, and loads it; see ``job.context.Serializer``.
 
     Args:
         form: of the framework's tensors.

@@ -16,8 +16,8 @@ import numpy as np
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.collectives.arithmetic import neutral, scale
 from gossip_hvd.collectives.group import Group
-from gossip_hvd.collectives.handle import Handle
 from gossip_hvd.collectives.inline import deliver, nbytes
+from gossip_hvd.collectives.named import Handle
 from gossip_hvd.collectives.request import Request, Response
 from gossip_hvd.errors import OperationError
 

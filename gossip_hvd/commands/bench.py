@@ -22,7 +22,7 @@ from gossip_hvd.commands.arguments import (
 )
 from gossip_hvd.commands.tables import console, show
 from gossip_hvd.elastic.launching.attended import Attended
-from gossip_hvd.elastic.launching.variables import for_one_machine
+from gossip_hvd.elastic.launching.hosts import for_one_machine
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.info.check import ENVIRONMENT
 from gossip_hvd.job.bare import bare_job, launched

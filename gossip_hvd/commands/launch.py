@@ -11,10 +11,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from gossip_hvd.commands.arguments import PROCESSES, home_path, whole
-from gossip_hvd.elastic.launching.hostfile import read_hostfile
-from gossip_hvd.elastic.launching.hosts import Host, ranks_of, read_hosts
-from gossip_hvd.elastic.launching.launch import Launch
-from gossip_hvd.elastic.launching.node import Node
+from gossip_hvd.elastic.launching.hosts import Host, ranks_of, read_hostfile, read_hosts
+from gossip_hvd.elastic.launching.launch import Launch, Node
 from gossip_hvd.elastic.launching.survey import addresses, survey
 from gossip_hvd.elastic.transport.connect import Address
 from gossip_hvd.errors import ConfigError

@@ -21,8 +21,39 @@ DEPRECATED = {
 REPORT = "chart curves drawing measures page pairs report run spending times trace"
 SOCKETS = "connect server sockets"
 
+JOINED = {
+    "adapter.elastic": "joining_state",
+    "adapter.same_variables": "names",
+    "adapter.variables": "constraints",
+    "analysis.measure.busy": "processors",
+    "analysis.measure.links": "pairs findings",
+    "collectives.named": "handle",
+    "collectives.operations": "channel",
+    "elastic.launching.hosts": "hostfile variables",
+    "elastic.launching.launch": "node",
+    "elastic.operations": "contributions following",
+    "failures.activity": "stack",
+    "failures.record": "recording",
+    "failures.watch": "limits",
+    "job.agreement": "versions",
+    "job.context": "commits",
+    "job.environment": "binding",
+    "job.horovod": "numbering",
+    "tensorflow.basics": "process_sets rank_ops",
+    "tensorflow.keras.callbacks.checkpoint": "fast_forward",
+    "tensorflow.keras.distributed": "copies",
+    "tensorflow.keras.elastic": "whole",
+    "tensorflow.keras.weight_copies": "overwriting rehearsal",
+    "tensorflow.operations.dispatch": "world members names tensors counting dense",
+    "torch.basics": "timeline",
+    "torch.elastic.state": "whole",
+    "torch.operations.allreduce": "grouped_allreduce sparse_allreduce",
+}
+"""Modules, and the former ones of the same folder that each has taken in."""
+
 MOVED = {
     **DEPRECATED,
+    **{f"{new.rpartition('.')[0]}.{old}": new for new in JOINED for old in JOINED[new].split()},
     "costs.units": "units",
     "costs.": "analysis.costs.",
     "measure": "analysis.measure",

@@ -21,7 +21,7 @@ from gossip_hvd.engine.progress import Steps, drive
 from gossip_hvd.engine.state import fingerprint
 from gossip_hvd.errors import ConfigError, NoJobError
 from gossip_hvd.failures.waits import Facts
-from gossip_hvd.job.commits import Commits, ProgramState
+from gossip_hvd.job.context import Commits, ProgramState
 
 
 @dataclass(frozen=True)

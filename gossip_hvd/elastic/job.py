@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from gossip_hvd import __version__
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.collectives.handle import Handle
+from gossip_hvd.collectives.named import Handle
 from gossip_hvd.collectives.request import Response
 from gossip_hvd.elastic.new_nodes import Connector, connect_new_node, pace, timeout
 from gossip_hvd.elastic.operations import LastingOperations

@@ -11,10 +11,21 @@ the others in the next view which operations it has already delivered. All ranks
 from the same values. All other operations start again among the ranks of the new view.
 
 When a rank is out of data and has called ``join``, operations go on without its values, as in other
-jobs, and it repeats the steps of the others (see ``following``).
+jobs, and it repeats the steps of the others.
 
 Cost: each of n ranks sends its values n − 1 times, and an operation takes two messages one after
 the other. This suits what training scripts do: metrics, settings, the weights at the start.
+
+In other jobs rank 0 coordinates ``join`` (``collectives/joining``). Here any rank may be lost, so
+ranks that are out of data hear of steps from all others:
+
+    rank r                                      each other rank
+    "I am out of data, after step 40"   →
+                                        ←       its latest steps, then every further step
+    repeats step 41 as soon as all ranks that still have data have answered
+
+So whoever completes a step together with r knows that r only repeats it. If a rank is lost, the
+others tell each other all steps that they know. So all ranks end with equally many steps.
 """
 
 from __future__ import annotations
@@ -22,21 +33,19 @@ from __future__ import annotations
 import itertools
 import threading
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from struct import Struct
 
 import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.collectives.encoding import decode_requests, encode
-from gossip_hvd.collectives.handle import Handle
 from gossip_hvd.collectives.inline import packed
-from gossip_hvd.collectives.joining import StepReport
-from gossip_hvd.collectives.named import NamedOperations
+from gossip_hvd.collectives.joining import TAIL, Joined, StepCounter, StepReport
+from gossip_hvd.collectives.named import Handle, NamedOperations
 from gossip_hvd.collectives.request import Request, Response, agreed
-from gossip_hvd.elastic.contributions import JOIN, Contribution, Contributions, Key, Submitted
-from gossip_hvd.elastic.following import Following
 from gossip_hvd.elastic.results import results_of, values_of_joined
 from gossip_hvd.elastic.service import Membership
 from gossip_hvd.elastic.transport.sockets import SocketPost
@@ -51,6 +60,12 @@ REQUEST, READY, ENTERED, STEPS = range(4)
 
 REMEMBERED = 1024
 """A rank remembers this number of operations that it has delivered."""
+
+Key = tuple[int, str]
+"""The members of an operation, and its name."""
+
+JOIN: Key = (0, "join")
+"""The operation that is complete when all ranks are out of data."""
 
 
 class LastingOperations(NamedOperations):
@@ -367,3 +382,180 @@ class LastingOperations(NamedOperations):
         self._lead()
         for key in list(self._pending):
             self._continue(key)
+
+
+@dataclass(frozen=True)
+class Contribution:
+    """The request and the values of one rank for an operation.
+
+    Attributes:
+        serial: the number of this request among those of this rank.
+        request: without values.
+        values: the bytes of its tensors, one after the other.
+    """
+
+    serial: int
+    request: Request
+    values: bytes
+
+    @property
+    def last_step(self) -> int:
+        """For ``JOIN``: the number of the rank's last step."""
+        return int(np.frombuffer(self.values, np.int64)[0])
+
+    @property
+    def commits(self) -> int:
+        """For ``JOIN``: how often the rank's program has committed."""
+        return int(np.frombuffer(self.values, np.int64)[1])
+
+
+@dataclass(eq=False)
+class Submitted:
+    """An operation that this rank has submitted, and whose result is not there yet.
+
+    Attributes:
+        serial: of this rank's request.
+        handle: for the caller.
+        outputs: arrays for results that have the inputs' shapes.
+        since: when this rank submitted the operation.
+        ready: by number of the view, the ranks that have received the values of all ranks.
+        delivered_in: the number of the view in which another rank has delivered the operation.
+    """
+
+    serial: int
+    handle: Handle
+    outputs: list[Array]
+    since: float
+    ready: defaultdict[int, set[int]] = field(default_factory=lambda: defaultdict(set))
+    delivered_in: int | None = None
+
+
+class Contributions:
+    """The contributions that one rank has received, and its own.
+
+    A rank may be ahead of others, and use the name of an operation again. So there may be several
+    contributions of a rank to one name.
+    """
+
+    def __init__(self) -> None:
+        self._sent: defaultdict[Key, defaultdict[int, deque[Contribution]]] = defaultdict(
+            lambda: defaultdict(deque)
+        )
+
+    @property
+    def joined(self) -> Mapping[int, Contribution]:
+        """For each rank that is out of data, its contribution to ``JOIN``."""
+        return {rank: those[0] for rank, those in self._sent[JOIN].items() if those}
+
+    def add(self, sender: int, key: Key, contribution: Contribution) -> bool:
+        """Add a contribution; returns whether it is the only one of this rank to this operation."""
+        those = self._sent[key][sender]
+        those.append(contribution)
+        return len(those) == 1
+
+    def members(self, key: Key, ranks: Collection[int]) -> frozenset[int]:
+        """Those of these ranks that take part, or none as long as one is missing.
+
+        Ranks that are out of data take part only in operations that they have submitted before.
+        """
+        members = frozenset(rank for rank in ranks if self._takes_part(key, rank))
+        missing = frozenset(ranks) - members
+        if missing and (key == JOIN or missing - self.joined.keys()):
+            return frozenset()
+        return members
+
+    def first(self, key: Key, rank: int) -> Contribution:
+        """The oldest contribution of a rank to an operation."""
+        return self._sent[key][rank][0]
+
+    def take(self, key: Key, ranks: Collection[int]) -> dict[int, Contribution]:
+        """Remove the contributions of these ranks to an operation that is complete."""
+        members = [rank for rank in sorted(ranks) if self._takes_part(key, rank)]
+        sent = self._sent[key]
+        taken = {rank: sent[rank].popleft() for rank in members}
+        if not any(sent.values()):
+            del self._sent[key]
+        return taken
+
+    def _takes_part(self, key: Key, rank: int) -> bool:
+        """Whether a rank has contributed to an operation, and not to a later one of this name."""
+        those, joins = self._sent[key][rank], self._sent[JOIN][rank]
+        return bool(those) and (not joins or those[0].serial <= joins[0].serial)
+
+    def drop_older(self, than: Mapping[int, Contribution]) -> None:
+        """Drop what each rank has sent before, for operations in which this rank took no part."""
+        for key, sent in list(self._sent.items()):
+            for rank, those in sent.items():
+                while those and rank in than and those[0].serial < than[rank].serial:
+                    those.popleft()
+            if not any(sent.values()):
+                del self._sent[key]
+
+    def forget(self, lost: Set[int]) -> None:
+        """Drop the contributions of lost ranks."""
+        for sent in self._sent.values():
+            for rank in sent.keys() & lost:
+                del sent[rank]
+
+
+class Following:
+    """One rank's part.
+
+    Attributes:
+        steps: those of this rank, its own and repeated ones.
+    """
+
+    def __init__(self) -> None:
+        self.steps = StepCounter()
+        self._known: dict[int, str] = {}  # by number of the step, the key of its optimizer
+        self._queued = 0  # the last step that this rank has made or is told to repeat
+        self._answered: set[int] = set()
+
+    def begin(self) -> int:
+        """This rank is out of data; returns the number of its last step."""
+        self._queued = self.steps.count
+        return self._queued
+
+    def hear(self, rank: int, last: int) -> list[StepReport]:
+        """Another rank is out of data after its step ``last``; returns the answer to it."""
+        self.steps.confirm(Joined(rank, last))
+        return self.all_known()
+
+    def add(self, sender: int, reports: Iterable[StepReport | Request]) -> None:
+        """Add steps of another rank, which knows that this one is out of data."""
+        for report in reports:
+            if isinstance(report, StepReport) and report.phase == self.steps.phase:
+                self._answered.add(sender)
+                self._known.update(enumerate(report.optimizers, report.first))
+
+    def lead(self, busy: Collection[int]) -> None:
+        """Let this rank, which is out of data, repeat the steps that it knows.
+
+        Args:
+            busy: the ranks that still have data; all of them must have answered before.
+        """
+        if not self._answered.issuperset(busy):
+            return
+        while (key := self._known.get(self._queued + 1)) is not None:
+            self._queued += 1
+            self.steps.to_follow.put(key)
+
+    def all_known(self) -> list[StepReport]:
+        """All steps that this rank knows, for others that are out of data."""
+        phase = self.steps.phase
+        heard = [StepReport(number, (key,), 0, phase) for number, key in self._known.items()]
+        return [self.steps.report(), *heard]
+
+    def finish(self) -> str:
+        """All ranks are out of data: begin anew; returns an error if this rank has missed steps."""
+        missed = max(self._known, default=0) - self._queued
+        self.steps.restart()
+        self._known.clear()
+        self._answered.clear()
+        self.steps.to_follow.put(None)
+        if missed <= 0:
+            return ""
+        return (
+            f"join: this rank was more than {TAIL} steps behind when it joined, and cannot follow. "
+            "Give ranks data of more equal length."
+        )

@@ -21,13 +21,11 @@ from gossip_hvd.engine.state import Saved
 from gossip_hvd.errors import ConfigError, NodeLostError
 from gossip_hvd.failures.sigterm import Terminator
 from gossip_hvd.failures.watch import Watch
-from gossip_hvd.job.agreement import Gatherer, require_agreement
-from gossip_hvd.job.commits import Commits, ProgramState
-from gossip_hvd.job.context import Seating, Session, T
+from gossip_hvd.job.agreement import BENEATH, Gatherer, require_agreement, versions
+from gossip_hvd.job.context import Commits, ProgramState, Seating, Session, T
 from gossip_hvd.job.notices import Notices
 from gossip_hvd.job.reports import Reports
 from gossip_hvd.job.shuffle import RingShuffle
-from gossip_hvd.job.versions import BENEATH, versions
 from gossip_hvd.methods import Method
 from gossip_hvd.observe.observation import Observation, Wanted
 from gossip_hvd.topology.nodes import Cluster

@@ -1,4 +1,4 @@
-"""Writes and reads a rank's record: the file of its last transfers when a job ends badly.
+"""A rank's record, the file of its last transfers when a job ends badly: written once, and read.
 
 The format is JSON lines. The first line says which rank wrote it, why, and what the rank was doing;
 each further line is one event: seconds since 1970, what, flight, stage, cell, peer, bytes. A reader
@@ -7,9 +7,12 @@ checks every value.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import stat
+import threading
+import time
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
@@ -17,8 +20,12 @@ from typing import Any
 
 from gossip_hvd import plain
 from gossip_hvd.errors import GossipError
+from gossip_hvd.failures import output
+from gossip_hvd.failures.activity import Activity, user_line
 from gossip_hvd.failures.events import Event
+from gossip_hvd.failures.memberships import forget_changes
 from gossip_hvd.failures.redaction import redacted
+from gossip_hvd.failures.waits import current_waits, facts_of
 
 FORMAT, VERSION = "gossip_hvd.record", 1
 LARGEST_FILE = 1 << 26
@@ -232,3 +239,85 @@ def _event(path: Path, number: int, found: Any) -> Event:
 
 def _text(value: Any) -> str:
     return "".join(c if c.isprintable() else " " for c in plain.text(value))
+
+
+def forget_earlier_job(folder: Path, rank: int) -> None:
+    """Delete what this rank has recorded in an earlier job, which would be taken for this job's."""
+    with contextlib.suppress(OSError):
+        path_of(folder, rank).unlink()
+    forget_changes(folder)
+
+
+class Recording:
+    """This rank's record, from the start of the job on.
+
+    Args:
+        activity: what this rank is doing.
+        folder: where the record is written; None to write none.
+    """
+
+    def __init__(self, activity: Activity, folder: Path | None) -> None:
+        self._activity, self._folder = activity, folder
+        # A signal may interrupt the very thread that writes.
+        self._writing = threading.RLock()
+        self._begun = self._written = False
+
+    @property
+    def wanted(self) -> bool:
+        """Whether ranks write records in this job."""
+        return self._folder is not None
+
+    def write(self, why: str, cause: str) -> bool:
+        """Write the record, unless that has been done.
+
+        Args:
+            why: the reason.
+            cause: one of ``record.CAUSES``.
+
+        Returns:
+            Whether nothing is left to do; False in a signal's handler that has interrupted the
+            writing, which goes on when the handler returns.
+        """
+        if not self._activity.size:
+            return True
+        with self._writing:
+            if self._folder is None or self._begun:
+                return self._folder is None or self._written
+            self._begun = True
+            try:
+                write_record(self._folder, self._record(why, cause), self._events())
+            except OSError as error:
+                output.warn(f"rank {self._activity.rank} cannot write its record: {error}")
+            finally:
+                self._written = True
+            return True
+
+    def _record(self, why: str, cause: str) -> Record:
+        now, activity = time.monotonic(), self._activity
+        last = [r.events[-1].time for r in activity.recorders if r.events]
+        waits = [(wait, facts_of(wait)) for wait in current_waits()[:MOST_WAITS]]
+        return Record(
+            activity.rank,
+            activity.size,
+            activity.host,
+            activity.node,
+            why,
+            time.time(),
+            activity.state(),
+            user_line(),
+            now - max(last) if last else -1.0,
+            sum(r.bytes_sent for r in activity.recorders),
+            sum(r.bytes_received for r in activity.recorders),
+            tuple(
+                WaitRecord(facts.text, now - wait.since, facts.peers, facts.round, facts.segment)
+                for wait, facts in waits
+                if facts is not None
+            ),
+            cause=cause,
+        )
+
+    def _events(self) -> list[Event]:
+        """The last events of all models, with times since 1970."""
+        offset = time.time() - time.monotonic()
+        events = [event for record in self._activity.recorders for event in list(record.events)]
+        return [event._replace(time=event.time + offset) for event in sorted(events)]

@@ -2,7 +2,7 @@
 
 The thread checks all waits twice a second. A rank that has waited for two seconds asks its peers
 what they are doing; their watches answer, so a warning says not only who waits for whom but why.
-``limits.decide`` says what becomes of a wait. Where a peer has left, or the limit is past, it fails
+``decide`` says what becomes of a wait. Where a peer has left, or the limit is past, it fails
 with ``StallError``; where ranks wait for each other in different models, with ``OrderError``. The
 process ends soon after, also where the program catches that error. All other ranks are told, and
 write their records.
@@ -17,20 +17,20 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from enum import Enum
 from pathlib import Path
 from typing import Any
 
 from gossip_hvd.errors import OrderError, StallError
 from gossip_hvd.failures import deadlock, output
-from gossip_hvd.failures.activity import Activity
+from gossip_hvd.failures.activity import Activity, in_debugger
 from gossip_hvd.failures.deadlock import Waiter
 from gossip_hvd.failures.exits import RAISED, STALLED
 from gossip_hvd.failures.inquiry import NOBODY, Inquiry
-from gossip_hvd.failures.limits import Decision, LongWait, Patience, decide
 from gossip_hvd.failures.messages import Mailbox, Transport
-from gossip_hvd.failures.recording import Recording
+from gossip_hvd.failures.record import Recording
 from gossip_hvd.failures.sigterm import Terminator
-from gossip_hvd.failures.stack import in_debugger
 from gossip_hvd.failures.waits import Facts, Wait, current_waits, facts_of
 
 TICK = 0.5
@@ -47,6 +47,15 @@ GRACE = 5.0
 
 PHRASES = 4
 """Answers of peers in one sentence, at most."""
+
+GONE = 5.0
+"""Seconds without progress after which a wait for a rank that has left fails."""
+
+TRAVELS = 60.0
+"""The same, at most, where what is waited for may still be on its way."""
+
+POLITE = 1.0
+"""Seconds more for a rank whose peers wait too, since their errors say more."""
 
 
 class Watch:
@@ -266,3 +275,65 @@ class Watch:
             self._stop_waiting(str(why), now)
         self._over_at = self._over_at or now
         self.recording.write(f"rank {sender} ended the job: {why}", "told")
+
+
+@dataclass(frozen=True)
+class Patience:
+    """How long a wait may be.
+
+    Attributes:
+        warn_after: seconds without progress after which a warning names a wait; may be infinite.
+        stop_after: seconds after which the job ends; may be infinite.
+    """
+
+    warn_after: float
+    stop_after: float
+
+
+@dataclass(frozen=True)
+class LongWait:
+    """What is known of one long wait.
+
+    Attributes:
+        seconds: without progress.
+        margin: seconds that it may last longer than other waits.
+        travels: whether what is waited for may still be on its way from a rank that has left.
+        warned: whether a warning has named it.
+        peer_left: whether a rank has left for good without sending what is waited for.
+        peers_wait: whether all ranks that are waited for wait too.
+        deadlock: whether ranks wait for each other in different calls.
+    """
+
+    seconds: float
+    margin: float = 0.0
+    travels: bool = False
+    warned: bool = False
+    peer_left: bool = False
+    peers_wait: bool = False
+    deadlock: bool = False
+
+
+class Decision(Enum):
+    """What becomes of a wait, and why."""
+
+    GO_ON = "it is within all limits, or a warning has named it"
+    WARN = "it is past the limit of a warning"
+    FAIL_TOO_LONG = "it is past the limit of the job"
+    FAIL_PEER_LEFT = "a rank has left without sending what is waited for"
+    FAIL_DEADLOCK = "ranks wait for each other in different calls"
+
+
+def decide(wait: LongWait, patience: Patience) -> Decision:
+    """What becomes of a wait."""
+    given_up = GONE
+    if wait.travels:
+        given_up = max(GONE, min(TRAVELS, patience.warn_after))
+    if wait.deadlock:
+        return Decision.FAIL_DEADLOCK
+    if wait.seconds > patience.stop_after + wait.margin + POLITE * wait.peers_wait:
+        return Decision.FAIL_TOO_LONG
+    if wait.peer_left and wait.seconds > given_up:
+        return Decision.FAIL_PEER_LEFT
+    if wait.seconds > patience.warn_after and not wait.warned:
+        return Decision.WARN
+    return Decision.GO_ON

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from gossip_hvd.elastic.launching.attended import Attended
-from gossip_hvd.elastic.launching.variables import for_one_machine
+from gossip_hvd.elastic.launching.hosts import for_one_machine
 from gossip_hvd.failures.redaction import redacted
 from gossip_hvd.info.ranks import MARK
 from gossip_hvd.transport.implementations import HOROVODRUN_BINDING, horovodrun_hint

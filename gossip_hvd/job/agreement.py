@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import hashlib
 import json
+import sys
 from collections.abc import Iterable, Mapping
 from typing import Any, Protocol
 
 from gossip_hvd.errors import CheckpointError, ConfigError
+
+BENEATH = ("mpi4py", "numpy")
+"""The packages that every job uses."""
 
 
 class Gatherer(Protocol):
@@ -81,3 +85,14 @@ def require_success(ranks: Gatherer, what: str, failure: str) -> None:
     for rank, text in enumerate(ranks.allgather(failure.encode(), what)):
         if text:
             raise CheckpointError(f"{what}: rank {rank}: {text.decode()}")
+
+
+def versions(names: Iterable[str]) -> dict[str, object]:
+    """The versions of packages by the names that errors use; None if a package is not imported.
+
+    Packages that are installed but not imported do not matter to the job.
+    """
+    return {
+        f"the version of {name}": getattr(sys.modules.get(name), "__version__", None)
+        for name in names
+    }

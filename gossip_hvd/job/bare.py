@@ -7,8 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.job.binding import warn_if_bound
-from gossip_hvd.job.environment import refuse_other_launchers, several_ranks
+from gossip_hvd.job.environment import refuse_other_launchers, several_ranks, warn_if_bound
 from gossip_hvd.job.guard import guarded
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.nodes import Cluster

@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.collectives.named import NamedOperations
@@ -23,7 +23,6 @@ from gossip_hvd.job.agreement import (
     require_agreement,
     require_success,
 )
-from gossip_hvd.job.commits import Commits, ProgramState
 from gossip_hvd.job.notices import Notices
 from gossip_hvd.job.reports import Reports
 from gossip_hvd.job.shuffle import RingShuffle
@@ -287,3 +286,56 @@ class Session:
         self.world.barrier(SHUTDOWN)
         if self.reports is not None:
             self.reports.close()
+
+
+class Serializer(Protocol):
+    """Converts the program's state to bytes, and loads it from bytes; one for each framework."""
+
+    def serialize(self, facts: Mapping[str, Any], known: object) -> tuple[bytes, object]:
+        """Convert this rank's state to bytes.
+
+        Args:
+            facts: sent together with the state.
+            known: the description of the large tensors that the receiver already has, or None. If
+                the state still has the same description, its large tensors are left out.
+
+        Returns:
+            The bytes, and a description of the state's large tensors.
+        """
+
+    def load(self, data: bytes) -> dict[str, Any]:
+        """Load a state into the program; returns the facts that were sent with it."""
+
+    def free(self) -> None:
+        """Free the large tensors that ``load`` keeps for the next state."""
+
+
+class ProgramState(NamedTuple):
+    """What nodes that join need of an elastic state.
+
+    Attributes:
+        serializer: makes the one for its values.
+        models: gives those that exchange weights.
+        require_whole: raises an error if the state lacks something.
+        save: keeps a copy of its values.
+        changed: called at a commit if nodes have joined or are lost since the last commit. Its
+            argument is whether nodes have joined, which is equal on all ranks.
+    """
+
+    serializer: Callable[[], Serializer]
+    models: Callable[[], list[Any]]
+    require_whole: Callable[[], None]
+    save: Callable[[], None]
+    changed: Callable[[bool], None]
+
+
+class Commits:
+    """Among nodes that stay, a state does what Horovod's does; for others see ``Joining``."""
+
+    def sync(self, horovods: Callable[[], None]) -> None:
+        """Give all ranks the same values."""
+        horovods()
+
+    def commit(self, horovods: Callable[[], None]) -> None:
+        """All ranks are at the same point of the program."""
+        horovods()

@@ -19,9 +19,8 @@ from gossip_hvd.failures.exits import (
     record_on_sigterm,
 )
 from gossip_hvd.failures.interrupts import end_on_unheard_interrupts
-from gossip_hvd.failures.limits import Patience
-from gossip_hvd.failures.recording import forget_earlier_job
-from gossip_hvd.failures.watch import Watch
+from gossip_hvd.failures.record import forget_earlier_job
+from gossip_hvd.failures.watch import Patience, Watch
 from gossip_hvd.settings import setting, stall_limits
 
 ABORT = 10.0

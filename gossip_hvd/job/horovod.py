@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
+import sys
 from typing import Any
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import waiting
 from gossip_hvd.job.context import Session
 from gossip_hvd.job.environment import horovod_variables
-from gossip_hvd.job.numbering import use_process_sets_of
 
 Ranks = tuple[int, ...]
 
@@ -62,3 +62,20 @@ def _process_sets(session: Session, hvd: Any, wanted: Any) -> tuple[dict[Ranks, 
     shared = [ranks for ranks in session.cluster.nodes if 1 < len(ranks) < session.world.size]
     nodes = {ranks: given.get(ranks) or hvd.ProcessSet(list(ranks)) for ranks in shared}
     return nodes, [s for s in wanted or () if tuple(s.ranks or ()) not in nodes]
+
+
+def use_process_sets_of(hvd: Any) -> None:
+    """Let Horovod's table of process sets use this Horovod, which is about to start.
+
+    Each framework has its own Horovod, but all share one Python table of process sets. It uses the
+    Horovod that was imported last, which may not be the one that runs. After this call a later
+    import does not change the table.
+    """
+    table, basics = sys.modules[hvd.ProcessSet.__module__], hvd.mpi_ops._basics
+    set_up = table._setup
+
+    def keep_started(other: Any) -> None:
+        if other.is_initialized() or not table._basics.is_initialized():
+            set_up(other)
+
+    table._basics, table._setup = basics, keep_started  # type: ignore[attr-defined]

@@ -18,14 +18,12 @@ from gossip_hvd.failures.exits import end_on_errors, end_with
 from gossip_hvd.failures.sigterm import Terminator
 from gossip_hvd.failures.watch import Watch
 from gossip_hvd.floors import require_supported
-from gossip_hvd.job.agreement import require_agreement
-from gossip_hvd.job.binding import warn_if_bound
+from gossip_hvd.job.agreement import BENEATH, require_agreement, versions
 from gossip_hvd.job.context import Horovod, Session
-from gossip_hvd.job.environment import refuse_other_launchers
+from gossip_hvd.job.environment import refuse_other_launchers, warn_if_bound
 from gossip_hvd.job.guard import end_if_uncaught, guarded
 from gossip_hvd.job.horovod import start_horovod
 from gossip_hvd.job.notices import Notices, one_node
-from gossip_hvd.job.versions import BENEATH, versions
 from gossip_hvd.job.workers import hand_down, inherited, refuse_in_worker
 from gossip_hvd.observe.observation import Wanted
 from gossip_hvd.settings import (

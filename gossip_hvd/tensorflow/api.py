@@ -43,11 +43,11 @@ from gossip_hvd.tensorflow.operations.reducescatter import (
     reducescatter as reducescatter,
 )
 from gossip_hvd.tensorflow.optimizer import DistributedOptimizer as DistributedOptimizer
-from gossip_hvd.tensorflow.process_sets import (
+from gossip_hvd.tensorflow.basics import (
     add_process_set as add_process_set,
     remove_process_set as remove_process_set,
 )
-from gossip_hvd.tensorflow.rank_ops import (
+from gossip_hvd.tensorflow.basics import (
     is_homogeneous as is_homogeneous,
     local_rank_op as local_rank_op,
     local_size_op as local_size_op,

@@ -10,8 +10,7 @@ import horovod.tensorflow as horovod
 import tensorflow as tf
 
 from gossip_hvd.adapter.framework import NodeAverage
-from gossip_hvd.tensorflow.operations.counting import gathered, reducible
-from gossip_hvd.tensorflow.operations.names import count_in
+from gossip_hvd.tensorflow.operations.dispatch import count_in, gathered, reducible
 
 REDUCIBLE = (tf.float16, tf.float32, tf.float64)
 """The dtypes of gradients that Horovod can average."""

@@ -1,4 +1,7 @@
-"""``init`` with Horovod for TensorFlow."""
+"""``init`` with Horovod for TensorFlow, process sets, and ranks and sizes as tensors.
+
+In a graph ranks and sizes are constants, unless ranks may be lost (``on_node_loss="continue"``).
+"""
 
 from __future__ import annotations
 
@@ -6,9 +9,15 @@ from typing import Any
 
 import horovod.tensorflow as horovod
 import keras
+import tensorflow as tf
 
-from gossip_hvd.job import session
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.job import ranks, session
 from gossip_hvd.tensorflow.keras.watching import watch
+from gossip_hvd.tensorflow.operations.dispatch import as_tensor
+
+WORLD = 0
+"""The number of the process set of all ranks."""
 
 
 def init(
@@ -67,3 +76,156 @@ def node_process_set() -> Any:
         True
     """
     return session.current().process_sets["tensorflow"]
+
+
+def add_process_set(process_set: Any) -> Any:
+    """Register a process set with Horovod; all ranks must call.
+
+    It needs ``init(horovod_scope="world", process_sets="dynamic")``.
+
+    Args:
+        process_set: a ``hvd.ProcessSet``, or a list of ranks.
+
+    Returns:
+        The registered ``hvd.ProcessSet``, for the argument ``process_set`` of operations.
+
+    Raises:
+        ConfigError: in scope ``"node"``, the default.
+
+    Example:
+        >>> hvd.add_process_set([0])
+        Traceback (most recent call last):
+        gossip_hvd.errors.ConfigError: add_process_set: in scope 'node' ...
+    """
+    return _horovod("add_process_set").add_process_set(process_set)
+
+
+def remove_process_set(process_set: Any) -> bool:
+    """Remove a process set from Horovod; all ranks must call.
+
+    Args:
+        process_set: a ``hvd.ProcessSet`` that ``add_process_set`` has returned.
+
+    Returns:
+        Whether it was removed; Horovod keeps the set of all ranks.
+
+    Raises:
+        ConfigError: in scope ``"node"``, the default.
+
+    Example:
+        >>> hvd.remove_process_set(hvd.global_process_set)
+        Traceback (most recent call last):
+        gossip_hvd.errors.ConfigError: remove_process_set: in scope 'node' ...
+    """
+    return bool(_horovod("remove_process_set").remove_process_set(process_set))
+
+
+def _horovod(what: str) -> Any:
+    """The module of the running Horovod."""
+    current = session.current()
+    if current.scope == "node":
+        raise ConfigError(
+            f"{what}: in scope 'node' Horovod knows the ranks of one node only. Use "
+            "init(horovod_scope='world', process_sets='dynamic')."
+        )
+    return next(iter(current.frameworks.values()))
+
+
+def rank_op(name: str | None = None) -> Any:
+    """Get this rank's number among all ranks, as a tensor.
+
+    Args:
+        name: of the tensor in a graph.
+
+    Returns:
+        An int32 scalar.
+
+    Example:
+        >>> int(hvd.rank_op()) == hvd.rank()
+        True
+    """
+    return as_tensor(ranks.rank, name)
+
+
+def size_op(process_set_id: int = WORLD, name: str | None = None) -> Any:
+    """Get the number of ranks, as a tensor.
+
+    Args:
+        process_set_id: the number of one of Horovod's process sets; by default all ranks count.
+        name: of the tensor in a graph.
+
+    Returns:
+        An int32 scalar.
+
+    Example:
+        >>> int(hvd.size_op()) == hvd.size()
+        True
+    """
+    if process_set_id != WORLD:
+        return horovod.size_op(process_set_id, name)
+    return as_tensor(ranks.size, name)
+
+
+def local_rank_op(name: str | None = None) -> Any:
+    """Get this rank's number among the ranks of its machine, as a tensor.
+
+    Args:
+        name: of the tensor in a graph.
+
+    Returns:
+        An int32 scalar.
+
+    Example:
+        >>> int(hvd.local_rank_op()) == hvd.local_rank()
+        True
+    """
+    return as_tensor(ranks.local_rank, name)
+
+
+def local_size_op(name: str | None = None) -> Any:
+    """Get the number of ranks on this machine, as a tensor.
+
+    Args:
+        name: of the tensor in a graph.
+
+    Returns:
+        An int32 scalar.
+
+    Example:
+        >>> int(hvd.local_size_op()) == hvd.local_size()
+        True
+    """
+    return as_tensor(ranks.local_size, name)
+
+
+def process_set_included_op(process_set_id: int = WORLD, name: str | None = None) -> Any:
+    """Say whether this rank is in one of Horovod's process sets, as a tensor.
+
+    Args:
+        process_set_id: the number of the process set; by default that of all ranks.
+        name: of the tensor in a graph.
+
+    Returns:
+        An int32 scalar: 1 if it is, 0 if not, or a negative error code of Horovod.
+
+    Example:
+        >>> int(hvd.process_set_included_op())
+        1
+    """
+    if process_set_id != WORLD:
+        return horovod.process_set_included_op(process_set_id, name)
+    return tf.constant(1, tf.int32, name=name)
+
+
+def is_homogeneous() -> bool:
+    """Say whether all machines have the same number of ranks.
+
+    Returns:
+        True if they have.
+
+    Example:
+        >>> hvd.is_homogeneous()  # one rank on one machine
+        True
+    """
+    hosts = session.current().world.hosts
+    return len({hosts.count(host) for host in hosts}) == 1

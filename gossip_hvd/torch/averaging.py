@@ -10,7 +10,7 @@ import torch
 from gossip_hvd.adapter.checks.checks import drifted_in_one_node
 from gossip_hvd.adapter.local_parameters import warn_of_local
 from gossip_hvd.adapter.registry import everywhere
-from gossip_hvd.collectives.handle import Handle
+from gossip_hvd.collectives.named import Handle
 from gossip_hvd.job import session
 from gossip_hvd.torch.operations.tensors import array_of, overwrite
 from gossip_hvd.torch.training.events import trainings

@@ -22,8 +22,8 @@ import torch
 from torch import distributed as dist
 
 from gossip_hvd.errors import ConfigError, OperationError
-from gossip_hvd.failures.limits import Patience
 from gossip_hvd.failures.waits import while_waiting
+from gossip_hvd.failures.watch import Patience
 from gossip_hvd.job import session
 from gossip_hvd.torch.operations.barrier import barrier
 from gossip_hvd.torch.operations.handles import begin

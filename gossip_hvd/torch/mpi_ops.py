@@ -32,7 +32,7 @@ from gossip_hvd.torch.operations.broadcast import (
     broadcast_async as broadcast_async,
     broadcast_async_ as broadcast_async_,
 )
-from gossip_hvd.torch.operations.grouped_allreduce import (
+from gossip_hvd.torch.operations.allreduce import (
     grouped_allreduce as grouped_allreduce,
     grouped_allreduce_ as grouped_allreduce_,
     grouped_allreduce_async as grouped_allreduce_async,
@@ -51,10 +51,10 @@ from gossip_hvd.torch.operations.reducescatter import (
     reducescatter as reducescatter,
     reducescatter_async as reducescatter_async,
 )
-from gossip_hvd.torch.operations.sparse_allreduce import (
+from gossip_hvd.torch.operations.allreduce import (
     sparse_allreduce_async as sparse_allreduce_async,
 )
-from gossip_hvd.torch.timeline import (
+from gossip_hvd.torch.basics import (
     start_timeline as start_timeline,
     stop_timeline as stop_timeline,
 )

@@ -12,8 +12,7 @@ import pytest
 from launch import launch
 
 from gossip_hvd.analysis.measure.busy import Usage, busy, busy_since
-from gossip_hvd.analysis.measure.findings import findings
-from gossip_hvd.analysis.measure.pairs import matchings
+from gossip_hvd.analysis.measure.links import findings, matchings
 from gossip_hvd.costs import Measured
 
 NAMES = ("a", "b", "c", "d", "e")

@@ -14,8 +14,7 @@ from gossip_hvd.analysis.costs.measured import Measured
 from gossip_hvd.analysis.report import trace
 from gossip_hvd.analysis.report.run import read_run
 from gossip_hvd.costs import Speeds
-from gossip_hvd.elastic.launching.hostfile import read_hostfile
-from gossip_hvd.elastic.launching.hosts import Host, ranks_of, read_hosts
+from gossip_hvd.elastic.launching.hosts import Host, ranks_of, read_hostfile, read_hosts
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures import memberships
 from gossip_hvd.failures.events import Event

@@ -15,10 +15,12 @@ from released.surface import faults
 import gossip_hvd
 from gossip_hvd.checkpoint import manifest
 from gossip_hvd.cli import main
-from gossip_hvd.compat.moved import MOVED
+from gossip_hvd.compat.moved import DEPRECATED
 from gossip_hvd.engine import state
 from gossip_hvd.failures import record
 from gossip_hvd.observe import lines
+
+MOVED = {f"gossip_hvd.{old}": f"gossip_hvd.{new}" for old, new in DEPRECATED.items()}
 
 PACKAGES = ("pytorch_lightning", "lightning", "accelerate", "keras", "tensorflow", "torch", "numpy")
 """A module needs the first of these that is a part of its name, or else the last."""

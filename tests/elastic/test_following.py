@@ -11,7 +11,7 @@ import numpy as np
 from losses import Job, SimulatedPost, all_agree
 from repeats import repeats
 
-from gossip_hvd.collectives.handle import Handle
+from gossip_hvd.collectives.named import Handle
 from gossip_hvd.elastic.operations import LastingOperations
 from gossip_hvd.topology.nodes import Cluster
 

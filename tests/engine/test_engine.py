@@ -25,8 +25,7 @@ from gossip_hvd.engine.progress import CallerProgress, Steps, ThreadProgress, dr
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.errors import ConfigError, StallError
 from gossip_hvd.failures.events import Recorder
-from gossip_hvd.failures.limits import Patience
-from gossip_hvd.failures.watch import Watch
+from gossip_hvd.failures.watch import Patience, Watch
 from gossip_hvd.methods import (
     METHODS,
     SGP,

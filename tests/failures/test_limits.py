@@ -6,7 +6,7 @@ from math import inf
 
 import pytest
 
-from gossip_hvd.failures.limits import Decision, LongWait, Patience, decide
+from gossip_hvd.failures.watch import Decision, LongWait, Patience, decide
 
 USUAL = Patience(warn_after=60, stop_after=300)
 

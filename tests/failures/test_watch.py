@@ -20,19 +20,16 @@ from launch import launch
 
 import gossip_hvd
 from gossip_hvd.errors import StallError
-from gossip_hvd.failures import limits
 from gossip_hvd.failures import watch as watch_module
+from gossip_hvd.failures.activity import user_line
 from gossip_hvd.failures.events import Recorder
 from gossip_hvd.failures.exits import STALLED
 from gossip_hvd.failures.inquiry import FEW, Inquiry
-from gossip_hvd.failures.limits import Patience
 from gossip_hvd.failures.messages import Mailbox
-from gossip_hvd.failures.record import path_of, read_record
-from gossip_hvd.failures.recording import forget_earlier_job
+from gossip_hvd.failures.record import forget_earlier_job, path_of, read_record
 from gossip_hvd.failures.sigterm import Terminator
-from gossip_hvd.failures.stack import user_line
 from gossip_hvd.failures.waits import Facts, current_waits, waiting
-from gossip_hvd.failures.watch import TICK, Watch
+from gossip_hvd.failures.watch import TICK, Patience, Watch
 
 
 class Ended:
@@ -154,12 +151,12 @@ def test_lines_of_this_library_are_not_the_users(tmp_path: Path) -> None:
 def test_after_an_uncaught_exception_the_line_is_the_one_that_raised() -> None:
     program = """
 import sys
-from gossip_hvd.failures import stack
+from gossip_hvd.failures import activity
 def refuse():
     raise LookupError
 hook = "def hook(*_): print(user_line())"
-exec(compile(hook, stack.__file__, "exec"), vars(stack))
-sys.excepthook = stack.hook
+exec(compile(hook, activity.__file__, "exec"), vars(activity))
+sys.excepthook = activity.hook
 refuse()
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
@@ -241,7 +238,7 @@ def test_the_peer_is_asked_and_its_answer_is_reported(
 def test_a_wait_for_a_rank_that_has_left_continues_while_data_may_be_in_flight(
     travels: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "GONE", 0.1)
+    monkeypatch.setattr(watch_module, "GONE", 0.1)
     mail = Mail()
     with watched(60, 300) as (made, _):
         made.connect(mail.of(0))
@@ -428,7 +425,7 @@ INTERRUPTED = """
 import os, signal, sys, threading
 from pathlib import Path
 from gossip_hvd.failures import record as records
-from gossip_hvd.failures import limits, recording, watch
+from gossip_hvd.failures import watch
 from gossip_hvd.failures.exits import record_on_sigterm
 real = records.write_record
 def slow(*arguments):
@@ -436,8 +433,8 @@ def slow(*arguments):
     for _ in range(1000):
         threading.Event().wait(1e-5)  # Python runs the signal handler here.
     return real(*arguments)
-recording.write_record = slow
-one = watch.Watch(0, 1, "here", limits.Patience(60, 300), os._exit, Path(sys.argv[1]))
+records.write_record = slow
+one = watch.Watch(0, 1, "here", watch.Patience(60, 300), os._exit, Path(sys.argv[1]))
 record_on_sigterm(one.recording.write)
 one.recording.write("the first reason", "raised")
 signal.pause()

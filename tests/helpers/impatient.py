@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from gossip_hvd.failures.limits import Patience
+from gossip_hvd.failures.watch import Patience
 from gossip_hvd.job import session
 
 

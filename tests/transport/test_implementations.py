@@ -11,12 +11,11 @@ import time
 import pytest
 from launch import ROOT, SLOWER, environment
 
-from gossip_hvd.elastic.launching.variables import for_one_machine
+from gossip_hvd.elastic.launching.hosts import for_one_machine
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures import children
 from gossip_hvd.job.bare import launched
-from gossip_hvd.job.binding import _cores
-from gossip_hvd.job.environment import several_ranks
+from gossip_hvd.job.environment import _cores, several_ranks
 from gossip_hvd.transport import implementations
 from gossip_hvd.transport.mpi import Post
 

@@ -10,10 +10,8 @@ from typing import Any, NamedTuple
 from gossip_hvd import __version__
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.analysis.costs import Advice, Job, Measured, Prediction, Speeds, Study, advise
-from gossip_hvd.analysis.measure.busy import Usage, busy_since
-from gossip_hvd.analysis.measure.findings import findings
-from gossip_hvd.analysis.measure.links import LinkSpeeds, measure_links
-from gossip_hvd.analysis.measure.processors import sharing
+from gossip_hvd.analysis.measure.busy import Usage, busy_since, sharing
+from gossip_hvd.analysis.measure.links import LinkSpeeds, findings, measure_links
 from gossip_hvd.analysis.measure.steps import measure_step
 from gossip_hvd.analysis.measure.team import Team
 from gossip_hvd.methods import method_of

@@ -1,14 +1,15 @@
-"""Measures the links between all pairs of nodes, and between the ranks of a node."""
+"""Measures the links between all pairs of nodes and inside a node, and finds the slow ones."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip_hvd.analysis.measure.pairs import matchings
 from gossip_hvd.analysis.measure.team import Team
+from gossip_hvd.quantities import figure
 from gossip_hvd.transport import FAR
 
 FIRST = 1 << 18
@@ -31,6 +32,9 @@ ROUNDS = 64
 
 ALONE = 8
 """Pairs that are also measured while all others are silent, at most."""
+
+SLOW = 0.75
+"""A node or link with less than this part of the usual rate is reported."""
 
 
 @dataclass(frozen=True)
@@ -133,3 +137,71 @@ def _inside(team: Team) -> tuple[float, float] | None:
     values = np.array([latency, rate])
     team.world.reduce(values, "MAX", "the links inside nodes")
     return (float(values[1]), float(values[0])) if values[1] else None
+
+
+def matchings(nodes: int) -> list[dict[int, int]]:
+    """Rounds of disjoint pairs in which each node meets each other node exactly once.
+
+    One place stays, and the others move on by one in each round. If the number of nodes is odd, one
+    node rests in each round.
+
+    Returns:
+        For each round the partner of each node that has one.
+
+    Example:
+        >>> from gossip_hvd.analysis.measure.links import matchings
+        >>> matchings(4)[0]
+        {0: 3, 3: 0, 1: 2, 2: 1}
+    """
+    size = nodes + nodes % 2
+    rounds = []
+    for turn in range(size - 1):
+        places = [0, *(1 + (place + turn) % (size - 1) for place in range(size - 1))]
+        pairs = ((places[k], places[-1 - k]) for k in range(size // 2))
+        met = [pair for pair in pairs if max(pair) < nodes]
+        rounds.append({a: b for pair in met for a, b in (pair, pair[::-1])})
+    return rounds
+
+
+def findings(rates: NDArray[np.float64], names: Sequence[str]) -> list[str]:
+    """Sentences about nodes and links that are slower than the others.
+
+    Args:
+        rates: bytes per second from node i to node j, shape (nodes, nodes); NaN if not measured.
+        names: of the nodes.
+
+    Returns:
+        Nothing if all are alike. With two nodes there is nothing to compare.
+
+    Example:
+        >>> import numpy as np
+        >>> from gossip_hvd.analysis.measure.links import findings
+        >>> rates = np.full((3, 3), 100e6)
+        >>> rates[1, :] = rates[:, 1] = 50e6
+        >>> findings(rates, ["a", "b", "c"])
+        ['b sends 50 MB/s and receives 50 MB/s; the usual rate is 100 MB/s.']
+    """
+    nodes = len(rates)
+    if nodes < 3:
+        return []
+    known = np.where(np.eye(nodes, dtype=bool) | np.isnan(rates), 0.0, rates)
+    # A slow node has no fast partner; a fast node has some partner that is fast.
+    sends, receives = known.max(axis=1), known.max(axis=0)
+    usual = float(np.median(np.minimum(sends, receives)))
+    found = [
+        f"{names[i]} sends {_mb(sends[i])} and receives {_mb(receives[i])}; the usual rate is "
+        f"{_mb(usual)}."
+        for i in range(nodes)
+        if min(sends[i], receives[i]) < SLOW * usual
+    ]
+    expected = np.minimum(sends[:, None], receives[None, :])
+    found += [
+        f"From {names[i]} to {names[j]} only {_mb(known[i, j])} pass; each of them reaches "
+        f"{_mb(expected[i, j])} with others."
+        for i, j in np.argwhere((known > 0) & (known < SLOW * expected)).tolist()
+    ]
+    return found
+
+
+def _mb(rate: float) -> str:
+    return f"{figure(rate / 1e6, 3)} MB/s"

@@ -1,15 +1,18 @@
-"""Hosts as people name them for ssh and horovodrun: ``a, me@b:4, [fd00::7]:4``."""
+"""Hosts as people name them (``a, me@b:4``) or list them in files, and the variables they get."""
 
 from __future__ import annotations
 
 import os
 import re
 import socket
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 
-from gossip_hvd.elastic.launching.variables import for_another_host, for_one_machine
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.plain import as_text_file
+from gossip_hvd.transport.implementations import MPIRUN as MPIRUN
+from gossip_hvd.transport.implementations import OF_AN_ALLOCATION, local_mpirun
 
 HERE = ("localhost", "127.0.0.1", "::1")
 """Names that mean this machine, and to no other one."""
@@ -21,6 +24,26 @@ HOST = re.compile(rf"(?:({USER})@)?(\w[\w.-]*|{IPV6}|\[{IPV6}\])(?:[:*]({COUNT})
 
 SSH_OPTIONS = ("BatchMode=yes", "ConnectTimeout=30", "ServerAliveInterval=100")
 """ssh asks nothing, and gives up a host that is silent for some minutes."""
+
+LARGEST = 1 << 24
+"""Characters of a host file."""
+
+GRID_ENGINE = re.compile(r"^(\S+\s+\d+)\s+\S+@\S+(?:\s+\S+)?$")
+"""Host and slots; then a queue and a range of processors, which say nothing about the node."""
+
+OF_ANOTHER_LAUNCHER = re.compile(
+    r"PMI_.*|PMIX_(?!MCA_|INSTALL_).*|MPI_LOCAL(NRANKS|RANKID)|WORLD_SIZE|HOROVOD_(RANK|SIZE)|"
+    + OF_AN_ALLOCATION
+)
+"""With these, MPI would take the hosts, slots or ranks of a batch system or of a pod."""
+
+OF_THIS_HOST = re.compile(
+    r"BASH_FUNC_.*|OLDPWD|.*CUDA_VISIBLE_DEVICES|_HOROVOD_SECRET_KEY"
+    r"|HOST|HOSTNAME|DISPLAY|SSH_.*|XDG_(RUNTIME_DIR|SESSION_.*)|KRB5CCNAME|SLURMD_NODENAME"
+)
+"""What horovodrun leaves behind, and what describes this login."""
+
+OF_THIS_USER = ("HOME", "USER", "LOGNAME", "SHELL", "MAIL")
 
 
 @dataclass(frozen=True)
@@ -139,3 +162,66 @@ def ranks_of(hosts: Sequence[Host], given: int | None) -> int:
             f"{' and '.join(map(str, sorted(numbers)))}."
         )
     return numbers.pop()
+
+
+def read_hostfile(path: Path, options: Sequence[str] = ()) -> list[Host]:
+    """The host of each node. Lines that repeat a bare name, as those of PBS, are one node's slots.
+
+    Args:
+        path: a file or a pipe.
+        options: of ssh.
+
+    Raises:
+        ConfigError: names the line that cannot be read.
+    """
+    with as_text_file(path.open("rb"), errors="replace") as file:
+        text = file.read(LARGEST + 1)
+    if len(text) > LARGEST:
+        raise ConfigError(f"launch: {path}: a host file has at most {LARGEST} characters.")
+    stripped = (re.sub(r"#.*|//.*", "", line).strip() for line in text.split("\n"))
+    lines = {number: line for number, line in enumerate(stripped, 1) if line}
+    if not lines:
+        raise ConfigError(f"launch: {path}: expected a host on each line, and found none.")
+    hosts: list[Host] = []
+    places: dict[Host, int] = {}
+    for number, line in lines.items():
+        try:
+            found = _line(line, options, is_only=len(lines) == 1)
+        except ValueError as error:
+            raise ConfigError(f"launch: {path}, line {number}, {line!r:.80}: {error}") from None
+        for host in found:
+            # No batch system writes localhost: it is repeated to try several nodes on one machine.
+            is_slot = len(found) == 1 and host.ranks is None and host.name.lower() not in HERE
+            place = places.setdefault(host, len(hosts)) if is_slot else len(hosts)
+            if place == len(hosts):
+                hosts.append(host)
+            else:
+                hosts[place] = replace(host, ranks=(hosts[place].ranks or 1) + 1, is_default=True)
+    return hosts
+
+
+def _line(line: str, options: Sequence[str], is_only: bool) -> list[Host]:
+    """The hosts of a line: one, or a list that cannot be a host with a remark or an alias."""
+    hosts = hosts_in(GRID_ENGINE.sub(r"\1", line), options)
+    if len(hosts) > 1 and "," not in line and not all(host.ranks for host in hosts):
+        addresses = {bool(re.fullmatch(r"[\d.]+|.*:.*", host.name)) for host in hosts}
+        names = {host.name for host in hosts}
+        has_alias = any("." in name and name.partition(".")[0] in names for name in names)
+        if not is_only or len(addresses) > 1 or has_alias:
+            raise ValueError("expected one host on a line, such as `a`, `a:4` or `a slots=4`.")
+    return hosts
+
+
+def for_one_machine(environ: Mapping[str, str]) -> dict[str, str]:
+    """The variables of an MPI job whose ranks all run where it is started."""
+    kept = {k: v for k, v in environ.items() if not OF_ANOTHER_LAUNCHER.fullmatch(k)}
+    return local_mpirun(environ) | kept
+
+
+def for_another_host(environ: Mapping[str, str], another_user: bool) -> dict[str, str]:
+    """The variables that travel through ssh."""
+    return {
+        name: value
+        for name, value in for_one_machine(environ).items()
+        if not (OF_THIS_HOST.fullmatch(name) or (another_user and name in OF_THIS_USER))
+    }

@@ -2,6 +2,10 @@
 
 All of it happens around the public methods ``apply`` and ``apply_gradients``. So whatever an
 optimizer does with gradients (clip them, check them, hand them to others), it sees averaged ones.
+
+Copies of a model within a process keep its optimizer distributed. Keras copies a model by way of
+its config, which names the optimizer's original class. The wrapping travels beside the config, and
+never into a file.
 """
 
 from __future__ import annotations
@@ -12,8 +16,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any
 
-from gossip_hvd.adapter.constraints import constrain
-from gossip_hvd.adapter.variables import VariablesTraining, Wrapping
+import keras
+
+from gossip_hvd.adapter.variables import VariablesTraining, Wrapping, constrain
 from gossip_hvd.adapter.variables_front import VariablesGossip, front_of, training_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
@@ -22,11 +27,14 @@ from gossip_hvd.tensorflow.keras.arguments import history_of
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.checked_steps import checked
 from gossip_hvd.tensorflow.keras.names import blocks_of, earlier_blocks_of, name_of
-from gossip_hvd.tensorflow.keras.overwriting import needs_its_weights_kept, refuse_overwriting
-from gossip_hvd.tensorflow.keras.steps import STEPS, Keras3Step
+from gossip_hvd.tensorflow.keras.steps import STEPS, Keras3Step, plain_copy
 from gossip_hvd.tensorflow.keras.unaveraged import step_of, stepping
 from gossip_hvd.tensorflow.keras.versions import version_of
-from gossip_hvd.tensorflow.keras.weight_copies import copies_of
+from gossip_hvd.tensorflow.keras.weight_copies import (
+    copies_of,
+    needs_its_weights_kept,
+    refuse_overwriting,
+)
 
 
 def distribute(optimizer: Any, wrapping: Wrapping) -> None:
@@ -250,3 +258,49 @@ def _refuse_inside_another(optimizer: Any) -> None:
             "hvd.DistributedOptimizer(keras.optimizers.LossScaleOptimizer(optimizer)), or "
             "set the policy by keras.mixed_precision.set_global_policy before DistributedOptimizer."
         )
+
+
+class _CompileConfig(dict[str, Any]):
+    """The result of ``get_compile_config`` for a model with a distributed optimizer."""
+
+    wrapping: Wrapping
+
+    def __reduce__(self) -> Any:
+        return dict, (dict(self),)
+
+
+def with_wrapping(get_compile_config: Any) -> Any:
+    """Keras's method, with a result from which ``compiled_from`` can take the wrapping."""
+
+    @functools.wraps(get_compile_config)
+    def method(model: Any) -> Any:
+        config = get_compile_config(model)
+        if config and (wrapping := wrapping_of(getattr(model, "optimizer", None))):
+            config = _CompileConfig(config)
+            config.wrapping = wrapping
+        return config
+
+    return method
+
+
+def compiled_from(model: Any, config: Any) -> None:
+    """Distribute the optimizer that ``compile_from_config`` has made, as for ``clone_model``."""
+    _pass_on(getattr(config, "wrapping", None), model)
+
+
+def deep_copy(original: Any) -> Any:
+    """``__deepcopy__`` for models, around Keras's own; None if Keras has none."""
+
+    def method(model: Any, memo: dict[int, Any]) -> Any:
+        made = (original or plain_copy)(model, memo)
+        _pass_on(wrapping_of(getattr(model, "optimizer", None)), made)
+        return made
+
+    return method
+
+
+def _pass_on(wrapping: Wrapping | None, model: Any) -> None:
+    if wrapping is not None and getattr(model, "optimizer", None) is not None:
+        distribute(model.optimizer, wrapping)
+        if keras.backend.backend() == "tensorflow":
+            model.jit_compile = False

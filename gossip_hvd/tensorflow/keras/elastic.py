@@ -13,8 +13,9 @@ from typing import Any
 import numpy as np
 from horovod.common.elastic import ObjectState
 
-from gossip_hvd.adapter.elastic import run
-from gossip_hvd.adapter.joining_state import JoiningState
+from gossip_hvd.adapter.elastic import JoiningState, run
+from gossip_hvd.adapter.registry import running
+from gossip_hvd.adapter.variables import trainings
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.checkpoint.serializer import StateSerializer
 from gossip_hvd.errors import ConfigError
@@ -24,8 +25,7 @@ from gossip_hvd.tensorflow.keras.callbacks.base import Callback, build_for, use_
 from gossip_hvd.tensorflow.keras.distributed import Distributed
 from gossip_hvd.tensorflow.keras.nesting import unnamed_state, variables_of
 from gossip_hvd.tensorflow.keras.saved import FORMAT
-from gossip_hvd.tensorflow.keras.versions import ops
-from gossip_hvd.tensorflow.keras.whole import require_whole
+from gossip_hvd.tensorflow.keras.versions import ops, version_of
 from gossip_hvd.tensorflow.variables import (
     assign,
     broadcast_with_state,
@@ -318,3 +318,33 @@ class UpdateEpochStateCallback(Callback):
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Set ``state.epoch``."""
         self.state.epoch = self.initial_epoch + epoch + 1
+
+
+def require_whole(variables: Sequence[Any]) -> None:
+    """Raise an error if a state lacks a part of what this job trains.
+
+    Args:
+        variables: all variables of the state.
+
+    Raises:
+        ConfigError: says what is missing.
+    """
+    trained = trainings(running())
+    if not trained:
+        raise ConfigError(
+            "nothing is trained yet, so no node could join this job later: give the state a "
+            "compiled model with a DistributedOptimizer, or KerasState(model, optimizer). With "
+            "DistributedGradientTape nodes cannot join; without a state the others train on."
+        )
+    for training in trained:
+        missing = [] if training.trains_only(variables) else ["the model's variables"]
+        key, optimizer = training.framework.key, training.optimizer()
+        held = set(map(key, variables))
+        own = [] if optimizer is None else version_of(optimizer).state(optimizer)
+        if not held.issuperset(map(key, own)):
+            missing.append("the optimizer's variables")
+        if missing:
+            raise ConfigError(
+                f"the elastic state lacks {' and '.join(missing)}, and a node that joins this job "
+                "needs them: use KerasState(model, optimizer, …)."
+            )

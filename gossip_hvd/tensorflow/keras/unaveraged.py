@@ -13,8 +13,8 @@ from gossip_hvd.adapter.registry import running
 from gossip_hvd.adapter.variables import trainings
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.names import name_of
-from gossip_hvd.tensorflow.keras.overwriting import refuse_overwriting
 from gossip_hvd.tensorflow.keras.versions import version_of
+from gossip_hvd.tensorflow.keras.weight_copies import refuse_overwriting
 from gossip_hvd.tensorflow.variables import mark_local
 
 log = logging.getLogger("gossip_hvd")

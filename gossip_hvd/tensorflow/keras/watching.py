@@ -21,8 +21,14 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.checked_steps import follow_plain_steps
-from gossip_hvd.tensorflow.keras.copies import compiled_from, deep_copy, with_wrapping
-from gossip_hvd.tensorflow.keras.distributed import Distributed, mark_held, take_over
+from gossip_hvd.tensorflow.keras.distributed import (
+    Distributed,
+    compiled_from,
+    deep_copy,
+    mark_held,
+    take_over,
+    with_wrapping,
+)
 from gossip_hvd.tensorflow.keras.layers import (
     follow_variables,
     refuse_synchronized,

@@ -7,16 +7,18 @@ from typing import Any
 
 import tensorflow as tf
 
-from gossip_hvd.tensorflow.operations.counting import gathered
-from gossip_hvd.tensorflow.operations.dense import reduce_dense
-from gossip_hvd.tensorflow.operations.members import horovod_answers, horovod_arguments, rank_in
-from gossip_hvd.tensorflow.operations.tensors import (
+from gossip_hvd.tensorflow.operations.dispatch import (
     differentiable,
     dtypes_of,
+    gathered,
+    horovod_answers,
+    horovod_arguments,
+    rank_in,
+    reduce_dense,
     tensor_of,
     with_rows,
+    world_operation,
 )
-from gossip_hvd.tensorflow.operations.world import world_operation
 
 
 def allgather(

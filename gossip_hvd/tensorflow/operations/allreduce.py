@@ -10,10 +10,14 @@ import tensorflow as tf
 
 from gossip_hvd.job import ranks
 from gossip_hvd.tensorflow.operations.allgather import grouped_allgather
-from gossip_hvd.tensorflow.operations.counting import countable
-from gossip_hvd.tensorflow.operations.dense import reduce_dense
-from gossip_hvd.tensorflow.operations.members import as_tensor, horovod_answers, horovod_arguments
-from gossip_hvd.tensorflow.operations.tensors import tensor_of
+from gossip_hvd.tensorflow.operations.dispatch import (
+    as_tensor,
+    countable,
+    horovod_answers,
+    horovod_arguments,
+    reduce_dense,
+    tensor_of,
+)
 
 
 def allreduce(

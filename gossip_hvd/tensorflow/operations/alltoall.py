@@ -8,10 +8,15 @@ from typing import Any
 import horovod.tensorflow as horovod
 import tensorflow as tf
 
-from gossip_hvd.tensorflow.operations.counting import countable
-from gossip_hvd.tensorflow.operations.members import horovod_answers, horovod_arguments
-from gossip_hvd.tensorflow.operations.tensors import differentiable, tensor_of, with_rows
-from gossip_hvd.tensorflow.operations.world import world_operation
+from gossip_hvd.tensorflow.operations.dispatch import (
+    countable,
+    differentiable,
+    horovod_answers,
+    horovod_arguments,
+    tensor_of,
+    with_rows,
+    world_operation,
+)
 
 
 def alltoall(

@@ -11,16 +11,18 @@ import tensorflow as tf
 
 from gossip_hvd.job import ranks
 from gossip_hvd.tensorflow import variables as eager
-from gossip_hvd.tensorflow.operations.counting import reducible
-from gossip_hvd.tensorflow.operations.dense import reduce_dense
-from gossip_hvd.tensorflow.operations.members import as_tensor, horovod_answers, horovod_arguments
-from gossip_hvd.tensorflow.operations.tensors import (
+from gossip_hvd.tensorflow.operations.dispatch import (
+    as_tensor,
     differentiable,
     dtypes_of,
+    horovod_answers,
+    horovod_arguments,
+    reduce_dense,
+    reducible,
     tensor_of,
     with_shapes,
+    world_operation,
 )
-from gossip_hvd.tensorflow.operations.world import world_operation
 from gossip_hvd.tensorflow.variable_memory import native
 
 

@@ -9,15 +9,18 @@ import horovod.tensorflow as horovod
 import tensorflow as tf
 
 from gossip_hvd.tensorflow.operations.allgather import allgather
-from gossip_hvd.tensorflow.operations.counting import countable
-from gossip_hvd.tensorflow.operations.members import horovod_answers, horovod_arguments, size_of
-from gossip_hvd.tensorflow.operations.tensors import (
+from gossip_hvd.tensorflow.operations.dispatch import (
+    countable,
     differentiable,
     dtypes_of,
+    horovod_answers,
+    horovod_arguments,
+    reduction_name,
+    size_of,
     tensor_of,
     with_rows,
+    world_operation,
 )
-from gossip_hvd.tensorflow.operations.world import reduction_name, world_operation
 
 
 def reducescatter(

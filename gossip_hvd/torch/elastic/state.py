@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -10,16 +11,18 @@ from horovod.torch.elastic import state as horovods
 from horovod.torch.elastic.sampler import ElasticSampler
 from horovod.torch.elastic.state import StateHandler
 
-from gossip_hvd.adapter.joining_state import JoiningState
+from gossip_hvd.adapter.elastic import JoiningState
+from gossip_hvd.adapter.registry import running
 from gossip_hvd.checkpoint.serializer import StateSerializer
+from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.torch.elastic.whole import require_whole
 from gossip_hvd.torch.functions import (
     broadcast_object,
     broadcast_optimizer_state,
     broadcast_parameters,
 )
 from gossip_hvd.torch.saved import FORMAT
+from gossip_hvd.torch.training.events import trainings
 
 __all__ = [
     "ModelStateHandler",
@@ -30,6 +33,9 @@ __all__ = [
     "get_handler_registry",
     "set_handler_registry",
 ]
+
+MARKS = ("_wrapped_by_lr_sched", "_with_counter")
+"""How PyTorch's schedules mark the method whose calls they count; the second up to 2.4."""
 
 
 class ModelStateHandler(horovods.ModelStateHandler):  # type: ignore[misc]
@@ -161,3 +167,32 @@ class TorchState(JoiningState, horovods.TorchState):  # type: ignore[misc]
 def _has_state(value: Any) -> bool:
     """Whether a value is loaded in place, as models, optimizers and schedules are."""
     return hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
+
+
+def require_whole(values: Sequence[Any]) -> None:
+    """Raise an error if a state lacks a part of what this job trains.
+
+    Args:
+        values: models, optimizers, schedules and all others with a state of their own.
+
+    Raises:
+        ConfigError: names what is missing.
+    """
+    modules = [value for value in values if isinstance(value, torch.nn.Module)]
+    held = {id(parameter) for module in modules for parameter in module.parameters()}
+    for training in trainings(running()):
+        if (optimizer := training.optimizer.found()) is None:
+            continue
+        missing = []
+        if not held.issuperset(map(id, training.parameters.names)):
+            missing.append("the model")
+        if not any(value is optimizer for value in values):
+            missing.append("the optimizer")
+        scheduled = any(hasattr(optimizer.step, mark) for mark in MARKS)
+        if scheduled and not any(getattr(v, "optimizer", None) is optimizer for v in values):
+            missing.append("the schedule of its learning rate")
+        if missing:
+            raise ConfigError(
+                f"TorchState lacks {' and '.join(missing)}, and a node that joins this job needs "
+                "it: TorchState(model, optimizer, schedule=schedule, …)."
+            )

@@ -12,8 +12,7 @@ from typing import Any
 import torch
 from horovod.torch import Average
 
-from gossip_hvd.torch.operations.allreduce import allreduce
-from gossip_hvd.torch.operations.grouped_allreduce import grouped_allreduce
+from gossip_hvd.torch.operations.allreduce import allreduce, grouped_allreduce
 from gossip_hvd.torch.operations.handles import Pending, begin, synchronize
 from gossip_hvd.torch.operations.process_sets import ProcessSet, global_process_set
 

@@ -1,0 +1,309 @@
+"""What all operations share: who takes part, who does the work, names, limits and gradients.
+
+Outside a graph an operation is done at once. In a graph it is one ``numpy_function``, which gets
+its name while the graph is traced, because several may run at once.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import horovod.tensorflow as horovod
+import numpy as np
+import tensorflow as tf
+from horovod.common.exceptions import HorovodInternalError
+
+from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.collectives import counting
+from gossip_hvd.collectives.named import Handle
+from gossip_hvd.collectives.reductions import OVER_THE_WORLD, reduction
+from gossip_hvd.errors import ConfigError, failing_as
+from gossip_hvd.job import ranks, session
+from gossip_hvd.tensorflow.variable_memory import native
+
+_traced: WeakKeyDictionary[Any, Counter[Hashable]] = WeakKeyDictionary()
+
+
+def reduction_name(op: Any) -> str:
+    """Our name for one of Horovod's reductions, such as ``"sum"`` for ``horovod.Sum``.
+
+    Raises:
+        ConfigError: for a reduction that only Horovod can do.
+    """
+    return reduction(horovod, op, OVER_THE_WORLD, "tensors over the world in scope 'node'")
+
+
+def world_operation(
+    kind: str, tensors: Sequence[Any], name: str | None, dtypes: Sequence[Any], **details: Any
+) -> list[Any]:
+    """Carry out an operation over all ranks.
+
+    Args:
+        kind: a kind of ``collectives.request``, such as ``"allreduce"``.
+        tensors: the inputs; for ``alltoall`` also the numbers of rows, if they are given.
+        name: matches the operation between ranks; None for the next number.
+        dtypes: of the results.
+        details: further fields of the request.
+
+    Raises:
+        HorovodInternalError: on every rank, if the ranks' calls do not match. From within a graph
+            TensorFlow raises an error of its own in its place.
+    """
+    if not tf.executing_eagerly() and name is None:
+        name = traced_name(kind)
+
+    def body(*arrays: Array) -> list[Array]:
+        return _submit(kind, [np.require(a, requirements="C") for a in arrays], name, details)
+
+    if tf.executing_eagerly():
+        return [tf.convert_to_tensor(r) for r in body(*(np.asarray(t) for t in tensors))]
+    with tf.device("/cpu:0"):
+        results = tf.numpy_function(body, tensors, list(dtypes), stateful=True)
+    return list(results) if isinstance(results, list | tuple) else [results]
+
+
+def _submit(
+    kind: str, arrays: list[Array], name: str | None, details: dict[str, Any]
+) -> list[Array]:
+    """Run the operation on arrays, and return its results in their shapes."""
+    operations = session.current().operations
+    if kind == "alltoall" and len(arrays) == 2:
+        details = {**details, "splits": tuple(int(rows) for rows in arrays.pop())}
+    label = None if name is None else f"tensorflow.{name}"
+    with failing_as(HorovodInternalError):
+        results, handle = operations.compute(kind, label, arrays, **details)
+    if kind == "alltoall":
+        _require_32_bits(handle)
+        results.append(handle.wait()[1].astype(np.int32))
+    return results
+
+
+def _require_32_bits(handle: Handle) -> None:
+    """Refuse, on every rank, numbers of rows that do not fit TensorFlow's 32 bits."""
+    assert handle.response is not None
+    most = max(count for row in handle.response.rows for count in row)
+    if most >= 1 << 31:
+        raise HorovodInternalError(
+            f"alltoall {handle.request.name!r}: a rank sends {most} rows to another, and "
+            "TensorFlow counts rows of alltoall in 32 bits. Give the tensor fewer and longer rows."
+        )
+
+
+def horovod_answers(process_set: Any) -> bool:
+    """Whether Horovod itself knows the ranks that take part.
+
+    Raises:
+        ConfigError: for a process set in scope ``"node"``.
+    """
+    current = session.current()
+    if current.scope == "world":
+        return True
+    if process_set is None or process_set is horovod.global_process_set:
+        return False
+    raise ConfigError(
+        "process_set: in scope 'node' Horovod knows the ranks of one node only. Use "
+        "init(horovod_scope='world') for process sets, or horovod.tensorflow's own operations "
+        "inside the node."
+    )
+
+
+def rank_in(process_set: Any) -> Any:
+    """This rank's position among the ranks that take part, as an int32 tensor."""
+    return as_tensor(_given(process_set).rank if horovod_answers(process_set) else ranks.rank)
+
+
+def size_of(process_set: Any) -> Any:
+    """The number of ranks that take part, as an int32 tensor."""
+    return as_tensor(_given(process_set).size if horovod_answers(process_set) else ranks.size)
+
+
+def as_tensor(count: Callable[[], int], name: str | None = None) -> Any:
+    """A number that depends on the ranks, such as their number, as an int32 tensor."""
+
+    def once() -> Any:
+        return tf.constant(count(), tf.int32, name=name)
+
+    def in_every_run() -> Any:
+        with tf.device("/cpu:0"):
+            number = tf.numpy_function(lambda: np.int32(count()), [], tf.int32, name=name)
+        return tf.ensure_shape(number, [])
+
+    if tf.executing_eagerly():
+        return once()
+    return session.current().count_in_graph(once, in_every_run)
+
+
+def horovod_arguments(
+    kind: str, name: str | None, ignore_name_scope: bool, process_set: Any
+) -> dict[str, Any]:
+    """The arguments that tell Horovod which operation is meant, and for which ranks."""
+    members = _given(process_set)
+    if name is None and not tf.executing_eagerly():
+        name, ignore_name_scope = traced_name(kind, members.process_set_id), True
+    return {"name": name, "ignore_name_scope": ignore_name_scope, "process_set": members}
+
+
+def _given(process_set: Any) -> Any:
+    return horovod.global_process_set if process_set is None else process_set
+
+
+def count_in(graph: Any, key: Hashable) -> int:
+    """Count an operation that is being traced; returns how many of its key the graph has now."""
+    counts = _traced.setdefault(graph, Counter())
+    counts[key] += 1
+    return counts[key]
+
+
+def traced_name(kind: str, process_set_id: int = 0) -> str:
+    """A name for an operation in a graph: the name of the ``tf.function``, and a number in it.
+
+    It does not depend on what else a rank has traced, or how often: a rank whose last batch has
+    another shape traces once more than the others. The names of tensors would depend on it.
+
+    Args:
+        kind: of the operation, such as ``"allreduce"``.
+        process_set_id: of the ranks that take part; each set has its own numbers, because other
+            ranks do not trace its operations.
+    """
+    graph = tf.compat.v1.get_default_graph()
+    while (outer := getattr(graph, "outer_graph", None)) is not None and outer.building_function:
+        graph = outer
+    number = count_in(graph, (kind, process_set_id))
+    # TensorFlow may append a number of its own to a function's name, and allows only word signs.
+    function = re.sub(r"\W", "_", re.sub(r"_\d+$", "", getattr(graph, "name", "")))
+    return f"{kind}.traced.{process_set_id}.{function}.{number}"
+
+
+def tensor_of(value: Any) -> Any:
+    """The value as a tensor; Keras's variables are accepted, and ``IndexedSlices`` stay."""
+    if isinstance(value, tf.IndexedSlices):
+        return value
+    if hasattr(value, "path") and hasattr(value, "value"):
+        value = native(value)
+    return tf.convert_to_tensor(value)
+
+
+def dtypes_of(tensors: Sequence[Any]) -> list[Any]:
+    """The dtypes of tensors."""
+    return [tensor.dtype for tensor in tensors]
+
+
+def with_shapes(outputs: Sequence[Any], inputs: Sequence[Any]) -> list[Any]:
+    """The outputs, which a graph then knows to have the shapes of the inputs."""
+    return [tf.ensure_shape(out, x.shape) for out, x in zip(outputs, inputs, strict=True)]
+
+
+def with_rows(output: Any, like: Any) -> Any:
+    """The output, which a graph then knows to have rows like those of another tensor."""
+    return tf.ensure_shape(output, [None, *like.shape[1:]])
+
+
+def differentiable(
+    forward: Callable[..., list[Any]], backward: Callable[[Sequence[Any], Sequence[Any]], list[Any]]
+) -> Callable[..., list[Any]]:
+    """``forward`` with a gradient of its own.
+
+    Args:
+        forward: the operation, from tensors to tensors.
+        backward: computes the gradients of the inputs from those of the outputs, as dense tensors,
+            and the outputs.
+    """
+
+    @tf.custom_gradient  # type: ignore[untyped-decorator]
+    def both(*inputs: Any) -> Any:
+        outputs = forward(*inputs)
+
+        def gradient(*upstream: Any) -> Any:
+            # A lookup in an output, by tf.gather say, has a sparse gradient.
+            return backward([tf.convert_to_tensor(g) for g in upstream], outputs)
+
+        return outputs, gradient
+
+    return lambda *inputs: list(both(*inputs))
+
+
+def countable(tensor: Any, what: str) -> Any:
+    """The tensor, unless it is too large; a graph that does not know its size looks as it runs."""
+    elements = tensor.shape.num_elements()
+    if elements is None:
+        fits = tf.size(tensor, tf.int64) <= counting.MOST
+        check = tf.raw_ops.Assert(condition=fits, data=[counting.too_many(what, "too many")])
+        with tf.control_dependencies([check]):
+            return tf.identity(tensor)
+    if elements > counting.MOST:
+        raise ValueError(counting.too_many(what, elements))
+    return tensor
+
+
+def reducible(tensor: Any, what: str) -> Any:
+    """The same for an all-reduce or a broadcast, which NCCL counts in 64 bits."""
+    if horovod.nccl_built() and "CPU" not in tensor.device and tf.config.get_visible_devices("GPU"):
+        return tensor
+    return countable(tensor, what)
+
+
+def gathered(tensor: Any, what: str, **arguments: Any) -> Any:
+    """Horovod's ``allgather``, with input and result checked."""
+    tensor, ranks = countable(tensor, what), len(arguments["process_set"].ranks or ())
+    counting.warn_before_gathering(what, tensor.shape.num_elements() or 0, ranks)
+    return countable(horovod.allgather(tensor, **arguments), f"the result of {what}")
+
+
+def reduce_dense(
+    tensors: Sequence[Any],
+    name: str | None = None,
+    ignore_name_scope: bool = False,
+    process_set: Any = None,
+    **how: Any,
+) -> list[Any]:
+    """Reduce tensors as one operation.
+
+    Args:
+        tensors: dense ones.
+        name: matches the operation between ranks.
+        ignore_name_scope: as Horovod's.
+        process_set: the ranks that take part.
+        how: the other arguments of Horovod's ``allreduce``; by default it averages.
+    """
+    if not tensors:
+        return []
+    if not horovod_answers(process_set):
+        return _reduce_over_world(tensors, name, **how)
+
+    def reduce(name: str | None, inputs: Sequence[Any]) -> list[Any]:
+        which = horovod_arguments("allreduce", name, ignore_name_scope, process_set)
+        inputs = [reducible(x, "allreduce") for x in inputs]
+        if len(inputs) == 1:
+            return [horovod.allreduce(inputs[0], **how, **which)]
+        return list(horovod.grouped_allreduce(list(inputs), **how, **which))
+
+    return differentiable(
+        lambda *inputs: reduce(name, inputs),
+        lambda gradients, _: reduce(name and f"{name}.gradient", gradients),
+    )(*tensors)
+
+
+def _reduce_over_world(
+    tensors: Sequence[Any],
+    name: str | None,
+    op: Any = horovod.Average,
+    compression: Any = horovod.Compression.none,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+    **devices: str,
+) -> list[Any]:
+    """``reduce_dense`` where Horovod knows one node only."""
+    packed, contexts = zip(*(compression.compress(tensor) for tensor in tensors), strict=True)
+
+    def reduce(*inputs: Any) -> list[Any]:
+        factors = {"prescale": prescale_factor, "postscale": postscale_factor}
+        details = {"op": reduction_name(op), **factors}
+        outputs = world_operation("allreduce", inputs, name, dtypes_of(inputs), **details)
+        return with_shapes(outputs, inputs)
+
+    reduced = differentiable(reduce, lambda gradients, _: reduce(*gradients))(*packed)
+    return [compression.decompress(r, c) for r, c in zip(reduced, contexts, strict=True)]

@@ -1,0 +1,28 @@
+"""A module that was joined with another one is still found by its old name."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+import gossip_hvd
+from gossip_hvd.compat.moved import JOINED, todays_name
+
+PACKAGE = Path(gossip_hvd.__file__).parent
+
+
+@pytest.mark.parametrize("new", JOINED)
+def test_old_names_lead_to_a_module_and_hide_none(new: str) -> None:
+    file = PACKAGE.joinpath(*new.split(".")).with_suffix(".py")
+    assert file.exists()
+    for old in JOINED[new].split():
+        assert not file.with_stem(old).exists()
+        assert todays_name(f"gossip_hvd.{new.rpartition('.')[0]}.{old}") == f"gossip_hvd.{new}"
+
+
+def test_a_module_that_was_moved_and_then_joined_is_found() -> None:
+    old = import_module("gossip_hvd.launching.variables")
+    assert old is import_module("gossip_hvd.elastic.launching.hosts")
+    assert old.MPIRUN
