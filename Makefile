@@ -33,7 +33,7 @@ SETUP = $(ANY_PYTHON) tools/setup_env.py --python "$(PYTHON)" --frameworks "$(FR
 	--device "$(DEVICE)" --versions "$(VERSIONS)" --mpi "$(MPI)"
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-keras test test-quick test-floor test-gpu bundle test-links soak churn matrix lint clean
+.PHONY: help setup demo demo-keras test test-quick test-floor test-gpu bundle test-links soak churn matrix lint docs clean
 
 help:  ## show this list
 	@sed -n 's/^\([a-z-]*\):.*  ## /\1\t/p' $(MAKEFILE_LIST) | expand -t 12
@@ -88,6 +88,14 @@ lint: setup  ## check style and types
 	.venv/bin/ruff format --check .
 	.venv/bin/ruff check .
 	.venv/bin/mypy
+
+docs: build/docs-env/installed  ## build the manual and the API reference into build/site; needs no set-up
+	NO_MKDOCS_2_WARNING=1 build/docs-env/bin/python -m mkdocs build --strict
+
+build/docs-env/installed: tools/docs-requirements.txt
+	$(ANY_PYTHON) -m venv --clear build/docs-env
+	build/docs-env/bin/python -m pip install --quiet -r $<
+	touch $@
 
 clean:  ## remove the environment, if this clone has made it, and all that was built or cached
 	$(ANY_PYTHON) tools/ownership.py

@@ -4,7 +4,7 @@
     python3 tools/matrix.py oldest floor       these
     python3 tools/matrix.py stacks --keep      all stacks; a later run uses them again
     python3 tools/matrix.py default --made .venv   test an environment that `make setup` has made
-    python3 tools/matrix.py --table            print the tables of results, for docs/install.md
+    python3 tools/matrix.py --table            print the tables of results
 
 A *combination* is made by the steps of ``make setup``; its test is ``python -m gossip_hvd info
 --check`` on two and on four ranks. A *stack* is modelled on a vendor's environment (``stacks.py``)

@@ -25,6 +25,7 @@ ENVIRONMENTS = ("build/matrix", "build/bundle")
 BUILT = (
     *ENVIRONMENTS,
     *("build/lib", "build/bdist.*", "build/gpu", "build/peers", "build/profile_step"),
+    *("build/docs-env", "build/site"),
     *("dist/gossip_hvd-*", "gossip_hvd.egg-info"),
 )
 """What a clone's commands write beside its environment. Other files there are the user's."""

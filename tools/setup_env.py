@@ -156,7 +156,7 @@ def forecast(choices: Choices) -> str:
     lines = [f"Once only: about {minutes} min on two cores, and {gigabytes:.1f} GB of downloads."]
     if "torch" in missing:
         lines.append("If pip takes PyTorch's CUDA build, as from its default index: 3 GB, and")
-        lines.append("several minutes more. docs/install.md says how to get the CPU build.")
+        lines.append("several minutes more. For the CPU build see docs/getting-started.md.")
     if change:
         lines.insert(0, f"The environment is made anew, without packages that you added: {change}.")
     return "".join(f"      {line}\n" for line in lines)

@@ -1,11 +1,12 @@
-"""Runs the studies, and writes docs/studies.md from their results.
+"""Runs the studies, and writes README.md from their results.
 
 python -m benchmarks.studies list                      # shows verdicts and numbers of runs
 python -m benchmarks.studies run scaling --at-once 2   # makes the runs that are still missing
 python -m benchmarks.studies run                       # all simulated studies: many hours
 python -m benchmarks.studies run links unlimited       # real ranks: needs root and an idle machine
 python -m benchmarks.studies run losses survival       # the same
-python -m benchmarks.studies page                      # writes docs/studies.md and its pictures
+python -m benchmarks.studies table scaling             # prints all scores of a study
+python -m benchmarks.studies page                      # writes README.md and its pictures
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("command", choices=("list", "run", "page"))
+    parser.add_argument("command", choices=("list", "run", "table", "page"))
     parser.add_argument("studies", nargs="*", metavar="STUDY", help=", ".join(STUDIES))
     parser.add_argument("--at-once", type=int, default=1, help="number of runs at the same time")
     given = parser.parse_args()
@@ -90,6 +91,8 @@ def main() -> None:
         if given.command == "list":
             verdicts = ", ".join(finding.verdict for finding in study.findings(found))
             print(f"{name}: {len(found)} runs; {verdicts}")
+        elif given.command == "table":
+            print(page.markdown(study.table(found)))
         elif given.command == "run" and (given.studies or name not in ONLY_BY_NAME):
             complete(found, study.wanted, study.run, given.at_once, ChainMap(*results.values()))
 

@@ -118,12 +118,12 @@ def same_loss(*conditions: str, of: str = ROUNDED) -> tuple[Claim, ...]:
 ACCURATE = Priced(
     title="Accuracy against bits",
     about="64 nodes with batches of 16 pictures take 600 steps, all with the learning rate that is "
-    "best for all-reduce. *Accurate* and *decentralized* are [the recipes](methods.md#recipes), "
+    "best for all-reduce. *Accurate* and *decentralized* are "
+    "[the recipes](../../docs/choosing.md#recipes), "
     "which were chosen with other seeds. The first is a rounded all-reduce, which under AWC waits "
     "for a small part of the mean only; the second is gossip. *Rotated* is "
-    "[`rotated_allreduce`](methods.md#rotated_allreduce). "
+    "[`rotated_allreduce`](../../docs/methods.md#rotated_allreduce). "
     "Bits include scales, first rounds, and rows that travel again in full.",
-    next_steps="more seeds.",
     common=RECIPE.common,
     rate=RECIPE.rate,
     tuning=RECIPE.tuning,
@@ -171,7 +171,6 @@ ACCURATE_TEXT = PricedText(
     about="The task of [a transformer on text](#a-transformer-on-text), with Adam, and the "
     "learning rate that is best for all-reduce. The 32 pieces of a step are divided among 4 "
     "or 16 nodes.",
-    next_steps="more seeds.",
     common=TEXT.common,
     conditions=NODES,
     methods=ALL,
@@ -184,7 +183,6 @@ PRETRAINED = FineTuning(
     "tokens in Python's language reference: 40 steps of Adam with 32 pieces of 32 tokens. All "
     "layers are trained; tokens that the text lacks are taken out of the model. Both methods have "
     "the learning rate 0.001, which was not tuned.",
-    next_steps="more seeds.",
     common="--steps 40 --decay cosine",
     rate=1e-3,
     seeds=5,
@@ -204,8 +202,6 @@ ACCURATE_BATCHES = Priced(
     "throughout. The first limit is one picture of the test, the second that of the study with 64 "
     "nodes. With the first results in view, the number of seeds was raised from 10 to 40 and then "
     "to 200, and the second limit was added.",
-    next_steps="if both are equally accurate, the first limit needs a thousand seeds or more at "
-    f"{LARGEST}, and twenty times as many at {LARGE}.",
     common=LARGE_BATCHES.common,
     seeds=200,
     conditions={size: LARGE_BATCHES.conditions[size] for size in (LARGE, LARGEST)},
@@ -227,7 +223,6 @@ OUTER = PricedText(
     about="The task of [a transformer on text](#a-transformer-on-text), with a hundredth of "
     "all-reduce's bytes or less. The outer optimizers have their defaults, and the 300 steps hold "
     "only 3 or 12 of their steps.",
-    next_steps="more steps, and outer optimizers that are tuned.",
     common=TEXT.common,
     conditions=TEXT.conditions,
     methods={ALLREDUCE: BOTH[ALLREDUCE], **RARE},

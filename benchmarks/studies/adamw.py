@@ -29,7 +29,6 @@ OUTER_TUNED = PricedText(
     "follows 12 steps of all-reduce in 3 bits; it has a hypercube, 4 bits, γ = 0.5 and β₁ = 0.6. "
     "All-reduce has β₁ = 0.8. Options and rates were chosen with one other seed. This lowers "
     "all-reduce's loss from 2.14 to 2.01, so the gap does not shrink.",
-    next_steps="more seeds.",
     common=COMMON,
     one_rate=False,
     rate=8e-3,
@@ -59,7 +58,6 @@ OUTER_LONG = FixedRate(
     "`gossip_diloco` takes the mean of all four nodes in 4 bits, which is a hundredth of "
     "all-reduce's bytes. Its options, the betas and the rate were chosen with one other seed. The "
     "number of seeds was raised once, from 4 to 10, with the first results in view.",
-    next_steps="more seeds; each takes three minutes of a core for each method.",
     common="--problem text --steps 4500 --every 4500 --optimizer adamw --decay linear",
     rate=8e-3,
     conditions={"4 nodes": "--nodes 4 --batch 8"},
@@ -82,7 +80,6 @@ ACCURATE_ADAMW = FixedRate(
     about="The same task on 16 nodes, with AdamW as it was "
     "[tuned for all-reduce](#outer-optimizers-tuned) on 4. The number of seeds was raised "
     "once, from 18 to 54, with the first results in view.",
-    next_steps="more seeds.",
     common=f"{COMMON} {BETAS}",
     rate=0.016,
     seeds=54,
@@ -112,7 +109,7 @@ OVERLAP_ADAMW = replace(
 ROTATED_ADAMW = replace(
     FOUR_NODES,
     title="Two bits with AdamW",
-    about="The same with [`rotated_allreduce`](methods.md#rotated_allreduce).",
+    about="The same with [`rotated_allreduce`](../../docs/methods.md#rotated_allreduce).",
     methods={ALLREDUCE: BOTH[ALLREDUCE], ROTATED: TWO_BITS},
     claims=same_loss("4 nodes", of=ROTATED),
 )

@@ -23,10 +23,6 @@ class Study(Protocol):
     def about(self) -> str:
         """A description of the runs, in a few sentences."""
 
-    @property
-    def next_steps(self) -> str:
-        """What could decide the claims that are still not resolved."""
-
     def wanted(self, found: Found) -> list[str]:
         """The keys of the runs that are missing and can be made now."""
 

@@ -110,7 +110,6 @@ class Contraction:
         f"tenth of its first value; for random peers, the mean over {SEEDS} seeds. Graphs that "
         "need many rounds are measured only with few nodes."
     )
-    next_steps = "more nodes."
 
     def wanted(self, found: Found) -> list[str]:
         """All runs that are missing."""

@@ -10,7 +10,6 @@ GOSSIPGRAD = Grid(
     about="16 nodes with batches of 64 pictures. The study of contraction tests the claim that "
     "updates reach all nodes after log₂ p steps. The exchange of samples is not simulated: each "
     "node keeps its own samples.",
-    next_steps="more seeds; for the exchange of samples, `RingShuffledDataset` on real ranks.",
     common="--problem fashion --model small --steps 600 --every 600 --decay cosine",
     rate=0.2,
     conditions={WHERE: "--nodes 16 --batch 64"},

@@ -48,7 +48,6 @@ class Grid:
     Attributes:
         title: the heading, in a few words.
         about: a description of the runs.
-        next_steps: what could decide the claims that are still not resolved.
         common: arguments of ``simulate`` for all runs.
         conditions: for the label of each condition, its arguments.
         methods: for the label of each method, its arguments.
@@ -66,7 +65,6 @@ class Grid:
 
     title: str
     about: str
-    next_steps: str
     common: str
     conditions: Mapping[str, str]
     methods: Mapping[str, str]

@@ -9,8 +9,6 @@ LARGE_BATCHES = Grid(
     about="Eight nodes train on 600,000 pictures, which are ten epochs, with different sizes of "
     "the global batch. As in the paper, the learning rate rises in the first 40 % of all steps, "
     "and then falls.",
-    next_steps="more seeds, or the paper's own task: ResNet-50 on ImageNet with LARS, at batches "
-    "of 98,304 and more.",
     common="--problem fashion --model small --nodes 8 --decay crossover",
     axis="pictures in a global batch",
     conditions={

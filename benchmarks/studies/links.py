@@ -56,7 +56,6 @@ class Links:
         "loss is one that all contenders reach. The study needs root and an idle machine for "
         f"{len(RATES) * len(CONTENDERS) * SEEDS} runs of some minutes each."
     )
-    next_steps = "more seeds."
 
     def wanted(self, found: Found) -> list[str]:
         """All runs that are missing."""

@@ -42,7 +42,6 @@ class Losses:
         "comparison is a job that has two nodes from the start. The nodes are real ranks on one "
         "machine with two cores."
     )
-    next_steps = "more seeds."
 
     def wanted(self, found: Found) -> list[str]:
         """All runs that are missing."""

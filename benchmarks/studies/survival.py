@@ -41,7 +41,6 @@ class Survival:
         'node would end them, and as many with `on_node_loss="continue"`, in turn. No node is '
         f"lost. The result of a run is the median time of {EVERY} steps, for one step."
     )
-    next_steps = "a machine with a processor for each rank."
 
     def wanted(self, found: Found) -> list[str]:
         """All runs that are missing, in pairs."""

@@ -70,7 +70,6 @@ TEXT = Text(
     "Python's library. Each of 4 nodes takes 8 pieces of 64 characters in a step. All methods have "
     "the learning rate that is best for all-reduce. The score is the test loss of the merged model "
     "after 300 steps.",
-    next_steps="more steps, and a larger model.",
     common="--problem text --batch 8 --steps 300 --every 300 --decay cosine",
     rate=4e-3,
     measured="1,000 × test loss",

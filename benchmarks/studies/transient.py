@@ -76,7 +76,6 @@ TRANSIENT = Transient(
     "steps. Gossip-AGA computes the number of steps until its next exact average as H ← ⌈(F₀ / F) "
     "· 4⌉, where F is the current loss and F₀ the loss in the first 20 steps. This formula was not "
     "compared with the paper.",
-    next_steps="more seeds, and more nodes.",
     common="--problem fashion --model linear --alpha 0.1 --steps 200 --every 10",
     conditions={WHERE: "--nodes 32 --batch 16"},
     methods={

@@ -39,7 +39,6 @@ class Unlimited:
         seeds: the jobs are started anew for every four. No two studies may share one, since
             results are copied by their key.
         turn: steps of one job, after which the next one goes on.
-        next_steps: what could decide a claim that is not resolved.
     """
 
     title: str
@@ -47,7 +46,6 @@ class Unlimited:
     ours: Mapping[str, tuple[str, dict[str, Any]]]
     seeds: range
     turn: int
-    next_steps: str = "more seeds."
 
     @property
     def _names(self) -> tuple[str, ...]:
@@ -140,7 +138,8 @@ UNLIMITED = Unlimited(
 
 UNLIMITED_ROTATED = Unlimited(
     title="Two bits on the slowest links",
-    about="The same with [`rotated_allreduce`](methods.md#rotated_allreduce) and turns of 5 steps, "
+    about="The same with [`rotated_allreduce`](../../docs/methods.md#rotated_allreduce) "
+    "and turns of 5 steps, "
     "on another machine with two cores. Its bits were chosen with two other seeds, and the number "
     "of seeds was fixed before the first run. A node sends 410 kB in a step, so the 256 kB that "
     "pass at once matter: on a link without them the same bytes take up to 41 ms more. "
@@ -148,5 +147,4 @@ UNLIMITED_ROTATED = Unlimited(
     ours={"Rotated all-reduce at 50 Mbit/s": ("50mbit", {"method": "rotated_allreduce"})},
     seeds=range(12, 36),
     turn=5,
-    next_steps="a round that takes less processor time; the cores are hardly ever idle.",
 )

@@ -89,7 +89,8 @@ def _needs_torch(what: str) -> Iterator[None]:
         yield
     except ImportError as error:
         raise ConfigError(
-            f"{what} needs PyTorch and Horovod ({error}): run `make setup`, or see docs/install.md."
+            f"{what} needs PyTorch and Horovod ({error}): run `make setup`, or see "
+            "docs/getting-started.md."
         ) from None
 
 

@@ -189,7 +189,7 @@ def horovod_build() -> dict[str, Any]:
 def horovod_lines(built: dict[str, Any]) -> list[str]:
     """The result of ``horovod_build`` as text; says if it was built for another version."""
     if not built:
-        return ["is not installed: make setup builds it, or the recipe in docs/install.md"]
+        return ["is not installed: make setup builds it, or the recipe in docs/getting-started.md"]
     lines = [f"in {built['folder']}, {'with' if built['nccl'] else 'without'} NCCL for GPU tensors"]
     for name, one in built["frameworks"].items():
         same = one["built"].partition("+")[0] == one["installed"].partition("+")[0]

@@ -10,7 +10,7 @@ with ``timing="awc"`` for a small part of it.
 - Three peers in 4 bits keep nodes much nearer than one peer in 16, with about as many bytes.
 - Pull keeps each node's momentum from carrying it away.
 
-docs/studies.md has the results and the bytes.
+docs/results.md has the results.
 """
 
 from __future__ import annotations

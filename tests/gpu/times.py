@@ -1,4 +1,4 @@
-"""Measures steps against the goals of docs/gpu.md, and writes a trace of one step for each timing.
+"""Measures steps against their goals, and writes a trace of one step for each timing.
 
 All ranks work at the same time in every measurement, since they share the card and its bus. Without
 a card a tiny model runs through the same code, and its times are not judged.

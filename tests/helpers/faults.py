@@ -1,6 +1,6 @@
 """Every fault on real ranks: what goes wrong, how the job must end, and what it prints.
 
-python tests/helpers/faults.py [WORDS]     runs the faults; prints the table of docs/guarantees.md
+python tests/helpers/faults.py [WORDS]     runs the faults; prints a table of them
 """
 
 from __future__ import annotations

@@ -54,7 +54,6 @@ def test_a_study_tunes_rates_before_its_seeds_and_can_be_continued(tmp_path: Pat
     grid = Grid(
         title="",
         about="",
-        next_steps="",
         common="",
         conditions={"here": "here"},
         methods={"a": "a", "b": "b"},
@@ -129,3 +128,9 @@ def test_the_page_shows_the_current_results() -> None:
     """If this fails, run ``python -m benchmarks.studies page``."""
     results = {name: Results(FOLDER / f"{name}.json") for name in STUDIES}
     assert page.PAGE.read_text() == page.text(STUDIES, results)
+
+
+def test_every_study_answers_one_question_and_says_if_seeds_were_added() -> None:
+    assert sorted(" ".join(page.QUESTIONS.values()).split()) == sorted(STUDIES)
+    marked = {name for name, study in STUDIES.items() if "results in view" in study.about}
+    assert marked == set(page.SEEDS_ADDED)

@@ -162,7 +162,7 @@ def _warn_of_ddp(names: Mapping[torch.Tensor, str]) -> None:
                 "which all-reduces every gradient over %d ranks, so gossip saves nothing. A "
                 "trainer that has made this wrapper (transformers.Trainer and Accelerate do under "
                 "mpirun) also divides the data among the ranks, again if you have divided it. "
-                "Train the model without the wrapper; for trainers see docs/drop_in.md.",
+                "Train the model without the wrapper; for trainers see docs/integrations.md.",
                 name,
                 wrapper.process_group.size(),
             )

@@ -1,0 +1,82 @@
+site_name: gossip_hvd
+site_description: Decentralized training for Horovod on networks with low bandwidth or high latency
+site_dir: build/site
+use_directory_urls: false  # so that the site can be opened as files
+strict: true
+
+theme:
+  name: material
+  font: false
+  features: [content.code.copy, navigation.footer, navigation.sections, search.highlight]
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate}
+extra_css: [site.css]
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+hooks: [tools/docs_pages.py]
+watch: [README.md, gossip_hvd]
+
+markdown_extensions:
+  - admonition
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: {permalink: true, toc_depth: 3}
+
+plugins:
+  - search:
+      separator: '[\s\-,:!=\[\]()"`/]+|\.(?!\d)'
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            allow_inspection: false  # read the source; import nothing
+            extensions: [tools/docs_api.py]
+            docstring_section_style: list
+            docstring_options: {warn_unknown_params: false, warn_missing_types: false}
+            merge_init_into_class: true
+            separate_signature: true
+            show_root_heading: true
+            show_source: false
+            show_bases: false
+
+nav:
+  - Home: index.md
+  - Manual:
+      - getting-started.md
+      - choosing.md
+      - pytorch.md
+      - keras.md
+      - integrations.md
+      - horovod.md
+      - clusters.md
+      - fault-tolerance.md
+      - checkpoints.md
+      - observing.md
+      - troubleshooting.md
+      - compatibility.md
+      - methods.md
+      - results.md
+      - glossary.md
+  - API reference:
+      - api/torch.md
+      - api/keras.md
+      - api/tensorflow.md
+      - api/integrations.md
+      - api/methods.md
+      - api/topology.md
+      - api/analysis.md
+      - api/errors.md
+  - Project:
+      - CHANGELOG.md
+      - benchmarks/README.md
+      - benchmarks/studies/README.md
+      - ARCHITECTURE.md
+      - CONTRIBUTING.md
+      - SECURITY.md

@@ -1,0 +1,83 @@
+"""The manual: its length, its links, and the messages that it quotes."""
+
+import ast
+import re
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+PAGES = sorted((ROOT / "docs").glob("*.md"))
+DOCUMENTS = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/**/*.md")]
+SOURCES = [
+    path
+    for folder in ("gossip_hvd", "examples", "tools", "benchmarks")
+    for path in (ROOT / folder).rglob("*")
+    if path.suffix in (".py", ".sh", ".yaml")
+]
+NO_STRINGS = {"libmpi.so", "Executable: none", "unknown environment variable"}
+"""Messages of mpi4py and Open MPI, and one that is put together from two strings."""
+
+
+def prose(path):
+    return re.sub(r"(?ms)^```.*?^```", "", path.read_text(encoding="utf-8"))
+
+
+def links(path):
+    return re.findall(r"\]\((?!\w+:)([^)#\s]*)#?([^)\s]*)\)", prose(path))
+
+
+def anchors(path):
+    titles = re.findall(r"(?m)^#+ (.*)", prose(path))
+    return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles}
+
+
+@cache
+def strings_of_the_package():
+    """Every string that is no docstring, and the names of classes."""
+    found = []
+    for path in (ROOT / "gossip_hvd").rglob("*.py"):
+        nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
+        docstrings = {id(node.value) for node in nodes if isinstance(node, ast.Expr)}
+        found += [node.name for node in nodes if isinstance(node, ast.ClassDef)]
+        found += [
+            str(node.value)
+            for node in nodes
+            if isinstance(node, ast.Constant) and id(node) not in docstrings
+        ]
+    return "\n".join(found)
+
+
+def test_the_manual_has_at_most_26000_words():
+    pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
+    assert sum(len(page.read_text(encoding="utf-8").split()) for page in pages) <= 26_000
+
+
+@pytest.mark.parametrize("page", sorted(DOCUMENTS), ids=lambda page: str(page.relative_to(ROOT)))
+def test_links_lead_to_files_and_headings(page):
+    for path, anchor in links(page):
+        target = page.parent / path if path else page
+        assert target.exists(), path
+        assert not anchor or anchor in anchors(target), f"{path}#{anchor}"
+
+
+def test_the_readme_links_to_every_page():
+    assert set(PAGES) <= {ROOT / path for path, _ in links(ROOT / "README.md")}
+    assert "the-manual" in anchors(ROOT / "README.md")  # setup.py links to it
+
+
+def test_messages_and_docstrings_name_pages_that_exist():
+    for source in SOURCES:
+        text = source.read_text(encoding="utf-8")
+        for path, title in re.findall(r'\b(docs/[\w/-]+\.md)(?:, "([\w ]+)")?', text):
+            assert (ROOT / path).is_file(), f"{source}: {path}"
+            assert not title or title.lower().replace(" ", "-") in anchors(ROOT / path), source
+
+
+def test_troubleshooting_quotes_the_real_messages():
+    cells = re.findall(r"(?m)^\| (.*?) \|", prose(ROOT / "docs" / "troubleshooting.md"))
+    quoted = {one for cell in cells for one in re.findall(r"`(.*?)`", cell)} - NO_STRINGS
+    parts = {part.strip() for message in quoted for part in message.split("…")}
+    assert len(parts) > 40
+    assert sorted(part for part in parts if part not in strings_of_the_package()) == []

@@ -1,0 +1,33 @@
+"""An extension of Griffe, which reads the docstrings for the API reference without importing."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import griffe
+
+ADAPTERS = ("torch", "tensorflow", "tensorflow.keras")
+"""Their ``__all__`` is computed at import: all functions and classes that they import."""
+
+
+class PublicNames(griffe.Extension):
+    """Finds the adapters' public names, and lets examples be shown as code."""
+
+    def on_instance(self, *, obj: griffe.Object, **_: Any) -> None:
+        if obj.docstring:  # Griffe knows this section only in the plural.
+            obj.docstring.value = re.sub(r"(?m)^Example:$", "Examples:", obj.docstring.value)
+
+    def on_package(self, *, pkg: griffe.Module, **_: Any) -> None:
+        for adapter in ADAPTERS:
+            module = pkg[adapter]
+            module.exports = [name for name, one in module.members.items() if _is_ours(name, one)]
+            for name, member in module.members.items():
+                member.public = name in module.exports
+
+
+def _is_ours(name: str, member: griffe.Object | griffe.Alias) -> bool:
+    try:
+        return not name.startswith("_") and (member.is_function or member.is_class)
+    except griffe.AliasResolutionError:  # a name of Horovod or of the standard library
+        return False
