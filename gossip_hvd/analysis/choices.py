@@ -7,12 +7,12 @@ manual. Rows are in the order of preference: unquantized before quantized, more 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 from gossip_hvd.methods import Method, method_of
 from gossip_hvd.methods.recipes import take_recipe
-from gossip_hvd.methods.timing import BACKWARD
+from gossip_hvd.methods.timing import BACKWARD, of_method
 
 PENDING = "not measured yet"
 
@@ -38,10 +38,12 @@ After a change run ``python tools/tables.py``.
 FEW = 16
 """The most nodes with which one-peer gossip was within about 0.3 points of all-reduce."""
 
+ANY = range(1, 1 << 31)
+
 LEGEND = (
     "*Transfer* is the time in which a node's link carries one float32 copy of the model (100 MB "
-    "at 1 Gbit/s: 0.8 s), and *compute* that of a step on one node. Take the first row that fits; if your "
-    "script needs equal gradients on all nodes, the first that keeps them. "
+    "at 1 Gbit/s: 0.8 s), and *compute* that of a step on one node. Take the first row that fits; "
+    "if your script needs equal gradients on all nodes, the first that keeps them. "
     "`python -m gossip_hvd plan` finds it for your numbers. Keras does not overlap with backward, "
     "so it needs the later rows sooner. Accuracy is against all-reduce, from small simulated "
     "tasks: points on Fashion-MNIST, test loss on text, ± a 95 % interval."
@@ -70,7 +72,7 @@ class Choice:
     situation: str
     arguments: Mapping[str, Any]
     accuracy: str
-    nodes: range = field(default=range(1, 1 << 31))
+    nodes: range = ANY
     call: str = ""
 
     @property
@@ -153,7 +155,7 @@ CHOICES = (
         f"More than {FEW} nodes with stragglers, and SGD with momentum",
         {"recipe": "decentralized"},
         "−0.24 ±0.19 points with 64 nodes; text, with Adam, +0.04 with 4",
-        range(FEW + 1, 1 << 31),
+        ANY[FEW:],
     ),
 )
 
@@ -164,6 +166,30 @@ NODE_LOSS = Choice(
     "gossip that loses 2 of 4 nodes: text −0.02 ±0.02 against a job of 2",
     call="python -m gossip_hvd launch",
 )
+
+
+def next_after(method: Method | None, timing: str, *, quantized: bool) -> Choice | None:
+    """The row to try if a job waits for its messages; None if no row would shorten the wait.
+
+    A job with equal gradients keeps them.
+
+    Args:
+        method: the job's; None for one that is not of this library, which counts as gossip.
+        timing: the job's.
+        quantized: whether its ``wire_dtype`` has 8 bits or fewer.
+    """
+    needs, delayed = (method or Method()).needs, of_method(timing) == "awc"
+    if method is not None and needs.replicated:
+        return next((row for row in CHOICES if _bits(row.method) < _bits(method)), None)
+    if not needs.gossiped or (quantized and (delayed or not needs.late)):
+        return None
+    rows = (row for row in CHOICES if "wire_dtype" in row.arguments)
+    return next(row for row in rows if (row.timing != BACKWARD) == (delayed or quantized))
+
+
+def _bits(method: Method) -> int:
+    """Of an all-reduce's gradients; 32 for all others."""
+    return int(method.options().get("bits") or 32)
 
 
 def suitable(nodes: int, *, equal_gradients: bool = False) -> list[Choice]:

@@ -26,6 +26,7 @@ from gossip_hvd.elastic.launching.hosts import for_one_machine
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.info.check import ENVIRONMENT
 from gossip_hvd.job.bare import bare_job, launched
+from gossip_hvd.methods.timing import plain_name
 from gossip_hvd.plain import as_json
 from gossip_hvd.quantities import figure
 from gossip_hvd.settings import PREFIX, refuse_unknown, setting
@@ -208,7 +209,7 @@ def _print_steps(report: BenchResults) -> None:
             [
                 [
                     found.method,
-                    found.timing,
+                    plain_name(found.timing),
                     found.wire_dtype or "as it is",
                     f"{found.seconds * 1e3:.1f}",
                     f"{seconds * 1e3:.1f}",

@@ -7,11 +7,13 @@ import dataclasses
 import math
 import sys
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from gossip_hvd.adapter.options import WIRE_DTYPES, EngineOptions
-from gossip_hvd.analysis.costs import Advice, Job, Measured, Prediction, Speeds, Study, advise
-from gossip_hvd.analysis.costs.advice import METHODS as ADVISED
+from gossip_hvd.analysis.choices import NODE_LOSS
+from gossip_hvd.analysis.costs import Advice, Job, Measured, Prediction, Speeds, Study, recommend
+from gossip_hvd.analysis.costs.advice import METHODS as BASELINES
 from gossip_hvd.analysis.costs.advice import passed_over
 from gossip_hvd.analysis.costs.job import NODES, RANKS
 from gossip_hvd.analysis.costs.wires import BITS
@@ -26,15 +28,16 @@ from gossip_hvd.commands.arguments import (
 )
 from gossip_hvd.commands.tables import console, show
 from gossip_hvd.engine.collector import collector_paused
-from gossip_hvd.errors import ConfigError, unknown
-from gossip_hvd.methods import METHODS, method_of
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.methods import METHODS, Method, method_of
+from gossip_hvd.methods.timing import plain_name
 from gossip_hvd.plain import as_json
 from gossip_hvd.quantities import figure
 from gossip_hvd.settings import refuse_unknown
 from gossip_hvd.units import bits_per_second, chance_and_time, counted, in_words, seconds
 
 NAME = "plan"
-HELP = "predict what a step costs with every method, timing and wire dtype"
+HELP = "predict what a step costs with every method, and recommend what to type"
 EXAMPLE = (
     "python -m gossip_hvd plan --nodes 64 --local 8 --model-mb 350 --bandwidth 25gbit "
     "--latency 30us --compute-ms 120"
@@ -48,7 +51,16 @@ ROWS = 10
 """Of the table, without ``--all``."""
 
 OF_LINKS = ("bandwidth", "latency", "round_trip", "pcie", "measured")
-OF_COSTS = ("model_mb", "compute_ms", "local", "late", *OF_LINKS)
+OF_COSTS = (
+    "model_mb",
+    "compute_ms",
+    "local",
+    "late",
+    "framework",
+    "equal_gradients",
+    "node_loss",
+    *OF_LINKS,
+)
 OF_PEERS = ("method", "nodes", "rounds", "segments", "seed")
 """In the first release ``plan`` had only these arguments, and did what ``peers`` does."""
 
@@ -74,9 +86,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--late",
         metavar="P,TIME",
         help="each machine is late by TIME with probability P, such as 0.05,100ms (default: 0.05, "
-        "and the time of --compute-ms)",
+        "and the time of --compute-ms; the recommendation counts it only if it is given)",
     )
     add("--measured", type=home_path, metavar="FILE", help="take the cluster from `bench --json`")
+    add(
+        "--framework",
+        choices=("pytorch", "keras"),
+        help="only PyTorch, the default, overlaps with backward",
+    )
+    flag = partial(add, action="store_const", const=True)
+    flag("--equal-gradients", help="the script needs the same gradient on all nodes")
+    flag("--node-loss", help="training must go on if nodes are lost")
     add("--method", metavar="A,B", help="some methods only, such as crossover,gossip_pga")
     add("--json", action="store_true", help="print every combination as JSON")
     add("--all", action="store_true", help=f"print all rows, not only {ROWS}")
@@ -92,18 +112,32 @@ def run(given: argparse.Namespace) -> int:
         return _as_peers(given)
     job, speeds = _asked(given)
     names = sorted(METHODS) if given.method is None else given.method.replace(" ", "").split(",")
-    for name in names:
-        if name not in METHODS:
-            raise unknown("method", name, METHODS)
+    methods = {method.name: method for method in map(method_of, names)}
+    backward = given.framework != "keras"
     with collector_paused():  # Plans are many small objects.
-        found = {name: _predictions(name, job, speeds) for name in {*names, *ADVISED}}
-    advice = advise([one for name in ADVISED for one in found[name]])
-    wanted = [one for name in names for one in found[name]]
+        # The column "late" has a default, but nobody should pay accuracy for assumed stragglers.
+        stated = job if given.late is not None else dataclasses.replace(job, late=(0.0, 0.0))
+        equal = bool(given.equal_gradients)
+        advice = recommend(stated, speeds, equal_gradients=equal, backward=backward)
+        name, method = _recommended(advice)
+        if not given.json:
+            methods |= {one: method_of(one) for one in BASELINES} | {name: method}
+        found = [
+            dataclasses.replace(one, method=label)
+            for label, shown in methods.items()
+            for one in _predictions(shown, job, speeds, backward=backward)
+        ]
+    if given.node_loss:
+        launch = f" To go on without lost nodes, start the job with `{NODE_LOSS.text}`."
+        advice = dataclasses.replace(advice, reason=advice.reason + launch)
     if given.json:
-        print(as_json(_plain(job, speeds, wanted, advice), indent=2))
+        print(as_json(_plain(job, speeds, found, advice), indent=2))
     else:
-        every = [one for name in sorted(found) for one in found[name]]
-        _print(job, speeds, every, advice, whole_table=given.all or given.method is not None)
+        found.sort(key=lambda one: one.method)
+        key = (name, advice.choice.timing, advice.choice.wire_dtype)
+        row = next(one for one in found if (one.method, one.timing, one.wire_dtype) == key)
+        advice = dataclasses.replace(advice, choice=row)
+        _print(job, speeds, found, advice, whole_table=given.all or given.method is not None)
     return 0
 
 
@@ -149,9 +183,17 @@ def _asked(given: argparse.Namespace) -> tuple[Job, Speeds]:
     return job, speeds
 
 
-def _predictions(name: str, job: Job, speeds: Speeds) -> list[Prediction]:
-    study = Study(method_of(name), job)
-    return [study.predict(speeds, t, wire) for t in study.timings for wire in WIRE_DTYPES]
+def _predictions(method: Method, job: Job, speeds: Speeds, *, backward: bool) -> list[Prediction]:
+    study = Study(method, job)
+    timings = study.all_timings if backward else study.timings
+    return [study.predict(speeds, timing, wire) for timing in timings for wire in WIRE_DTYPES]
+
+
+def _recommended(advice: Advice) -> tuple[str, Method]:
+    """The recommended method and its name; with options of its own it has that of its row."""
+    row = next(row for row, step in advice.rows if step is advice.choice)
+    method = row.method
+    return method.name if method == method_of(method.name) else row.name, method
 
 
 def _plain(job: Job, speeds: Speeds, found: Sequence[Prediction], advice: Advice) -> dict[str, Any]:
@@ -164,6 +206,15 @@ def _plain(job: Job, speeds: Speeds, found: Sequence[Prediction], advice: Advice
         "pcie": job.pcie,
         "predictions": [dataclasses.asdict(one) for one in found],
         "advice": {"arguments": advice.arguments, "reason": advice.reason},
+        "choices": [
+            {
+                "arguments": row.text,
+                "seconds": one.seconds,
+                "late": one.late,
+                "accuracy": row.accuracy,
+            }
+            for row, one in advice.rows
+        ],
     }
 
 
@@ -209,13 +260,16 @@ def _print(
         out.print(f"--all shows {counted(len(ranked) - len(shown), 'more row')}.")
     out.print(f"\nRecommended: {advice.arguments} (the row with *)", style="bold")
     out.print(advice.reason)
+    times = [f"{row.text}: {_ms(one.late)}" for row, one in advice.rows]
+    out.print(f"The choices for this job, in ms: {'; '.join(times)}.")
     for reason, names in passed_over(choice, shown[: shown.index(choice)]).items():
         out.print(f"Not {', '.join(names)}: {reason}.")
 
 
 def _first(ranked: Sequence[Prediction], choice: Prediction) -> list[Prediction]:
     """The first rows; the choice and all-reduce, with which it is compared, are among them."""
-    kept = sorted(ranked, key=lambda one: one is not choice and one.method != "allreduce")[:ROWS]
+    exact = next(one for one in ranked if one.method == BASELINES[0])
+    kept = sorted(ranked, key=lambda one: one is not choice and one is not exact)[:ROWS]
     return [one for one in ranked if one in kept]
 
 
@@ -237,7 +291,7 @@ def _cells(one: Prediction, choice: Prediction) -> list[str]:
     halved = one.agreement.halved
     return [
         one.method,
-        one.timing + " *" * (one is choice),
+        plain_name(one.timing) + " *" * (one is choice),
         figure(one.sent / MB),
         figure(one.messages, 2),
         _ms(one.seconds),

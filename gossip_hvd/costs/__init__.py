@@ -10,6 +10,7 @@ from gossip_hvd.analysis.costs import (
     Study,
     advise,
     predict,
+    recommend,
 )
 
 __all__ = [
@@ -22,4 +23,5 @@ __all__ = [
     "Study",
     "advise",
     "predict",
+    "recommend",
 ]

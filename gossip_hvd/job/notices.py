@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from gossip_hvd.failures.output import say
 from gossip_hvd.methods.contract import Method
-from gossip_hvd.methods.timing import PAPERS
+from gossip_hvd.methods.timing import plain_name
 from gossip_hvd.topology.nodes import Cluster
 
 log = logging.getLogger("gossip_hvd")
@@ -67,11 +67,10 @@ class Notices:
         if self._begun or self._rank or self._nodes == 1:
             return
         self._begun = True
-        names = {paper: plain for plain, paper in PAPERS.items()}
         reason = f", since {start.reason}" if start.reason else ""
         line = (
             f"{self._nodes} nodes train by method {start.method!r} "
-            f"(timing {names.get(start.timing, start.timing)!r}{reason}): how many nodes there are "
+            f"(timing {plain_name(start.timing)!r}{reason}): how many nodes there are "
             f"decides the result. {start.note}"
         ).rstrip()
         if not start.chosen:

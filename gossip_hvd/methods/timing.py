@@ -14,3 +14,8 @@ TIMINGS = (BACKWARD, *PAPERS, *PAPERS.values())
 def of_method(timing: str) -> str:
     """A timing as methods and stored states know it: ``"atc"`` or ``"awc"``."""
     return "atc" if timing == BACKWARD else PAPERS.get(timing, timing)
+
+
+def plain_name(timing: str) -> str:
+    """A timing as users read it: ``"blocking"`` and ``"delayed"`` for the papers' names."""
+    return next((plain for plain, paper in PAPERS.items() if paper == timing), timing)

@@ -29,6 +29,7 @@ from gossip_hvd.costs import (
 )
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, Crossover, DecentLaM, Gossip, GossipPGA, method_of
+from gossip_hvd.methods.timing import TIMINGS
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.units import bits_per_second, in_words, seconds
@@ -199,6 +200,45 @@ def test_only_timings_that_the_method_allows_are_compared() -> None:
     assert Study(DecentLaM(), job()).timings == ("atc",)
 
 
+def test_timings_have_plain_names_and_a_wrong_one_is_refused() -> None:
+    study = Study(Crossover(), job())
+    assert study.predict(LINK, "blocking") == study.predict(LINK, "atc")
+    assert study.predict(LINK, "delayed") == study.predict(LINK, "awc")
+    with pytest.raises(ConfigError, match="did you mean 'backward'"):
+        study.predict(LINK, "backwards")
+
+
+@pytest.mark.parametrize(("name", "models"), [("crossover", 1.0), ("allreduce", 1.5)])
+@pytest.mark.parametrize("transfer", [0.01, 0.3, 0.6, 1.0, 5.0])
+def test_a_step_with_backward_is_forward_and_the_longer_of_backward_and_wire(
+    name: str, models: float, transfer: float
+) -> None:
+    planned = Job.of(4, 2, 40_000_000, 0.9, segments=1, largest=1 << 22)
+    study, speeds = Study(method_of(name), planned), Speeds(40e6 / transfer)
+    found, blocking = (study.predict(speeds, timing) for timing in ("backward", "blocking"))
+    bound = 0.3 + max(0.6, models * transfer)
+    assert found.timing == "backward"
+    assert bound < found.seconds <= 1.1 * bound
+    assert found.seconds < blocking.seconds + 1e-3
+    assert (found.sent, found.memory) == (blocking.sent, blocking.memory + 20e6)
+
+
+def test_latency_is_never_hidden_behind_backward() -> None:
+    planned = Job.of(4, 1, 1 << 16, 1.0)
+    for name, trips in (("crossover", 1), ("allreduce", 2)):
+        found = predict(method_of(name), planned, Speeds(1e9, 0.05), "backward")
+        assert found.waiting == pytest.approx(trips * 0.05, rel=0.05)
+
+
+def test_what_cannot_overlap_with_backward_blocks() -> None:
+    for name in ("sgp", "local_sgd", "gossip_aga"):
+        study = Study(method_of(name), job())
+        assert study.predict(LINK, "backward") == study.predict(LINK, "atc")
+        assert "backward" not in study.all_timings
+    means = Study(GossipPGA(period=1), job())
+    assert means.predict(LINK, "backward").seconds == means.predict(LINK, "atc").seconds
+
+
 # Advice ----------------------------------------------------------------------------------------
 
 
@@ -236,9 +276,9 @@ def test_plan_prints_a_table_and_a_reason(
     monkeypatch.setenv("COLUMNS", "50")  # a narrow terminal
     assert main([*PLAN, "--nodes", "64", "--local", "8", "--bandwidth", "25gbit"]) == 0
     output = capsys.readouterr().out
-    assert ["gossip_pga", "awc"] in [line.split()[:2] for line in output.splitlines()]
+    assert ["gossip_pga", "delayed"] in [line.split()[:2] for line in output.splitlines()]
     assert "…" not in output, "a number was shortened"
-    assert "Recommended: method='crossover'" in output
+    assert "Recommended: method='allreduce'" in output
     assert "64 nodes of 8 ranks," in output
     assert "\x1b" not in output, "output to a pipe has colours"
 
@@ -253,7 +293,7 @@ def test_plan_shows_the_ten_shortest_steps_and_explains_those_above_its_choice(
         assert main(["plan", "--model-mb", "35", "--compute-ms", "20", *more]) == 0
         rows, _, reasons = capsys.readouterr().out.partition("Recommended")
         cells = [line.replace(" *", "*").split() for line in rows.splitlines()]
-        return [row for row in cells if row[1:] and row[1][:3] in ("atc", "awc")], reasons
+        return [row for row in cells if row[1:] and row[1].rstrip("*") in TIMINGS], reasons
 
     (rows, reasons), (every, _) = table(), table("--all")
     assert len(rows) == 10 < len(every)
@@ -262,7 +302,7 @@ def test_plan_shows_the_ten_shortest_steps_and_explains_those_above_its_choice(
     assert every == sorted(every, key=lambda row: float(row[6]))
     assert "allreduce" in [row[0] for row in rows]
     (chosen,) = [i for i, row in enumerate(rows) if "*" in row[1]]
-    assert f"method={rows[chosen][0]!r}" in reasons
+    assert f"method={rows[chosen][0]!r} (the row with *)" in reasons
     assert "the nodes never agree" in reasons
     assert all(f"{method} ({timing})" in reasons for method, timing, *_ in rows[:chosen])
 

@@ -83,9 +83,9 @@ def test_info_and_bench_on_real_ranks(tmp_path: Path) -> None:
     report, end = json.JSONDecoder().raw_decode(done.out)
     assert [node["ranks"] for node in report["nodes"]] == [[0, 1], [2, 3]]
     assert "all exchange in pairs" in " ".join(done.out[end:].split())
-    assert "Recommended: method=" in done.out[end:]
+    assert "Cost in accuracy: " in " ".join(done.out[end:].partition("Recommended: ")[2].split())
     assert "\x1b" not in done.out, "output to a pipe has colours"
-    assert [done.err.count(f"[{part}/7] ") for part in range(1, 8)] == [1] * 7
+    assert [done.err.count(f"[{part}/9] ") for part in range(1, 10)] == [1] * 9
     found = json.loads(file.read_text())
     cluster = Measured.read(file)
     assert (cluster.nodes, cluster.ranks) == (2, 2)

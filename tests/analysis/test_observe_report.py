@@ -210,12 +210,17 @@ def test_printed_parts_add_up(seconds: list[float]) -> None:
 @pytest.mark.parametrize(
     ("how", "model", "words"),
     [
-        ({}, {"timing": "atc"}, "messages: 90% of a step of 1000 ms. Try timing='awc'"),
-        ({}, {}, "narrower wire_dtype"),
+        ({}, {"timing": "atc"}, "messages: 90% of a step of 1000 ms. Try wire_dtype='int8'"),
+        ({}, {}, "Try timing='delayed', wire_dtype='int8'. Cost in accuracy: −0.6"),
+        ({}, {"timing": "backward", "wire_dtype": "int8"}, "Try timing='delayed'"),
+        ({}, {"method": "AllReduce()", "timing": "backward"}, "Try recipe='accurate'. "),
+        ({}, {"method": "RoundedAllReduce(bits=7)"}, "Try recipe='accurate', bits=4"),
+        ({}, {"method": "LocalSGD(base='none', period=16)"}, "less often"),
+        ({}, {"method": "Mine()", "timing": "atc"}, "Try wire_dtype='int8'"),
         ({}, {"wire_dtype": "int8"}, "less often"),
-        ({}, {"method": "rotated_allreduce", "timing": "atc"}, "Try larger batches"),
+        ({}, {"method": "rotated_allreduce", "timing": "atc"}, "with larger batches"),
         ({"compute": {2: 0.9}}, {}, "Others wait for rank 2"),
-        ({"compute": {2: 0.2}}, {}, "narrower wire_dtype"),  # slow, but a tenth of the wait
+        ({"compute": {2: 0.2}}, {}, "wire_dtype='int8'"),  # slow, but a tenth of the wait
         ({"rate": {(0, 1): 4e6}}, {}, "slow links"),
         ({"compute": dict.fromkeys(range(NODES), 0.7)}, {}, "computing: 70%"),
     ],

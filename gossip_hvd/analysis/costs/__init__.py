@@ -1,12 +1,13 @@
 """What will a step cost?
 
 Pure functions of a method's own plan, a model and the numbers of a cluster. ``predict`` answers for
-one method; ``advise`` chooses among several answers. Nothing here measures or sends anything.
+one method; ``recommend`` chooses a row of the table of choices. Nothing here
+measures or sends anything.
 """
 
 from __future__ import annotations
 
-from gossip_hvd.analysis.costs.advice import Advice, advise
+from gossip_hvd.analysis.costs.advice import Advice, advise, recommend
 from gossip_hvd.analysis.costs.agreement import Agreement
 from gossip_hvd.analysis.costs.job import Job
 from gossip_hvd.analysis.costs.measured import Measured
@@ -23,4 +24,5 @@ __all__ = [
     "Study",
     "advise",
     "predict",
+    "recommend",
 ]

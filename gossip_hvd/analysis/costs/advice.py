@@ -1,7 +1,7 @@
-"""Chooses one method, timing and wire dtype among several predictions, and says why.
+"""Chooses a row of the table of choices from predicted or measured steps, and says why.
 
-The choices are in an order: what changes the training least comes first. The first one is taken
-whose step is at most ``MORE`` longer than the shortest of all.
+The candidates are in the order of preference. The first one is taken whose step is at most ``MORE``
+longer than the shortest of all.
 """
 
 from __future__ import annotations
@@ -12,8 +12,13 @@ from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Any
 
-from gossip_hvd.analysis.costs.prediction import Prediction
+from gossip_hvd.analysis.choices import LAST_RESORT, Choice, suitable
+from gossip_hvd.analysis.costs.job import Job
+from gossip_hvd.analysis.costs.prediction import Prediction, Study
+from gossip_hvd.analysis.costs.speeds import Speeds
 from gossip_hvd.analysis.costs.wires import BITS
+from gossip_hvd.methods import method_of
+from gossip_hvd.methods.timing import of_method, plain_name
 from gossip_hvd.quantities import figure
 from gossip_hvd.units import in_words
 
@@ -21,7 +26,7 @@ MORE = 0.05
 """By which part a step may be longer than the shortest one."""
 
 METHODS = ("allreduce", "crossover")
-"""The methods among which is chosen: the exact mean, and the default of this library."""
+"""The methods among which ``advise`` chooses: the exact mean, and the default of this library."""
 
 
 @dataclass(frozen=True)
@@ -32,6 +37,7 @@ class Advice:
         choice: the prediction that was chosen.
         arguments: of ``DistributedOptimizer``, as Python text.
         reason: one or more sentences.
+        rows: the rows of the table of choices that were compared, each with its prediction.
 
     Example:
         >>> from gossip_hvd.costs import Job, Speeds, advise, predict
@@ -44,10 +50,54 @@ class Advice:
     choice: Prediction
     arguments: str
     reason: str
+    rows: tuple[tuple[Choice, Prediction], ...] = ()
+
+
+def recommend(
+    job: Job, speeds: Speeds, *, equal_gradients: bool = False, backward: bool = True
+) -> Advice:
+    """Choose the row of the manual's table of choices that suits a job, as ``plan`` does.
+
+    Args:
+        job: its nodes, its model and its computation.
+        speeds: of the cluster.
+        equal_gradients: whether all nodes must step with the same gradient.
+        backward: whether communication can overlap with backward; False for Keras.
+
+    Returns:
+        The choice, the arguments that make it, and the reason with the cost in accuracy.
+
+    Example:
+        >>> from gossip_hvd.costs import Job, Speeds, recommend
+        >>> job = Job.of(nodes=4, ranks=2, nbytes=34_000_000, compute=1.0)
+        >>> recommend(job, Speeds.of_link(200e6), equal_gradients=True).arguments
+        "recipe='accurate'"
+    """
+    rows = []
+    for row in suitable(job.nodes, equal_gradients=equal_gradients):
+        timing = row.timing if backward else of_method(row.timing)
+        rows.append((row, Study(row.method, job).predict(speeds, timing, row.wire_dtype)))
+    return among(rows)
+
+
+def among(rows: Sequence[tuple[Choice, Prediction]]) -> Advice:
+    """Choose among rows of the table, in its order, each with its step."""
+    choice = _first_fast_enough([step for _, step in rows])
+    chosen = next(row for row, step in rows if step is choice)
+    found, (first, before) = [_takes(choice)], rows[0]
+    if chosen is first:
+        found.append(f"No other choice saves {MORE:.0%} of it.")
+    else:
+        ratio = figure(before.late / choice.late, 2)
+        found.append(f"With {first.text} it takes {in_words(before.late)}, {ratio} times that.")
+    found.append(f"Cost in accuracy: {chosen.accuracy}.")
+    if _waits_long(choice):
+        found.append(f"Even so a step waits long. {LAST_RESORT}")
+    return Advice(choice, chosen.text, " ".join(found), tuple(rows))
 
 
 def advise(predictions: Sequence[Prediction]) -> Advice:
-    """Choose among predictions for one job.
+    """Choose among your own predictions for one job; ``recommend`` makes them itself.
 
     Args:
         predictions: of ``allreduce`` and ``crossover``, with any timings and wire dtypes; those of
@@ -65,9 +115,26 @@ def advise(predictions: Sequence[Prediction]) -> Advice:
         "method='crossover', timing='awc'"
     """
     ordered = sorted((p for p in predictions if p.method in METHODS), key=_change)
-    shortest = min(p.late for p in ordered)
-    choice = next(p for p in ordered if p.late <= shortest * (1 + MORE))
+    choice = _first_fast_enough(ordered)
     return Advice(choice, _arguments(choice), " ".join(_reasons(choice, ordered)))
+
+
+def _first_fast_enough(ordered: Sequence[Prediction]) -> Prediction:
+    shortest = min(p.late for p in ordered)
+    return next(p for p in ordered if p.late <= shortest * (1 + MORE))
+
+
+def _takes(choice: Prediction) -> str:
+    waits = ", late nodes included" * (choice.late > choice.seconds)
+    return f"A step takes {in_words(choice.late)}{waits}."
+
+
+def _waits_long(choice: Prediction) -> bool:
+    return choice.waiting > 0.5 * (choice.seconds - choice.waiting)
+
+
+def _is_exact(p: Prediction) -> bool:
+    return method_of(p.method).needs.replicated
 
 
 def passed_over(choice: Prediction, faster: Sequence[Prediction]) -> dict[str, list[str]]:
@@ -81,8 +148,8 @@ def passed_over(choice: Prediction, faster: Sequence[Prediction]) -> dict[str, l
         elif choice.late <= one.late * (1 + MORE):
             reason = f"a step is less than {MORE:.0%} shorter"
         else:
-            reason = f"worth a try, but the choice is made between {' and '.join(METHODS)}"
-        found.setdefault(reason, []).append(f"{one.method} ({one.timing})")
+            reason = "worth a try, but not among the choices for this job"
+        found.setdefault(reason, []).append(f"{one.method} ({plain_name(one.timing)})")
     return found
 
 
@@ -94,16 +161,15 @@ def _change(p: Prediction) -> tuple[int, int, int]:
 
 def _arguments(p: Prediction) -> str:
     wire = f", wire_dtype={p.wire_dtype!r}" if p.wire_dtype else ""
-    timing = f", timing={p.timing!r}" if p.method != "allreduce" else ""
+    timing = f", timing={p.timing!r}" if not _is_exact(p) else ""
     return f"method={p.method!r}{timing}{wire}"
 
 
 def _reasons(choice: Prediction, ordered: Sequence[Prediction]) -> list[str]:
-    waits = ", late nodes included" * (choice.late > choice.seconds)
-    found = [f"A step takes {in_words(choice.late)}{waits}."]
-    if choice.method == "allreduce":
+    found = [_takes(choice)]
+    if _is_exact(choice):
         return [*found, f"Crossover saves less than {MORE:.0%}, and all-reduce keeps nodes equal."]
-    exact = next((p for p in ordered if p.method == "allreduce"), None)
+    exact = next((p for p in ordered if _is_exact(p)), None)
     if exact is not None:
         ratio = figure(exact.late / choice.late, 2)
         found.append(f"With all-reduce it takes {in_words(exact.late)}, {ratio} times that.")
@@ -117,10 +183,8 @@ def _reasons(choice: Prediction, ordered: Sequence[Prediction]) -> list[str]:
             f"Values travel in {BITS[choice.wire_dtype]} bits."
             + (f" With all bits a step takes {in_words(whole.late)}." if whole else "")
         )
-    if choice.waiting > 0.5 * (choice.seconds - choice.waiting):
-        found.append(
-            "Even so a step waits long: method 'local_sgd' and the option stream=k exchange less."
-        )
+    if _waits_long(choice):
+        found.append(f"Even so a step waits long. {LAST_RESORT}")
     return found
 
 

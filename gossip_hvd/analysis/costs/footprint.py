@@ -13,7 +13,13 @@ from gossip_hvd.methods.contract import Method
 
 
 def memory(
-    method: Method, stages: Sequence[Load], job: Job, *, late: bool, wire_dtype: str | None
+    method: Method,
+    stages: Sequence[Load],
+    job: Job,
+    *,
+    late: bool,
+    wire_dtype: str | None,
+    early: bool = False,
 ) -> float:
     """Bytes that a rank keeps for exchanges and for the method's own arrays.
 
@@ -29,7 +35,11 @@ def memory(
         job: gives the model and the ranks of a node.
         late: whether rounds run during the next step.
         wire_dtype: the dtype to which values are rounded on the wire, or None.
+        early: whether rounds start during backward. Gossip then sends a prediction, which takes the
+            place of a delayed round's snapshot; an all-reduce averages a copy of its shard.
     """
+    staged = early and method.needs.replicated
+    late = late or (early and not staged)
     rounded = wire_dtype is not None
     wide = accumulator(dtype_of(job.dtype)).itemsize / job.itemsize
     change = wide if late and method.linear and (rounded or wide > 1) else 0.0
@@ -46,7 +56,7 @@ def memory(
         for load in stages
         if card or load.bits or (not load.exact and (late or rounded))
     ]
-    arrays = len(method.arrays) / job.ranks + len(method.replicas)
+    arrays = (len(method.arrays) + staged) / job.ranks + len(method.replicas)
     if late and method.reduces_late("awc"):  # two vectors of float32, and one of flags
         arrays += 9 / job.itemsize
     blocks = max(received, default=0.0), max(copies, default=0.0)

@@ -22,12 +22,22 @@ from gossip_hvd.analysis.costs.speeds import (
     exchange_seconds,
     latency_seconds,
     merge_seconds,
+    quantizing_seconds,
     transfer_seconds,
 )
+from gossip_hvd.engine.backward import why_it_blocks
 from gossip_hvd.engine.cells import largest_cell
 from gossip_hvd.engine.choice import pipelined
+from gossip_hvd.errors import unknown
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import Round
+from gossip_hvd.methods.timing import BACKWARD, TIMINGS, of_method
+
+FORWARD = 1 / 3
+"""The part of a step's computation that comes before backward."""
+
+LAYERS = 16
+"""In how many equal parts backward yields the gradients; a job does not know its tensors."""
 
 FEWEST = 8
 """Rounds over which the amount that is exchanged is averaged at least."""
@@ -45,7 +55,7 @@ class Prediction:
 
     Attributes:
         method: name of the method.
-        timing: ``"atc"`` or ``"awc"``.
+        timing: ``"backward"``, ``"atc"`` (blocking) or ``"awc"`` (delayed).
         wire_dtype: the dtype to which values are rounded on the wire, or None.
         sent: bytes that a node sends to others.
         messages: how many messages that are; each is requested by one of 24 bytes.
@@ -99,13 +109,24 @@ class Study:
     def predict(
         self, speeds: Speeds, timing: str = "atc", wire_dtype: str | None = None
     ) -> Prediction:
-        """What a step costs on a cluster with these speeds."""
+        """What a step costs on a cluster with these speeds; see the function ``predict``."""
+        if timing not in TIMINGS:
+            raise unknown("timing", timing, TIMINGS)
+        early = timing == BACKWARD and not why_it_blocks(self.method)
+        timing = BACKWARD if early else of_method(timing)
         job, late = self.job, timing == "awc"
         rounds = self._loads(wire_dtype)
         if on_card(self.method, job):
             speeds = replace(speeds, mixing=math.inf)
         beats = [
-            beat_of(loads, job, speeds, wire_dtype, hidden=late and self._overlaps(plan))
+            beat_of(
+                loads,
+                job,
+                speeds,
+                wire_dtype,
+                hidden=late and self._overlaps(plan),
+                early=early and self._starts_early(plan),
+            )
             for loads, plan in zip(rounds, self._plans, strict=True)
         ]
         if job.pcie is not None:
@@ -125,7 +146,7 @@ class Study:
             seconds,
             max(0.0, round(seconds - job.compute, 12)),  # no rounding errors
             self._delayed(beats) if all(job.late) else seconds,
-            memory(self.method, stages, job, late=late, wire_dtype=wire_dtype),
+            memory(self.method, stages, job, late=late, early=early, wire_dtype=wire_dtype),
             self._agreement,
         )
 
@@ -135,6 +156,15 @@ class Study:
         allowed = self.method.timings
         overlaps = any(self._overlaps(plan) for plan in self._plans if plan.stages)
         return allowed if overlaps else allowed[:1]
+
+    @property
+    def all_timings(self) -> tuple[str, ...]:
+        """``timings``, and before them ``"backward"`` if the method can overlap with it."""
+        return self.timings if why_it_blocks(self.method) else (BACKWARD, *self.timings)
+
+    def _starts_early(self, plan: Round) -> bool:
+        """During backward; an exact mean of weights needs the stepped ones."""
+        return self.method.needs.replicated or self.method.overlaps(plan)
 
     def _overlaps(self, plan: Round) -> bool:
         """Under AWC; the timely part of a split mean is left out, since a job has no shapes."""
@@ -207,7 +237,9 @@ def predict(
         method: the method.
         job: its nodes, its model and its computation.
         speeds: of the cluster.
-        timing: ``"atc"`` exchanges after the local step, ``"awc"`` during the next one.
+        timing: ``"blocking"`` (``"atc"``) exchanges after the local step, ``"delayed"`` (``"awc"``)
+            during the next one, and ``"backward"`` during backward, as PyTorch does by default. A
+            method that cannot overlap with backward blocks, as it does in a job.
         wire_dtype: the dtype to which values are rounded on the wire; None for the model's own.
 
     Returns:
@@ -225,11 +257,20 @@ def predict(
 
 
 def beat_of(
-    loads: list[Load], job: Job, speeds: Speeds, wire_dtype: str | None, *, hidden: bool
+    loads: list[Load],
+    job: Job,
+    speeds: Speeds,
+    wire_dtype: str | None,
+    *,
+    hidden: bool,
+    early: bool = False,
 ) -> Beat:
     """How long a round takes, from its loads.
 
     Processors work while the link does. A round that runs during the next step is merged after it.
+    Of one that starts during backward only the time after the computation counts: it begins with
+    the first gradient, its stages are pipelined, and the last chunk, its latency and one mixing
+    pass are never hidden behind computation.
 
     Args:
         loads: one for each stage.
@@ -237,17 +278,21 @@ def beat_of(
         speeds: of the cluster.
         wire_dtype: the dtype to which values are rounded on the wire, or None.
         hidden: whether the round runs during the next step.
+        early: whether it starts during backward.
     """
     if not loads:
         return Beat(0.0)
     merging = merge_seconds(loads[-1], job, speeds)
     seconds = latency = 0.0
     for load in loads:
-        work = exchange_seconds(load, job, speeds)
-        work += merging if load is loads[-1] and not hidden else 0.0
+        work = exchange_seconds(load, job, speeds) + quantizing_seconds(load, job, wire_dtype)
+        work += merging if load is loads[-1] and not (hidden or early) else 0.0
         link = transfer_seconds(load, job, speeds, wire_dtype)
         seconds += max(link, work)
         latency += latency_seconds(load, speeds, wire_dtype)
+    if early:
+        overlap = job.compute * (1 - FORWARD) * (1 - 1 / LAYERS)
+        return Beat(max(seconds - overlap, seconds / LAYERS + merging) + latency)
     follows = hidden and speeds.far and len(loads) == 1
     seconds = pipelined(job.compute, seconds, latency) if follows else seconds + latency
     return Beat(seconds, hidden=hidden, merging=merging if hidden else 0.0)

@@ -8,6 +8,7 @@ import numpy as np
 
 from gossip_hvd.analysis.costs.job import Job
 from gossip_hvd.analysis.costs.loads import Load
+from gossip_hvd.engine.choice import NARROWING
 from gossip_hvd.engine.widths import NARROW
 from gossip_hvd.transport import FAR
 from gossip_hvd.transport.tuning import CONNECTIONS
@@ -90,6 +91,12 @@ def latency_seconds(load: Load, speeds: Speeds, wire_dtype: str | None = None) -
 def exchange_seconds(load: Load, job: Job, speeds: Speeds) -> float:
     """Seconds of processor time in which each rank sends and receives its share of a stage."""
     return 2 * load.messages / job.ranks * speeds.message
+
+
+def quantizing_seconds(load: Load, job: Job, wire_dtype: str | None) -> float:
+    """Seconds of processor time in which each rank encodes and decodes its shard of a stage."""
+    quantized = load.bits or (wire_dtype in NARROW and not load.exact)
+    return load.received / job.itemsize / job.ranks / NARROWING if quantized else 0.0
 
 
 def merge_seconds(load: Load, job: Job, speeds: Speeds) -> float:

@@ -9,12 +9,15 @@ from typing import Any, NamedTuple
 
 from gossip_hvd import __version__
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.analysis.costs import Advice, Job, Measured, Prediction, Speeds, Study, advise
+from gossip_hvd.analysis.choices import suitable
+from gossip_hvd.analysis.costs import Advice, Job, Measured, Prediction, Speeds, Study, recommend
+from gossip_hvd.analysis.costs.advice import among
 from gossip_hvd.analysis.measure.busy import Usage, busy_since, sharing
 from gossip_hvd.analysis.measure.links import LinkSpeeds, findings, measure_links
 from gossip_hvd.analysis.measure.steps import measure_step
 from gossip_hvd.analysis.measure.team import Team
 from gossip_hvd.methods import method_of
+from gossip_hvd.methods.timing import BACKWARD, PAPERS
 
 TRANSFER, LARGEST = 0.25, 100_000_000
 """Seconds that the transfer takes of a model that the user does not name, and its most bytes."""
@@ -29,11 +32,13 @@ class Candidate(NamedTuple):
 
 
 MAIN = (
-    Candidate("allreduce", "atc"),
+    Candidate("allreduce", BACKWARD),
+    Candidate("rounded_allreduce", BACKWARD),
+    Candidate("crossover", BACKWARD),
+    Candidate("crossover", BACKWARD, "int8"),
     Candidate("crossover", "atc"),
     Candidate("crossover", "awc"),
-    Candidate("crossover", "awc", "bfloat16"),
-    Candidate("gossip", "awc"),
+    Candidate("crossover", "awc", "int8"),
     Candidate("gossip_pga", "awc"),
 )
 """The choices whose steps are measured."""
@@ -147,13 +152,13 @@ def measure(
     steps: list[tuple[Prediction, float]] = []
     for choice, found in zip(asked.choices if asked.steps else (), predictions, strict=False):
         tell(f"[{len(steps) + 2}/{parts}] steps of {', '.join(filter(None, choice))}")
-        options = EngineOptions(timing=choice.timing, wire_dtype=choice.wire_dtype)
+        options = EngineOptions(timing=found.timing, wire_dtype=choice.wire_dtype)
         method = method_of(choice.method)
         seconds = measure_step(team, method, job.layout, compute, options, asked.steps)
         steps.append((found, seconds))
     cluster = Measured(nodes, ranks, speeds)
     slow = findings(links.rates, names) if hosts > 1 else []  # memory is no network
-    advice, busy = _advice(predictions, steps), busy_since(before, team)
+    advice, busy = _advice(job, speeds, steps), busy_since(before, team)
     return BenchResults(cluster, names, hosts == 1, links, slow, job, steps, advice, busy)
 
 
@@ -161,13 +166,21 @@ def _predicted(choice: Candidate, job: Job, speeds: Speeds) -> Prediction:
     return Study(method_of(choice.method), job).predict(speeds, choice.timing, choice.wire_dtype)
 
 
-def _advice(found: Sequence[Prediction], steps: Sequence[tuple[Prediction, float]]) -> Advice:
-    """From the measured steps if there are any."""
-    known = [
-        replace(one, seconds=seconds, late=seconds, waiting=one.waiting + seconds - one.seconds)
+def _advice(job: Job, speeds: Speeds, steps: Sequence[tuple[Prediction, float]]) -> Advice:
+    """Among the rows of the table of choices that were measured; without any, from predictions."""
+    measured = {
+        (method_of(one.method), one.timing, one.wire_dtype): replace(
+            one, seconds=seconds, late=seconds, waiting=one.waiting + seconds - one.seconds
+        )
         for one, seconds in steps
+    }
+    rows = [
+        (row, step)
+        for row in suitable(job.nodes)
+        for key, step in measured.items()
+        if key == (row.method, PAPERS.get(row.timing, row.timing), row.wire_dtype)
     ]
-    return advise(known or found)
+    return among(rows) if rows else recommend(job, speeds)
 
 
 def _names(team: Team) -> list[str]:

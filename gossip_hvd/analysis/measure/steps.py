@@ -7,14 +7,16 @@ import time
 import numpy as np
 
 from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.analysis.costs.prediction import FORWARD, LAYERS
 from gossip_hvd.analysis.measure.team import Team
-from gossip_hvd.buffer.layout import Layout
-from gossip_hvd.buffer.memory import PlainMemory
+from gossip_hvd.buffer.layout import Cell, Field, Layout
+from gossip_hvd.buffer.memory import Bytes, PlainMemory
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import ThreadProgress, drive
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
+from gossip_hvd.methods.timing import BACKWARD
 
 FIRST = 2
 """Steps that are not counted."""
@@ -38,6 +40,8 @@ def measure_step(
         options: timing, wire dtype and size of messages.
         steps: how many are counted.
     """
+    if options.timing == BACKWARD:
+        layout = _in_layers(layout)
     engine = _engine(team, method, layout, options)
     for _ in range(FIRST):
         _step(engine, compute)
@@ -50,6 +54,25 @@ def measure_step(
     engine.close()
     team.world.reduce(seconds, "SUM", "the time of a step")
     return float(seconds[0])
+
+
+def _in_layers(layout: Layout) -> Layout:
+    """The same model as ``LAYERS`` tensors, whose gradients are ready one after the other."""
+    first, size = layout.fields[0], -(-sum(field.size for field in layout.fields) // LAYERS)
+    fields = [Field(f"layer{i}", first.dtype, size, first.itemsize) for i in range(LAYERS)]
+    return Layout.equal(fields, len(layout.segments))
+
+
+class _Zeros:
+    """What backward knows of a model that stays zero; see ``engine.backward.Source``."""
+
+    intact = True
+
+    def accepts(self, field: int) -> bool:
+        return True
+
+    def read(self, chunk: Cell, out: Bytes) -> None:
+        out[...] = 0
 
 
 def _engine(team: Team, method: Method, layout: Layout, options: EngineOptions) -> Engine:
@@ -65,13 +88,21 @@ def _engine(team: Team, method: Method, layout: Layout, options: EngineOptions) 
         asking=options.traffic(),
         sending=options.traffic(),
     )
-    progress = ThreadProgress() if options.timing == "awc" else None
+    progress = None if options.timing in ("atc", "blocking") else ThreadProgress()
     return Engine(seat, method, seed=options.seed, timing=options.timing, progress=progress)
 
 
 def _step(engine: Engine, compute: float) -> None:
     """One training step: the computation, then whatever the method exchanges."""
-    time.sleep(compute)
+    if engine.backward:
+        fields, source = range(len(engine.seat.layout.fields)), _Zeros()
+        time.sleep(compute * FORWARD)
+        for field in reversed(fields):
+            time.sleep(compute * (1 - FORWARD) / len(fields))
+            engine.ready([field], source)
+        engine.end_of_backward()
+    else:
+        time.sleep(compute)
     engine.learn(0.1)
     engine.loss = 1.0
     drive(engine.reduced() or iter(()))

@@ -6,8 +6,10 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from gossip_hvd.analysis.choices import LAST_RESORT, next_after
 from gossip_hvd.analysis.report.times import RankTimes
 from gossip_hvd.engine.widths import NARROW
+from gossip_hvd.methods.registry import METHODS, method_in, method_of
 
 COMPUTING, GRADIENTS = "computing", "waiting for the node's gradients"
 MIXING, MESSAGES = "mixing", "waiting for messages"
@@ -69,16 +71,12 @@ def suggestion(part: str, model: Mapping[str, Any], slow_rank: int | None, slow_
 
 
 def _fewer_waits(model: Mapping[str, Any]) -> str:
-    """The next setting that shortens the wait for messages."""
-    method = str(model.get("method")).lower()
-    if method.startswith("split") and model.get("timing") == "awc":
-        return "Try fewer bits or directions, which send fewer bytes, or larger batches."
-    if method.startswith("rotated"):
-        return "Try larger batches, or method='gossip_diloco', which exchanges less often."
-    if method.startswith(("allreduce", "rounded")):
-        return "Try method='crossover', with which a node waits for its peers only."
-    if model.get("timing") != "awc":
-        return "Try timing='awc', if the method has it: messages then travel while ranks compute."
-    if str(model.get("wire_dtype")) not in NARROW:
-        return "Try a narrower wire_dtype, such as 'int8', which sends fewer bytes."
-    return "Exchange less often, or use larger batches; python -m gossip_hvd plan compares methods."
+    """The next row of the table of choices, which shortens the wait for messages."""
+    text = str(model.get("method"))
+    try:
+        method = method_of(text) if text in METHODS else method_in(text)
+    except ValueError:
+        method = None
+    quantized = str(model.get("wire_dtype")) in NARROW
+    row = next_after(method, str(model.get("timing")), quantized=quantized)
+    return LAST_RESORT if row is None else f"Try {row.text}. Cost in accuracy: {row.accuracy}."

@@ -16,6 +16,8 @@ from which_keras import KERAS_2
 import gossip_hvd.tensorflow as hvd
 from gossip_hvd.adapter.variables import backend_variable
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.methods import METHODS, method_of
+from tools.tables import features_of
 
 TWO_NODES = [Job(2, adapter="tensorflow")]
 ONE_NODE = [Job(2, "node", 2, adapter="tensorflow")]
@@ -68,6 +70,31 @@ def test_a_tapes_sum_counts_every_rank_once(me: Rank) -> None:
         tape = hvd.DistributedGradientTape(tape, op=hvd.Sum, method=method)
         own_only = method == "crossover" and len(me.nodes) == 2
         assert float(tape.gradient(loss, weight)) == (1 + me.rank if own_only else 3), method
+
+
+@on_ranks(TWO_NODES)
+def test_the_feature_matrix_says_what_keras_and_a_tape_accept(me: Rank) -> None:
+    def accepted(wrap, wrapped, **options) -> bool:
+        try:
+            wrap(wrapped, **options)
+        except ConfigError:
+            return False
+        return True
+
+    for name in METHODS:
+        cells = features_of(method_of(name))
+        for timing, taken in (("blocking", ("yes", "not delayed")), ("delayed", ("yes",))):
+            tape = accepted(
+                hvd.DistributedGradientTape, tf.GradientTape(), method=name, timing=timing
+            )
+            assert tape == (cells["tape"] in taken), (name, timing)
+        for kind in ("SGD", "Adam", "RMSprop"):
+            optimizer = getattr(keras.optimizers, kind)(0.1)
+            listed = cells["Keras"] == "yes" or kind in cells["Keras"].split(", ")
+            assert accepted(hvd.DistributedOptimizer, optimizer, method=name) == listed, (
+                name,
+                kind,
+            )
 
 
 @on_ranks(TWO_NODES)

@@ -155,6 +155,23 @@ def test_rank_0_says_once_what_decides_the_result(me: Rank) -> None:
             assert ("allreduce" in line) == (not options)
 
 
+@on_ranks([Job(2)], bare=True)
+def test_the_first_line_says_if_overlap_changes_the_recipes_bits(me: Rank) -> None:
+    for options, says in (
+        ({"timing": "delayed"}, "sends 4 bits, not 7"),
+        ({"timing": "auto"}, "gradients get 4 bits, not 7"),
+        ({"timing": "delayed", "bits": 6}, ""),
+        ({"timing": None, "bits": None, "wire_dtype": None}, ""),
+    ):
+        with logged() as lines:
+            hvd.init(node_size=1)
+            train(me, steps=1, recipe="accurate", **options)
+            hvd.shutdown()
+        first = [line for _, line in lines if DECIDES in line]
+        assert len(first) == (me.rank == 0)
+        assert all(says in line and ("bits" in line) == bool(says) for line in first)
+
+
 @pytest.mark.slow
 def test_who_changed_nothing_but_the_import_reads_three_lines() -> None:
     done = launch(UNCHANGED, 2, environ={"GOSSIP_HVD_NODE_SIZE": "1"})
