@@ -22,7 +22,8 @@ import numpy as np
 
 from benchmarks.micro_planning import SIZES, measure
 from gossip_hvd.buffer.mixing import combine
-from gossip_hvd.buffer.residues import WIDTHS, read, rows_of, write
+from gossip_hvd.compression.codec import Side
+from gossip_hvd.compression.modulo import WIDTHS, rows_of
 from gossip_hvd.methods import method_of
 
 MEGABYTES = (1, 17, 34)
@@ -69,8 +70,8 @@ def narrow(values: np.ndarray) -> dict[str, float]:
     for name in ("int8", "int4"):
         width = WIDTHS[name]
         message = np.empty(width.nbytes(values.size), np.uint8)
-        do_write = partial(write, width, values, distances, 0.5, message, values)
-        do_read = partial(read, width, message, values, 0.5, got)
+        do_write = partial(width.encode, values, message, Side(128, 0, values, distances))
+        do_read = partial(width.decode, message, Side(128, 0, values, distances.copy(), got))
         found[f"write {name}"] = _bandwidth(2, values, do_write)
         found[f"read {name}"] = _bandwidth(2, values, do_read)
     return found

@@ -17,7 +17,7 @@ from pathlib import Path
 import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.buffer.residues import ROW, WIDTHS, rows_of
+from gossip_hvd.compression.modulo import ROW, WIDTHS, rows_of
 from gossip_hvd.methods import Crossover
 from gossip_hvd.simulate import VectorSimulation
 

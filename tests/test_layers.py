@@ -34,6 +34,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("compat/state_v1",),
     ("engine", "collectives", "settings"),
     ("methods", "transport"),
+    ("compression",),
     ("buffer", "topology", "failures"),
     ("draws", "schedules", "trees", "__init__"),
     ("floors", "kinds", "units"),

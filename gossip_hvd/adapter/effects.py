@@ -8,7 +8,7 @@ from typing import Any
 
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.engine.choice import AUTO
-from gossip_hvd.engine.widths import narrow_slots
+from gossip_hvd.engine.chunks import narrow_slots
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.needs import Needs
 from gossip_hvd.methods.plan import GRADIENTS, MOMENTUM, WEIGHTS

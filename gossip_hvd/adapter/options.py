@@ -7,12 +7,12 @@ from dataclasses import dataclass, fields, replace
 from typing import Any, Literal
 
 from gossip_hvd.buffer.layout import require_aligned
-from gossip_hvd.buffer.residues import WIDTHS
 from gossip_hvd.collectives.reductions import OF_A_NODE, reduction
+from gossip_hvd.compression.codec import CODECS
 from gossip_hvd.engine.backward import why_it_blocks
 from gossip_hvd.engine.choice import AUTO
+from gossip_hvd.engine.chunks import wire_dtypes
 from gossip_hvd.engine.finite import NAN_POLICIES
-from gossip_hvd.engine.widths import NARROW
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.job.notices import Start
 from gossip_hvd.methods import Method, method_of
@@ -25,7 +25,7 @@ from gossip_hvd.transport.traffic import Traffic
 PROGRESS = ("auto", "thread", "hooks")
 FEWEST_ASKS = 4
 PIECE, CELL = 1 << 18, 1 << 22
-WIRE_DTYPES = (None, "bfloat16", "float16", *WIDTHS)
+WIRE_DTYPES = (None, *(name for name, codec in CODECS.items() if codec.gossips))
 
 Timing = Literal["backward", "blocking", "delayed", "auto", "atc", "awc"]
 RecipeName = Literal["accurate", "decentralized"]
@@ -94,7 +94,7 @@ class EngineOptions:
         if made.timing not in (*TIMINGS, AUTO):
             raise unknown("timing", made.timing, (*TIMINGS, AUTO))
         made = replace(made, timing=PAPERS.get(made.timing, made.timing))
-        if made.wire_dtype not in (*WIRE_DTYPES, *NARROW, AUTO):
+        if made.wire_dtype not in (None, *wire_dtypes(), AUTO):
             known = [*filter(None, WIRE_DTYPES), "int4+int8", AUTO]
             raise unknown("wire_dtype", made.wire_dtype, known)
         if made.nan_policy not in NAN_POLICIES:

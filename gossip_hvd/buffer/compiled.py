@@ -27,6 +27,9 @@ such as Intel's, use fast-math unless they are told not to."""
 PROBE = Path(__file__).with_name("ieee_probe.c")
 """A program that fails if its compiler has not kept to these flags."""
 
+HEADER = Path(__file__).with_name("floats.h")
+"""The one file of this package that C files include."""
+
 SECONDS = 60.0
 """A compiler that takes longer is given up."""
 
@@ -72,7 +75,7 @@ def _missing(error: OSError) -> str:
 
 
 def _loaded(source: Path) -> ctypes.CDLL:
-    files = source, *sorted(source.parent.glob("*.h")), PROBE
+    files = source, HEADER, PROBE
     # Hosts and containers with other processors or C libraries may share one home folder.
     target = FLAGS, platform.machine(), platform.libc_ver()
     build = b"".join(map(Path.read_bytes, files)) + repr(target).encode()

@@ -1,4 +1,4 @@
-/* What all loops of this folder share. */
+/* What all loops of this package share. */
 
 #include <float.h>
 #include <stdint.h>

@@ -23,9 +23,8 @@ import numpy as np
 
 from gossip_hvd.buffer.layout import CellGrid, Layout, owner, require_aligned
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.buffer.residues import WIDTHS
-from gossip_hvd.engine.cells import SlotState, largest_cell
-from gossip_hvd.engine.lowering import Posted, cut
+from gossip_hvd.compression.modulo import WIDTHS
+from gossip_hvd.engine.chunks import Posted, SlotState, cut, largest_cell
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.methods.plan import Round

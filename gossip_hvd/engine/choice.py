@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from gossip_hvd.buffer.residues import WIDTHS
+from gossip_hvd.compression.modulo import WIDTHS
 from gossip_hvd.methods.timing import BACKWARD
 
 AUTO = "auto"

@@ -33,12 +33,11 @@ from gossip_hvd.engine.backward import (
     why_it_blocks,
 )
 from gossip_hvd.engine.calendar import ROUNDS, Calendar, Order
+from gossip_hvd.engine.chunks import Lane, Posted
 from gossip_hvd.engine.deferred import Deferred
 from gossip_hvd.engine.edits import Edits, PruningNotice, RestartNotice, sample_of
 from gossip_hvd.engine.flat_means import FlatMeans
 from gossip_hvd.engine.flight import Flight
-from gossip_hvd.engine.lane import Lane
-from gossip_hvd.engine.lowering import Posted
 from gossip_hvd.engine.progress import CallerProgress, Progress, Steps
 from gossip_hvd.engine.reports import reported
 from gossip_hvd.engine.seat import Seat

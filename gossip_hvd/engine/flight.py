@@ -1,14 +1,15 @@
-"""One round under way on one rank: sends and receives its cells, mixes them, passes them on.
+"""One round under way on one rank: sends and receives its chunks, mixes them, passes them on.
 
 There are two kinds. *At once* (ATC): nothing else changes the weights meanwhile, so values are
-sent from where they lie, and each cell is mixed as soon as it is complete. *Late* (AWC): a copy of
-the values is sent, and cells are merged in difference form once the engine has called ``land``;
+sent from where they lie, and each chunk is mixed as soon as it is complete. *Late* (AWC): a copy of
+the values is sent, and chunks are merged in difference form once the engine has called ``land``;
 what they will change is computed before.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 import numpy as np
@@ -16,21 +17,12 @@ import numpy as np
 from gossip_hvd.buffer.layout import Cell
 from gossip_hvd.buffer.memory import Bytes, PlainMemory
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.buffer.scaled import key_of
-from gossip_hvd.engine.cells import Key, SlotMessage, SlotState
+from gossip_hvd.engine.chunks import Key, Lane, Lowered, Posted, SlotMessage, SlotState
+from gossip_hvd.engine.coders import Outbox, coders_of
 from gossip_hvd.engine.finite import too_large
 from gossip_hvd.engine.gather import Gather
-from gossip_hvd.engine.lane import Lane
-from gossip_hvd.engine.lowering import Lowered, Posted
-from gossip_hvd.engine.narrow import Narrow, Written
-from gossip_hvd.engine.notes import (
-    NoteMessage,
-    notes_to_receive,
-    notes_to_send,
-    rooms_for_notes,
-)
-from gossip_hvd.engine.on_card import OnCard, merging_for
-from gossip_hvd.engine.outbox import Outbox
+from gossip_hvd.engine.merging import Merging, is_plain
+from gossip_hvd.engine.on_card import OnCard
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.methods.contract import Context, Method, State
@@ -60,7 +52,7 @@ class Flight:
         behind: a late flight that still uses the same memory; call ``follow`` until it is merged.
         again: what this flight had sent before its job was stopped; None for a new flight.
         lane: its memory; by default the first, for one flight at a time.
-        held: whether cells wait until ``admit`` is called for them.
+        held: whether chunks wait until ``admit`` is called for them.
         predicted: whether a late flight sends predictions of the values that it is merged into.
         only: the one stage that it runs, without the gather in the node; None for the whole round.
 
@@ -112,7 +104,7 @@ class Flight:
         return self.done or (last and self._exchange is not None and self._exchange.done)
 
     def poll(self) -> bool:
-        """Poll messages and mix complete cells; True once the flight is done."""
+        """Poll messages and mix complete chunks; True once the flight is done."""
         if self.done:
             return True
         # Messages between nodes, then those inside the node.
@@ -132,19 +124,19 @@ class Flight:
 
     @property
     def held(self) -> list[Cell]:
-        """The cells that have not been admitted."""
+        """The chunks that have not been admitted."""
         return [states[0].cell.place for states in self._waiting.values()]
 
     def admit(
         self, cells: Iterable[Cell], read: Callable[[Cell, Bytes], None] | None = None
     ) -> None:
-        """Exchange these held cells from now on; ``read`` gives their values, if not memory."""
+        """Exchange these held chunks from now on; ``read`` gives their values, if not memory."""
         if indices := [cell.index for cell in cells]:
             self._outbox.read = read
             self._admit(indices)
 
     def is_done_with(self, cell: Cell) -> bool:
-        """Whether a cell that was admitted has been sent and mixed."""
+        """Whether a chunk that was admitted has been sent and mixed."""
         return not any(state.pending for state in self._ours.cells[cell.index])
 
     def retire(self) -> bool:
@@ -154,10 +146,10 @@ class Flight:
         return True
 
     def follow(self) -> None:
-        """Exchange the cells that the flight ahead has merged and sent, since these are final.
+        """Exchange the chunks that the flight ahead has merged and sent, since these are final.
 
-        So the link is not idle between two rounds, and a late cell does not delay others. If the
-        two rounds use the memory in different ways, this waits until all cells are merged.
+        So the link is not idle between two rounds, and a late chunk does not delay others. If the
+        two rounds use the memory in different ways, this waits until all chunks are merged.
         """
         ahead = self._behind
         if ahead is None or self._exchange is None:
@@ -191,9 +183,7 @@ class Flight:
         """What a late flight of one stage has sent."""
         states = self._ours.slots if self.round.stages else []
         for state in states:
-            state.fetched()
-            if state.cell.width:
-                self._narrow.sent(state)
+            self._coders[state.cell.kind].finish(state)
         return Posted.of(self.own_note, states)
 
     def outstanding(self) -> list[tuple[str, Message]]:
@@ -242,7 +232,7 @@ class Flight:
         return self._stage == len(self.round.stages) - 1
 
     def _open_gather(self) -> None:
-        """Start to receive the siblings' cells, and to send them the cells that are final."""
+        """Start to receive the siblings' chunks, and to send them the chunks that are final."""
         if self.seat.siblings:
             self._gather = Gather(self.seat, self.round, self.sequence, discards=self.apart)
             self._gather.release_all(self.round.stages[-1].grid, but=self._open.keys())
@@ -267,14 +257,14 @@ class Flight:
                 self._open_gather()
 
     def _prepare(self, stage: Stage) -> None:
-        """Lower the stage to cells and peers, and exchange the notes."""
+        """Lower the stage to chunks and peers, and exchange the notes."""
         seat = self.seat
         self._early = self.late and self.method.linear and stage.rule == "mix"
         if self._predicted and seat.wire_dtype is None:  # Its merge needs ŷ and r apart.
             self._early = False
         self._ours = Lowered(seat, stage, late=self.late, early=self._early)
         self._waiting = dict(self._ours.cells)
-        # Notes travel first: the merge of a cell needs those of its senders.
+        # Notes travel first: the merge of a chunk needs those of its senders.
         rooms = rooms_for_notes(stage, self.own_note)
         tag = tag_of("note", self.sequence, self._stage)
         self.notes |= rooms
@@ -294,25 +284,26 @@ class Flight:
         )
         self._exchange.receive(notes_in)
         self._exchange.send(notes_out)
-        # What will write, read and mix the cells, once they are admitted.
-        turn = self.sequence, self._stage
-        self._narrow = Narrow(seat, self._exchange, self.state.seed, self.round.number, turn)
-        self._merging = merging_for(seat, self.lane)(
+        # What will write, read and mix the chunks, once they are admitted.
+        plain = self._predicted or is_plain(self.method)
+        instead = partial(self.method.message, self.state, self.round.number)
+        self._outbox = Outbox(
+            *(seat, self._exchange, self.lane.outgoing, self.state.seed, self.round.number),
+            late=self.late,
+            instead=instead if stage.rule == "mix" and not plain else None,
+            before=self._again.by_cell(self._ours.slots) if self._again is not None else {},
+            final=self._last,
+        )
+        self._coders = coders_of(self._outbox, self._ours.slots)
+        if (card := seat.values.card) is not None:
+            self.lane.incoming.allocate = self.lane.outgoing.allocate = card.pinned
+        self._merging = (Merging if card is None else OnCard)(
             *(seat, self.method, self.state, self.round, stage),
-            narrow=self._narrow,
+            coders=self._coders,
             notes=self.notes,
             own_note=self.own_note,
             where=self._where,
             predicted=self._predicted,
-        )
-        instead = partial(self.method.message, self.state, self.round.number)
-        self._outbox = Outbox(
-            *(seat.values, self.lane.outgoing, self._narrow),
-            late=self.late,
-            instead=instead if stage.rule == "mix" and not self._merging.plain else None,
-            before=self._again.by_cell(self._ours.slots) if self._again is not None else {},
-            key=key_of(self.state.seed, self.round.number, seat.node) if stage.bits else 0,
-            final=self._last,
         )
 
     def _admit_all(self) -> None:
@@ -320,7 +311,7 @@ class Flight:
         self._admit(list(self._waiting))
 
     def _admit(self, indices: Sequence[int]) -> None:
-        """Exchange these cells from now on."""
+        """Exchange these chunks from now on."""
         assert self._exchange is not None
         states = [state for index in indices for state in self._waiting.pop(index)]
         # Peers learn that they may send before this rank copies what it sends itself.
@@ -336,22 +327,20 @@ class Flight:
         cell, memory, messages = state.cell, self.lane.incoming[state.key], []
         for i, (transfer, peer) in enumerate(state.sources):
             data = memory[i * cell.room :][: cell.nbytes]
-            state.received.append((transfer, data if cell.width else data.view(cell.dtype)))
+            state.received.append((transfer, self._coders[cell.kind].room(state, data)))
             # The merge needs the note of each node that the values come from.
             state.missing += 1 + (transfer.peer in self._missing_notes)
-            messages.append(self._message(state, peer, data))
+            messages.append(SlotMessage(peer, self._tag(state), data, state.key[1], state=state))
         if self._early and (cell.rounded or not self._predicted):
             room = memory[len(state.sources) * cell.room :] if cell.change else memory
             state.room = room[: cell.size * cell.wide.itemsize].view(cell.wide)
         return messages
 
     def _sends(self, state: SlotState) -> list[Message]:
-        messages = []
-        if state.destinations or self.late or state.cell.width:
-            data = self._put_out(state)
-            messages = [self._message(state, peer, data, sent=True) for peer in state.destinations]
-            for peer in state.destinations if state.cell.width else ():
-                self._narrow.await_answer(state, peer)
+        messages, coder = [], self._coders[state.cell.kind]
+        if state.destinations or self.late or coder.needs_copy:
+            data, tag = self._put_out(state), self._tag(state)
+            messages = [coder.message(state, peer, tag, data) for peer in state.destinations]
             if state.copy is not None:
                 self._open[state.key] = state
             if state.in_place:
@@ -365,16 +354,13 @@ class Flight:
         if isinstance(merging, OnCard) and not given and merging.fetches(again=bool(self._again)):
             return merging.put_out(state, self.lane, late=self.late)
         try:
-            return self._outbox.put(state, copied=state.key in self._copied)
+            return self._coders[state.cell.kind].put(state, copied=state.key in self._copied)
         except FloatingPointError:
             raise too_large(self._merging.about(state), self.seat.wire_dtype) from None
 
-    def _message(self, state: SlotState, peer: int, data: Bytes, *, sent: bool = False) -> Message:
+    def _tag(self, state: SlotState) -> int:
         slot, index = state.key
-        tag = tag_of("data", self.sequence, self._stage, index, SHARED_SLOTS.index(slot))
-        if sent and state.cell.width:
-            return Written(peer, tag, data, index, state=state, narrow=self._narrow)
-        return SlotMessage(peer, tag, data, index, state=state)
+        return tag_of("data", self.sequence, self._stage, index, SHARED_SLOTS.index(slot))
 
     def _completed(self, what: str, message: Message) -> None:
         """Count a complete message, and mix what waited for it only."""
@@ -385,7 +371,7 @@ class Flight:
             states = [s for s in self._open.values() if any(t.peer == node for t, _ in s.received)]
         elif isinstance(message, SlotMessage):
             state = message.state
-            if state.cell.width and not self._narrow.complete(what, message):
+            if not self._coders[state.cell.kind].completed(what, message):
                 return
             if what == "send":
                 state.pending -= 1
@@ -397,7 +383,7 @@ class Flight:
                 (self._mix if self._mixes else self._merging.prepare)(state)
 
     def _mix_complete(self) -> None:
-        """Mix every cell that has no missing messages."""
+        """Mix every chunk that has no missing messages."""
         for state in [state for state in self._open.values() if not state.missing]:
             self._mix(state)
 
@@ -411,3 +397,37 @@ class Flight:
         if self._last and self._gather is not None:
             grid = self.round.stages[self._stage].grid
             self._gather.release(grid, state.slot, place.index)
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class NoteMessage(Message):
+    """The note of a node, which every rank of a peer node gets from the rank in its place."""
+
+    node: int
+
+
+def rooms_for_notes(stage: Stage, like: Array) -> dict[int, Array]:
+    """A buffer for the note of each node that sends, by node; none if notes are empty."""
+    nodes = dict.fromkeys(t.peer for t in stage.receives) if like.size else ()
+    return {node: np.empty_like(like) for node in nodes}
+
+
+def notes_to_receive(seat: Seat, notes: dict[int, Array], tag: int) -> list[NoteMessage]:
+    """A message from one rank of each of these nodes."""
+    nodes = seat.cluster.nodes
+    return [
+        NoteMessage(nodes[node][seat.index % len(nodes[node])], tag, note.view(np.uint8), node=node)
+        for node, note in notes.items()
+    ]
+
+
+def notes_to_send(seat: Seat, stage: Stage, note: Array, tag: int) -> list[Message]:
+    """This node's note, unless it is empty, to the ranks that are paired with this one."""
+    if not note.size:
+        return []
+    return [
+        Message(peer, tag, note.view(np.uint8))
+        for node in dict.fromkeys(t.peer for t in stage.sends)
+        for place, peer in enumerate(seat.cluster.nodes[node])
+        if place % seat.ranks == seat.index
+    ]

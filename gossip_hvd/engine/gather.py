@@ -15,7 +15,7 @@ import numpy as np
 
 from gossip_hvd.buffer.layout import Cell
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.engine.cells import Key
+from gossip_hvd.engine.chunks import Key
 from gossip_hvd.methods.plan import SHARED_SLOTS, Round
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 

@@ -15,9 +15,9 @@ import numpy as np
 
 from gossip_hvd.buffer import loops
 from gossip_hvd.buffer.mixing import Array, add, combine, combine_predicted, difference, in_one_pass
-from gossip_hvd.engine.cells import SlotState
+from gossip_hvd.engine.chunks import Kind, SlotState
+from gossip_hvd.engine.coders import Coder
 from gossip_hvd.engine.finite import Arrived, finite, healthy, policy_of, refusal
-from gossip_hvd.engine.narrow import Narrow
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.methods.contract import Arrival, Method, Slots, State
 from gossip_hvd.methods.over import Over
@@ -41,7 +41,7 @@ class Merging:
         state: the method's.
         round_: the round.
         stage: one of its stages.
-        narrow: reads values that came in 8 bits or less.
+        coders: decode what has arrived.
         notes: the peers' notes, filled as they arrive.
         own_note: this node's note.
         where: rank, node and round, for errors.
@@ -59,14 +59,14 @@ class Merging:
         round_: Round,
         stage: Stage,
         *,
-        narrow: Narrow,
+        coders: Mapping[Kind, Coder],
         notes: Mapping[int, Array],
         own_note: Array,
         where: str,
         predicted: bool = False,
     ) -> None:
         self._seat, self._method, self._state = seat, method, state
-        self._round, self._stage, self._narrow = round_, stage, narrow
+        self._round, self._stage, self._coders = round_, stage, coders
         self._notes, self._own_note, self._where = notes, own_note, where
         self._predicted = predicted
         self._one_slot = predicted or is_plain(method)
@@ -101,15 +101,15 @@ class Merging:
         else:
             with values.opened(place, self._slots) as views:
                 self._merge(cell, views[cell.slot], views, cell.slot in views.gathered)
-        cell.received = []  # The next cell of a narrow wire is read into the same memory.
+        cell.received = []  # The next quantized chunk is decoded into the same memory.
 
     def _merge(self, cell: SlotState, now: Array, slots: Slots | None, gathered: bool) -> None:
         """Mix into ``now``; by the method's own arithmetic if it is given ``slots``."""
         sent = now if cell.copy is None else cell.copy
         arrived: Arrived = ()
         if cell.change is not None:
-            # A narrow wire changes the padding too, which the next copy must not keep.
-            renews = not (cell.pending or (gathered and cell.cell.width))
+            # A codec changes the padding too, which the next copy must not keep.
+            renews = not (cell.pending or (gathered and cell.cell.encoded))
             passes = _add_change(cell, now, cell.change, sent if renews else None)
         elif slots is None:
             arrived = self._arrived(cell, sent)
@@ -122,9 +122,7 @@ class Merging:
         raises = policy_of(self._seat.nan_policy, cell.slot) == "raise"
         if raises and not (passes or finite(now)):
             raise refusal(self.about(cell), self._seat.node, sent, arrived)
-        if cell.cell.width:
-            self._narrow.bound(cell, now)
-            self._narrow.learn(cell)
+        self._coders[cell.cell.kind].mixed(cell, now)
 
     def about(self, cell: SlotState) -> str:
         """Rank, node, round and segment, for errors."""
@@ -137,15 +135,12 @@ class Merging:
 
     def _read(self, cell: SlotState) -> Arrived:
         """The values in a cell's messages, however they were written."""
-        if cell.cell.width:
-            self._narrow.read(cell)
-        elif cell.cell.scaled:
-            cell.received = [(t, cell.cell.unscaled(data)) for t, data in cell.received]
+        self._coders[cell.cell.kind].read(cell)
         return cell.received
 
     def _arrived(self, cell: SlotState, sent: Array) -> Arrived:
         """The values that may be mixed."""
-        arrived = self._read(cell) if cell.cell.rounded else cell.received
+        arrived = self._read(cell)
         if policy_of(self._seat.nan_policy, cell.slot) == "skip":
             return healthy(self._where, self._stage, sent, arrived)
         return arrived

@@ -17,11 +17,9 @@ import numpy as np
 
 from gossip_hvd.buffer.card import Card, Peak, Terms
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.engine.cells import Key, SlotState
+from gossip_hvd.engine.chunks import Key, Lane, SlotState
 from gossip_hvd.engine.finite import Arrived, policy_of, refusal, too_large
-from gossip_hvd.engine.lane import Lane
 from gossip_hvd.engine.merging import Merging, is_plain
-from gossip_hvd.engine.seat import Seat
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import VARIANCE
 
@@ -34,20 +32,12 @@ def suits_a_card(method: Method) -> bool:
     return not method.hooks and (method.linear or is_plain(method))
 
 
-def merging_for(seat: Seat, lane: Lane) -> type[Merging]:
-    """What mixes this rank's cells; a card also pins the lane's memory."""
-    if seat.values.card is None:
-        return Merging
-    lane.incoming.allocate = lane.outgoing.allocate = seat.values.card.pinned
-    return OnCard
-
-
 class OnCard(Merging):
     """Puts out and mixes the cells of a stage on the card, as far as it can."""
 
     def fetches(self, *, again: bool) -> bool:
         """Whether the card makes the next message; if not, the host may now write to the lane."""
-        on_host = self._stage.bits or (self._stage.rule == "mix" and not self._linear)
+        on_host = self._stage.codec_name or (self._stage.rule == "mix" and not self._linear)
         if again or self._deferred or on_host:
             self._card.finish()  # a round that was ignored may still copy into it
             return False
@@ -62,8 +52,7 @@ class OnCard(Merging):
             cell.copy, cell.outgoing = copy, outgoing
         peak = self._card.fetch(cell.slot, wire.place, copy, late=late)
         cell.fetching = partial(_require_range, peak, self.about(cell))
-        if wire.width:
-            self._narrow.take(cell, copy, message)
+        self._coders[wire.kind].take(cell, copy, message)
         return message
 
     def prepare(self, cell: SlotState) -> None:
@@ -85,8 +74,7 @@ class OnCard(Merging):
             super().merge(cell)
         else:
             (self._add if cell.room is not None else self._mix)(cell)
-            if cell.cell.width:
-                self._narrow.learn(cell)
+            self._coders[cell.cell.kind].mixed(cell, None)
 
     def _mix(self, cell: SlotState) -> None:
         arrived = cell.received if cell.copy is None else self._arrived(cell, cell.copy)

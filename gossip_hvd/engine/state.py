@@ -32,8 +32,8 @@ from gossip_hvd.engine.checking import (
     take,
 )
 from gossip_hvd.engine.choice import Choice
+from gossip_hvd.engine.chunks import Lowered, Posted
 from gossip_hvd.engine.engine import Engine
-from gossip_hvd.engine.lowering import Lowered, Posted
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.methods.contract import Context, State, restored

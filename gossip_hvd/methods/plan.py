@@ -1,7 +1,7 @@
 """What one node sends and receives in one round, as plain data.
 
 A method plans for nodes and *units* (segments of the model, or equal parts of it). The engine turns
-each transfer into messages between ranks (see ``engine/lowering.py``). Nothing here does I/O.
+each transfer into messages between ranks (see ``engine/chunks.py``). Nothing here does I/O.
 """
 
 from __future__ import annotations
@@ -57,6 +57,7 @@ class Stage:
             rule that the method defines.
         bits: of each value in the two stages of a rounded mean; None for all other stages.
         rotated: whether the values of a rounded mean are rotated first.
+        codec: the name of any other codec of ``compression`` for a stage of a mean.
     """
 
     sends: tuple[Transfer, ...]
@@ -65,6 +66,16 @@ class Stage:
     rule: str = "mix"
     bits: int | None = None
     rotated: bool = False
+    codec: str | None = None
+
+    @property
+    def codec_name(self) -> str | None:
+        """The codec of a quantized mean; None for all other stages."""
+        if self.codec or not self.bits:
+            return self.codec
+        if self.bits == HALF:
+            return "half"
+        return f"{'rotated' if self.rotated else 'scaled'}{self.bits}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +124,7 @@ HALF = 16
 def halved(round_: Round) -> Round:
     """The same round; an exact mean of gradients travels as float16 (``Compression.fp16``)."""
     stages = round_.stages
-    if all(s.grid == "parts" and not s.bits for s in stages) and round_.slots == (GRADIENTS,):
+    if all(s.grid == "parts" and not s.codec_name for s in stages) and round_.slots == (GRADIENTS,):
         return replace(round_, stages=tuple(replace(s, bits=HALF) for s in stages))
     return round_
 

@@ -9,7 +9,7 @@ more, since its error reaches the step whole, while the errors of the nodes part
 | symbol | here |
 |---|---|
 | g_i | the node's mean gradient, slot ``"gradients"`` |
-| Q_k | ``buffer/rotated.py``, with k = ``bits``; never more than 8 |
+| Q_k | ``compression/rotated.py``, with k = ``bits``; never more than 8 |
 
 Cost: (2k + 1¼)(n−1)/n bits for each weight, node and round. Nothing is kept between rounds.
 

@@ -8,7 +8,7 @@ equal everywhere, and Q is random and unbiased, so it only adds a little noise t
 | symbol | here |
 |---|---|
 | g_i | the node's mean gradient, slot ``"gradients"`` |
-| Q | ``buffer/scaled.py``, with k = ``bits`` |
+| Q | ``compression/scaled.py``, with k = ``bits`` |
 
 Cost: (2k + 1)(n−1)/n bits for each weight, node and round. Nothing is kept between rounds.
 

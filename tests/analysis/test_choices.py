@@ -13,9 +13,9 @@ from gossip_hvd.adapter.effects import of_rounds
 from gossip_hvd.analysis.choices import CHOICES, NODE_LOSS, SPEEDS, Choice
 from gossip_hvd.cli import main
 from gossip_hvd.costs import Job
+from gossip_hvd.engine.chunks import NARROW
 from gossip_hvd.engine.finite import NAN_POLICIES
 from gossip_hvd.engine.state import checked, plain_state
-from gossip_hvd.engine.widths import NARROW
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, GossipPGA, RoundedAllReduce, Schedule, method_of
 from gossip_hvd.methods.recipes import RECIPES

@@ -14,7 +14,7 @@ import reference
 from rows import CASES, ROWS, STEPS, Quadratic, Row, dense, simulation, train_both, vectorised
 
 from gossip_hvd.buffer.layout import Field, Layout
-from gossip_hvd.buffer.residues import WIDTHS
+from gossip_hvd.compression.modulo import WIDTHS
 from gossip_hvd.engine.flight import Flight
 from gossip_hvd.engine.progress import CallerProgress
 from gossip_hvd.methods import SGP, Gossip, GossipGraD, LocalSGD, Method

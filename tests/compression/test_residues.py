@@ -11,20 +11,29 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossip_hvd.buffer import compiled, residues
+from gossip_hvd.buffer import compiled
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.buffer.residues import ROW, WIDTHS, Width, read, rows_of, write
+from gossip_hvd.compression import modulo
+from gossip_hvd.compression.codec import Side
+from gossip_hvd.compression.modulo import ROW, WIDTHS, Modulo, rows_of
 
 widths = pytest.mark.parametrize("width", WIDTHS.values(), ids=WIDTHS)
 
 REACHES = st.floats(-6, 3).map(lambda e: 10.0**e)
 
 
-def written(width: Width, x: Array, distances: Array, offset: float) -> tuple[Array, Array]:
+def written(width: Modulo, x: Array, distances: Array, offset: float) -> tuple[Array, Array]:
     """The message that contains these values, and the rounded values that its readers get."""
     message, sent = np.zeros(width.nbytes(x.size), np.uint8), np.empty(x.size, np.float32)
-    write(width, x, distances.astype(np.float32), offset, message, sent)
+    width.encode(x, message, Side(int(256 * offset), 0, sent, distances.astype(np.float32)))
     return message, sent
+
+
+def read(width, message, near, offset, out=None):
+    """The distances that a receiver finds; ``out`` gets the values."""
+    distances = np.empty(rows_of(near.size), np.float32)
+    width.decode(message, Side(int(256 * offset), 0, near, distances, out))
+    return distances
 
 
 @widths
@@ -38,7 +47,7 @@ def written(width: Width, x: Array, distances: Array, offset: float) -> tuple[Ar
     seed=st.integers(0, 2**32 - 1),
 )
 def test_rows_are_read_correctly_or_known_to_be_unreadable(
-    width: Width, size: int, scale: float, distance: float, apart: float, offset: float, seed: int
+    width: Modulo, size: int, scale: float, distance: float, apart: float, offset: float, seed: int
 ) -> None:
     """The distance of two nodes is ``apart`` times the distance that the writer expects."""
     random = np.random.default_rng(seed)
@@ -59,7 +68,7 @@ def test_rows_are_read_correctly_or_known_to_be_unreadable(
 
 
 @widths
-def test_the_error_has_no_preferred_sign(width: Width) -> None:
+def test_the_error_has_no_preferred_sign(width: Modulo) -> None:
     x = np.linspace(-1, 1, ROW).astype(np.float32)
     errors = [written(width, x, np.full(1, 0.1), i / 256)[1].astype(float) - x for i in range(256)]
     step = 0.1 / width.reach
@@ -68,7 +77,7 @@ def test_the_error_has_no_preferred_sign(width: Width) -> None:
 
 
 @widths
-def test_a_damaged_message_is_not_read(width: Width) -> None:
+def test_a_damaged_message_is_not_read(width: Modulo) -> None:
     random = np.random.default_rng(0)
     x = random.standard_normal(4 * ROW).astype(np.float32)
     message, sent = written(width, x, np.full(4, 1e-3), 0.5)
@@ -80,7 +89,7 @@ def test_a_damaged_message_is_not_read(width: Width) -> None:
 
 
 @widths
-def test_unknown_distances_and_values_that_are_not_finite_are_not_read(width: Width) -> None:
+def test_unknown_distances_and_values_that_are_not_finite_are_not_read(width: Modulo) -> None:
     x = np.ones(3 * ROW, np.float32)
     x[ROW + 3] = np.nan
     message, sent = written(width, x, np.array([np.inf, 1, 1]), 0.25)
@@ -91,7 +100,7 @@ def test_unknown_distances_and_values_that_are_not_finite_are_not_read(width: Wi
 
 
 @widths
-def test_a_large_value_between_zeros_stays_finite(width: Width) -> None:
+def test_a_large_value_between_zeros_stays_finite(width: Modulo) -> None:
     """The distance is 0 because both nodes have equal values."""
     x = np.zeros(ROW, np.float32)
     x[3] = 1e30
@@ -103,9 +112,9 @@ def test_a_large_value_between_zeros_stays_finite(width: Width) -> None:
 @widths
 @pytest.mark.parametrize("size", [8, ROW, ROW + 8, 40 * ROW + 24])
 def test_compiled_loops_give_the_bits_of_numpy(
-    width: Width, size: int, monkeypatch: pytest.MonkeyPatch
+    width: Modulo, size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert residues._compiled() is not None, (
+    assert modulo._compiled() is not None, (
         "there is no compiled library, although a C compiler has built Horovod"
     )
     random = np.random.default_rng(size)
@@ -119,7 +128,7 @@ def test_compiled_loops_give_the_bits_of_numpy(
         out = np.empty(size, np.float32)
         found = read(width, message, near, 0.375, out)
         results.append([part.tobytes() for part in (message, sent, found, out)])
-        monkeypatch.setattr(residues, "_compiled", lambda: None)
+        monkeypatch.setattr(modulo, "_compiled", lambda: None)
     assert results[0] == results[1]
 
 

@@ -9,11 +9,12 @@ import pytest
 import reference_rounded
 from rows import SIZES, SLOTS, cluster_of
 
-from gossip_hvd.buffer import rotated
 from gossip_hvd.buffer.layout import Cell, Field, Layout
 from gossip_hvd.buffer.mixing import dtype_of
-from gossip_hvd.buffer.rotated import RotatedBlocks
-from gossip_hvd.buffer.scaled import Scaled
+from gossip_hvd.compression import rotated
+from gossip_hvd.compression.codec import Side
+from gossip_hvd.compression.rotated import RotatedBlocks
+from gossip_hvd.compression.scaled import Scaled
 from gossip_hvd.methods import RotatedAllReduce
 from gossip_hvd.simulate import Simulation, VectorSimulation
 
@@ -44,8 +45,8 @@ def test_both_loops_write_what_the_rule_says(bits: int, monkeypatch: Any) -> Non
     messages, found = np.zeros((2, form.nbytes(x.size)), np.uint8), []
     assert rotated._library() is not None
     for message in messages:
-        form.write(x, key, 0, message)
-        found.append(form.read(message))
+        form.encode(x, message, Side(key))
+        found.append(form.decode(message, Side()))
         monkeypatch.setattr(rotated, "_library", lambda: None)
     np.testing.assert_array_equal(*messages)
     np.testing.assert_array_equal(*found)
@@ -55,7 +56,7 @@ def test_both_loops_write_what_the_rule_says(bits: int, monkeypatch: Any) -> Non
 def test_two_bits_have_a_smaller_error_than_three_without_rotation() -> None:
     x = np.random.default_rng(0).normal(size=1 << 16)
     forms = one_message(2, layout_of(x.size)), Scaled(3, 4)
-    ours, theirs = (np.mean((form.rounded(x, 0) - x) ** 2) for form in forms)
+    ours, theirs = (np.mean((form.quantized(x, 0) - x) ** 2) for form in forms)
     assert ours == pytest.approx(0.1188 / (1 - 0.1188), rel=0.03)  # of Max's four even levels
     assert ours < theirs
 
@@ -65,7 +66,9 @@ def test_two_bits_have_a_smaller_error_than_three_without_rotation() -> None:
 )
 def test_rounding_has_next_to_no_bias_and_keeps_zeros(head: tuple[float, ...]) -> None:
     x, times = np.array([*head, *[1.0] * (128 - len(head))]), 20_000
-    found = one_message(2, layout_of(128 * times)).rounded(np.tile(x, times), 0).reshape(times, -1)
+    found = (
+        one_message(2, layout_of(128 * times)).quantized(np.tile(x, times), 0).reshape(times, -1)
+    )
     assert np.linalg.norm(found.mean(axis=0, dtype=float) - x) < 0.008 * np.linalg.norm(x)
     assert not found[:, x == 0].any()
 

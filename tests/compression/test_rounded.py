@@ -9,10 +9,11 @@ import pytest
 from reference_rounded import rounded
 from rows import SIZES, SLOTS, cluster_of
 
-from gossip_hvd.buffer import scaled
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.mixing import dtype_of
-from gossip_hvd.buffer.scaled import Scaled, key_of
+from gossip_hvd.compression import scaled
+from gossip_hvd.compression.codec import Side, key_of
+from gossip_hvd.compression.scaled import Scaled
 from gossip_hvd.methods import RoundedAllReduce
 from gossip_hvd.simulate import Simulation, VectorSimulation
 
@@ -30,16 +31,16 @@ def test_both_loops_write_what_the_rule_says(bits: int, itemsize: int, monkeypat
     messages = np.zeros((2, form.nbytes(x.size)), np.uint8)
     assert scaled._library() is not None
     for message in messages:
-        form.write(x, key, 0, message)
-        np.testing.assert_array_equal(form.read(message), known)
-        np.testing.assert_array_equal(form.rounded(x[48:], key, 48 * itemsize), known[48:])
+        form.encode(x, message, Side(key))
+        np.testing.assert_array_equal(form.decode(message, Side()), known)
+        np.testing.assert_array_equal(form.quantized(x[48:], key, 48 * itemsize), known[48:])
         monkeypatch.setattr(scaled, "_library", lambda: None)
     np.testing.assert_array_equal(*messages)
 
 
 def test_rounding_has_no_bias_and_keeps_zeros() -> None:
     x = np.resize([1.0, 0.0, 0.04, -0.3], 16)
-    found = np.array([Scaled(2, 4).rounded(x, key_of(0, t, 0)) for t in range(4000)])
+    found = np.array([Scaled(2, 4).quantized(x, key_of(0, t, 0)) for t in range(4000)])
     np.testing.assert_allclose(found.mean(axis=0), x, atol=0.02)
     assert not found[:, x == 0].any()
 

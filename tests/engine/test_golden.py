@@ -21,7 +21,8 @@ def test_results_are_those_of_the_release(name):
         if case.uses_blas:
             # Another last bit may round a rare value to the next level of its codec.
             close = [abs(a - b) < 1e-4 for a, b in zip(found, known, strict=True)]
-            assert close[0] and sum(close) >= len(close) - 2, str(case)
+            assert found[0] == known[0], "bytes"
+            assert sum(close) >= len(close) - 2, str(case)
         else:
             assert found == known, str(case)
 

@@ -9,8 +9,8 @@ import pytest
 
 from gossip_hvd.buffer.layout import ALIGN, Cell, Field, Layout
 from gossip_hvd.buffer.mixing import Array, dtype_of
-from gossip_hvd.buffer.residues import ROW, WIDTHS, rows_of
-from gossip_hvd.engine.cells import largest_cell, on_wire
+from gossip_hvd.compression.modulo import ROW, WIDTHS, rows_of
+from gossip_hvd.engine.chunks import largest_cell, on_wire
 from gossip_hvd.errors import StallError
 from gossip_hvd.methods import Crossover, GossipGraD
 from gossip_hvd.methods.plan import WEIGHTS
@@ -202,7 +202,7 @@ def test_a_message_has_the_same_size_on_every_wire(wire: str | None, dtype: str)
 
     def message(nbytes: int) -> int:
         sent = on_wire(Cell(0, 0, 0, nbytes, dtype), WEIGHTS, wire)
-        return sent.nbytes if sent.width is None else sent.size * sent.width.bits // 8
+        return sent.size * sent.codec.bits // 8 if sent.encoded else sent.nbytes
 
     size = 64 * 1024
     cell = largest_cell(size, dtype, wire)

@@ -11,8 +11,8 @@ from reference import Dense, Matrix
 
 from gossip_hvd.buffer.layout import Cell, Field, Layout
 from gossip_hvd.buffer.mixing import dtype_of
-from gossip_hvd.buffer.rotated import STEPS, RotatedBlocks
-from gossip_hvd.buffer.scaled import key_of
+from gossip_hvd.compression.codec import key_of
+from gossip_hvd.compression.rotated import STEPS, RotatedBlocks
 
 H = np.array([[(-1.0) ** (i & j).bit_count() for j in range(128)] for i in range(128)])
 ANGLES = 2 * np.arctan((np.arange(64) + 0.5) / 128)
@@ -101,4 +101,4 @@ class RotatedAllReduce(Dense):
     def Q(self, x: Matrix, bits: int, key: int) -> Matrix:  # noqa: N802
         """The package's own: ``rotated`` has more digits, and may choose another level in a tie."""
         layout = Layout.blocks([Field("p", "float64", x.size, 8)])
-        return RotatedBlocks(bits, layout, [Cell(0, 0, 0, 8 * x.size, "float64")]).rounded(x, key)
+        return RotatedBlocks(bits, layout, [Cell(0, 0, 0, 8 * x.size, "float64")]).quantized(x, key)

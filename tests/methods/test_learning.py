@@ -12,7 +12,7 @@ from rows import MU, ROWS, SLOTS, STEPS, Quadratic, simulation, train_both, vect
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.analysis.costs.loads import load_of
 from gossip_hvd.analysis.simulation.optimizers import SGD, Adam, Optimizer
-from gossip_hvd.buffer.residues import ROW, WIDTHS
+from gossip_hvd.compression.modulo import ROW, WIDTHS
 from gossip_hvd.costs import Job
 from gossip_hvd.engine.state import checked, plain_state, set_state
 from gossip_hvd.errors import ConfigError

@@ -13,7 +13,7 @@ from dataclasses import replace
 from gossip_hvd.analysis.costs.job import Job
 from gossip_hvd.analysis.costs.loads import Load
 from gossip_hvd.analysis.costs.pace import Beat
-from gossip_hvd.buffer.residues import WIDTHS
+from gossip_hvd.analysis.costs.wires import is_encoded
 from gossip_hvd.engine.on_card import suits_a_card
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import WEIGHTS
@@ -63,7 +63,7 @@ def _copied(load: Load, job: Job, wire_dtype: str | None, *, late: bool) -> floa
     """A node's bytes on the stream that has most: under ATC each way has its own."""
     if load.exact:
         return max(load.sent, load.received)
-    wire = None if wire_dtype in WIDTHS else wire_dtype  # the host makes integers
+    wire = None if is_encoded(wire_dtype) else wire_dtype  # the host encodes
     down, up = (load.on_wire(nbytes, job, wire) for nbytes in (load.touched, load.received))
     if late or wire_dtype is not None:
         up += down  # what was sent comes back, to be subtracted

@@ -8,7 +8,7 @@ from gossip_hvd.analysis.costs.cards import mirror, on_card, pinned
 from gossip_hvd.analysis.costs.job import Job
 from gossip_hvd.analysis.costs.loads import Load
 from gossip_hvd.buffer.mixing import accumulator, dtype_of
-from gossip_hvd.engine.widths import NARROW
+from gossip_hvd.engine.chunks import NARROW
 from gossip_hvd.methods.contract import Method
 
 

@@ -10,11 +10,9 @@ from functools import partial
 from operator import attrgetter
 
 from gossip_hvd.analysis.costs.job import Job
-from gossip_hvd.analysis.costs.wires import wire_bytes
+from gossip_hvd.analysis.costs.wires import mean_bytes, wire_bytes
 from gossip_hvd.buffer.layout import ALIGN
-from gossip_hvd.buffer.rotated import BLOCK, block_bytes
-from gossip_hvd.buffer.scaled import Scaled
-from gossip_hvd.engine.widths import NARROW, wire_of
+from gossip_hvd.compression.codec import CODECS
 from gossip_hvd.methods.plan import GRADIENTS, MOMENTUM, VARIANCE, WEIGHTS, Stage
 
 
@@ -32,8 +30,7 @@ class Load:
         exact: whether it belongs to a mean of all nodes, which ``wire_dtype`` does not round.
         weights: the part of these bytes that are weights, and no other slot, from 0 to 1.
         history: the part that is an optimizer's history.
-        bits: of each value, if the mean is a rounded one.
-        rotated: whether its values are rotated first.
+        codec: the name of its codec, if the mean is a quantized one.
     """
 
     sent: int
@@ -45,8 +42,12 @@ class Load:
     exact: bool
     weights: float = 1.0
     history: float = 0.0
-    bits: int | None = None
-    rotated: bool = False
+    codec: str | None = None
+
+    @property
+    def bits(self) -> int | None:
+        """Of each value, if the mean is a quantized one."""
+        return CODECS[self.codec].bits if self.codec else None
 
     def times(self, part: float) -> Load:
         """The same stage for a part of the values."""
@@ -57,17 +58,12 @@ class Load:
 
     def on_wire(self, nbytes: float, job: Job, wire_dtype: str | None) -> float:
         """The bytes that ``nbytes`` of this stage take on the wire."""
-        if self.bits and self.rotated:
-            return nbytes * block_bytes(self.bits) / (BLOCK * job.itemsize)
-        if self.bits:
-            return nbytes * Scaled(self.bits, job.itemsize).ratio
-        wire = None if self.exact else wire_dtype
-        if wire not in NARROW:
-            return wire_bytes(nbytes, job.dtype, job.itemsize, wire)
+        if self.exact or wire_dtype is None:
+            return mean_bytes(nbytes, job.dtype, job.itemsize, self.codec)
         rest = 1 - self.weights - self.history
         parts = {WEIGHTS: self.weights, MOMENTUM: self.history, GRADIENTS: rest}
         return sum(
-            wire_bytes(part * nbytes, job.dtype, job.itemsize, wire_of(slot, wire))
+            wire_bytes(part * nbytes, job.dtype, job.itemsize, wire_dtype, slot)
             for slot, part in parts.items()
         )
 
@@ -123,5 +119,4 @@ def _load_of_parts(stage: Stage, job: Job) -> Load:
     sent, received = (round(len(some) * part) for some in (stage.sends, stage.receives))
     cells, messages = pieces * job.nodes, pieces * len(stage.sends)
     whole, sources = job.layout.nbytes, len(stage.receives)
-    load = Load(sent, received, whole, cells, messages, sources, exact=True)
-    return replace(load, bits=stage.bits, rotated=stage.rotated)
+    return Load(sent, received, whole, cells, messages, sources, True, codec=stage.codec_name)

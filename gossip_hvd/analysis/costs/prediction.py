@@ -26,8 +26,8 @@ from gossip_hvd.analysis.costs.speeds import (
     transfer_seconds,
 )
 from gossip_hvd.engine.backward import why_it_blocks
-from gossip_hvd.engine.cells import largest_cell
 from gossip_hvd.engine.choice import pipelined
+from gossip_hvd.engine.chunks import largest_cell
 from gossip_hvd.errors import unknown
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import Round

@@ -9,7 +9,7 @@ import numpy as np
 from gossip_hvd.analysis.costs.job import Job
 from gossip_hvd.analysis.costs.loads import Load
 from gossip_hvd.engine.choice import NARROWING
-from gossip_hvd.engine.widths import NARROW
+from gossip_hvd.engine.chunks import NARROW
 from gossip_hvd.transport import FAR
 from gossip_hvd.transport.tuning import CONNECTIONS
 

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
-from gossip_hvd.buffer.residues import HEAD, ROW, WIDTHS
-from gossip_hvd.engine.widths import NARROW
-from gossip_hvd.errors import unknown
+from gossip_hvd.buffer.layout import ALIGN, Cell
+from gossip_hvd.engine.chunks import codec_of, mean_codec, wire_dtypes
 from gossip_hvd.methods.plan import WEIGHTS
 
-FLOATS = {"bfloat16": 16, "float16": 16}
-"""Bits of one value on the wires of 16 bits, which round float32 and float64 only."""
 
-BITS = FLOATS | {name: WIDTHS[slots[WEIGHTS]].bits for name, slots in NARROW.items()}
+def _chunk(dtype: str) -> Cell:
+    return Cell(0, 0, 0, ALIGN, dtype)
+
+
+BITS = {name: codec_of(name, WEIGHTS, _chunk("float32")).bits for name in wire_dtypes()}
 """Bits of one weight, by the name of a wire dtype."""
 
 
-def wire_bytes(nbytes: float, dtype: str, itemsize: int, wire_dtype: str | None) -> float:
+def wire_bytes(
+    nbytes: float, dtype: str, itemsize: int, wire_dtype: str | None, slot: str = WEIGHTS
+) -> float:
     """The bytes that values take on the wire.
 
     Args:
@@ -22,6 +25,7 @@ def wire_bytes(nbytes: float, dtype: str, itemsize: int, wire_dtype: str | None)
         dtype: their NumPy name.
         itemsize: bytes of one value in memory.
         wire_dtype: how they are rounded; None for not at all.
+        slot: to which they belong.
 
     Returns:
         Bytes, without the parts of integers that must be sent again in full.
@@ -34,10 +38,17 @@ def wire_bytes(nbytes: float, dtype: str, itemsize: int, wire_dtype: str | None)
         >>> wire_bytes(4096, "float32", 4, "bfloat16"), wire_bytes(4096, "float32", 4, "int8")
         (2048.0, 1040.0)
     """
-    if wire_dtype is None or (wire_dtype in FLOATS and dtype not in ("float32", "float64")):
+    if wire_dtype is None:
         return nbytes
-    if wire_dtype not in BITS:
-        raise unknown("wire_dtype", wire_dtype, BITS)
-    values = nbytes / itemsize
-    heads = 0.0 if wire_dtype in FLOATS else values / ROW * HEAD.itemsize
-    return heads + values * BITS[wire_dtype] / 8
+    return nbytes / itemsize * codec_of(wire_dtype, slot, _chunk(dtype)).bytes_per_value
+
+
+def mean_bytes(nbytes: float, dtype: str, itemsize: int, codec: str | None) -> float:
+    """As ``wire_bytes``, in a stage of a mean with the codec of that name."""
+    found = mean_codec(codec, [_chunk(dtype)], None)
+    return nbytes if found is None else nbytes / itemsize * found.bytes_per_value
+
+
+def is_encoded(wire_dtype: str | None) -> bool:
+    """Whether weights are encoded from a float32 copy, and not just sent in some dtype."""
+    return codec_of(wire_dtype, WEIGHTS, _chunk("float32")).dtype is None

@@ -8,7 +8,7 @@ from typing import Any
 
 from gossip_hvd.analysis.choices import LAST_RESORT, next_after
 from gossip_hvd.analysis.report.times import RankTimes
-from gossip_hvd.engine.widths import NARROW
+from gossip_hvd.engine.chunks import NARROW
 from gossip_hvd.methods.registry import METHODS, method_in, method_of
 
 COMPUTING, GRADIENTS = "computing", "waiting for the node's gradients"

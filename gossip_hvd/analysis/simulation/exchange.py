@@ -193,11 +193,11 @@ class StageOnAllNodes:
             message = self._message(nodes, slot, cell)
             if message is not None:
                 values[nodes], copied[nodes] = rounding.rounded(message, travels), True
-        if not travels.width:
+        if not travels.encoded:
             return SentRows(slot, cell, values, copied, {})
         groups = self._groups[slot, cell.unit]
         sources = {n: peers for g in groups for n, peers in zip(g.nodes, g.peers, strict=True)}
-        found, more = rounding.narrow(slot, travels, turn.number, values, sources)
+        found, more = rounding.encode(slot, travels, turn.number, values, sources)
         self.sent += more
         return SentRows(slot, cell, values, copied, found)
 

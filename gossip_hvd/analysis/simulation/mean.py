@@ -14,11 +14,10 @@ import numpy as np
 
 from gossip_hvd.analysis.simulation.exchange import Turn
 from gossip_hvd.analysis.simulation.table import Rows
-from gossip_hvd.buffer.formats import Format
 from gossip_hvd.buffer.layout import Cell, CellGrid
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.buffer.scaled import key_of
-from gossip_hvd.engine.cells import format_of
+from gossip_hvd.compression.codec import Codec, key_of
+from gossip_hvd.engine.chunks import mean_codec
 from gossip_hvd.engine.merging import is_plain
 from gossip_hvd.methods.contract import Arrival
 from gossip_hvd.methods.plan import Round
@@ -66,16 +65,17 @@ class Mean:
             [np.full(cell.nbytes // size, cell.unit) for cell in grid.cells]
         )
         layout = turn.table.layout
-        there, back = ({c: format_of(s, layout, [c]) for c in grid.cells} for s in plan.stages)
+        names = [stage.codec_name for stage in plan.stages]
+        there, back = ({c: mean_codec(name, [c], layout) for c in grid.cells} for name in names)
         for slot in plan.slots:
-            if whole := format_of(plan.stages[0], layout, grid.cells):
+            if whole := mean_codec(names[0], grid.cells, layout):
                 self._round_others(slot, whole)
             if not self._sum_together(slot):
                 for cell in grid.cells:
                     self._sum_alone(slot, cell).scatter()
-            for cell, form in back.items():
-                if form:
-                    self._round(slot, form, cell.unit, cell)
+            for cell, codec in back.items():
+                if codec:
+                    self._round(slot, codec, cell.unit, cell)
             self._share(slot)
         parts, means = self._bytes_by_part(there), self._bytes_by_part(back)
         self.sent = len(plan.slots) * (parts.sum() - parts + (nodes - 1) * means)
@@ -85,27 +85,27 @@ class Mean:
         """The notes that a node has received, by peer."""
         return {peer: note for peer, note in self._heard.items() if peer != node}
 
-    def _bytes_by_part(self, formats: Mapping[Cell, Format | None]) -> Array:
+    def _bytes_by_part(self, codecs: Mapping[Cell, Codec | None]) -> Array:
         """Bytes of the messages that hold each part once."""
         found, size = np.zeros(len(self.plans), np.int64), self.turn.table.dtype.itemsize
-        for cell, form in formats.items():
-            found[cell.unit] += form.nbytes(cell.nbytes // size) if form else cell.nbytes
+        for cell, codec in codecs.items():
+            found[cell.unit] += codec.nbytes(cell.nbytes // size) if codec else cell.nbytes
         return found
 
-    def _round_others(self, slot: str, form: Format) -> None:
+    def _round_others(self, slot: str, codec: Codec) -> None:
         """Every node rounds the parts that other nodes sum."""
         table, own = self.turn.table, (self._owners, np.arange(len(self._owners)))
         kept = table[slot][own]
         for node in range(table.nodes):
-            self._round(slot, form, node, table.everything)
+            self._round(slot, codec, node, table.everything)
         table[slot][own] = kept
 
-    def _round(self, slot: str, form: Format, node: int, cell: Cell) -> None:
+    def _round(self, slot: str, codec: Codec, node: int, cell: Cell) -> None:
         turn = self.turn
         values = turn.table[slot][node, turn.table.columns(cell)]
         key = key_of(turn.states[node].seed, turn.number, node)
         with np.errstate(over="ignore"):
-            values[...] = form.rounded(values, key, cell.start)
+            values[...] = codec.quantized(values, key, cell.start)
 
     def _sum_together(self, slot: str) -> bool:
         """Sum all parts as if they were one cell; False if the owners' calls must be apart."""

@@ -7,27 +7,29 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gossip_hvd.analysis.costs.wires import BITS
 from gossip_hvd.buffer.layout import Cell
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.numpy_compat import cast_into
-from gossip_hvd.buffer.residues import WIDTHS, read, rows_of, write
-from gossip_hvd.engine.cells import CellState, on_wire
-from gossip_hvd.engine.distances import Distances, completed, offset_of, values_of
-from gossip_hvd.engine.widths import coarsest, narrow_slots, raise_to
+from gossip_hvd.compression import modulo
+from gossip_hvd.compression.codec import Side, key_of
+from gossip_hvd.compression.modulo import Modulo, rows_of, values_of
+from gossip_hvd.engine.chunks import CellState, narrow_slots, on_wire, wire_dtypes
+from gossip_hvd.engine.coders import Distances
 from gossip_hvd.errors import PlanError, unknown
 from gossip_hvd.methods.plan import VARIANCE
 
 
 class Read(NamedTuple):
-    """What a node finds in the narrow messages of a cell, row by row.
+    """What a node finds in the messages of a relative codec, row by row.
 
     Attributes:
         distances: from each peer whose values it gets.
+        margin: of the codec.
         steps: the coarsest rounding of a second moment; None for other slots.
     """
 
     distances: list[Array]
+    margin: float
     steps: Array | None
 
 
@@ -51,11 +53,11 @@ class Rounding:
     def __init__(
         self, wire_dtype: str | None, cells: Sequence[Cell], nodes: int, seed: int
     ) -> None:
-        if wire_dtype is not None and wire_dtype not in BITS:
-            raise unknown("wire_dtype", wire_dtype, BITS)
+        if wire_dtype is not None and wire_dtype not in wire_dtypes():
+            raise unknown("wire_dtype", wire_dtype, wire_dtypes())
         self._dtype, self._seed = wire_dtype, seed
-        self._slots = narrow_slots(wire_dtype)
-        self._known = [Distances(cells, self._slots) for _ in range(nodes if self._slots else 0)]
+        slots = narrow_slots(wire_dtype)
+        self._known = [Distances(cells, slots) for _ in range(nodes if slots else 0)]
 
     def cell(self, place: Cell, slot: str, *, mixes: bool) -> CellState:
         """One slot of the cell as it travels; only mixing may be rounded."""
@@ -73,7 +75,7 @@ class Rounding:
             ) from None
         return sent
 
-    def narrow(
+    def encode(
         self,
         slot: str,
         cell: CellState,
@@ -81,7 +83,7 @@ class Rounding:
         values: Array,
         sources: Mapping[int, Sequence[int]],
     ) -> tuple[Found, Array]:
-        """Send a cell in 8 bits or less for each value.
+        """Send a chunk whose codec has no dtype.
 
         A row that a peer cannot read travels again in full. So all peers of a node get the same.
 
@@ -96,22 +98,28 @@ class Rounding:
             What the nodes find, for ``learn``, and the bytes that each node sends beside the
             messages: answers, and rows in full.
         """
-        assert cell.width is not None
-        found = dict[int, Read]()
+        codec, found = cell.codec, dict[int, Read]()
         more = np.zeros(len(values), np.int64)
-        offset = offset_of(self._seed, number, cell.place)
+        if not isinstance(codec, Modulo):
+            for node in sources:
+                key = key_of(self._seed, number, node)
+                values[node] = codec.quantized(values[node], key, cell.place.start)
+            return found, more
+        key = modulo.shared_key(self._seed, number, cell.place.index)
         messages = {node: np.empty(cell.nbytes, np.uint8) for node in sources}
         for node, message in messages.items():
-            known = self._known[node].of(slot, cell.place)
-            write(cell.width, values[node], known, offset, message, values[node])
+            own, known = values[node], self._known[node].of(slot, cell.place)
+            codec.encode(own, message, Side(key, 0, own, known))
         for node, peers in sources.items():
             seen = (messages[one] for one in (node, *peers))
-            found[node] = Read([], coarsest(seen, cell.size) if slot == VARIANCE else None)
+            steps = modulo.coarsest(seen, cell.size) if slot == VARIANCE else None
+            found[node] = Read([], codec.margin, steps)
             for peer in peers:
-                distances = read(cell.width, messages[peer], values[node], offset)
+                distances = np.empty(rows_of(cell.size), np.float32)
+                codec.measure(messages[peer], Side(key, 0, values[node], distances))
                 unread = np.isinf(distances)
                 if unread.any():
-                    distances = completed(distances, values[peer], values[node])
+                    distances = modulo.completed(distances, values[peer], values[node])
                     more[peer] += 4 * np.count_nonzero(values_of(unread, cell.size))
                 found[node].distances.append(distances)
             more[node] += len(peers) * -(-rows_of(cell.size) // 8)
@@ -119,8 +127,8 @@ class Rounding:
 
     def learn(self, slot: str, cell: Cell, found: Found, mixed: Array) -> None:
         """Keep what the nodes have found, and keep mixed second moments above their rounding."""
-        for node, (distances, steps) in found.items():
+        for node, (distances, margin, steps) in found.items():
             if distances:
-                self._known[node].learn(slot, cell, distances, WIDTHS[self._slots[slot]].margin)
+                self._known[node].learn(slot, cell, distances, margin)
             if steps is not None:
-                raise_to(mixed[node], steps)
+                modulo.raise_to(mixed[node], steps)

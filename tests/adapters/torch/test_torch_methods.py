@@ -16,7 +16,7 @@ from ranks import ALL, BOTH_SCOPES, PAIRS, UNEVEN, Job, on_ranks
 from repeats import SOAK, half, in_turn, soak_only
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.buffer.residues import WIDTHS
+from gossip_hvd.compression.modulo import WIDTHS
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
 

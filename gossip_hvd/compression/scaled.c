@@ -2,7 +2,7 @@
 
 #include <math.h>
 
-#include "floats.h"
+#include "../buffer/floats.h"
 
 #if __BYTE_ORDER__ != __ORDER_LITTLE_ENDIAN__
 #error "This processor would write other messages than NumPy does."

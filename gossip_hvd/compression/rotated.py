@@ -11,7 +11,7 @@ much of y just between two levels, where the smallest values decide, and these g
 Zero stays zero: a block that has one spends one of its k bits on saying where. A block with a value
 that is not finite in float32 is read as NaN, but for its zeros; one below 2⁻¹⁰⁰ is read as zero.
 
-No block holds parts of two *pieces*, and no piece parts of two tensors or cells. A message has a
+No block holds parts of two *pieces*, and no piece parts of two tensors or chunks. A message has a
 key of 4 bytes for each piece, then the blocks: S as a bfloat16 whose sign says "has zeros", and k
 planes of 128 bits. ``rotated.c`` has the same loops for a compiler.
 """
@@ -23,15 +23,16 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from functools import cache
 from pathlib import Path
+from typing import ClassVar
 
 import numpy as np
 
 from gossip_hvd.buffer.compiled import load
-from gossip_hvd.buffer.formats import Format
 from gossip_hvd.buffer.layout import Cell, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of
-from gossip_hvd.buffer.scaled import scrambled
+from gossip_hvd.compression.codec import CODECS, Codec, Side
+from gossip_hvd.compression.scaled import scrambled
 
 ROWS, LANES = 16, 8
 BLOCK = ROWS * LANES
@@ -52,40 +53,50 @@ _STEPS, _MIRRORS = (ctypes.c_void_p(table.ctypes.data) for table in (STEPS, MIRR
 _ROW = np.arange(ROWS, dtype=np.uint32)[:, None]
 
 
-def block_bytes(bits: int) -> int:
-    """Bytes of a block in a message."""
-    return 2 + bits * BLOCK // 8
-
-
-class RotatedBlocks(Format):
-    """The format of one message.
+class RotatedBlocks(Codec):
+    """Rotated quantization, for one message.
 
     Args:
         bits: k, of each value.
-        layout: of the model.
-        cells: neighbours of one dtype, whose values the message holds.
+        layout: of the model; None if each chunk is one piece.
+        chunks: neighbours of one dtype, whose values the message holds.
     """
 
-    def __init__(self, bits: int, layout: Layout, cells: Sequence[Cell]) -> None:
-        self.bits, self._itemsize = bits, dtype_of(cells[0].dtype).itemsize
-        spans = [span for cell in cells for span in _pieces(layout, cell)]
-        self._pieces = (np.array(spans, np.int64).reshape(-1, 2) - cells[0].start) // self._itemsize
-        self._size = (cells[-1].stop - cells[0].start) // self._itemsize
+    gossips: ClassVar[bool] = False
+
+    def __init__(
+        self, bits: int, layout: Layout | None = None, chunks: Sequence[Cell] = ()
+    ) -> None:
+        self.bits, self._block_bytes = bits, 2 + bits * BLOCK // 8
+        start, stop = (chunks[0].start, chunks[-1].stop) if chunks else (0, 0)
+        self._itemsize = dtype_of(chunks[0].dtype).itemsize if chunks else 4
+        spans = [span for chunk in chunks for span in _pieces(layout, chunk)]
+        self._pieces = (np.array(spans, np.int64).reshape(-1, 2) - start) // self._itemsize
+        self._size = (stop - start) // self._itemsize
         self._starts, self._stops = self._pieces.T
         self._blocks = -((self._starts - self._stops) // BLOCK)
-        self._nbytes = 4 * len(spans) + block_bytes(bits) * int(self._blocks.sum())
+        self._nbytes = 4 * len(spans) + self._block_bytes * int(self._blocks.sum())
         self._cut = ctypes.c_void_p(self._pieces.ctypes.data), ctypes.c_long(len(spans))
 
+    def fitted(self, chunks: Sequence[Cell], layout: Layout | None = None) -> Codec:
+        """With blocks that end where their tensors do."""
+        return RotatedBlocks(self.bits, layout, chunks)
+
+    @property
+    def bytes_per_value(self) -> float:
+        """Without the keys of the pieces."""
+        return self._block_bytes / BLOCK
+
     def nbytes(self, size: int) -> int:
-        """Bytes of the message; ``size`` is the number of values in its cells."""
+        """Bytes of the message; ``size`` is the number of values in its chunks."""
         assert size == self._size
         return self._nbytes
 
-    def write(self, values: Array, key: int, address: int, out: Bytes) -> None:
-        """Write the message for 1-D ``values`` whose first byte has this address in the model."""
+    def encode(self, values: Array, out: Bytes, side: Side) -> None:
+        """See ``Codec``."""
         with np.errstate(over="ignore"):
             x = np.ascontiguousarray(values, np.float32)
-        keys = (self._starts + (key + address // self._itemsize) % 2**32).astype("<u4")
+        keys = (self._starts + (side.key + side.address // self._itemsize) % 2**32).astype("<u4")
         out[: keys.nbytes] = keys.view(np.uint8)
         if (library := _library()) is not None:
             library.gossip_rotate(*self._arguments(x, out), _STEPS)
@@ -94,7 +105,7 @@ class RotatedBlocks(Format):
             blocks = np.where(inside, x[places], np.float32(0))
             out[keys.nbytes :] = _written(blocks, inside, signs, self.bits).ravel()
 
-    def read(self, message: Bytes) -> Array:
+    def decode(self, message: Bytes, side: Side) -> Array:
         """The values of a message, in float32."""
         x = np.zeros(self._size, np.float32)
         if (library := _library()) is not None:
@@ -122,11 +133,17 @@ class RotatedBlocks(Format):
         return places * inside, inside, 1 - 2 * flips
 
 
-def _pieces(layout: Layout, cell: Cell) -> Iterator[tuple[int, int]]:
-    """The bytes of each tensor that lie in a cell."""
+def _pieces(layout: Layout | None, chunk: Cell) -> Iterator[tuple[int, int]]:
+    """The bytes of each tensor that lie in a chunk."""
+    if layout is None:
+        yield chunk.start, chunk.stop
+        return
     offsets = layout.offsets
-    for i in range(bisect_right(offsets, cell.start) - 1, bisect_left(offsets, cell.stop)):
-        yield max(offsets[i], cell.start), min(offsets[i] + layout.fields[i].nbytes, cell.stop)
+    for i in range(bisect_right(offsets, chunk.start) - 1, bisect_left(offsets, chunk.stop)):
+        yield max(offsets[i], chunk.start), min(offsets[i] + layout.fields[i].nbytes, chunk.stop)
+
+
+CODECS.update({f"rotated{bits}": RotatedBlocks(bits) for bits in range(2, 9)})
 
 
 def _written(x: Array, inside: Array, signs: Array, bits: int) -> Bytes:

@@ -1,4 +1,4 @@
-"""Writes values in 8, 6 or 4 bits, for a reader whose own values are near them.
+"""Modulo quantization to 8, 6 or 4 bits; the receiver decodes against its own weights.
 
 A *row* of ``ROW`` values has a lattice of its own: the points s (κ + o) for all integers κ. Its
 step s comes with the message. The offset o in [0, 1) is known to both sides and is new in every
@@ -17,27 +17,30 @@ Lu and De Sa, "Moniqua: modulo quantized communication in decentralized SGD", IC
 
 κ is read from the bits of a float32: adding 1.5 · 2²³ to a number below 2²² rounds it to an
 integer, which is then the low part of the sum's bits. IEEE 754 defines every operation here, so all
-processors find the same bits. ``residues.c`` has the same loops for a compiler, which are about
+processors find the same bits. ``modulo.c`` has the same loops for a compiler, which are about
 seven times as fast.
 """
 
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
+from typing import ClassVar
 
 import numpy as np
 
+from gossip_hvd import draws
 from gossip_hvd.buffer import loops
 from gossip_hvd.buffer.compiled import load
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.compression.codec import CODECS, Codec, Side
 
 ROW = 512
-"""Values of one row; the last row of a cell may be shorter."""
+"""Values of one row; the last row of a chunk may be shorter."""
 
 BATCH = 32
 """Rows that NumPy works on at once, so that its scratch memory stays in the cache."""
@@ -52,19 +55,24 @@ FINEST = np.float32(2.0**-20)
 
 TINY = np.float32(2.0**-100)
 
+OFFSETS = 1 << 32
+"""Index of the random numbers for offsets; topologies use smaller ones."""
+
 FACTORS = np.random.SeedSequence(20021178).generate_state(ROW, np.uint32) | np.uint32(1)
 """Odd numbers. A row's hash is a part of the sum of their products with all κ, and the step."""
 
 
 @dataclass(frozen=True)
-class Width:
-    """A number of bits for each value.
+class Modulo(Codec):
+    """Modulo quantization. Its key is 256 o, as ``shared_key`` draws it.
 
     Attributes:
         bits: 8, 6 or 4.
         margin: how many times the last difference of two nodes the next one may be. A larger margin
             makes the steps larger, a smaller one makes more rows travel in full.
     """
+
+    relative: ClassVar[bool] = True
 
     bits: int
     margin: float
@@ -78,8 +86,52 @@ class Width:
         """Bytes of a message of ``size`` values, which is a multiple of 8."""
         return rows_of(size) * HEAD.itemsize + size * self.bits // 8
 
+    def encode(self, values: Array, out: Bytes, side: Side) -> None:
+        """Write the residues of ``values``, and x̂ to ``side.own``, which may be ``values``.
 
-WIDTHS = {"int8": Width(8, 2.0), "int6": Width(6, 1.75), "int4": Width(4, 1.25)}
+        No receiver can decode a row whose distance is infinite.
+        """
+        sent, distances, offset = side.own, side.distances, side.key / 256
+        assert sent is not None
+        assert distances is not None
+        compiled = _compiled()
+        if sent is not values and not (compiled and loops.fit(values, sent)):
+            sent[...] = values
+            values = sent
+        heads, residues = self._parts(out, values.size)
+        if compiled is None:
+            _NumPy.write(sent, self, offset, distances, heads, residues)
+        else:
+            compiled.write(values, self, offset, distances, heads, residues, sent)
+
+    def decode(self, message: Bytes, side: Side) -> Array:
+        """The sender's x̂; wrong in the rows whose ``side.distances`` become infinite."""
+        assert side.own is not None
+        out = np.empty_like(side.own) if side.out is None else side.out
+        self.measure(message, side, out)
+        return out
+
+    def measure(self, message: Bytes, side: Side, out: Array | None = None) -> None:
+        """Find only ``side.distances``: the largest difference of the two nodes in each row."""
+        near, distances = side.own, side.distances
+        assert near is not None
+        assert distances is not None
+        heads, residues = self._parts(message, near.size)
+        (_compiled() or _NumPy).read(heads, residues, near, self, side.key / 256, distances, out)
+
+    def _parts(self, message: Bytes, size: int) -> tuple[Array, Bytes]:
+        """The heads of the rows, and the residues."""
+        middle = rows_of(size) * HEAD.itemsize
+        return message[:middle].view(HEAD), message[middle : self.nbytes(size)]
+
+
+WIDTHS = {"int8": Modulo(8, 2.0), "int6": Modulo(6, 1.75), "int4": Modulo(4, 1.25)}
+CODECS.update(WIDTHS)
+
+
+def shared_key(seed: int, number: int, chunk: int) -> int:
+    """The key of a chunk in a round; all nodes agree."""
+    return draws.uniform_integer(256, seed, number, chunk, OFFSETS)
 
 
 def rows_of(size: int) -> int:
@@ -87,61 +139,45 @@ def rows_of(size: int) -> int:
     return -(-size // ROW)
 
 
-def write(
-    width: Width, values: Array, distances: Array, offset: float, out: Bytes, sent: Array
-) -> None:
-    """Write the residues of ``values``.
+def values_of(rows: Array, size: int) -> Array:
+    """Which of ``size`` values belong to the rows that are True."""
+    return np.repeat(rows, ROW)[:size]
+
+
+def completed(distances: Array, theirs: Array, mine: Array) -> Array:
+    """The distances that ``decode`` has found, and those of the rows that it could not read.
 
     Args:
-        width: how many bits.
-        values: 1-D, of any floating dtype; its size is a multiple of 8.
-        distances: for each row, how far a reader's values may be from these; infinite if unknown,
-            and then no reader can read the row.
-        offset: o, in [0, 1).
-        out: receives the message, ``width.nbytes(values.size)`` bytes.
-        sent: receives x̂, what a reader gets: float32, of the same size; may be ``values``.
+        distances: of each row; infinite where it could not be read.
+        theirs: the peer's values; only those of the rows that could not be read matter.
+        mine: this node's.
     """
-    compiled = _compiled()
-    if sent is not values and not (compiled and loops.fit(values, sent)):
-        sent[...] = values
-        values = sent
-    heads, residues = _parts(width, out, values.size)
-    if compiled is None:
-        _NumPy.write(sent, width, offset, distances, heads, residues)
-    else:
-        compiled.write(values, width, offset, distances, heads, residues, sent)
+    with np.errstate(over="ignore", invalid="ignore"):
+        difference = np.abs(theirs - mine)
+    largest = np.maximum.reduceat(difference, np.arange(0, mine.size, ROW))
+    return np.where(np.isinf(distances), largest, distances)
 
 
-def read(
-    width: Width, message: Bytes, near: Array, offset: float, out: Array | None = None
-) -> Array:
-    """Read what ``write`` wrote, with the help of values that are near.
+def coarsest(messages: Iterable[Bytes], size: int) -> Array:
+    """For each row of ``size`` values, the largest step of these messages; 0 if none rounds it."""
+    steps = [one[: rows_of(size) * HEAD.itemsize].view(HEAD)["step"] for one in messages]
+    found: Array = np.max(steps, axis=0, where=np.isfinite(steps), initial=0)
+    return found
 
-    Args:
-        width: as given to ``write``.
-        message: what it wrote.
-        near: this node's own x̂ of the same round.
-        offset: as given to ``write``.
-        out: receives x̂ of the writer: float32, like ``near``; None only measures.
 
-    Returns:
-        The largest difference between the two nodes in each row; infinite where the row could not
-        be read, so that ``out`` is wrong there.
+def raise_to(variance: Array, steps: Array) -> None:
+    """Let no second moment be smaller than the step of its row.
+
+    All values of a row are rounded by the same amount, and Adam's step is m/√v. So where v is
+    smaller than its rounding, the step would be noise divided by almost nothing. Raising it acts
+    like a larger ε. The mean over nodes stays exact for second moments above that step.
     """
-    heads, residues = _parts(width, message, near.size)
-    distances = np.empty(len(heads), np.float32)
-    (_compiled() or _NumPy).read(heads, residues, near, width, offset, distances, out)
-    return distances
-
-
-def _parts(width: Width, message: Bytes, size: int) -> tuple[Array, Bytes]:
-    """The heads of the rows, and the residues."""
-    middle = rows_of(size) * HEAD.itemsize
-    return message[:middle].view(HEAD), message[middle : width.nbytes(size)]
+    least = np.repeat(steps.astype(variance.dtype), ROW)[: variance.size]
+    np.maximum(variance, least, out=variance)
 
 
 class _Compiled:
-    """The loops of ``residues.c``."""
+    """The loops of ``modulo.c``."""
 
     def __init__(self, library: ctypes.CDLL) -> None:
         self._write, self._read = library.gossip_write, library.gossip_read
@@ -155,7 +191,7 @@ class _Compiled:
     def write(
         self,
         x: Array,
-        width: Width,
+        width: Modulo,
         offset: float,
         distances: Array,
         heads: Array,
@@ -171,7 +207,7 @@ class _Compiled:
         heads: Array,
         residues: Bytes,
         near: Array,
-        width: Width,
+        width: Modulo,
         offset: float,
         distances: Array,
         out: Array | None,
@@ -193,7 +229,7 @@ class _NumPy:
     @staticmethod
     def write(
         x: Array,
-        width: Width,
+        width: Modulo,
         offset: float,
         distances: Array,
         heads: Array,
@@ -215,7 +251,7 @@ class _NumPy:
         heads: Array,
         residues: Bytes,
         near: Array,
-        width: Width,
+        width: Modulo,
         offset: float,
         distances: Array,
         out: Array | None,
@@ -248,7 +284,7 @@ def _batches(size: int) -> Iterator[tuple[slice, slice]]:
         yield slice(whole, whole + 1), slice(whole * ROW, size)
 
 
-def _steps(x: Array, distances: Array, width: Width) -> Array:
+def _steps(x: Array, distances: Array, width: Modulo) -> Array:
     """The step of each row; infinite if a value is not finite."""
     # Without its sign bit a float is ordered as an integer is, and so a NaN is the largest.
     largest = (x.view(np.uint32) & 0x7FFFFFFF).max(axis=1).view(np.float32)

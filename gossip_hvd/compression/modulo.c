@@ -1,8 +1,8 @@
-/* The loops of residues.py in one pass over each row; the same operations, so the same bits. */
+/* The loops of modulo.py in one pass over each row; the same operations, so the same bits. */
 
 #include <math.h>
 
-#include "floats.h"
+#include "../buffer/floats.h"
 
 #define ROW 512
 #define MAGIC 12582912.0f /* 1.5 * 2^23 */

@@ -6,74 +6,68 @@ stays zero. A block with a value that is not finite in float32 is read as NaN, b
 the padding behind a tensor would keep a NaN for ever.
 
 No block holds parts of two tensors, and u follows from a key and the value's address. So the result
-does not depend on how the model is cut into cells. ``scaled.c`` has the same loops for a compiler.
+does not depend on how the model is cut into chunks. ``scaled.c`` has the same loops for a compiler.
 """
 
 from __future__ import annotations
 
 import ctypes
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
+from typing import ClassVar
 
 import numpy as np
 
-from gossip_hvd import draws
 from gossip_hvd.buffer.compiled import load
-from gossip_hvd.buffer.formats import Format
-from gossip_hvd.buffer.layout import ALIGN
+from gossip_hvd.buffer.layout import ALIGN, Cell, Layout
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.buffer.mixing import Array, dtype_of
+from gossip_hvd.compression.codec import CODECS, Codec, Side
 
 NOT_FINITE = 255
 """The scale of a block that is read as NaN; all others are the exponent of s as a float32."""
 
-KEYS = 1 << 33
-"""Index of the random numbers for keys; topologies and lattices use smaller ones."""
 
-
-def key_of(seed: int, number: int, node: int) -> int:
-    """The key with which a node rounds in round ``number``; it rounds each value once."""
-    return draws.word(seed, number, node, KEYS)
-
-
-@dataclass(frozen=True, slots=True)
-class Scaled(Format):
-    """A format of messages.
+@dataclass(frozen=True)
+class Scaled(Codec):
+    """Block-scaled quantization with stochastic rounding.
 
     Attributes:
         bits: k, of each value.
         itemsize: bytes of a value in memory.
     """
 
+    gossips: ClassVar[bool] = False
+
     bits: int
-    itemsize: int
+    itemsize: int = 4
+
+    def fitted(self, chunks: Sequence[Cell], layout: Layout | None = None) -> Codec:
+        """With blocks that fit their dtype."""
+        return Scaled(self.bits, dtype_of(chunks[0].dtype).itemsize)
 
     @property
     def block(self) -> int:
         """Values that share a scale; tensors begin at multiples of it."""
         return min(16, ALIGN // self.itemsize)
 
-    @property
-    def ratio(self) -> float:
-        """Bytes of a message for each byte in memory."""
-        return self.nbytes(self.block) / (self.block * self.itemsize)
-
     def nbytes(self, size: int) -> int:
         """Bytes of a message of ``size`` values, which are whole blocks."""
         return size // self.block + size * self.bits // 8
 
-    def write(self, values: Array, key: int, address: int, out: Bytes) -> None:
-        """Write the message for 1-D ``values`` whose first byte has this address in the model."""
+    def encode(self, values: Array, out: Bytes, side: Side) -> None:
+        """See ``Codec``."""
         with np.errstate(over="ignore"):
             x = np.ascontiguousarray(values, np.float32)
-        first = (key + address // self.itemsize) % 2**32
+        first = (side.key + side.address // self.itemsize) % 2**32
         if (library := _library()) is not None:
             library.gossip_scale(*self._arguments(x, out), ctypes.c_uint32(first))
         else:
             out[...] = self._written(x.reshape(-1, self.block), first)
 
-    def read(self, message: Bytes) -> Array:
+    def decode(self, message: Bytes, side: Side) -> Array:
         """The values of a message, in float32."""
         blocks = message.size // self.nbytes(self.block)
         if (library := _library()) is None:
@@ -111,6 +105,9 @@ class Scaled(Format):
             values = whole * (scales.astype(np.uint32) << 23).view(np.float32)
         spoilt = np.where(whole, np.float32("nan"), whole)
         return np.where(scales < NOT_FINITE, values, spoilt).ravel()
+
+
+CODECS.update({f"scaled{bits}": Scaled(bits) for bits in range(2, 9)})
 
 
 def scrambled(word: Array) -> Array:

@@ -1,6 +1,6 @@
 /* The loops of rotated.py, with the same bits. A block is 16 rows of 8 values. */
 
-#include "floats.h"
+#include "../buffer/floats.h"
 
 #if __BYTE_ORDER__ != __ORDER_LITTLE_ENDIAN__
 #error "This processor would write other messages than NumPy does."

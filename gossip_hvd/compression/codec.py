@@ -1,0 +1,131 @@
+"""The interface of all codecs, and their table.
+
+A codec of gossip is chosen by ``wire_dtype``, one of an all-reduce by ``Stage.codec``. To add one,
+write a file in this folder that subclasses ``Codec`` and enters an instance into ``CODECS``, and
+give it a row in ``tests/compression/test_codecs.py``.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import Any, ClassVar, NamedTuple
+
+import numpy as np
+
+from gossip_hvd import draws
+from gossip_hvd.buffer.layout import Cell, Layout
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.buffer.mixing import Array, dtype_of
+from gossip_hvd.buffer.numpy_compat import cast_into
+
+KEYS = 1 << 33
+"""Index of the random numbers for keys; topologies and lattices use smaller ones."""
+
+MANY = 1 << 16
+"""A number of values that is a multiple of every codec's block."""
+
+
+def key_of(seed: int, number: int, node: int) -> int:
+    """The key with which a node quantizes in round ``number``; it quantizes each value once."""
+    return draws.word(seed, number, node, KEYS)
+
+
+class Side(NamedTuple):
+    """Side information: what a codec is told beside the values or the message.
+
+    A receiver knows none of the sender's, unless the codec is ``relative``.
+
+    Attributes:
+        key: of the random numbers.
+        address: of the first value's first byte in the model.
+        own: for a relative codec, this node's values as its peers decode them, in float32;
+            ``encode`` writes them.
+        distances: for a relative codec, how far a peer's values are from these in each row;
+            ``encode`` reads them, ``decode`` writes them.
+        out: memory that ``decode`` may use for its result.
+    """
+
+    key: int = 0
+    address: int = 0
+    own: Array | None = None
+    distances: Array | None = None
+    out: Array | None = None
+
+
+class Codec(ABC):
+    """Turns the values of a chunk into a message, and back.
+
+    A chunk is 1-D, and begins and ends at a multiple of 64 bytes in the model. The simulation of an
+    all-reduce encodes neighbouring chunks in one call, and must get the same values.
+
+    Attributes:
+        bits: of each value, without what a block of them shares.
+        gossips: whether its name is a ``wire_dtype``.
+        relative: whether a message is decoded against the receiver's own values, which may fail.
+    """
+
+    bits: int
+    gossips: ClassVar[bool] = True
+    relative: ClassVar[bool] = False
+
+    def fitted(self, chunks: Sequence[Cell], layout: Layout | None = None) -> Codec:
+        """The codec for one message with these neighbouring chunks, which have one dtype."""
+        return self
+
+    @property
+    def dtype(self) -> np.dtype[Any] | None:
+        """If a message is an array of the values, its dtype: it is then mixed without decoding."""
+        return None
+
+    @abstractmethod
+    def nbytes(self, size: int) -> int:
+        """Bytes of a message of ``size`` values."""
+
+    @property
+    def bytes_per_value(self) -> float:
+        """In a long message."""
+        return self.nbytes(MANY) / MANY
+
+    @abstractmethod
+    def encode(self, values: Array, out: Bytes, side: Side) -> None:
+        """Write the message for ``values``, which may have any floating dtype."""
+
+    @abstractmethod
+    def decode(self, message: Bytes, side: Side) -> Array:
+        """The values of a message: in float32, unless the codec has a ``dtype``."""
+
+    def quantized(self, values: Array, key: int, address: int = 0) -> Array:
+        """What a receiver gets of these values; not for a relative codec."""
+        message = np.empty(self.nbytes(values.size), np.uint8)
+        self.encode(values, message, Side(key, address))
+        return self.decode(message, Side())
+
+
+class Plain(Codec):
+    """A message is an array of the values, in the dtype of that name."""
+
+    def __init__(self, name: str) -> None:
+        self._dtype = dtype_of(name)
+        self.bits = 8 * self._dtype.itemsize
+
+    @property
+    def dtype(self) -> np.dtype[Any]:
+        """Of the array."""
+        return self._dtype
+
+    def nbytes(self, size: int) -> int:
+        """Those of the array."""
+        return size * self._dtype.itemsize
+
+    def encode(self, values: Array, out: Bytes, side: Side) -> None:
+        """Round to the nearest; raises FloatingPointError if a finite value becomes infinite."""
+        cast_into(values, out=out.view(self._dtype))
+
+    def decode(self, message: Bytes, side: Side) -> Array:
+        """The message itself."""
+        return message.view(self._dtype)
+
+
+CODECS: dict[str, Codec] = {}
+"""Every codec by its name."""

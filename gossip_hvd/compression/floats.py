@@ -1,0 +1,40 @@
+"""Floats of 16 bits: for gossip, and for an all-reduce under Horovod's ``Compression.fp16``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import ClassVar
+
+import numpy as np
+
+from gossip_hvd.buffer.layout import Cell, Layout
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.compression.codec import CODECS, Codec, Plain, Side
+
+
+class Floats(Plain):
+    """Rounds float32 and float64; a model that has 16 bits already is sent as it is."""
+
+    def fitted(self, chunks: Sequence[Cell], layout: Layout | None = None) -> Codec:
+        """See ``Codec``."""
+        own = chunks[0].dtype
+        return self if own in ("float32", "float64") else Plain(own)
+
+
+class Halves(Plain):
+    """As in Horovod, a value beyond their range becomes infinite, which a loss scaler expects."""
+
+    gossips: ClassVar[bool] = False
+
+    def fitted(self, chunks: Sequence[Cell], layout: Layout | None = None) -> Codec:
+        """Gradients in bfloat16 stay so."""
+        return Halves("bfloat16") if chunks[0].dtype == "bfloat16" else self
+
+    def encode(self, values: Array, out: Bytes, side: Side) -> None:
+        """Round to the nearest."""
+        with np.errstate(over="ignore"):
+            out.view(self.dtype)[...] = values
+
+
+CODECS.update(bfloat16=Floats("bfloat16"), float16=Floats("float16"), half=Halves("float16"))

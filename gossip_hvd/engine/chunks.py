@@ -1,0 +1,435 @@
+"""Turns a stage of a plan, in terms of nodes and units, into one rank's chunks.
+
+From top to bottom: which codec a slot has, how large a chunk's message is (``CellState``), how far
+it has come in one stage (``SlotState``), its peers (``Lowered``) and its staging memory (``Lane``).
+
+``wire_dtype="int4"`` names the codec of the weights; the optimizer state then travels in 16 bits.
+``"int4+int8"`` also names the codec of that state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import accumulate, product
+from typing import TYPE_CHECKING, Any, Literal
+
+import numpy as np
+
+from gossip_hvd.buffer.layout import ALIGN, LARGEST_MESSAGE, Cell, Layout
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.buffer.mixing import Array, accumulator, dtype_of
+from gossip_hvd.compression.codec import CODECS, Codec, Plain
+from gossip_hvd.errors import unknown
+from gossip_hvd.methods.plan import MOMENTUM, VARIANCE, WEIGHTS, Stage, Transfer
+from gossip_hvd.transport.exchange import Message
+
+if TYPE_CHECKING:
+    from gossip_hvd.engine.seat import Seat
+
+Key = tuple[str, int]
+"""A payload slot and the index of a chunk in the stage's grid."""
+
+Kind = Literal["array", "encoded", "relative", "mean"]
+"""How the engine treats a chunk's messages; ``coders`` has a class for each."""
+
+_RELATIVE = [name for name, codec in CODECS.items() if codec.relative]
+
+NARROW = {name: {WEIGHTS: name} for name in _RELATIVE} | {
+    f"{weights}+{state}": {WEIGHTS: weights, MOMENTUM: state, VARIANCE: state}
+    for weights, state in product(_RELATIVE, repeat=2)
+}
+"""For each ``wire_dtype`` with relative codecs, the slots that have one, and its name."""
+
+
+def narrow_slots(wire_dtype: str | None) -> Mapping[str, str]:
+    """The slots that have a relative codec on this wire, and its name."""
+    return NARROW.get(wire_dtype or "", {})
+
+
+def wire_dtypes() -> list[str]:
+    """Every name that ``wire_dtype`` may be."""
+    return list(dict.fromkeys([*(name for name, c in CODECS.items() if c.gossips), *NARROW]))
+
+
+def codec_of(wire_dtype: str | None, slot: str, chunk: Cell) -> Codec:
+    """The codec of one slot of a chunk in gossip.
+
+    Raises:
+        ConfigError: if there is no such ``wire_dtype``.
+    """
+    if wire_dtype is None:
+        return Plain(chunk.dtype)
+    name = NARROW[wire_dtype].get(slot, "bfloat16") if wire_dtype in NARROW else wire_dtype
+    codec = CODECS.get(name)
+    if codec is None or not codec.gossips:
+        raise unknown("wire_dtype", wire_dtype, wire_dtypes())
+    if slot != WEIGHTS and codec.dtype is None and not codec.relative:
+        codec = CODECS["bfloat16"]
+    return codec.fitted([chunk])
+
+
+def mean_codec(name: str | None, chunks: Sequence[Cell], layout: Layout | None) -> Codec | None:
+    """The codec of one message with neighbouring chunks in a stage; None if it names none.
+
+    Raises:
+        ConfigError: if a mean has no such codec.
+    """
+    if name is None or not chunks:
+        return None
+    if name not in CODECS or CODECS[name].relative:
+        raise unknown("codec of a mean", name, [n for n, c in CODECS.items() if not c.relative])
+    return CODECS[name].fitted(chunks, layout)
+
+
+@dataclass(slots=True, eq=False)
+class CellState:
+    """One payload slot of a chunk as it travels, in every round.
+
+    Attributes:
+        place: its addresses.
+        codec: of its messages.
+        in_mean: whether it belongs to a quantized mean, whose senders keep no copy of the values.
+        kind: how its messages are treated.
+        encoded: whether the copy of what is sent holds the values and, behind them, the message.
+        dtype: of the values in that copy, which are those that a peer gets.
+        size: number of values.
+        nbytes: on the wire.
+        copied: bytes of the copy.
+        seen: bytes of the values in it.
+        room: bytes of memory to receive it once, so that what follows is aligned.
+        change: bytes of memory for its change; 0 if this has room where the values are received.
+        own: the dtype of its values in memory.
+        rounded: whether a peer gets other values than those in memory.
+        wide: the dtype in which they are mixed.
+    """
+
+    place: Cell
+    codec: Codec
+    in_mean: bool = False
+    kind: Kind = field(init=False)
+    encoded: bool = field(init=False)
+    dtype: np.dtype[Any] = field(init=False)
+    size: int = field(init=False)
+    nbytes: int = field(init=False)
+    copied: int = field(init=False)
+    seen: int = field(init=False)
+    room: int = field(init=False)
+    change: int = field(init=False)
+    own: np.dtype[Any] = field(init=False)
+    rounded: bool = field(init=False)
+    wide: np.dtype[Any] = field(init=False)
+
+    def __post_init__(self) -> None:
+        own, codec = dtype_of(self.place.dtype), self.codec
+        self.own, self.wide, self.size = own, accumulator(own), self.place.nbytes // own.itemsize
+        if self.in_mean:
+            self.kind, self.dtype = "mean", np.dtype(np.uint8)
+        elif codec.dtype is not None:
+            self.kind, self.dtype = "array", codec.dtype
+        else:
+            self.kind, self.dtype = "relative" if codec.relative else "encoded", np.dtype("float32")
+        self.encoded = self.kind in ("encoded", "relative")
+        self.rounded = self.encoded or self.dtype != own
+        self.seen, self.nbytes = self.size * self.dtype.itemsize, codec.nbytes(self.size)
+        self.copied = self.nbytes + self.encoded * self.seen
+        self.room = aligned(self.nbytes)
+        fits = not self.encoded and self.dtype == self.wide
+        self.change = 0 if fits else aligned(self.size * self.wide.itemsize)
+
+    def parts(self, copy: Bytes) -> tuple[Array, Bytes]:
+        """The values and the message in a copy of what is sent."""
+        values = copy[: self.seen].view(self.dtype)
+        return values, copy[self.copied - self.nbytes : self.copied]
+
+
+def on_wire(place: Cell, slot: str, wire_dtype: str | None) -> CellState:
+    """One slot of the chunk as it travels in gossip."""
+    return CellState(place, codec_of(wire_dtype, slot, place))
+
+
+def in_bits(place: Cell, stage: Stage, layout: Layout) -> CellState:
+    """The chunk as it travels in a quantized mean."""
+    codec = mean_codec(stage.codec_name, [place], layout)
+    assert codec is not None
+    return CellState(place, codec, in_mean=True)
+
+
+def largest_cell(message: int, dtype: str, wire_dtype: str | None) -> int:
+    """Bytes in memory of the largest chunk whose weights are sent in a message of this size.
+
+    So a message takes the same time on the link whatever the wire, and quantized ones have fewer
+    chunks, each of which costs processor time.
+
+    Args:
+        message: its bytes, not counting the heads of rows.
+        dtype: of the weights.
+        wire_dtype: how they are rounded on the wire, or None.
+
+    Example:
+        >>> from gossip_hvd.engine.chunks import largest_cell
+        >>> largest_cell(1024, "float32", None), largest_cell(1024, "float32", "int8")
+        (1024, 4096)
+    """
+    bits = codec_of(wire_dtype, WEIGHTS, Cell(0, 0, 0, ALIGN, dtype)).bits
+    held = message * 8 * dtype_of(dtype).itemsize // bits
+    return min(held // ALIGN * ALIGN, LARGEST_MESSAGE)
+
+
+def aligned(nbytes: int) -> int:
+    """The next multiple of ``ALIGN``."""
+    return -(-nbytes // ALIGN) * ALIGN
+
+
+@dataclass(slots=True, eq=False)
+class SlotState:
+    """One payload slot of a chunk, from the plan until it is mixed.
+
+    Attributes:
+        slot: its name.
+        cell: the chunk.
+        sources: each transfer that brings values, and the rank that sends them.
+        destinations: the ranks that get this rank's values.
+        received: each transfer, and the memory that its values are received into.
+        outgoing: the memory that holds a copy of what this rank sends; None if there is none.
+        room: the memory for the change, if it may be computed before the merge.
+        change: what the merge adds, if it is known; then ``received`` is no longer valid.
+        copy: this rank's values as they were sent; None if memory keeps them until the merge.
+        in_place: True if the merge must wait for the sends, which read the same memory.
+        renewed: True if the merge has put its result into ``copy`` too, for the next round.
+        missing: messages that must be complete before the merge.
+        pending: its sends and merges that are not complete; at 0 the next round may use its memory.
+        key: the slot's name and the chunk's index.
+        fetching: waits until a GPU has written what this rank sends; None if the host has.
+    """
+
+    slot: str
+    cell: CellState
+    sources: list[tuple[Transfer, int]] = field(default_factory=list)
+    destinations: list[int] = field(default_factory=list)
+    received: list[tuple[Transfer, Array]] = field(default_factory=list)
+    room: Array | None = None
+    change: Array | None = None
+    outgoing: Bytes | None = None
+    copy: Array | None = None
+    in_place: bool = False
+    renewed: bool = False
+    missing: int = 0
+    pending: int = 0
+    key: Key = field(init=False)
+    fetching: Callable[[], None] | None = None
+
+    def __post_init__(self) -> None:
+        self.key = self.slot, self.cell.place.index
+
+    def fetched(self) -> None:
+        """Wait until the host may read what this rank sends."""
+        if self.fetching is not None:
+            self.fetching()
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class SlotMessage(Message):
+    """A message with the values of one slot of a chunk."""
+
+    state: SlotState
+
+    def complete(self) -> None:
+        """Wait for values that come from a GPU."""
+        self.state.fetched()
+
+
+class Lowered:
+    """One rank's part of a stage.
+
+    Args:
+        seat: the rank's.
+        stage: what its node sends and receives.
+        late: whether it is merged later, from a snapshot.
+        early: whether the change of a chunk is computed before it is merged.
+
+    Attributes:
+        cells: the slots that are exchanged of each chunk, by its index.
+        slots: those of all chunks, chunk by chunk.
+        incoming: bytes of memory to receive into, by slot and chunk.
+        outgoing: bytes of memory for copies of what is sent, by slot and chunk.
+    """
+
+    def __init__(self, seat: Seat, stage: Stage, *, late: bool, early: bool) -> None:
+        self._grid = stage.grid
+        self.cells: dict[int, list[SlotState]] = {}
+        for transfer, state, peer in self._ends(seat, stage, stage.receives):
+            state.sources.append((transfer, peer))
+        for _, state, peer in self._ends(seat, stage, stage.sends):
+            state.destinations.append(peer)
+        self.slots = [state for states in self.cells.values() for state in states]
+        # Bytes to receive into, and for a copy of each chunk that cannot be sent in place.
+        self.incoming: dict[Key, int] = {}
+        self.outgoing: dict[Key, int] = {}
+        for state in self.slots:
+            cell = state.cell
+            if state.sources:
+                change = cell.change if early else 0
+                self.incoming[state.key] = len(state.sources) * cell.room + change
+            if late or (
+                state.destinations
+                and (cell.rounded or not seat.values.lies_in_place(state.slot, cell.place))
+            ):
+                self.outgoing[state.key] = aligned(cell.copied)
+
+    @property
+    def sources(self) -> list[int]:
+        """The other end of every message that is received."""
+        return [peer for state in self.slots for _, peer in state.sources]
+
+    @property
+    def destinations(self) -> list[int]:
+        """The other end of every message that is sent."""
+        return [peer for state in self.slots for peer in state.destinations]
+
+    def lies_as(self, other: Lowered) -> bool:
+        """Whether both use the same memory for the same chunks."""
+        return (
+            self._grid == other._grid
+            and self.incoming == other.incoming
+            and self.outgoing == other.outgoing
+        )
+
+    def _ends(
+        self, seat: Seat, stage: Stage, transfers: Iterable[Transfer]
+    ) -> Iterator[tuple[Transfer, SlotState, int]]:
+        """Each chunk of each transfer, and the world rank at the other end."""
+        for transfer in transfers:
+            for cell in seat.carried(stage, transfer.unit, transfer.slot):
+                state = self._state(cell, transfer.slot)
+                yield transfer, state, seat.holder(stage.grid, cell.place, transfer.peer)
+
+    def _state(self, cell: CellState, slot: str) -> SlotState:
+        """The record of a slot and chunk, made when it is first asked for."""
+        states = self.cells.setdefault(cell.place.index, [])
+        for state in states:
+            if state.slot == slot:
+                return state
+        states.append(SlotState(slot, cell))
+        return states[-1]
+
+
+class Arena:
+    """One block of memory with a place for each slot and chunk.
+
+    If the next round asks for the same sizes, every place stays where it is.
+
+    Attributes:
+        allocate: gives so many bytes.
+    """
+
+    def __init__(self) -> None:
+        self._memory: Bytes = np.empty(0, np.uint8)
+        self._sizes: dict[Key, int] = {}
+        self._starts: dict[Key, int] = {}
+        self._total = 0
+        self.allocate: Callable[[int], Bytes] = partial(np.empty, dtype=np.uint8)
+
+    @property
+    def nbytes(self) -> int:
+        """Bytes held."""
+        return int(self._memory.nbytes)
+
+    def lay(self, sizes: Mapping[Key, int]) -> None:
+        """Give each key a place of so many bytes; memory is allocated at the first use."""
+        if sizes != self._sizes:
+            self._sizes = dict(sizes)
+            *starts, self._total = accumulate(sizes.values(), initial=0)
+            self._starts = dict(zip(sizes, starts, strict=True))
+
+    def place(self, key: Key, size: int) -> Bytes:
+        """The place of ``key``, or new memory if it has none."""
+        return self[key] if key in self._starts else np.empty(size, np.uint8)
+
+    def __getitem__(self, key: Key) -> Bytes:
+        """The place of ``key``."""
+        if self._total > self._memory.nbytes:
+            self._memory = self.allocate(self._total)
+        start = self._starts[key]
+        return self._memory[start : start + self._sizes[key]]
+
+
+class Lane:
+    """The memory of one flight; flights that follow each other share one."""
+
+    def __init__(self) -> None:
+        self.incoming, self.outgoing = Arena(), Arena()
+
+    def lay(self, incoming: Mapping[Key, int], outgoing: Mapping[Key, int]) -> None:
+        """See ``Arena.lay``."""
+        self.incoming.lay(incoming)
+        self.outgoing.lay(outgoing)
+
+
+@dataclass(frozen=True)
+class Posted:
+    """What a late flight has given to its peers, enough to post it once more.
+
+    All values are in the order of their addresses, so that a job whose chunks have other sizes can
+    post them too. Only what was written for a quantized wire depends on the chunks.
+
+    Attributes:
+        note: the node's note.
+        values: by slot, the values that its peers get.
+        cells: the first address of each chunk.
+        written: the messages of a quantized wire, end to end.
+        cell: the limit by which an earlier release had cut the chunks of a quantized wire, or None.
+    """
+
+    note: Array
+    values: dict[str, Bytes]
+    cells: tuple[int, ...] = ()
+    written: Bytes = field(default_factory=lambda: np.empty(0, np.uint8))
+    cell: int | None = None
+
+    @classmethod
+    def of(cls, note: Array, sent: Iterable[SlotState]) -> Posted:
+        """A copy of what has been sent."""
+        values: dict[str, list[Bytes]] = {}
+        written = [np.empty(0, np.uint8)]
+        states = in_order(sent)
+        for state in states:
+            assert state.outgoing is not None  # a late flight sends copies
+            copy, message = state.cell.parts(state.outgoing)
+            values.setdefault(state.slot, []).append(copy.view(np.uint8))
+            if state.cell.encoded:
+                written.append(message)
+        together = {slot: np.concatenate(parts) for slot, parts in values.items()}
+        return cls(note.copy(), together, starts_of(states), np.concatenate(written))
+
+    def by_cell(self, states: Iterable[SlotState]) -> dict[Key, tuple[Bytes, Bytes | None]]:
+        """For each state the values to send, and their message if it was written for its chunk."""
+        ordered = in_order(states)
+        encoded = [state for state in ordered if state.cell.encoded]
+        sizes = [state.cell.nbytes for state in encoded]
+        written: dict[Key, Bytes] = {}
+        if self.cells == starts_of(ordered) and self.written.size == sum(sizes):
+            written = dict(zip((s.key for s in encoded), cut(self.written, sizes), strict=True))
+        found: dict[Key, tuple[Bytes, Bytes | None]] = {}
+        for slot, values in self.values.items():
+            its = [state for state in ordered if state.slot == slot]
+            parts = cut(values, [state.cell.seen for state in its])
+            for state, part in zip(its, parts, strict=True):
+                found[state.key] = part, written.get(state.key)
+        return found
+
+
+def in_order(states: Iterable[SlotState]) -> list[SlotState]:
+    """States by the addresses of their chunks."""
+    return sorted(states, key=lambda state: state.cell.place.start)
+
+
+def starts_of(states: Iterable[SlotState]) -> tuple[int, ...]:
+    """The first address of each chunk, once."""
+    return tuple(dict.fromkeys(state.cell.place.start for state in states))
+
+
+def cut(data: Bytes, sizes: Sequence[int]) -> list[Bytes]:
+    """Consecutive parts of these sizes."""
+    return [data[end - size : end] for size, end in zip(sizes, accumulate(sizes), strict=True)]

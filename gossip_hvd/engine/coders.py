@@ -1,0 +1,421 @@
+"""Makes and reads the messages of one stage on one rank, with each chunk's codec.
+
+A flight asks the chunk's *coder*, and knows no codec. There is one for each way to treat a message:
+
+    Coder           it is an array of the values: sent from where they lie if possible
+    EncodingCoder   it is encoded when its receiver asks for it, so while the program computes
+    RelativeCoder   the same, and the receiver may fail to decode it
+    MeanCoder       it belongs to a quantized all-reduce
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
+from itertools import product
+from threading import Lock
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from gossip_hvd.buffer.layout import Cell
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.buffer.mixing import Array, dtype_of
+from gossip_hvd.buffer.numpy_compat import cast_into
+from gossip_hvd.compression import modulo
+from gossip_hvd.compression.codec import Side, key_of
+from gossip_hvd.compression.modulo import Modulo, rows_of, values_of
+from gossip_hvd.engine.chunks import Arena, Key, Kind, SlotMessage, SlotState
+from gossip_hvd.methods.contract import Slots
+from gossip_hvd.methods.plan import SHARED_SLOTS, VARIANCE
+from gossip_hvd.transport.exchange import Exchange, Message, tag_of
+
+if TYPE_CHECKING:
+    from gossip_hvd.engine.seat import Seat
+
+FORGETS = 0.9
+"""How much of an earlier distance is still expected after each round."""
+
+
+@dataclass
+class Outbox:
+    """What the coders of one stage share.
+
+    Attributes:
+        seat: this rank's.
+        exchange: carries the messages.
+        arena: memory for copies.
+        seed: of the job.
+        number: of the round.
+        late: whether the program changes the values before they are merged.
+        instead: the method's ``message`` for a slot and unit; None if it always sends the values.
+        before: what a stopped job had sent of each chunk, and its message if that is known.
+        final: whether the stage is the round's last, in which a mean sends its results.
+        read: gives the values of the next chunks of a late flight; None for those in memory.
+    """
+
+    seat: Seat
+    exchange: Exchange
+    arena: Arena
+    seed: int
+    number: int
+    late: bool
+    instead: Callable[[str, int, Slots], Array | None] | None
+    before: Mapping[Key, tuple[Bytes, Bytes | None]]
+    final: bool
+    read: Callable[[Cell, Bytes], None] | None = None
+
+    @cached_property
+    def key(self) -> int:
+        """Of the random numbers with which this node quantizes."""
+        return key_of(self.seed, self.number, self.seat.node)
+
+
+class Coder:
+    """For messages that are arrays of the values. Subclasses fill the empty methods."""
+
+    needs_copy = False
+    """Whether a rank needs its own quantized values even if it sends them to nobody."""
+
+    def __init__(self, outbox: Outbox) -> None:
+        self._outbox = outbox
+
+    def put(self, state: SlotState, *, copied: bool) -> Bytes:
+        """The message of a chunk; ``copied`` if the last merge has left its values in the arena.
+
+        Raises:
+            FloatingPointError: if the wire would round a finite value to infinity.
+        """
+        box, chunk, place = self._outbox, state.cell, state.cell.place
+        memory, other = box.seat.values.memory, self._other(state)
+        lying = None if copied or box.late else memory.stretch(state.slot, place.start, place.stop)
+        # From where the values lie; then their merge must wait until they are sent.
+        unchanged = other is None and not box.late and not chunk.rounded
+        if unchanged and lying is not None:
+            state.in_place = bool(state.sources)
+            return lying
+        # From a copy; if the values may differ from it, their merge subtracts it.
+        outgoing = box.arena.place(state.key, chunk.copied)[: chunk.copied]
+        copy, message = chunk.parts(outgoing)
+        if not unchanged:
+            state.copy, state.outgoing = copy, outgoing
+        if box.before:
+            return self._as_before(state, copy, message)
+        source = copy
+        if other is not None:
+            cast_into(other, out=copy)
+        elif chunk.dtype != chunk.own:
+            cast_into(box.seat.values.of(state.slot, place), out=copy)
+        elif chunk.encoded and lying is not None and box.instead is None:
+            source = lying.view(chunk.own)  # They stay until they have been encoded.
+        elif not copied:
+            (box.read or partial(self._read, state.slot))(place, outgoing[: chunk.seen])
+        self.take(state, source, message)
+        return message
+
+    def take(self, state: SlotState, values: Array, out: Bytes, *, exact: bool = False) -> None:
+        """Encode ``values`` to ``out`` later; they must stay until then.
+
+        From then on the chunk's copy holds what receivers get; if ``exact``, and the codec can do
+        that, these are the same values.
+        """
+
+    def finish(self, state: SlotState) -> None:
+        """Complete the chunk's copy and its message."""
+        state.fetched()
+
+    def message(self, state: SlotState, peer: int, tag: int, data: Bytes) -> Message:
+        """What is sent to a peer."""
+        return SlotMessage(peer, tag, data, state.key[1], state=state)
+
+    def room(self, state: SlotState, data: Bytes) -> Array:
+        """The memory of a message that will arrive, as ``read`` takes it."""
+        return data.view(state.cell.dtype)
+
+    def completed(self, what: str, message: SlotMessage) -> bool:
+        """Handle a message that is complete; True unless something must follow it."""
+        return True
+
+    def read(self, state: SlotState) -> None:
+        """Replace what has been received by the values of each source, once all are complete."""
+
+    def mixed(self, state: SlotState, now: Array | None) -> None:
+        """A chunk that was read has been mixed into ``now``; None if that is on a GPU."""
+
+    def _read(self, slot: str, place: Cell, out: Bytes) -> None:
+        self._outbox.seat.values.memory.read(slot, place.start, place.stop, out)
+
+    def _other(self, state: SlotState) -> Array | None:
+        box, chunk = self._outbox, state.cell
+        if box.read and chunk.dtype != chunk.own:
+            box.read(chunk.place, values := np.empty(chunk.place.nbytes, np.uint8))
+            return values.view(chunk.own)
+        if box.instead is None or box.before or box.read:
+            return None
+        with box.seat.values.opened(chunk.place) as views:
+            return box.instead(state.slot, chunk.place.unit, views)
+
+    def _as_before(self, state: SlotState, copy: Array, message: Bytes) -> Bytes:
+        """Put out what a stopped job had sent."""
+        values, written = self._outbox.before[state.key]
+        copy.view(np.uint8)[...] = values
+        if written is not None:
+            message[...] = written
+        else:
+            self.take(state, copy, message, exact=True)
+        return message
+
+
+class MeanCoder(Coder):
+    """For a quantized all-reduce. The sender of a result takes what all others decode."""
+
+    def put(self, state: SlotState, *, copied: bool) -> Bytes:
+        """See ``Coder``."""
+        box, chunk, place = self._outbox, state.cell, state.cell.place
+        message, values = box.arena[state.key][: chunk.nbytes], box.seat.values
+        chunk.codec.encode(values.of(state.slot, place), message, Side(box.key, place.start))
+        if box.final:
+            result = self._decoded(state, message).view(np.uint8)
+            values.memory.write(state.slot, place.start, place.stop, result)
+        return message
+
+    def read(self, state: SlotState) -> None:
+        """See ``Coder``."""
+        state.received = [(t, self._decoded(state, data)) for t, data in state.received]
+
+    def _decoded(self, state: SlotState, message: Bytes) -> Array:
+        with np.errstate(over="ignore"):  # What overflows does so on all nodes.
+            return state.cell.codec.decode(message, Side()).astype(state.cell.own, copy=False)
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class Encoded(SlotMessage):
+    """A message that is encoded directly before it is sent."""
+
+    coder: Coder
+
+    def complete(self) -> None:
+        """Encode it."""
+        self.coder.finish(self.state)
+
+
+class EncodingCoder(Coder):
+    """For gossip. A rank mixes with its values as its peers decode them, so the mean is exact."""
+
+    def __init__(self, outbox: Outbox) -> None:
+        super().__init__(outbox)
+        self._waiting: dict[SlotState, tuple[Array, Bytes, Side]] = {}
+        self._encoding = Lock()  # the program may save a chunk while a thread sends it
+
+    def take(self, state: SlotState, values: Array, out: Bytes, *, exact: bool = False) -> None:
+        """See ``Coder``."""
+        self._waiting[state] = values, out, Side(self._outbox.key, state.cell.place.start)
+
+    def finish(self, state: SlotState) -> None:
+        """See ``Coder``."""
+        state.fetched()
+        with self._encoding:
+            if (waiting := self._waiting.pop(state, None)) is not None:
+                codec, (values, out, side) = state.cell.codec, waiting
+                codec.encode(values, out, side)
+                if side.own is None and state.copy is not None:
+                    state.copy[...] = codec.decode(out, Side())
+
+    def message(self, state: SlotState, peer: int, tag: int, data: Bytes) -> Message:
+        """See ``Coder``."""
+        return Encoded(peer, tag, data, state.key[1], state=state, coder=self)
+
+    def room(self, state: SlotState, data: Bytes) -> Array:
+        """Bytes."""
+        return data
+
+    def read(self, state: SlotState) -> None:
+        """See ``Coder``."""
+        self.finish(state)
+        for i, (transfer, data) in enumerate(state.received):
+            if data.dtype == np.uint8:
+                state.received[i] = transfer, state.cell.codec.decode(data, Side())
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class Answer(SlotMessage):
+    """One bit for each row of a message: 1 if its receiver could not decode it."""
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class Again(SlotMessage):
+    """The rows that this rank could not decode, in full, end to end.
+
+    Attributes:
+        where: which values of the chunk they are.
+    """
+
+    where: Array
+
+
+class RelativeCoder(EncodingCoder):
+    """For modulo quantization, which only a node whose values are near the sender's can decode.
+
+    The receiver tries when a message arrives, and *answers* with one bit for each row: 1 if it has
+    failed. The sender keeps its values until it has all answers, and sends these rows *again*, in
+    full. So nodes that are far apart cost bytes, and no value is ever wrong or mixed twice.
+    """
+
+    needs_copy = True
+
+    def __init__(self, outbox: Outbox) -> None:
+        super().__init__(outbox)
+        self._distances, self._exchange = outbox.seat.distances, outbox.exchange
+        self._turn = outbox.exchange.flight, outbox.exchange.stage
+        self._again: dict[tuple[SlotState, int], Again] = {}
+        self._last: dict[tuple[SlotState, int], tuple[Array, Array]] = {}
+        self._found: dict[SlotState, list[Array]] = {}
+        self._steps: dict[SlotState, Array] = {}
+
+    def take(self, state: SlotState, values: Array, out: Bytes, *, exact: bool = False) -> None:
+        """For receivers as near as they are known to be now; if ``exact``, all rows go again."""
+        distances = self._distances.of(state.slot, state.cell.place).copy()
+        if exact:
+            distances[...] = np.inf
+        self._waiting[state] = values, out, Side(self._key(state), 0, state.copy, distances)
+
+    def message(self, state: SlotState, peer: int, tag: int, data: Bytes) -> Message:
+        """The chunk's copy is kept until ``peer`` has answered."""
+        state.pending += 1
+        bits = np.empty(-(-rows_of(state.cell.size) // 8), np.uint8)
+        self._exchange.hear(Answer(peer, *self._about("answer", state, bits), state=state))
+        return super().message(state, peer, tag, data)
+
+    def completed(self, what: str, message: SlotMessage) -> bool:
+        """See ``Coder``."""
+        state, peer = message.state, message.peer
+        if isinstance(message, Answer):
+            self._send_again(state, peer, message.data)
+            state.pending -= 1
+            return False
+        if isinstance(message, Again):
+            self._again[state, peer] = message
+            return True
+        return what == "send" or self._try(state, peer, message.data)
+
+    def read(self, state: SlotState) -> None:
+        """See ``Coder``."""
+        if state in self._found:
+            return
+        size, mine = state.cell.size, self._own(state)
+        found = self._found[state] = []
+        if state.slot == VARIANCE:
+            assert state.outgoing is not None
+            _, own = state.cell.parts(state.outgoing)
+            self._steps[state] = modulo.coarsest([own, *(data for _, data in state.received)], size)
+        for i, (_, peer) in enumerate(state.sources):
+            transfer, data = state.received[i]
+            known = self._last.pop((state, peer), None)
+            values, distances = self._decoded(state, data) if known is None else known
+            again = self._again.pop((state, peer), None)
+            if again is not None:
+                values[again.where] = again.data.view(np.float32)
+                distances = modulo.completed(distances, values, mine)
+            found.append(distances)
+            state.received[i] = transfer, values
+
+    def mixed(self, state: SlotState, now: Array | None) -> None:
+        """Keep a second moment above its rounding, and learn how far apart the nodes are."""
+        if now is not None and (steps := self._steps.pop(state, None)) is not None:
+            modulo.raise_to(now, steps)
+            state.renewed = False
+        if found := self._found.pop(state):
+            codec = state.cell.codec
+            assert isinstance(codec, Modulo)
+            self._distances.learn(state.slot, state.cell.place, found, codec.margin)
+
+    def _own(self, state: SlotState) -> Array:
+        """What the peers get from this rank."""
+        self.finish(state)
+        assert state.copy is not None
+        return state.copy
+
+    def _decoded(self, state: SlotState, data: Bytes) -> tuple[Array, Array]:
+        """The values of a message, and how far each row is from this rank's."""
+        out = state.room  # The change of the chunk will take their place.
+        if out is None or len(state.sources) > 1 or out.dtype != np.float32:
+            out = None
+        distances = np.empty(rows_of(state.cell.size), np.float32)
+        side = Side(self._key(state), 0, self._own(state), distances, out)
+        return state.cell.codec.decode(data, side), distances
+
+    def _try(self, state: SlotState, peer: int, data: Bytes) -> bool:
+        """Answer which rows cannot be decoded, and await them; True if there are none."""
+        values, distances = self._decoded(state, data)
+        self._last = {(state, peer): (values, distances)}  # Usually it is mixed next.
+        unread = np.isinf(distances)
+        if unread.any():
+            where = values_of(unread, state.cell.size)
+            room = np.empty(4 * np.count_nonzero(where), np.uint8)
+            about = self._about("again", state, room)
+            self._exchange.hear(Again(peer, *about, state=state, where=where))
+        self._exchange.tell(Message(peer, *self._about("answer", state, np.packbits(unread))))
+        return not unread.any()
+
+    def _send_again(self, state: SlotState, peer: int, bits: Bytes) -> None:
+        """Send the rows in full whose bits are 1."""
+        unread = np.unpackbits(bits, count=rows_of(state.cell.size)).view(np.bool_)
+        if unread.any():
+            self._outbox.seat.record("fallback", *self._turn, state.key[1], peer)
+            data = self._own(state)[values_of(unread, state.cell.size)].view(np.uint8)
+            self._exchange.tell(Message(peer, *self._about("again", state, data)))
+
+    def _key(self, state: SlotState) -> int:
+        return modulo.shared_key(self._outbox.seed, self._outbox.number, state.key[1])
+
+    def _about(self, kind: str, state: SlotState, data: Bytes) -> tuple[int, Bytes, int]:
+        """A message's tag, its data and the index of its chunk."""
+        slot, index = state.key
+        return tag_of(kind, *self._turn, index, SHARED_SLOTS.index(slot)), data, index
+
+
+CODERS: dict[Kind, type[Coder]] = {
+    "array": Coder,
+    "encoded": EncodingCoder,
+    "relative": RelativeCoder,
+    "mean": MeanCoder,
+}
+
+
+def coders_of(outbox: Outbox, states: Iterable[SlotState]) -> dict[Kind, Coder]:
+    """The coders that these chunks need, by ``CellState.kind``."""
+    return {kind: CODERS[kind](outbox) for kind in {state.cell.kind for state in states}}
+
+
+class Distances:
+    """How far other nodes' values may be from this node's, for each row of each chunk.
+
+    Args:
+        cells: those of this rank.
+        slots: those that have a relative codec.
+
+    Attributes:
+        rows: float32 distances of all rows; infinite where nothing has been received yet.
+    """
+
+    def __init__(self, cells: Iterable[Cell], slots: Iterable[str]) -> None:
+        self._places: dict[tuple[str, int], slice] = {}
+        count = 0
+        for slot, cell in product(slots, cells):
+            rows = rows_of(cell.nbytes // dtype_of(cell.dtype).itemsize)
+            self._places[slot, cell.index] = slice(count, count + rows)
+            count += rows
+        self.rows = np.full(count, np.inf, np.float32)
+
+    def of(self, slot: str, cell: Cell) -> Array:
+        """Those of one chunk; changes are kept."""
+        return self.rows[self._places[slot, cell.index]]
+
+    def learn(self, slot: str, cell: Cell, found: Sequence[Array], margin: float) -> None:
+        """Expect at most ``margin`` times the distances that were found in this round."""
+        known = self.of(slot, cell)
+        with np.errstate(over="ignore"):
+            largest = np.float32(margin) * np.max(found, axis=0)
+        earlier = np.where(np.isfinite(known), np.float32(FORGETS) * known, 0)
+        known[...] = np.where(np.isnan(largest), np.inf, np.maximum(largest, earlier))

@@ -1,0 +1,176 @@
+"""Every codec, also one that only this file knows, in the engine, the simulation and the costs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+import numpy as np
+import pytest
+
+from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.analysis.costs.loads import load_of
+from gossip_hvd.buffer.layout import Field, Layout
+from gossip_hvd.compression.codec import CODECS, Codec
+from gossip_hvd.costs import Job
+from gossip_hvd.engine.state import checked, plain_state, set_state
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.methods import SGP, AllReduce, Crossover, GossipGraD
+from gossip_hvd.simulate import Simulation, VectorSimulation
+from gossip_hvd.topology.nodes import Cluster
+
+
+class Toy(Codec):
+    """The upper three bytes of a float32, after a dither that needs the key and the address."""
+
+    bits = 24
+
+    def nbytes(self, size):
+        return 3 * size
+
+    def encode(self, values, out, side):
+        place = side.address // 4 + np.arange(values.size, dtype=np.uint32)
+        words = values.astype("<f4").view("<u4") + (place + side.key % 256) % 256
+        out.reshape(-1, 3)[...] = words.astype("<u4").view(np.uint8).reshape(-1, 4)[:, 1:]
+
+    def decode(self, message, side):
+        return np.pad(message.reshape(-1, 3), ((0, 0), (1, 0))).view("<f4").ravel()
+
+
+TABLE = {
+    "toy": (3, 2**-15),
+    "bfloat16": (2, 2**-8),
+    "float16": (2, 2**-11),
+    "half": (2, 2**-11),
+    "int8": (1 + 8 / 512, 0.02),
+    "int6": (0.75 + 8 / 512, 0.06),
+    "int4": (0.5 + 8 / 512, 0.2),
+    **{f"scaled{k}": (k / 8 + 1 / 16, 2.5 / (2 ** (k - 1) - 1)) for k in range(2, 9)},
+    **{f"rotated{k}": (k / 8 + 2 / 128, 3 * 0.55**k) for k in range(2, 9)},
+}
+"""For each codec the bytes of a value, and a bound of its relative error in a round."""
+
+SIZE, CLUSTER = 4096, Cluster(((0, 1), (2,), (3,), (4,)))
+LAYOUT = Layout.blocks([Field(f"p{i}", "float32", SIZE // 2, 4, f"{i}") for i in range(2)])
+START = np.random.default_rng(0).normal(size=(4, SIZE)).astype(np.float32)
+
+KNOWN = {**CODECS, "toy": Toy()}
+GOSSIP = [name for name in TABLE if KNOWN[name].gossips]
+MEANS = [name for name in TABLE if not KNOWN[name].relative]
+
+
+@pytest.fixture(autouse=True)
+def toy(monkeypatch):
+    monkeypatch.setitem(CODECS, "toy", KNOWN["toy"])
+
+
+@dataclass(frozen=True)
+class Mean(AllReduce):
+    codec: str = ""
+
+    def plan(self, state, number, me):
+        exact = super().plan(state, number, me)
+        named = {"codec": self.codec, "bits": CODECS[self.codec].bits}
+        return replace(exact, stages=tuple(replace(s, **named) for s in exact.stages))
+
+
+def fill(simulation, rows, slot="weights"):
+    if isinstance(simulation, VectorSimulation):
+        simulation.values(slot)[...] = rows
+    else:
+        simulation.fill(rows, slot)
+
+
+def sent(simulation):
+    return sum(engine.seat.record.bytes_sent for engine in simulation.engines)
+
+
+def predicted(method, wire=None):
+    """Bytes that all nodes send in a round, by the cost model."""
+    job = Job.of(nodes=4, ranks=1, nbytes=4 * SIZE, compute=0.1)
+    plan = method.plan(method.start(4, len(job.segments), 0), 0, 0)
+    loads = [load_of(stage, job) for stage in plan.stages]
+    return 4 * sum(load.on_wire(load.sent, job, wire) for load in loads)
+
+
+def error(found, known):
+    return np.linalg.norm(found - known) / np.linalg.norm(known)
+
+
+def test_every_codec_has_a_row():
+    assert set(CODECS) == set(TABLE)
+
+
+@pytest.mark.parametrize("timing", ["atc", "awc"])
+@pytest.mark.parametrize("name", GOSSIP)
+def test_gossip(name, timing):
+    nbytes, bound = TABLE[name]
+    assert EngineOptions.take({"wire_dtype": name}).wire_dtype == name
+    made = CLUSTER, Crossover(), LAYOUT
+    exact = Simulation(*made, timing=timing)
+    ours, vector = (
+        k(*made, timing=timing, wire_dtype=name) for k in (Simulation, VectorSimulation)
+    )
+    for simulation in (exact, ours, vector):
+        fill(simulation, START)
+        for _ in range(3):
+            simulation.step()
+        simulation.drain()
+    np.testing.assert_array_equal(ours.nodes(), vector.values())
+    assert 0 < error(ours.nodes(), exact.nodes()) < 3 * bound
+    np.testing.assert_allclose(ours.nodes().mean(axis=0), START.mean(axis=0), atol=1e-6)
+    before = sent(ours)
+    ours.step()
+    ours.drain()
+    assert predicted(Crossover(), name) == 4 * SIZE * nbytes
+    assert sent(ours) - before == pytest.approx(4 * SIZE * nbytes, rel=0.002)  # with the answers
+
+
+@pytest.mark.parametrize("name", MEANS)
+def test_all_reduce(name):
+    nbytes, bound = TABLE[name]
+    ours, vector = (kind(CLUSTER, Mean(name), LAYOUT) for kind in (Simulation, VectorSimulation))
+    ours.train(lambda node, _: START[node], lambda _: None)
+    vector.train(lambda _: START, lambda _: None)
+    found = ours.nodes("gradients")
+    np.testing.assert_array_equal(found, vector.values("gradients"))
+    assert (found == found[0]).all()
+    assert 0 < error(found[0], START.mean(axis=0)) < bound
+    assert predicted(Mean(name)) == 6 * SIZE * nbytes
+    assert sent(ours) == pytest.approx(6 * SIZE * nbytes, rel=0.04)  # with the keys of rotations
+
+
+@pytest.mark.parametrize("timing", ["atc", "awc"])
+@pytest.mark.parametrize("method", [SGP(), GossipGraD()], ids=str)
+def test_a_new_codec_serves_methods_with_messages_or_momentum(method, timing):
+    made, options = (CLUSTER, method, LAYOUT), {"timing": timing, "wire_dtype": "toy"}
+    ours, vector = Simulation(*made, **options), VectorSimulation(*made, **options)
+    for simulation in (ours, vector):
+        fill(simulation, START)
+        fill(simulation, START[::-1], "momentum")
+        for _ in range(3):
+            simulation.step()
+        simulation.drain()
+    for slot in ("weights", "momentum"):
+        np.testing.assert_array_equal(ours.nodes(slot), vector.values(slot))
+
+
+def test_a_round_of_a_new_codec_is_saved_in_flight():
+    old, new = (
+        Simulation(CLUSTER, Crossover(), LAYOUT, timing="awc", wire_dtype="toy") for _ in range(2)
+    )
+    old.fill(START)
+    old.step()
+    new.fill(old.nodes())
+    for was, now in zip(old.engines, new.engines, strict=True):
+        set_state(now, checked(plain_state(was), now))
+    for simulation in (old, new):
+        simulation.step()
+        simulation.drain()
+    np.testing.assert_array_equal(old.nodes(), new.nodes())
+
+
+def test_a_codec_is_refused_where_it_cannot_work():
+    with pytest.raises(ConfigError, match="wire_dtype"):
+        Simulation(CLUSTER, Crossover(), LAYOUT, wire_dtype="scaled7")
+    with pytest.raises(ConfigError, match="codec of a mean"):
+        Simulation(CLUSTER, Mean("int8"), LAYOUT).train(lambda _, x: x, lambda _: None)
