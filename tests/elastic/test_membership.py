@@ -11,10 +11,18 @@ import losses_training
 import pytest
 from repeats import endings, repeats
 
-from gossip_hvd.elastic.ballot import BallotKind, BallotMessage, Known, Voter, receive
-from gossip_hvd.elastic.encoding import decode, encode, room_for, size_of
-from gossip_hvd.elastic.service import Pace
-from gossip_hvd.elastic.silence import Silence, patience_of
+from gossip_hvd.elastic.ballot import (
+    BallotKind,
+    BallotMessage,
+    Known,
+    Voter,
+    decode,
+    encode,
+    receive,
+    room_for,
+    size_of,
+)
+from gossip_hvd.elastic.service import Pace, Silence, patience_of
 from gossip_hvd.elastic.view import Position, View, may_continue
 from gossip_hvd.topology.nodes import Cluster
 
