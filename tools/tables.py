@@ -43,7 +43,8 @@ NOTES = (
     "text could not be read. *Backward* needs `gossip_hvd.torch` and, for gossip, SGD, Adam or "
     "AdamW; otherwise the job blocks. *No effect*: accepted with a warning. *Tape* is "
     "`DistributedGradientTape`. *GPU* says whether chunks go straight between device and network, "
-    "or the host keeps a copy of the model. Sharding and lost nodes cannot be combined."
+    "or the host keeps a copy of the model. *Sharding* (FSDP2) is for PyTorch, and cannot be "
+    "combined with lost nodes or `staleness`."
 )
 
 
@@ -79,7 +80,7 @@ def features_of(method: Method, delayed: Method | None = None) -> dict[str, str]
         "tape": "not delayed" if tape == YES and why_no_tape(late, "awc") else tape,
         "GPU": "direct" if suits_a_card(method) else "host copy",
         "lost nodes": NO if why_no_node_loss(method, NODES) else YES,
-        "sharding": YES,
+        "sharding": YES,  # No method is refused for it.
     }
 
 

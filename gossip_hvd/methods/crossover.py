@@ -81,7 +81,7 @@ class Crossover(Method):
 
     @property
     def averages_a_pair(self) -> bool:
-        return self.stream == 1
+        return self.linear and self.stream == 1
 
     def start(self, nodes: int, segments: int, seed: int) -> State:
         if self.peers not in PEERS:

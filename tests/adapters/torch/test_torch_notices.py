@@ -150,7 +150,7 @@ def test_rank_0_says_once_what_decides_the_result(me: Rank) -> None:
         assert len(found) == int(me.rank == 0 and len(me.nodes) > 1), lines
         for level, line in found:
             assert "2 nodes train by method 'crossover'" in line
-            assert ("awc" if options else "atc") in line
+            assert ("delayed" if options else "backward") in line
             assert level == ("INFO" if options else "WARNING")
             assert ("allreduce" in line) == (not options)
 
