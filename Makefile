@@ -91,6 +91,7 @@ lint: setup  ## check style and types
 
 docs: build/docs-env/installed  ## build the manual and the API reference into build/site; needs no set-up
 	NO_MKDOCS_2_WARNING=1 build/docs-env/bin/python -m mkdocs build --strict
+	@echo "To read it: python3 -m http.server --bind 127.0.0.1 --directory build/site"
 
 build/docs-env/installed: tools/docs-requirements.txt
 	$(ANY_PYTHON) -m venv --clear build/docs-env

@@ -1,7 +1,7 @@
 site_name: gossip_hvd
 site_description: Decentralized training for Horovod on networks with low bandwidth or high latency
 site_dir: build/site
-use_directory_urls: false  # so that the site can be opened as files
+use_directory_urls: false  # so that the pages also open as files; the search needs a server
 strict: true
 
 theme:
@@ -40,6 +40,9 @@ plugins:
             extensions: [tools/docs_api.py]
             docstring_section_style: list
             docstring_options: {warn_unknown_params: false, warn_missing_types: false}
+            filters: public
+            members_order: [__all__, source]
+            group_by_category: false
             merge_init_into_class: true
             separate_signature: true
             show_root_heading: true

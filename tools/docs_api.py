@@ -10,6 +10,9 @@ import griffe
 ADAPTERS = ("torch", "tensorflow", "tensorflow.keras")
 """Their ``__all__`` is computed at import: all functions and classes that they import."""
 
+FIRST = ("init", "DistributedOptimizer", "DistributedGradientTape")
+"""An adapter's page begins with these, and goes on by the alphabet."""
+
 
 class PublicNames(griffe.Extension):
     """Finds the adapters' public names, and lets examples be shown as code."""
@@ -21,13 +24,16 @@ class PublicNames(griffe.Extension):
     def on_package(self, *, pkg: griffe.Module, **_: Any) -> None:
         for adapter in ADAPTERS:
             module = pkg[adapter]
-            module.exports = [name for name, one in module.members.items() if _is_ours(name, one)]
+            names = [name for name, one in module.members.items() if _is_listed(name, one)]
+            module.exports = sorted(names, key=lambda name: (name not in FIRST, name.lower()))
             for name, member in module.members.items():
-                member.public = name in module.exports
+                member.public = name in names
 
 
-def _is_ours(name: str, member: griffe.Object | griffe.Alias) -> bool:
+def _is_listed(name: str, member: griffe.Object | griffe.Alias) -> bool:
+    if name.startswith("_") or name.endswith("Error"):  # Errors have a page of their own.
+        return False
     try:
-        return not name.startswith("_") and (member.is_function or member.is_class)
+        return member.is_function or member.is_class
     except griffe.AliasResolutionError:  # a name of Horovod or of the standard library
         return False
