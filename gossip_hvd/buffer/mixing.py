@@ -4,25 +4,35 @@
 its peers have sent. If ``sent`` is ``now``, this is x ← (1 − Σw) x + Σ wⱼ rⱼ and is computed so.
 Otherwise (sent earlier, or rounded for the wire) the difference form keeps the mean over all nodes
 exact: every s that one node subtracts is an r that another adds. Equal infinities do not differ, so
-a bias of −∞ stays. For float32 ``loops`` does the same in one pass, if there is a compiler.
+a bias of −∞ stays. For float32 the loops of ``mixing.c`` do the same in one pass and without
+Python's lock, if there is a compiler.
 """
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Iterator, Sequence
-from functools import lru_cache
+from functools import cache, lru_cache
+from pathlib import Path
 from typing import Any
 
 import ml_dtypes
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from gossip_hvd.buffer import loops
+from gossip_hvd.buffer.compiled import load
 
 Array = NDArray[Any]
 
 BLOCK = 1 << 15
 """Elements of one block; a few blocks fit into the second-level cache of a core."""
+
+FLOAT32 = np.dtype(np.float32)
+
+FEWEST = 1 << 8
+"""Values below which NumPy is as fast."""
+
+_POINTER: Any = ctypes.c_char * 0  # NumPy's own way to an address runs Python code.
 
 
 @lru_cache(maxsize=32)
@@ -78,9 +88,9 @@ def combine_predicted(
     Where ``sent`` equals ``now``, these are the bits of ``combine`` for values that were sent in
     place.
     """
-    if len(received) == 1 and loops.fit(now, sent, received[0]):
+    if len(received) == 1 and fit(now, sent, received[0]):
         name, factors = _loop_for(weights[0])
-        return loops.run(f"{name}_predicted", factors, sent, received[0], now)
+        return run(f"{name}_predicted", factors, sent, received[0], now)
     scratch, wide = np.empty(min(BLOCK, now.size), now.dtype), accumulator(now.dtype)
     with np.errstate(invalid="ignore"):
         for part in cache_blocks(now.size if received else 0):
@@ -100,13 +110,13 @@ def _loop_for(weight: float) -> tuple[str, tuple[float, ...]]:
 def in_one_pass(
     now: Array, sent: Array, received: Sequence[Array], weights: Sequence[float], out: Array
 ) -> bool | None:
-    """``combine`` by one of ``loops``; returns whether ``out`` is finite, or None if none fits."""
-    if len(received) != 1 or not loops.fit(now, sent, received[0], out):
+    """``combine`` by a compiled loop; returns whether ``out`` is finite, or None if none fits."""
+    if len(received) != 1 or not fit(now, sent, received[0], out):
         return None
     if sent is not now:
-        return loops.run("add_difference", weights, now, received[0], sent, out)
+        return run("add_difference", weights, now, received[0], sent, out)
     name, factors = _loop_for(weights[0])
-    return loops.run(name, factors, now, received[0], out)
+    return run(name, factors, now, received[0], out)
 
 
 def difference(
@@ -120,10 +130,10 @@ def difference(
         weights: one for each peer.
         out: 1-D, in the ``accumulator`` of the values' dtype; may be ``received[0]``.
     """
-    if loops.fit(sent, *received, out):
-        loops.run("difference", weights[:1], received[0], sent, out)
+    if fit(sent, *received, out):
+        run("difference", weights[:1], received[0], sent, out)
         for values, weight in zip(received[1:], weights[1:], strict=True):
-            loops.run("add_difference", [weight], out, values, sent, out)
+            run("add_difference", [weight], out, values, sent, out)
         return
     scratch = np.empty((2, min(BLOCK, out.size)), out.dtype)
     for part in cache_blocks(out.size):
@@ -228,3 +238,24 @@ def mean(values: Sequence[Array], out: Array) -> None:
             np.add(acc, other[part], out=acc, dtype=np.float64)
         np.divide(acc, len(values), out=acc)
         out[part] = acc
+
+
+def fit(*arrays: Array) -> bool:
+    """Whether there are compiled loops for these arrays: float32 of one length, without gaps."""
+    shape = (max(arrays[0].size, FEWEST),)
+    for array in arrays:
+        if array.shape != shape or array.dtype != FLOAT32 or not array.flags.carray:
+            return False
+    return _library() is not None
+
+
+def run(name: str, factors: Sequence[float], *arrays: Array) -> bool:
+    """Run the loop of that name on arrays that ``fit``; returns whether its results are finite."""
+    loop = getattr(_library(), f"gossip_{name}")
+    pointers = map(_POINTER.from_buffer, arrays)
+    return bool(loop(ctypes.c_long(arrays[0].size), *map(ctypes.c_float, factors), *pointers))
+
+
+@cache
+def _library() -> ctypes.CDLL | None:
+    return load(Path(__file__).with_suffix(".c"))

@@ -27,6 +27,7 @@ JOINED = {
     "adapter.variables": "constraints",
     "analysis.measure.busy": "processors",
     "analysis.measure.links": "pairs findings",
+    "buffer.mixing": "loops",
     "collectives.named": "handle",
     "collectives.operations": "channel",
     "elastic.ballot": "encoding",
@@ -37,6 +38,7 @@ JOINED = {
     "engine.chunks": "cells lane lowering widths",
     "engine.coders": "distances narrow outbox",
     "engine.flight": "notes",
+    "engine.hooks": "reports",
     "failures.activity": "stack",
     "failures.record": "recording",
     "failures.watch": "limits",
@@ -44,6 +46,7 @@ JOINED = {
     "job.context": "commits",
     "job.environment": "binding",
     "job.horovod": "numbering",
+    "methods.timing": "staleness",
     "tensorflow.basics": "process_sets rank_ops",
     "tensorflow.keras.callbacks.checkpoint": "fast_forward",
     "tensorflow.keras.distributed": "copies",
@@ -53,6 +56,8 @@ JOINED = {
     "torch.basics": "timeline",
     "torch.elastic.state": "whole",
     "torch.operations.allreduce": "grouped_allreduce sparse_allreduce",
+    "transport.flows": "parcels",
+    "transport.traffic": "link",
 }
 """Modules, and the former ones of the same folder that each has taken in."""
 

@@ -24,7 +24,7 @@ import numpy as np
 from gossip_hvd.buffer.layout import CellGrid, Layout, owner, require_aligned
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.compression.modulo import WIDTHS
-from gossip_hvd.engine.chunks import Posted, SlotState, cut, largest_cell
+from gossip_hvd.engine.chunks import ChunkState, Posted, cut, largest_cell
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.methods.plan import Round
@@ -83,7 +83,7 @@ def posted_of(
     values, found = entry.get("values"), {}
     for cell, grid in _grids(seat, entry.get("chunk_bytes"), first=first).items():
         states = _states(seat, round_, grid)
-        sizes = [state.cell.copied for state in states]
+        sizes = [state.format.copied for state in states]
         if isinstance(values, np.ndarray) and (values.dtype, values.shape) == (BYTE, (sum(sizes),)):
             for state, part in zip(states, cut(values, sizes), strict=True):
                 state.outgoing = part
@@ -119,19 +119,19 @@ def _with_runs(layout: Layout) -> Layout:
     return replace(layout, fields=tuple(fields), offsets=tuple(offsets))
 
 
-def _states(seat: Seat, round_: Round, grid: CellGrid) -> list[SlotState]:
+def _states(seat: Seat, round_: Round, grid: CellGrid) -> list[ChunkState]:
     """This rank's cells of a round, in the order in which they were saved."""
-    cells: dict[int, dict[str, SlotState]] = {}
+    cells: dict[int, dict[str, ChunkState]] = {}
     for stage in round_.stages:
         for transfer in (*stage.receives, *stage.sends):
             for cell in grid.by_unit[transfer.unit]:
                 if owner(cell, seat.layout.nbytes, seat.ranks) == seat.index:
-                    state = SlotState(transfer.slot, seat.on_wire(cell, stage.rule, transfer.slot))
+                    state = ChunkState(transfer.slot, seat.on_wire(cell, stage.rule, transfer.slot))
                     cells.setdefault(cell.index, {}).setdefault(transfer.slot, state)
     return [state for slots in cells.values() for state in slots.values()]
 
 
-def _distance(seat: Seat, states: list[SlotState]) -> float:
+def _distance(seat: Seat, states: list[ChunkState]) -> float:
     """How far what was sent is from the values that the model has now.
 
     A value counts 1 at most, so that one that is infinite does not hide all others.
@@ -140,8 +140,8 @@ def _distance(seat: Seat, states: list[SlotState]) -> float:
     total = 0.0
     for state in states:
         assert state.outgoing is not None
-        copy, _ = state.cell.parts(state.outgoing)
-        with seat.values.opened(state.cell.place) as views, np.errstate(all="ignore"):
-            now = views[state.slot].astype(state.cell.wide)
+        copy, _ = state.format.parts(state.outgoing)
+        with seat.values.opened(state.format.place) as views, np.errstate(all="ignore"):
+            now = views[state.slot].astype(state.format.wide)
             total += float(np.fmin(np.abs(copy.astype(now.dtype) - now), 1).sum())
     return total

@@ -33,7 +33,7 @@ from typing import ClassVar
 import numpy as np
 
 from gossip_hvd import draws
-from gossip_hvd.buffer import loops
+from gossip_hvd.buffer import mixing
 from gossip_hvd.buffer.compiled import load
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
@@ -95,7 +95,7 @@ class Modulo(Codec):
         assert sent is not None
         assert distances is not None
         compiled = _compiled()
-        if sent is not values and not (compiled and loops.fit(values, sent)):
+        if sent is not values and not (compiled and mixing.fit(values, sent)):
             sent[...] = values
             values = sent
         heads, residues = self._parts(out, values.size)

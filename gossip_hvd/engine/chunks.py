@@ -1,7 +1,7 @@
 """Turns a stage of a plan, in terms of nodes and units, into one rank's chunks.
 
 From top to bottom: which codec a slot has, how large a chunk's message is (``CellState``), how far
-it has come in one stage (``SlotState``), its peers (``Lowered``) and its staging memory (``Lane``).
+it has come in a stage (``ChunkState``), its peers (``Lowered``) and its staging memory (``Lane``).
 
 ``wire_dtype="int4"`` names the codec of the weights; the optimizer state then travels in 16 bits.
 ``"int4+int8"`` also names the codec of that state.
@@ -183,12 +183,12 @@ def aligned(nbytes: int) -> int:
 
 
 @dataclass(slots=True, eq=False)
-class SlotState:
+class ChunkState:
     """One payload slot of a chunk, from the plan until it is mixed.
 
     Attributes:
         slot: its name.
-        cell: the chunk.
+        format: how it travels.
         sources: each transfer that brings values, and the rank that sends them.
         destinations: the ranks that get this rank's values.
         received: each transfer, and the memory that its values are received into.
@@ -205,7 +205,7 @@ class SlotState:
     """
 
     slot: str
-    cell: CellState
+    format: CellState
     sources: list[tuple[Transfer, int]] = field(default_factory=list)
     destinations: list[int] = field(default_factory=list)
     received: list[tuple[Transfer, Array]] = field(default_factory=list)
@@ -221,7 +221,7 @@ class SlotState:
     fetching: Callable[[], None] | None = None
 
     def __post_init__(self) -> None:
-        self.key = self.slot, self.cell.place.index
+        self.key = self.slot, self.format.place.index
 
     def fetched(self) -> None:
         """Wait until the host may read what this rank sends."""
@@ -230,10 +230,10 @@ class SlotState:
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
-class SlotMessage(Message):
+class ChunkMessage(Message):
     """A message with the values of one slot of a chunk."""
 
-    state: SlotState
+    state: ChunkState
 
     def complete(self) -> None:
         """Wait for values that come from a GPU."""
@@ -258,7 +258,7 @@ class Lowered:
 
     def __init__(self, seat: Seat, stage: Stage, *, late: bool, early: bool) -> None:
         self._grid = stage.grid
-        self.cells: dict[int, list[SlotState]] = {}
+        self.cells: dict[int, list[ChunkState]] = {}
         for transfer, state, peer in self._ends(seat, stage, stage.receives):
             state.sources.append((transfer, peer))
         for _, state, peer in self._ends(seat, stage, stage.sends):
@@ -268,7 +268,7 @@ class Lowered:
         self.incoming: dict[Key, int] = {}
         self.outgoing: dict[Key, int] = {}
         for state in self.slots:
-            cell = state.cell
+            cell = state.format
             if state.sources:
                 change = cell.change if early else 0
                 self.incoming[state.key] = len(state.sources) * cell.room + change
@@ -298,20 +298,20 @@ class Lowered:
 
     def _ends(
         self, seat: Seat, stage: Stage, transfers: Iterable[Transfer]
-    ) -> Iterator[tuple[Transfer, SlotState, int]]:
+    ) -> Iterator[tuple[Transfer, ChunkState, int]]:
         """Each chunk of each transfer, and the world rank at the other end."""
         for transfer in transfers:
             for cell in seat.carried(stage, transfer.unit, transfer.slot):
                 state = self._state(cell, transfer.slot)
                 yield transfer, state, seat.holder(stage.grid, cell.place, transfer.peer)
 
-    def _state(self, cell: CellState, slot: str) -> SlotState:
+    def _state(self, cell: CellState, slot: str) -> ChunkState:
         """The record of a slot and chunk, made when it is first asked for."""
         states = self.cells.setdefault(cell.place.index, [])
         for state in states:
             if state.slot == slot:
                 return state
-        states.append(SlotState(slot, cell))
+        states.append(ChunkState(slot, cell))
         return states[-1]
 
 
@@ -389,45 +389,45 @@ class Posted:
     cell: int | None = None
 
     @classmethod
-    def of(cls, note: Array, sent: Iterable[SlotState]) -> Posted:
+    def of(cls, note: Array, sent: Iterable[ChunkState]) -> Posted:
         """A copy of what has been sent."""
         values: dict[str, list[Bytes]] = {}
         written = [np.empty(0, np.uint8)]
         states = in_order(sent)
         for state in states:
             assert state.outgoing is not None  # a late flight sends copies
-            copy, message = state.cell.parts(state.outgoing)
+            copy, message = state.format.parts(state.outgoing)
             values.setdefault(state.slot, []).append(copy.view(np.uint8))
-            if state.cell.encoded:
+            if state.format.encoded:
                 written.append(message)
         together = {slot: np.concatenate(parts) for slot, parts in values.items()}
         return cls(note.copy(), together, starts_of(states), np.concatenate(written))
 
-    def by_cell(self, states: Iterable[SlotState]) -> dict[Key, tuple[Bytes, Bytes | None]]:
+    def by_cell(self, states: Iterable[ChunkState]) -> dict[Key, tuple[Bytes, Bytes | None]]:
         """For each state the values to send, and their message if it was written for its chunk."""
         ordered = in_order(states)
-        encoded = [state for state in ordered if state.cell.encoded]
-        sizes = [state.cell.nbytes for state in encoded]
+        encoded = [state for state in ordered if state.format.encoded]
+        sizes = [state.format.nbytes for state in encoded]
         written: dict[Key, Bytes] = {}
         if self.cells == starts_of(ordered) and self.written.size == sum(sizes):
             written = dict(zip((s.key for s in encoded), cut(self.written, sizes), strict=True))
         found: dict[Key, tuple[Bytes, Bytes | None]] = {}
         for slot, values in self.values.items():
             its = [state for state in ordered if state.slot == slot]
-            parts = cut(values, [state.cell.seen for state in its])
+            parts = cut(values, [state.format.seen for state in its])
             for state, part in zip(its, parts, strict=True):
                 found[state.key] = part, written.get(state.key)
         return found
 
 
-def in_order(states: Iterable[SlotState]) -> list[SlotState]:
+def in_order(states: Iterable[ChunkState]) -> list[ChunkState]:
     """States by the addresses of their chunks."""
-    return sorted(states, key=lambda state: state.cell.place.start)
+    return sorted(states, key=lambda state: state.format.place.start)
 
 
-def starts_of(states: Iterable[SlotState]) -> tuple[int, ...]:
+def starts_of(states: Iterable[ChunkState]) -> tuple[int, ...]:
     """The first address of each chunk, once."""
-    return tuple(dict.fromkeys(state.cell.place.start for state in states))
+    return tuple(dict.fromkeys(state.format.place.start for state in states))
 
 
 def cut(data: Bytes, sizes: Sequence[int]) -> list[Bytes]:

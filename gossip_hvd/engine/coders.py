@@ -26,7 +26,7 @@ from gossip_hvd.buffer.numpy_compat import cast_into
 from gossip_hvd.compression import modulo
 from gossip_hvd.compression.codec import Side, key_of
 from gossip_hvd.compression.modulo import Modulo, rows_of, values_of
-from gossip_hvd.engine.chunks import Arena, Key, Kind, SlotMessage, SlotState
+from gossip_hvd.engine.chunks import Arena, ChunkMessage, ChunkState, Key, Kind
 from gossip_hvd.methods.contract import Slots
 from gossip_hvd.methods.plan import SHARED_SLOTS, VARIANCE
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
@@ -81,23 +81,23 @@ class Coder:
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
 
-    def put(self, state: SlotState, *, copied: bool) -> Bytes:
+    def put(self, state: ChunkState, *, copied: bool) -> Bytes:
         """The message of a chunk; ``copied`` if the last merge has left its values in the arena.
 
         Raises:
             FloatingPointError: if the wire would round a finite value to infinity.
         """
-        box, chunk, place = self._outbox, state.cell, state.cell.place
+        box, form, place = self._outbox, state.format, state.format.place
         memory, other = box.seat.values.memory, self._other(state)
         lying = None if copied or box.late else memory.stretch(state.slot, place.start, place.stop)
         # From where the values lie; then their merge must wait until they are sent.
-        unchanged = other is None and not box.late and not chunk.rounded
+        unchanged = other is None and not box.late and not form.rounded
         if unchanged and lying is not None:
             state.in_place = bool(state.sources)
             return lying
         # From a copy; if the values may differ from it, their merge subtracts it.
-        outgoing = box.arena.place(state.key, chunk.copied)[: chunk.copied]
-        copy, message = chunk.parts(outgoing)
+        outgoing = box.arena.place(state.key, form.copied)[: form.copied]
+        copy, message = form.parts(outgoing)
         if not unchanged:
             state.copy, state.outgoing = copy, outgoing
         if box.before:
@@ -105,58 +105,58 @@ class Coder:
         source = copy
         if other is not None:
             cast_into(other, out=copy)
-        elif chunk.dtype != chunk.own:
+        elif form.dtype != form.own:
             cast_into(box.seat.values.of(state.slot, place), out=copy)
-        elif chunk.encoded and lying is not None and box.instead is None:
-            source = lying.view(chunk.own)  # They stay until they have been encoded.
+        elif form.encoded and lying is not None and box.instead is None:
+            source = lying.view(form.own)  # They stay until they have been encoded.
         elif not copied:
-            (box.read or partial(self._read, state.slot))(place, outgoing[: chunk.seen])
+            (box.read or partial(self._read, state.slot))(place, outgoing[: form.seen])
         self.take(state, source, message)
         return message
 
-    def take(self, state: SlotState, values: Array, out: Bytes, *, exact: bool = False) -> None:
+    def take(self, state: ChunkState, values: Array, out: Bytes, *, exact: bool = False) -> None:
         """Encode ``values`` to ``out`` later; they must stay until then.
 
         From then on the chunk's copy holds what receivers get; if ``exact``, and the codec can do
         that, these are the same values.
         """
 
-    def finish(self, state: SlotState) -> None:
+    def finish(self, state: ChunkState) -> None:
         """Complete the chunk's copy and its message."""
         state.fetched()
 
-    def message(self, state: SlotState, peer: int, tag: int, data: Bytes) -> Message:
+    def message(self, state: ChunkState, peer: int, tag: int, data: Bytes) -> Message:
         """What is sent to a peer."""
-        return SlotMessage(peer, tag, data, state.key[1], state=state)
+        return ChunkMessage(peer, tag, data, state.key[1], state=state)
 
-    def room(self, state: SlotState, data: Bytes) -> Array:
+    def room(self, state: ChunkState, data: Bytes) -> Array:
         """The memory of a message that will arrive, as ``read`` takes it."""
-        return data.view(state.cell.dtype)
+        return data.view(state.format.dtype)
 
-    def completed(self, what: str, message: SlotMessage) -> bool:
+    def completed(self, what: str, message: ChunkMessage) -> bool:
         """Handle a message that is complete; True unless something must follow it."""
         return True
 
-    def read(self, state: SlotState) -> None:
+    def read(self, state: ChunkState) -> None:
         """Replace what has been received by the values of each source, once all are complete."""
 
-    def mixed(self, state: SlotState, now: Array | None) -> None:
+    def mixed(self, state: ChunkState, now: Array | None) -> None:
         """A chunk that was read has been mixed into ``now``; None if that is on a GPU."""
 
     def _read(self, slot: str, place: Cell, out: Bytes) -> None:
         self._outbox.seat.values.memory.read(slot, place.start, place.stop, out)
 
-    def _other(self, state: SlotState) -> Array | None:
-        box, chunk = self._outbox, state.cell
-        if box.read and chunk.dtype != chunk.own:
-            box.read(chunk.place, values := np.empty(chunk.place.nbytes, np.uint8))
-            return values.view(chunk.own)
+    def _other(self, state: ChunkState) -> Array | None:
+        box, form = self._outbox, state.format
+        if box.read and form.dtype != form.own:
+            box.read(form.place, values := np.empty(form.place.nbytes, np.uint8))
+            return values.view(form.own)
         if box.instead is None or box.before or box.read:
             return None
-        with box.seat.values.opened(chunk.place) as views:
-            return box.instead(state.slot, chunk.place.unit, views)
+        with box.seat.values.opened(form.place) as views:
+            return box.instead(state.slot, form.place.unit, views)
 
-    def _as_before(self, state: SlotState, copy: Array, message: Bytes) -> Bytes:
+    def _as_before(self, state: ChunkState, copy: Array, message: Bytes) -> Bytes:
         """Put out what a stopped job had sent."""
         values, written = self._outbox.before[state.key]
         copy.view(np.uint8)[...] = values
@@ -170,27 +170,27 @@ class Coder:
 class MeanCoder(Coder):
     """For a quantized all-reduce. The sender of a result takes what all others decode."""
 
-    def put(self, state: SlotState, *, copied: bool) -> Bytes:
+    def put(self, state: ChunkState, *, copied: bool) -> Bytes:
         """See ``Coder``."""
-        box, chunk, place = self._outbox, state.cell, state.cell.place
-        message, values = box.arena[state.key][: chunk.nbytes], box.seat.values
-        chunk.codec.encode(values.of(state.slot, place), message, Side(box.key, place.start))
+        box, form, place = self._outbox, state.format, state.format.place
+        message, values = box.arena[state.key][: form.nbytes], box.seat.values
+        form.codec.encode(values.of(state.slot, place), message, Side(box.key, place.start))
         if box.final:
             result = self._decoded(state, message).view(np.uint8)
             values.memory.write(state.slot, place.start, place.stop, result)
         return message
 
-    def read(self, state: SlotState) -> None:
+    def read(self, state: ChunkState) -> None:
         """See ``Coder``."""
         state.received = [(t, self._decoded(state, data)) for t, data in state.received]
 
-    def _decoded(self, state: SlotState, message: Bytes) -> Array:
+    def _decoded(self, state: ChunkState, message: Bytes) -> Array:
         with np.errstate(over="ignore"):  # What overflows does so on all nodes.
-            return state.cell.codec.decode(message, Side()).astype(state.cell.own, copy=False)
+            return state.format.codec.decode(message, Side()).astype(state.format.own, copy=False)
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
-class Encoded(SlotMessage):
+class Encoded(ChunkMessage):
     """A message that is encoded directly before it is sent."""
 
     coder: Coder
@@ -205,46 +205,46 @@ class EncodingCoder(Coder):
 
     def __init__(self, outbox: Outbox) -> None:
         super().__init__(outbox)
-        self._waiting: dict[SlotState, tuple[Array, Bytes, Side]] = {}
+        self._waiting: dict[ChunkState, tuple[Array, Bytes, Side]] = {}
         self._encoding = Lock()  # the program may save a chunk while a thread sends it
 
-    def take(self, state: SlotState, values: Array, out: Bytes, *, exact: bool = False) -> None:
+    def take(self, state: ChunkState, values: Array, out: Bytes, *, exact: bool = False) -> None:
         """See ``Coder``."""
-        self._waiting[state] = values, out, Side(self._outbox.key, state.cell.place.start)
+        self._waiting[state] = values, out, Side(self._outbox.key, state.format.place.start)
 
-    def finish(self, state: SlotState) -> None:
+    def finish(self, state: ChunkState) -> None:
         """See ``Coder``."""
         state.fetched()
         with self._encoding:
             if (waiting := self._waiting.pop(state, None)) is not None:
-                codec, (values, out, side) = state.cell.codec, waiting
+                codec, (values, out, side) = state.format.codec, waiting
                 codec.encode(values, out, side)
                 if side.own is None and state.copy is not None:
                     state.copy[...] = codec.decode(out, Side())
 
-    def message(self, state: SlotState, peer: int, tag: int, data: Bytes) -> Message:
+    def message(self, state: ChunkState, peer: int, tag: int, data: Bytes) -> Message:
         """See ``Coder``."""
         return Encoded(peer, tag, data, state.key[1], state=state, coder=self)
 
-    def room(self, state: SlotState, data: Bytes) -> Array:
+    def room(self, state: ChunkState, data: Bytes) -> Array:
         """Bytes."""
         return data
 
-    def read(self, state: SlotState) -> None:
+    def read(self, state: ChunkState) -> None:
         """See ``Coder``."""
         self.finish(state)
         for i, (transfer, data) in enumerate(state.received):
             if data.dtype == np.uint8:
-                state.received[i] = transfer, state.cell.codec.decode(data, Side())
+                state.received[i] = transfer, state.format.codec.decode(data, Side())
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
-class Answer(SlotMessage):
+class Answer(ChunkMessage):
     """One bit for each row of a message: 1 if its receiver could not decode it."""
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
-class Again(SlotMessage):
+class Again(ChunkMessage):
     """The rows that this rank could not decode, in full, end to end.
 
     Attributes:
@@ -268,26 +268,26 @@ class RelativeCoder(EncodingCoder):
         super().__init__(outbox)
         self._distances, self._exchange = outbox.seat.distances, outbox.exchange
         self._turn = outbox.exchange.flight, outbox.exchange.stage
-        self._again: dict[tuple[SlotState, int], Again] = {}
-        self._last: dict[tuple[SlotState, int], tuple[Array, Array]] = {}
-        self._found: dict[SlotState, list[Array]] = {}
-        self._steps: dict[SlotState, Array] = {}
+        self._again: dict[tuple[ChunkState, int], Again] = {}
+        self._last: dict[tuple[ChunkState, int], tuple[Array, Array]] = {}
+        self._found: dict[ChunkState, list[Array]] = {}
+        self._steps: dict[ChunkState, Array] = {}
 
-    def take(self, state: SlotState, values: Array, out: Bytes, *, exact: bool = False) -> None:
+    def take(self, state: ChunkState, values: Array, out: Bytes, *, exact: bool = False) -> None:
         """For receivers as near as they are known to be now; if ``exact``, all rows go again."""
-        distances = self._distances.of(state.slot, state.cell.place).copy()
+        distances = self._distances.of(state.slot, state.format.place).copy()
         if exact:
             distances[...] = np.inf
         self._waiting[state] = values, out, Side(self._key(state), 0, state.copy, distances)
 
-    def message(self, state: SlotState, peer: int, tag: int, data: Bytes) -> Message:
+    def message(self, state: ChunkState, peer: int, tag: int, data: Bytes) -> Message:
         """The chunk's copy is kept until ``peer`` has answered."""
         state.pending += 1
-        bits = np.empty(-(-rows_of(state.cell.size) // 8), np.uint8)
+        bits = np.empty(-(-rows_of(state.format.size) // 8), np.uint8)
         self._exchange.hear(Answer(peer, *self._about("answer", state, bits), state=state))
         return super().message(state, peer, tag, data)
 
-    def completed(self, what: str, message: SlotMessage) -> bool:
+    def completed(self, what: str, message: ChunkMessage) -> bool:
         """See ``Coder``."""
         state, peer = message.state, message.peer
         if isinstance(message, Answer):
@@ -299,15 +299,15 @@ class RelativeCoder(EncodingCoder):
             return True
         return what == "send" or self._try(state, peer, message.data)
 
-    def read(self, state: SlotState) -> None:
+    def read(self, state: ChunkState) -> None:
         """See ``Coder``."""
         if state in self._found:
             return
-        size, mine = state.cell.size, self._own(state)
+        size, mine = state.format.size, self._own(state)
         found = self._found[state] = []
         if state.slot == VARIANCE:
             assert state.outgoing is not None
-            _, own = state.cell.parts(state.outgoing)
+            _, own = state.format.parts(state.outgoing)
             self._steps[state] = modulo.coarsest([own, *(data for _, data in state.received)], size)
         for i, (_, peer) in enumerate(state.sources):
             transfer, data = state.received[i]
@@ -320,56 +320,56 @@ class RelativeCoder(EncodingCoder):
             found.append(distances)
             state.received[i] = transfer, values
 
-    def mixed(self, state: SlotState, now: Array | None) -> None:
+    def mixed(self, state: ChunkState, now: Array | None) -> None:
         """Keep a second moment above its rounding, and learn how far apart the nodes are."""
         if now is not None and (steps := self._steps.pop(state, None)) is not None:
             modulo.raise_to(now, steps)
             state.renewed = False
         if found := self._found.pop(state):
-            codec = state.cell.codec
+            codec = state.format.codec
             assert isinstance(codec, Modulo)
-            self._distances.learn(state.slot, state.cell.place, found, codec.margin)
+            self._distances.learn(state.slot, state.format.place, found, codec.margin)
 
-    def _own(self, state: SlotState) -> Array:
+    def _own(self, state: ChunkState) -> Array:
         """What the peers get from this rank."""
         self.finish(state)
         assert state.copy is not None
         return state.copy
 
-    def _decoded(self, state: SlotState, data: Bytes) -> tuple[Array, Array]:
+    def _decoded(self, state: ChunkState, data: Bytes) -> tuple[Array, Array]:
         """The values of a message, and how far each row is from this rank's."""
         out = state.room  # The change of the chunk will take their place.
         if out is None or len(state.sources) > 1 or out.dtype != np.float32:
             out = None
-        distances = np.empty(rows_of(state.cell.size), np.float32)
+        distances = np.empty(rows_of(state.format.size), np.float32)
         side = Side(self._key(state), 0, self._own(state), distances, out)
-        return state.cell.codec.decode(data, side), distances
+        return state.format.codec.decode(data, side), distances
 
-    def _try(self, state: SlotState, peer: int, data: Bytes) -> bool:
+    def _try(self, state: ChunkState, peer: int, data: Bytes) -> bool:
         """Answer which rows cannot be decoded, and await them; True if there are none."""
         values, distances = self._decoded(state, data)
         self._last = {(state, peer): (values, distances)}  # Usually it is mixed next.
         unread = np.isinf(distances)
         if unread.any():
-            where = values_of(unread, state.cell.size)
+            where = values_of(unread, state.format.size)
             room = np.empty(4 * np.count_nonzero(where), np.uint8)
             about = self._about("again", state, room)
             self._exchange.hear(Again(peer, *about, state=state, where=where))
         self._exchange.tell(Message(peer, *self._about("answer", state, np.packbits(unread))))
         return not unread.any()
 
-    def _send_again(self, state: SlotState, peer: int, bits: Bytes) -> None:
+    def _send_again(self, state: ChunkState, peer: int, bits: Bytes) -> None:
         """Send the rows in full whose bits are 1."""
-        unread = np.unpackbits(bits, count=rows_of(state.cell.size)).view(np.bool_)
+        unread = np.unpackbits(bits, count=rows_of(state.format.size)).view(np.bool_)
         if unread.any():
             self._outbox.seat.record("fallback", *self._turn, state.key[1], peer)
-            data = self._own(state)[values_of(unread, state.cell.size)].view(np.uint8)
+            data = self._own(state)[values_of(unread, state.format.size)].view(np.uint8)
             self._exchange.tell(Message(peer, *self._about("again", state, data)))
 
-    def _key(self, state: SlotState) -> int:
+    def _key(self, state: ChunkState) -> int:
         return modulo.shared_key(self._outbox.seed, self._outbox.number, state.key[1])
 
-    def _about(self, kind: str, state: SlotState, data: Bytes) -> tuple[int, Bytes, int]:
+    def _about(self, kind: str, state: ChunkState, data: Bytes) -> tuple[int, Bytes, int]:
         """A message's tag, its data and the index of its chunk."""
         slot, index = state.key
         return tag_of(kind, *self._turn, index, SHARED_SLOTS.index(slot)), data, index
@@ -383,9 +383,9 @@ CODERS: dict[Kind, type[Coder]] = {
 }
 
 
-def coders_of(outbox: Outbox, states: Iterable[SlotState]) -> dict[Kind, Coder]:
+def coders_of(outbox: Outbox, states: Iterable[ChunkState]) -> dict[Kind, Coder]:
     """The coders that these chunks need, by ``CellState.kind``."""
-    return {kind: CODERS[kind](outbox) for kind in {state.cell.kind for state in states}}
+    return {kind: CODERS[kind](outbox) for kind in {state.format.kind for state in states}}
 
 
 class Distances:

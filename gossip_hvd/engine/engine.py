@@ -38,15 +38,14 @@ from gossip_hvd.engine.deferred import Deferred
 from gossip_hvd.engine.edits import Edits, PruningNotice, RestartNotice, sample_of
 from gossip_hvd.engine.flat_means import FlatMeans
 from gossip_hvd.engine.flight import Flight
+from gossip_hvd.engine.hooks import reported
 from gossip_hvd.engine.progress import CallerProgress, Progress, Steps
-from gossip_hvd.engine.reports import reported
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.engine.vote import Vote
 from gossip_hvd.failures.waits import Subject
 from gossip_hvd.methods.contract import Context, Method, State
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS, Round, damped, exact_mean, halved
-from gossip_hvd.methods.staleness import damping
-from gossip_hvd.methods.timing import BACKWARD, of_method
+from gossip_hvd.methods.timing import BACKWARD, damping, of_method
 
 if TYPE_CHECKING:
     from gossip_hvd.engine.tuner import AutoTuner

@@ -22,7 +22,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from gossip_hvd.buffer import loops
+from gossip_hvd.buffer import mixing
 from gossip_hvd.buffer.mixing import Array, name_of
 from gossip_hvd.errors import ConfigError, NotFiniteError, PlanError
 from gossip_hvd.methods.plan import GRADIENTS, Stage, Transfer
@@ -44,8 +44,8 @@ def policy_of(policy: str, slot: str) -> str:
 
 def finite(values: Array) -> bool:
     """Whether no element is a NaN or an infinity; 1-D floats of any size."""
-    if loops.fit(values):
-        return loops.run("finite", (), values)
+    if mixing.fit(values):
+        return mixing.run("finite", (), values)
     if (bits := EXPONENT.get(name_of(values.dtype))) is not None:
         return not bool(np.any((values.view(np.uint16) & bits) == bits))
     with np.errstate(over="ignore", invalid="ignore"):

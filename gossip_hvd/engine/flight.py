@@ -17,7 +17,7 @@ import numpy as np
 from gossip_hvd.buffer.layout import Cell
 from gossip_hvd.buffer.memory import Bytes, PlainMemory
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.chunks import Key, Lane, Lowered, Posted, SlotMessage, SlotState
+from gossip_hvd.engine.chunks import ChunkMessage, ChunkState, Key, Lane, Lowered, Posted
 from gossip_hvd.engine.coders import Outbox, coders_of
 from gossip_hvd.engine.finite import too_large
 from gossip_hvd.engine.gather import Gather
@@ -125,7 +125,7 @@ class Flight:
     @property
     def held(self) -> list[Cell]:
         """The chunks that have not been admitted."""
-        return [states[0].cell.place for states in self._waiting.values()]
+        return [states[0].format.place for states in self._waiting.values()]
 
     def admit(
         self, cells: Iterable[Cell], read: Callable[[Cell, Bytes], None] | None = None
@@ -183,7 +183,7 @@ class Flight:
         """What a late flight of one stage has sent."""
         states = self._ours.slots if self.round.stages else []
         for state in states:
-            self._coders[state.cell.kind].finish(state)
+            self._coders[state.format.kind].finish(state)
         return Posted.of(self.own_note, states)
 
     def outstanding(self) -> list[tuple[str, Message]]:
@@ -243,7 +243,7 @@ class Flight:
         over = self._stage == self._only
         self._stage = len(self.round.stages) if over else self._stage + 1
         self._exchange = None
-        self._open: dict[Key, SlotState] = {}  # what is still to be mixed
+        self._open: dict[Key, ChunkState] = {}  # what is still to be mixed
         if self._stage >= len(self.round.stages):
             if self._gather is not None:
                 self._gather.release_all(but=set())
@@ -320,24 +320,25 @@ class Flight:
         if self._mixes:
             self._mix_complete()
 
-    def _receives(self, state: SlotState) -> list[Message]:
+    def _receives(self, state: ChunkState) -> list[Message]:
         if not state.sources:
             return []
         self._open[state.key] = state
-        cell, memory, messages = state.cell, self.lane.incoming[state.key], []
+        form, memory = state.format, self.lane.incoming[state.key]
+        messages: list[Message] = []
         for i, (transfer, peer) in enumerate(state.sources):
-            data = memory[i * cell.room :][: cell.nbytes]
-            state.received.append((transfer, self._coders[cell.kind].room(state, data)))
+            data = memory[i * form.room :][: form.nbytes]
+            state.received.append((transfer, self._coders[form.kind].room(state, data)))
             # The merge needs the note of each node that the values come from.
             state.missing += 1 + (transfer.peer in self._missing_notes)
-            messages.append(SlotMessage(peer, self._tag(state), data, state.key[1], state=state))
-        if self._early and (cell.rounded or not self._predicted):
-            room = memory[len(state.sources) * cell.room :] if cell.change else memory
-            state.room = room[: cell.size * cell.wide.itemsize].view(cell.wide)
+            messages.append(ChunkMessage(peer, self._tag(state), data, state.key[1], state=state))
+        if self._early and (form.rounded or not self._predicted):
+            room = memory[len(state.sources) * form.room :] if form.change else memory
+            state.room = room[: form.size * form.wide.itemsize].view(form.wide)
         return messages
 
-    def _sends(self, state: SlotState) -> list[Message]:
-        messages, coder = [], self._coders[state.cell.kind]
+    def _sends(self, state: ChunkState) -> list[Message]:
+        messages, coder = [], self._coders[state.format.kind]
         if state.destinations or self.late or coder.needs_copy:
             data, tag = self._put_out(state), self._tag(state)
             messages = [coder.message(state, peer, tag, data) for peer in state.destinations]
@@ -348,30 +349,30 @@ class Flight:
         state.pending += len(messages) + (state.key in self._open)
         return messages
 
-    def _put_out(self, state: SlotState) -> Bytes:
+    def _put_out(self, state: ChunkState) -> Bytes:
         """The message to send: in place if nothing changes it meanwhile, otherwise a copy."""
         merging, given = self._merging, self._outbox.read is not None
         if isinstance(merging, OnCard) and not given and merging.fetches(again=bool(self._again)):
             return merging.put_out(state, self.lane, late=self.late)
         try:
-            return self._coders[state.cell.kind].put(state, copied=state.key in self._copied)
+            return self._coders[state.format.kind].put(state, copied=state.key in self._copied)
         except FloatingPointError:
             raise too_large(self._merging.about(state), self.seat.wire_dtype) from None
 
-    def _tag(self, state: SlotState) -> int:
+    def _tag(self, state: ChunkState) -> int:
         slot, index = state.key
         return tag_of("data", self.sequence, self._stage, index, SHARED_SLOTS.index(slot))
 
     def _completed(self, what: str, message: Message) -> None:
         """Count a complete message, and mix what waited for it only."""
-        states: list[SlotState] = []
+        states: list[ChunkState] = []
         if isinstance(message, NoteMessage):
             node = message.node
             self._missing_notes.remove(node)
             states = [s for s in self._open.values() if any(t.peer == node for t, _ in s.received)]
-        elif isinstance(message, SlotMessage):
+        elif isinstance(message, ChunkMessage):
             state = message.state
-            if not self._coders[state.cell.kind].completed(what, message):
+            if not self._coders[state.format.kind].completed(what, message):
                 return
             if what == "send":
                 state.pending -= 1
@@ -387,10 +388,10 @@ class Flight:
         for state in [state for state in self._open.values() if not state.missing]:
             self._mix(state)
 
-    def _mix(self, state: SlotState) -> None:
+    def _mix(self, state: ChunkState) -> None:
         del self._open[state.key]
         state.pending -= 1
-        place = state.cell.place
+        place = state.format.place
         if not self.ignored:
             self._merging.merge(state)
         self.seat.record("mixed", self.sequence, self._stage, place.index)

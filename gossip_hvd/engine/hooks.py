@@ -1,4 +1,4 @@
-"""What happens to a method on one rank without an exchange: first values, hooks, other weights."""
+"""Calls of a method outside an exchange: its context, first values, hooks, and other weights."""
 
 from __future__ import annotations
 
@@ -10,8 +10,31 @@ from gossip_hvd.buffer.layout import Cell
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.engine.values import Values
+from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.contract import Arrival, Context, Method, State
 from gossip_hvd.methods.plan import WEIGHTS, Stage
+
+
+def reported(
+    method: Method, rates: float | Sequence[float] | None, loss: float | None, timing: str
+) -> Context:
+    """The reports that the method may read.
+
+    Raises:
+        ConfigError: if it needs one that has not been reported.
+    """
+    if method.needs_rate and rates is None:
+        raise ConfigError(
+            f"method {method.name!r} needs the learning rate, and nobody has reported it: call "
+            "engine.learn(rates) before each step (the optimizer wrappers do)."
+        )
+    if method.needs_loss and loss is None:
+        raise ConfigError(
+            f"method {method.name!r} needs the loss: call optimizer.gossip.report_loss(loss) "
+            "before backward (Keras's fit tells it itself)."
+        )
+    rate = rates if rates is None or isinstance(rates, float) else max(rates)
+    return Context(rate, loss, timing)
 
 
 def begin(seat: Seat, method: Method, state: State, number: int) -> None:

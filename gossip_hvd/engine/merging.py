@@ -1,6 +1,6 @@
-"""Mixes the cells of one stage on one rank: x ← x + Σⱼ wⱼ (rⱼ − s).
+"""Mixes the chunks of one stage on one rank: x ← x + Σⱼ wⱼ (rⱼ − s).
 
-Only the last addition needs the present x. If a cell arrives while the program computes, the sum,
+Only the last addition needs the present x. If a chunk arrives while the program computes, the sum,
 its *change*, is computed at once, and the optimizer's step only adds it. A method may do something
 else with what arrives, so this holds for rounds that are X ← W X (``Method.linear``), and not for
 Adam's variance, which the method keeps from falling below zero.
@@ -13,9 +13,9 @@ from functools import cached_property
 
 import numpy as np
 
-from gossip_hvd.buffer import loops
+from gossip_hvd.buffer import mixing
 from gossip_hvd.buffer.mixing import Array, add, combine, combine_predicted, difference, in_one_pass
-from gossip_hvd.engine.chunks import Kind, SlotState
+from gossip_hvd.engine.chunks import ChunkState, Kind
 from gossip_hvd.engine.coders import Coder
 from gossip_hvd.engine.finite import Arrived, finite, healthy, policy_of, refusal
 from gossip_hvd.engine.seat import Seat
@@ -45,7 +45,7 @@ class Merging:
         notes: the peers' notes, filled as they arrive.
         own_note: this node's note.
         where: rank, node and round, for errors.
-        predicted: whether the cells' copies are predictions of the present values.
+        predicted: whether the chunks' copies are predictions of the present values.
 
     Attributes:
         plain: whether the stage is X ← W X, for which the method need not be asked.
@@ -72,84 +72,84 @@ class Merging:
         self._one_slot = predicted or is_plain(method)
         self.plain = stage.rule == "mix" and self._one_slot
 
-    def prepare(self, cell: SlotState) -> None:
-        """Compute the change of a cell whose messages are complete."""
-        if cell.room is None or cell.copy is None or cell.slot == VARIANCE:
+    def prepare(self, chunk: ChunkState) -> None:
+        """Compute the change of a chunk whose messages are complete."""
+        if chunk.room is None or chunk.copy is None or chunk.slot == VARIANCE:
             return
-        arrived = self._arrived(cell, cell.copy)
+        arrived = self._arrived(chunk, chunk.copy)
         values = [found for _, found in arrived]
         # If a value is not finite, the merge must still see which node has sent it.
-        raises = policy_of(self._seat.nan_policy, cell.slot) == "raise"
+        raises = policy_of(self._seat.nan_policy, chunk.slot) == "raise"
         if values and not (raises and not all(map(finite, values))):
             with np.errstate(invalid="ignore", over="ignore"):
-                difference(cell.copy, values, [t.weight for t, _ in arrived], out=cell.room)
-            cell.change, cell.received = cell.room, []
+                difference(chunk.copy, values, [t.weight for t, _ in arrived], out=chunk.room)
+            chunk.change, chunk.received = chunk.room, []
 
-    def merge(self, cell: SlotState) -> None:
-        """Mix a cell whose messages are complete into the present values."""
-        place, values = cell.cell.place, self._seat.values
+    def merge(self, chunk: ChunkState) -> None:
+        """Mix a chunk whose messages are complete into the present values."""
+        place, values = chunk.format.place, self._seat.values
         if self.plain:
-            now, gathered = values.unpadded(cell.slot, place)
-            self._merge(cell, now, None, gathered)
+            now, gathered = values.unpadded(chunk.slot, place)
+            self._merge(chunk, now, None, gathered)
             if gathered:
-                values.memory.write(cell.slot, place.start, place.stop, now.view(np.uint8))
+                values.memory.write(chunk.slot, place.start, place.stop, now.view(np.uint8))
         elif self._one_slot:
-            now = values.of(cell.slot, place)
-            self._merge(cell, now, {cell.slot: now}, False)
-            if not values.lies_in_place(cell.slot, place):
-                values.memory.write(cell.slot, place.start, place.stop, now.view(np.uint8))
+            now = values.of(chunk.slot, place)
+            self._merge(chunk, now, {chunk.slot: now}, False)
+            if not values.lies_in_place(chunk.slot, place):
+                values.memory.write(chunk.slot, place.start, place.stop, now.view(np.uint8))
         else:
             with values.opened(place, self._slots) as views:
-                self._merge(cell, views[cell.slot], views, cell.slot in views.gathered)
-        cell.received = []  # The next quantized chunk is decoded into the same memory.
+                self._merge(chunk, views[chunk.slot], views, chunk.slot in views.gathered)
+        chunk.received = []  # The next quantized chunk is decoded into the same memory.
 
-    def _merge(self, cell: SlotState, now: Array, slots: Slots | None, gathered: bool) -> None:
+    def _merge(self, chunk: ChunkState, now: Array, slots: Slots | None, gathered: bool) -> None:
         """Mix into ``now``; by the method's own arithmetic if it is given ``slots``."""
-        sent = now if cell.copy is None else cell.copy
+        sent = now if chunk.copy is None else chunk.copy
         arrived: Arrived = ()
-        if cell.change is not None:
+        if chunk.change is not None:
             # A codec changes the padding too, which the next copy must not keep.
-            renews = not (cell.pending or (gathered and cell.cell.encoded))
-            passes = _add_change(cell, now, cell.change, sent if renews else None)
+            renews = not (chunk.pending or (gathered and chunk.format.encoded))
+            passes = _add_change(chunk, now, chunk.change, sent if renews else None)
         elif slots is None:
-            arrived = self._arrived(cell, sent)
-            corrects = self._predicted and not cell.cell.rounded
+            arrived = self._arrived(chunk, sent)
+            corrects = self._predicted and not chunk.format.rounded
             passes = (_mix_predicted if corrects else _mix_plainly)(now, sent, arrived)
         else:
-            arrived, passes = self._arrived(cell, sent), False
+            arrived, passes = self._arrived(chunk, sent), False
             with np.errstate(invalid="ignore"):  # the policy decides about what is not finite
-                self._method.apply(self._state, self._arrival(cell, sent, arrived), slots)
-        raises = policy_of(self._seat.nan_policy, cell.slot) == "raise"
+                self._method.apply(self._state, self._arrival(chunk, sent, arrived), slots)
+        raises = policy_of(self._seat.nan_policy, chunk.slot) == "raise"
         if raises and not (passes or finite(now)):
-            raise refusal(self.about(cell), self._seat.node, sent, arrived)
-        self._coders[cell.cell.kind].mixed(cell, now)
+            raise refusal(self.about(chunk), self._seat.node, sent, arrived)
+        self._coders[chunk.format.kind].mixed(chunk, now)
 
-    def about(self, cell: SlotState) -> str:
+    def about(self, chunk: ChunkState) -> str:
         """Rank, node, round and segment, for errors."""
-        unit = self._seat.grid(self._stage.grid).units[cell.cell.place.unit]
+        unit = self._seat.grid(self._stage.grid).units[chunk.format.place.unit]
         return f"{self._where}, segment {unit!r}"
 
     @cached_property
     def _slots(self) -> tuple[str, ...]:
         return self._round.slots
 
-    def _read(self, cell: SlotState) -> Arrived:
-        """The values in a cell's messages, however they were written."""
-        self._coders[cell.cell.kind].read(cell)
-        return cell.received
+    def _read(self, chunk: ChunkState) -> Arrived:
+        """The values in a chunk's messages, however they were written."""
+        self._coders[chunk.format.kind].read(chunk)
+        return chunk.received
 
-    def _arrived(self, cell: SlotState, sent: Array) -> Arrived:
+    def _arrived(self, chunk: ChunkState, sent: Array) -> Arrived:
         """The values that may be mixed."""
-        arrived = self._read(cell)
-        if policy_of(self._seat.nan_policy, cell.slot) == "skip":
+        arrived = self._read(chunk)
+        if policy_of(self._seat.nan_policy, chunk.slot) == "skip":
             return healthy(self._where, self._stage, sent, arrived)
         return arrived
 
-    def _arrival(self, cell: SlotState, sent: Array, arrived: Arrived) -> Arrival:
+    def _arrival(self, chunk: ChunkState, sent: Array, arrived: Arrived) -> Arrival:
         return Arrival(
             self._stage,
-            cell.slot,
-            cell.cell.place.unit,
+            chunk.slot,
+            chunk.format.place.unit,
             tuple(t.peer for t, _ in arrived),
             tuple(t.weight for t, _ in arrived),
             sent,
@@ -178,16 +178,16 @@ def _mix_predicted(now: Array, sent: Array, arrived: Arrived) -> bool:
     return combine_predicted(now, sent[: now.size], received, [t.weight for t, _ in arrived])
 
 
-def _add_change(cell: SlotState, now: Array, change: Array, copy: Array | None) -> bool:
+def _add_change(chunk: ChunkState, now: Array, change: Array, copy: Array | None) -> bool:
     """x ← x + change; returns True if x is known to be finite.
 
     The program waits meanwhile. So one pass also checks x and puts it into ``copy`` for the next
     round, if peers no longer need that.
     """
     change = change[: now.size]
-    if copy is not None and loops.fit(change, now, filled := copy[: now.size]):
-        cell.renewed, copy[now.size :] = True, 0
-        return loops.run("add_twice", (), change, now, filled)
+    if copy is not None and mixing.fit(change, now, filled := copy[: now.size]):
+        chunk.renewed, copy[now.size :] = True, 0
+        return mixing.run("add_twice", (), change, now, filled)
     with np.errstate(invalid="ignore"):
         add(now, change, out=now)
     return False

@@ -1,10 +1,10 @@
-"""The cells of a stage whose values lie on a card: who waits for which copy, and what mixes there.
+"""The chunks of a stage whose values lie on a card: who waits for which copy, and what mixes there.
 
     ATC   fetch x ─► send         receive r ─► mix                      all inside the step
     AWC   fetch a snapshot ─► send, receive r ─► change                 while the program computes
           add                                                           inside the next step
 
-The card knows X ← W X only. All other arithmetic is that of ``Merging``, on a copy of the cell.
+The card knows X ← W X only. All other arithmetic is that of ``Merging``, on a copy of the chunk.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import numpy as np
 
 from gossip_hvd.buffer.card import Card, Peak, Terms
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.engine.chunks import Key, Lane, SlotState
+from gossip_hvd.engine.chunks import ChunkState, Key, Lane
 from gossip_hvd.engine.finite import Arrived, policy_of, refusal, too_large
 from gossip_hvd.engine.merging import Merging, is_plain
 from gossip_hvd.methods.contract import Method
@@ -33,7 +33,7 @@ def suits_a_card(method: Method) -> bool:
 
 
 class OnCard(Merging):
-    """Puts out and mixes the cells of a stage on the card, as far as it can."""
+    """Puts out and mixes the chunks of a stage on the card, as far as it can."""
 
     def fetches(self, *, again: bool) -> bool:
         """Whether the card makes the next message; if not, the host may now write to the lane."""
@@ -43,65 +43,67 @@ class OnCard(Merging):
             return False
         return True
 
-    def put_out(self, cell: SlotState, lane: Lane, *, late: bool) -> Bytes:
-        """The cell's message, whose copy from the card has begun."""
-        wire = cell.cell
-        outgoing = lane.outgoing.place(cell.key, wire.copied)[: wire.copied]
+    def put_out(self, chunk: ChunkState, lane: Lane, *, late: bool) -> Bytes:
+        """The chunk's message, whose copy from the card has begun."""
+        wire = chunk.format
+        outgoing = lane.outgoing.place(chunk.key, wire.copied)[: wire.copied]
         copy, message = wire.parts(outgoing)
         if late or wire.rounded:
-            cell.copy, cell.outgoing = copy, outgoing
-        peak = self._card.fetch(cell.slot, wire.place, copy, late=late)
-        cell.fetching = partial(_require_range, peak, self.about(cell))
-        self._coders[wire.kind].take(cell, copy, message)
+            chunk.copy, chunk.outgoing = copy, outgoing
+        peak = self._card.fetch(chunk.slot, wire.place, copy, late=late)
+        chunk.fetching = partial(_require_range, peak, self.about(chunk))
+        self._coders[wire.kind].take(chunk, copy, message)
         return message
 
-    def prepare(self, cell: SlotState) -> None:
-        """Begin to compute the change of a cell whose messages are complete."""
-        cell.fetched()
-        if cell.room is None or not self._mixes(cell):
-            super().prepare(cell)
-        elif cell.copy is not None and (arrived := self._arrived(cell, cell.copy)):
-            self._changes[cell.key] = self._card.change(cell.cell.place, cell.copy, _terms(arrived))
+    def prepare(self, chunk: ChunkState) -> None:
+        """Begin to compute the change of a chunk whose messages are complete."""
+        chunk.fetched()
+        if chunk.room is None or not self._mixes(chunk):
+            super().prepare(chunk)
+        elif chunk.copy is not None and (arrived := self._arrived(chunk, chunk.copy)):
+            self._changes[chunk.key] = self._card.change(
+                chunk.format.place, chunk.copy, _terms(arrived)
+            )
 
-    def merge(self, cell: SlotState) -> None:
-        """Begin to mix a cell whose messages are complete; the memory's ``save`` waits for it."""
-        cell.fetched()
-        place = cell.cell.place
+    def merge(self, chunk: ChunkState) -> None:
+        """Begin to mix a chunk whose messages are complete; the memory's ``save`` waits for it."""
+        chunk.fetched()
+        place = chunk.format.place
         if self._stage.rule == "copy" and is_plain(self._method):
-            ((_, mean),) = self._read(cell)
-            self._seat.values.memory.write(cell.slot, place.start, place.stop, mean.view(np.uint8))
-        elif not self._mixes(cell):
-            super().merge(cell)
+            ((_, mean),) = self._read(chunk)
+            self._seat.values.memory.write(chunk.slot, place.start, place.stop, mean.view(np.uint8))
+        elif not self._mixes(chunk):
+            super().merge(chunk)
         else:
-            (self._add if cell.room is not None else self._mix)(cell)
-            self._coders[cell.cell.kind].mixed(cell, None)
+            (self._add if chunk.room is not None else self._mix)(chunk)
+            self._coders[chunk.format.kind].mixed(chunk, None)
 
-    def _mix(self, cell: SlotState) -> None:
-        arrived = cell.received if cell.copy is None else self._arrived(cell, cell.copy)
-        corrects, place = self._predicted and not cell.cell.rounded, cell.cell.place
-        peak = self._card.mix(cell.slot, place, cell.copy, _terms(arrived), predicted=corrects)
-        check = self._check(cell, peak, arrived)
-        if cell.copy is None or self._method.linear:
+    def _mix(self, chunk: ChunkState) -> None:
+        arrived = chunk.received if chunk.copy is None else self._arrived(chunk, chunk.copy)
+        corrects, place = self._predicted and not chunk.format.rounded, chunk.format.place
+        peak = self._card.mix(chunk.slot, place, chunk.copy, _terms(arrived), predicted=corrects)
+        check = self._check(chunk, peak, arrived)
+        if chunk.copy is None or self._method.linear:
             self._card.before_save(check)
         else:
             check()  # It may be late, and the next round about to take its memory.
 
-    def _add(self, cell: SlotState) -> None:
-        if cell.key not in self._changes:
-            self.prepare(cell)
-        change, peak = self._changes.pop(cell.key)
-        self._check(cell, peak, cell.received)()  # now, since the next round takes their memory
-        peak = self._card.add(cell.slot, cell.cell.place, change)
-        self._card.before_save(self._check(cell, peak, ()))
+    def _add(self, chunk: ChunkState) -> None:
+        if chunk.key not in self._changes:
+            self.prepare(chunk)
+        change, peak = self._changes.pop(chunk.key)
+        self._check(chunk, peak, chunk.received)()  # now, since the next round takes their memory
+        peak = self._card.add(chunk.slot, chunk.format.place, change)
+        self._card.before_save(self._check(chunk, peak, ()))
 
-    def _mixes(self, cell: SlotState) -> bool:
-        """Whether the card mixes this cell. A variance must be kept from falling below zero."""
-        simple = cell.slot != VARIANCE and policy_of(self._seat.nan_policy, cell.slot) != "skip"
-        return self._linear and simple and bool(cell.received) and not self._deferred
+    def _mixes(self, chunk: ChunkState) -> bool:
+        """Whether the card mixes this chunk. A variance must be kept from falling below zero."""
+        simple = chunk.slot != VARIANCE and policy_of(self._seat.nan_policy, chunk.slot) != "skip"
+        return self._linear and simple and bool(chunk.received) and not self._deferred
 
-    def _check(self, cell: SlotState, peak: Peak, arrived: Arrived) -> partial[None]:
-        raises = policy_of(self._seat.nan_policy, cell.slot) == "raise"
-        return partial(_require_finite, peak, raises, self.about(cell), self._seat.node, arrived)
+    def _check(self, chunk: ChunkState, peak: Peak, arrived: Arrived) -> partial[None]:
+        raises = policy_of(self._seat.nan_policy, chunk.slot) == "raise"
+        return partial(_require_finite, peak, raises, self.about(chunk), self._seat.node, arrived)
 
     @cached_property
     def _linear(self) -> bool:

@@ -374,7 +374,7 @@ def _sent(entry: Mapping[str, Any], seat: Seat, plan: Round) -> dict[str, Bytes]
     sizes: dict[str, int] = {}
     for stage in plan.stages:
         for state in Lowered(seat, stage, late=True, early=False).slots:
-            sizes[state.slot] = sizes.get(state.slot, 0) + state.cell.seen
+            sizes[state.slot] = sizes.get(state.slot, 0) + state.format.seen
     theirs = take(entry, "values", Mapping)
     if set(theirs) != set(sizes):
         raise CheckpointError(f"the saved in_flight has values of {sorted(map(str, theirs))}.")

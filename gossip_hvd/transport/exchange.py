@@ -3,7 +3,7 @@
 A receiver posts a receive and then sends its peer a *request* that names the message's tag; the
 sender waits for the request. So data never arrives before its buffer is posted, the next round of a
 fast node cannot delay the current round of a slow one, and the receiver decides in which order its
-link is used, and in pieces or parcels of which size (see ``flows``, ``parcels``).
+link is used, and in pieces or fused messages of which size (see ``flows``).
 
 Each peer has its own part of the bytes that may be in flight (see ``traffic``), so that the
 transfers with all peers end together. Messages may be added cell by cell, as their memory becomes
@@ -29,9 +29,8 @@ from gossip_hvd.errors import PlanError
 from gossip_hvd.failures.deadlock import OWN_DECISION
 from gossip_hvd.failures.events import Recorder
 from gossip_hvd.transport import Wire
-from gossip_hvd.transport.flows import REST, Flows, Piece
+from gossip_hvd.transport.flows import MOST_PARTS, REST, Flows, Piece, as_one, fused
 from gossip_hvd.transport.flows import Message as Message
-from gossip_hvd.transport.parcels import MOST_PARTS, as_one, in_parcels
 from gossip_hvd.transport.traffic import Traffic
 
 KINDS = {"data": 0, "request": 1, "note": 2, "gather": 3, "vote": 4, "answer": 5, "again": 6}
@@ -96,13 +95,14 @@ class Exchange:
         coming, going = list(sources), list(destinations if gated else ())
         turn = flight, stage
         asking, sending = asking or Traffic(), sending or Traffic()
-        asking.link.round_trip = wire.round_trip
+        if gated:  # That of sockets changes when connections are made and nodes are lost.
+            asking.link.round_trip = wire.round_trip
         self._fragment = wire.fragment if gated else 0
         self._unrequested = Flows(turn, coming, asking, self._fragment)
         self._unsent = Flows(turn, going, sending, self._fragment)
         self._expected = Counter(going)
         # A sender that uses its credit cannot know which messages its receiver would fuse.
-        self._parcel = asking.whole if gated and not self._fragment else 0
+        self._fused_bytes = asking.whole if gated and not self._fragment else 0
         self._on_credit: list[Message] = []
         self._requested: list[tuple[list[tuple[int, int]], int]] = []
         self._held: dict[tuple[int, int], Message] = {}
@@ -112,7 +112,7 @@ class Exchange:
 
     def receive(self, messages: Iterable[Message]) -> None:
         """Request these messages, as traffic allows."""
-        for message in in_parcels(messages, self._parcel) if self._parcel else messages:
+        for message in fused(messages, self._fused_bytes) if self._fused_bytes else messages:
             self._unrequested.weigh(message)
             self._unrequested.add(message, REST if len(message.parts) > 1 else None)
         self._unrequested.release(self._ask)

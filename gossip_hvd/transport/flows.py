@@ -1,20 +1,31 @@
-"""Messages that wait until traffic allows them, and the pieces in which they travel.
+"""How messages are cut into pieces or fused for the wire, and wait until traffic allows them.
 
-A cell is large, so that it costs little time in Python. On a slow link so many bytes at once would
+A chunk is large, so that it costs little time in Python. On a slow link so many bytes at once would
 delay everything else. So its receiver requests it piece by piece, as large as its own link allows.
 The sender learns each size from the request: ranks need no agreement, and no value depends on it.
 If the wire has a fragment size, pieces are whole fragments, and both ends may choose their own.
+
+Small messages between two ranks are fused, since a message costs more than their copies. The
+receiver decides which ones, and its request names them all. No value depends on this either.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+import numpy as np
+
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.transport.traffic import UNEVEN, Sharing, Traffic, Turn
+
+SMALL = 1 << 17
+"""Bytes up to which a message may be fused with others."""
+
+MOST_PARTS = 29
+"""As many as a request of 256 bytes can name."""
 
 REST = 0
 """As the size of a piece: all that is left of its message."""
@@ -28,7 +39,7 @@ class Message:
         peer: world rank at the other end.
         tag: the same at both ends, unique in the exchange for this pair of ranks.
         data: what is sent, or where it is received; 1-D bytes.
-        cell: index of its cell, or -1.
+        cell: index of its chunk, or -1.
         allowed: bytes that its sender may send so far; -1 before the first.
         begun: bytes of its pieces that have been given to the wire.
         moved: bytes of those that are complete.
@@ -44,7 +55,7 @@ class Message:
 
     @property
     def parts(self) -> Sequence[Message]:
-        """The messages that it stands for; see ``parcels``."""
+        """The messages that it stands for; see ``Fused``."""
         return (self,)
 
     def complete(self) -> None:
@@ -52,6 +63,58 @@ class Message:
 
     def deliver(self) -> None:
         """Called when all of it has been received."""
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class Fused(Message):
+    """Whole messages of one peer, end to end, under the tag of the first."""
+
+    content: Sequence[Message]
+
+    @property
+    def parts(self) -> Sequence[Message]:
+        """The messages in it."""
+        return self.content
+
+    def complete(self) -> None:
+        """Pack them."""
+        for part in self.content:
+            part.complete()
+        np.concatenate([part.data for part in self.content], out=self.data)
+
+    def deliver(self) -> None:
+        """Unpack them."""
+        stop = 0
+        for part in self.content:
+            start, stop = stop, stop + part.data.size
+            part.data[...] = self.data[start:stop]
+
+
+def as_one(parts: Sequence[Message]) -> Message:
+    """These messages as a fused one, or the only one itself."""
+    first = parts[0]
+    if len(parts) == 1:
+        return first
+    room = np.empty(sum(part.data.size for part in parts), np.uint8)
+    return Fused(first.peer, first.tag, room, first.cell, content=parts)
+
+
+def fused(messages: Iterable[Message], largest: int) -> list[Message]:
+    """These messages, with the small ones of each peer fused, up to ``largest`` bytes."""
+    groups: list[list[Message]] = []
+    filling: dict[int, tuple[list[Message], int]] = {}
+    for message in messages:
+        size = message.data.size
+        if size > SMALL:
+            groups.append([message])
+            continue
+        parts, free = filling.get(message.peer, ([], -1))
+        if size > free or len(parts) == MOST_PARTS:
+            groups.append(parts := [])
+            free = largest
+        parts.append(message)
+        filling[message.peer] = parts, free - size
+    return [as_one(parts) for parts in groups]
 
 
 @dataclass(slots=True, eq=False)

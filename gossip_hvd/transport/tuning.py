@@ -58,26 +58,23 @@ class Setting(NamedTuple):
 
 def settings(environ: Mapping[str, str] = os.environ) -> dict[str, Setting]:
     """By variable, the settings that this library would make, or what the user has set for them."""
-    wanted = dict(DEFAULTS)
-    if (links := _links(environ)) > 1:
-        wanted["btl_tcp_links"] = f"{links}"
-    given = _given(environ)
-    return {PREFIX + name: given.get(name, Setting(value, OURS)) for name, value in wanted.items()}
+    return _settings(environ, _given(environ))
 
 
 def connections(environ: Mapping[str, str] = os.environ) -> int:
     """How many TCP connections Open MPI may open between two ranks, over all interfaces."""
-    links = _effective_links(environ)
+    links = _effective_links(environ, _given(environ))
     return links * len(_interfaces()) if links > 1 else 1
 
 
 @contextmanager
 def applied() -> Iterator[None]:
     """Start MPI within this."""
-    ours = {name: one.value for name, one in settings(os.environ).items() if one.source == OURS}
+    given = _given(os.environ)
+    ours = {n: one.value for n, one in _settings(os.environ, given).items() if one.source == OURS}
     # A job that this process starts later would not open its connections safely; see ``paths``.
-    name, links = f"{PREFIX}btl_tcp_links", _effective_links(os.environ)
-    temporary = _use_of_links(links, striped=name not in ours) if links > 1 else {}
+    name, links = f"{PREFIX}btl_tcp_links", _effective_links(os.environ, given)
+    temporary = _use_of_links(links, given, striped=name not in ours) if links > 1 else {}
     if name in ours:
         temporary[name] = ours.pop(name)
     os.environ.update(ours | temporary)
@@ -90,6 +87,13 @@ def applied() -> Iterator[None]:
             del os.environ[name]
 
 
+def _settings(environ: Mapping[str, str], given: Mapping[str, Setting]) -> dict[str, Setting]:
+    wanted = dict(DEFAULTS)
+    if (links := _links(environ)) > 1:
+        wanted["btl_tcp_links"] = f"{links}"
+    return {PREFIX + name: given.get(name, Setting(value, OURS)) for name, value in wanted.items()}
+
+
 def _links(environ: Mapping[str, str]) -> int:
     """Connections for each interface, by what the launcher says of the job; equal on all ranks."""
     size = _number(environ, "OMPI_COMM_WORLD_SIZE") or _number(environ, "SLURM_STEP_NUM_TASKS")
@@ -98,12 +102,12 @@ def _links(environ: Mapping[str, str]) -> int:
     return next(n for n in range(CONNECTIONS, 0, -2) if n == 1 or n * size <= SOCKETS)
 
 
-def _effective_links(environ: Mapping[str, str]) -> int:
-    given = _given(environ).get("btl_tcp_links")
-    return int(given.value) if given and given.value.isdecimal() else _links(environ)
+def _effective_links(environ: Mapping[str, str], given: Mapping[str, Setting]) -> int:
+    links = given.get("btl_tcp_links")
+    return int(links.value) if links and links.value.isdecimal() else _links(environ)
 
 
-def _use_of_links(links: int, *, striped: bool) -> dict[str, str]:
+def _use_of_links(links: int, given: Mapping[str, Setting], *, striped: bool) -> dict[str, str]:
     """Let eager messages take all connections in turn, and large messages only the first.
 
     Open MPI would do the opposite. Our data travel in eager messages only on links with latency. On
@@ -115,7 +119,6 @@ def _use_of_links(links: int, *, striped: bool) -> dict[str, str]:
     if not striped:
         wanted |= {f"btl_tcp_bandwidth_{name}:{i}": 1 if i else _weight(name) for name, i in every}
         wanted |= {"pml_ob1_max_send_per_range": len(every), "btl_tcp_rndv_eager_limit": 256}
-    given = _given(os.environ)
     return {
         PREFIX + name: f"{value}"
         for name, value in wanted.items()

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip_hvd.buffer import loops
+from gossip_hvd.buffer import mixing
 from gossip_hvd.buffer.mixing import (
     BLOCK,
     Array,
@@ -266,7 +266,7 @@ def test_compiled_loops_give_the_bits_of_numpy(
     values[:, :200] = random.choice([0.0, -0.0, 1e-44, 1.0], (len(values), 200))
     values[:, 200] = -np.inf
     now, sent, *received = values
-    assert loops.fit(*values), "a C compiler has built Horovod"
+    assert mixing.fit(*values), "a C compiler has built Horovod"
     results = []
     for _ in ("compiled", "NumPy"):
         fresh, late, change = now.copy(), now.copy(), received[0].copy()
@@ -274,16 +274,16 @@ def test_compiled_loops_give_the_bits_of_numpy(
         combine(late, sent, received, weights, out=late)
         difference(sent, [change, *received[1:]], weights, out=change)
         results.append([found.tobytes() for found in (fresh, late, change)])
-        monkeypatch.setattr(loops, "_library", lambda: None)
+        monkeypatch.setattr(mixing, "_library", lambda: None)
     assert results[0] == results[1]
 
 
 @pytest.mark.parametrize("last", [3e38, np.inf, -np.inf, np.nan])
 def test_one_pass_adds_copies_and_checks(random: np.random.Generator, last: float) -> None:
-    change, now, copy = draw(random, "float32", 3, loops.FEWEST + 3)
+    change, now, copy = draw(random, "float32", 3, mixing.FEWEST + 3)
     change[-1] = last
     expected = now + change
-    assert loops.run("add_twice", (), change, now, copy) == np.isfinite(last)
+    assert mixing.run("add_twice", (), change, now, copy) == np.isfinite(last)
     np.testing.assert_array_equal([now, copy], [expected] * 2)
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from test_engine import UNEVEN, until_arrived
 
-from gossip_hvd.buffer import loops
+from gossip_hvd.buffer import mixing
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import FieldMemory
 from gossip_hvd.methods import AveragedMomentum, Crossover, GossipGraD, GossipPGA, Method
@@ -32,11 +32,11 @@ def trained(wire_dtype: str | None, stream: int) -> bytes:
 def test_the_bits_are_those_of_numpy(
     wire_dtype: str | None, stream: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    run, names = loops.run, set()
-    monkeypatch.setattr(loops, "run", lambda name, *rest: names.add(name) or run(name, *rest))
+    run, names = mixing.run, set()
+    monkeypatch.setattr(mixing, "run", lambda name, *rest: names.add(name) or run(name, *rest))
     compiled = trained(wire_dtype, stream)
     assert "add_twice" in names
-    monkeypatch.setattr(loops, "_library", lambda: None)
+    monkeypatch.setattr(mixing, "_library", lambda: None)
     assert compiled == trained(wire_dtype, stream)
 
 

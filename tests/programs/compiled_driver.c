@@ -10,6 +10,8 @@
 
 int gossip_blend(long, float, float, const float *, const float *, float *);
 int gossip_halve(long, const float *, const float *, float *);
+int gossip_blend_predicted(long, float, float, const float *, const float *, float *);
+int gossip_halve_predicted(long, const float *, const float *, float *);
 int gossip_difference(long, float, const float *, const float *, float *);
 int gossip_add_difference(long, float, const float *, const float *, const float *, float *);
 int gossip_add_twice(long, const float *, float *, float *);
@@ -50,6 +52,8 @@ static void mix(void) {
     float copy[N];
     floats("blend", gossip_blend(N, 0.3f, 0.7f, x, r, out), out, N);
     floats("halve", gossip_halve(N, x, r, out), out, N);
+    floats("blend_predicted", gossip_blend_predicted(N, 0.3f, 0.7f, s, r, out), out, N);
+    floats("halve_predicted", gossip_halve_predicted(N, s, r, out), out, N);
     floats("difference", gossip_difference(N, 0.3f, r, s, out), out, N);
     floats("add_difference", gossip_add_difference(N, 0.3f, x, r, s, out), out, N);
     floats("add_twice", gossip_add_twice(N, r, out, copy), copy, N);

@@ -28,11 +28,9 @@ from gossip_hvd.transport.exchange import (
     cell_of,
     tag_of,
 )
-from gossip_hvd.transport.flows import REST
-from gossip_hvd.transport.link import QUEUE, TRIPS
-from gossip_hvd.transport.parcels import MOST_PARTS, SMALL
+from gossip_hvd.transport.flows import MOST_PARTS, REST, SMALL
 from gossip_hvd.transport.simulated import MemoryWire, Switchboard
-from gossip_hvd.transport.traffic import LATE, Traffic
+from gossip_hvd.transport.traffic import LATE, QUEUE, TRIPS, Traffic
 
 
 def exchange_of(

@@ -22,12 +22,11 @@ from gossip_hvd.engine import hooks
 from gossip_hvd.engine.backward import fields_of, gossips_early, why_it_blocks
 from gossip_hvd.engine.calendar import Calendar, Event, Order
 from gossip_hvd.engine.edits import Edits
-from gossip_hvd.engine.reports import reported
+from gossip_hvd.engine.hooks import reported
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.contract import Context, Method, State
 from gossip_hvd.methods.plan import WEIGHTS, Round, damped, exact_mean
-from gossip_hvd.methods.staleness import LONGEST, damping
-from gossip_hvd.methods.timing import BACKWARD, of_method
+from gossip_hvd.methods.timing import BACKWARD, LONGEST, damping, of_method
 from gossip_hvd.topology.nodes import Cluster
 
 T = TypeVar("T")
