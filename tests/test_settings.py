@@ -195,7 +195,8 @@ def test_the_seed_may_come_from_the_environment(monkeypatch: pytest.MonkeyPatch)
     [
         (
             {"timing": "acw"},
-            "unknown timing 'acw': known are atc, auto, awc, backward, blocking, delayed; did you mean 'awc'?",
+            "unknown timing 'acw': known are atc, auto, awc, backward, blocking, delayed; "
+            "did you mean 'awc'?",
         ),
         ({"wire_dtype": "float15"}, "did you mean 'float16'?"),
         ({"wire_dtype": "float32"}, "unknown wire_dtype 'float32'"),

@@ -38,6 +38,9 @@ def engine_of(method: Any, timing: str = "atc", nodes: int = 2) -> Any:
 
 def test_the_manual_has_todays_tables() -> None:
     assert not list(tables.outdated()), "run: python tools/tables.py"
+    for page in ("README.md", "docs/getting-started.md", "docs/choosing.md"):
+        assert tables.choices() in (tables.ROOT / page).read_text(encoding="utf-8"), page
+    assert tables.features() in (tables.ROOT / "docs/choosing.md").read_text(encoding="utf-8")
 
 
 def test_a_table_is_written_between_its_markers_only() -> None:
