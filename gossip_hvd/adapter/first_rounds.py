@@ -63,7 +63,8 @@ class FirstRounds:
             return None
         # The fewest, since a loss scaler skips some of the first steps.
         rounds = min((b - a for a, b in pairwise(self._steps) if b > a), default=1)
-        each = rounds * (sent - self._sent[begin]) * seat.ranks / (complete - begin)
+        ranks = len(seat.nodes[seat.node])
+        each = rounds * (sent - self._sent[begin]) * ranks / (complete - begin)
         return (
             f"method {engine.method.name!r} on {len(seat.cluster.nodes)} nodes: each node sends "
             f"{amount(each)} in a step{self._overlap(engine)}."

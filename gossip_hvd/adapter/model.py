@@ -71,6 +71,7 @@ class Model:
     Attributes:
         adapter: its callbacks, if it has any.
         ended: whether its job has been shut down.
+        sharded: whether each rank of a node holds another part of the model.
         number: counts the models of this process.
         skipped: rounds that have run without a step since the last step.
         key: prefix of operations' names; equal on all ranks, and different for every model.
@@ -78,7 +79,7 @@ class Model:
     """
 
     adapter = Callbacks()
-    ended = False
+    ended = sharded = False
     merging = "hvd.average_parameters(model)"
 
     def __init__(
@@ -172,8 +173,9 @@ class Model:
         chosen = self.options
 
         def seat(cluster: Cluster, rank: int, wire: Wire, memory: Memory) -> Seat:
+            index = cluster.node_rank(rank)
             return Seat(
-                cluster,
+                Cluster(tuple((n[index],) for n in cluster.nodes)) if self.sharded else cluster,
                 rank,
                 layout,
                 wire,
@@ -185,6 +187,7 @@ class Model:
                 nan_policy=chosen.nan_policy,
                 record=self._record,
                 fp16=self._arguments.compression == "fp16",
+                sharded=cluster if self.sharded else None,
             )
 
         asked, tuner = Choice(of_method(chosen.timing), chosen.wire_dtype), None

@@ -13,6 +13,7 @@ single vector of length 1 is the first rank's too, but the rest of its layer is 
 
 from __future__ import annotations
 
+import copy
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
@@ -64,6 +65,26 @@ class Merge:
                 for place in range(self._sizes[node])
             ]
             self._opened = opened.pop_all()
+
+    def has_key(self, where: Sequence[str], key: str) -> bool:
+        """Whether this part of the first rank's state has the key, at any depth."""
+        return any(key in keys for keys, _ in _leaves(_part(self._ranks[0][1], where)))
+
+    def of_shard(self, index: int, node_size: int) -> Merge:
+        """The same files with one rank of each node, for a model that is sharded inside nodes.
+
+        Raises:
+            CheckpointError: if the nodes that have saved had another number of ranks.
+        """
+        if set(self._sizes) != {node_size}:
+            raise CheckpointError(
+                f"nodes of {self._sizes} ranks have saved it, and the model is sharded over "
+                f"{node_size}. Restore on nodes of as many ranks; to change that, call "
+                "hvd.average_parameters and save the model with torch.distributed.checkpoint."
+            )
+        one = copy.copy(self)
+        one._ranks, one._sizes = self._ranks[index::node_size], [1] * len(self._sizes)
+        return one
 
     def plain(self, where: Sequence[str]) -> list[Any]:
         """A part of every rank's state, with None in place of tensors.

@@ -41,6 +41,8 @@ class Seat:
         cell: bytes in memory of the largest cell, if a resumed job had smaller ones; else None.
         large: bytes from which a field has cells of its own in a mean.
         fp16: whether an exact mean of gradients travels as float16.
+        sharded: for a sharded model, the nodes with all their ranks; ``cluster`` then has the one
+            rank of each that holds the same shards as this one.
         node: this rank's node.
         index: its place in the node.
         ranks: the number of ranks in the node.
@@ -65,6 +67,7 @@ class Seat:
     cell: int | None = None
     large: int = LARGE
     fp16: bool = False
+    sharded: Cluster | None = None
 
     def __post_init__(self, memory: Memory) -> None:
         sizes = self.cluster.node_sizes
@@ -97,6 +100,11 @@ class Seat:
         units = range(len(self.layout.segments))
         cells = (cell for unit in units for cell in self.cells("segments", unit))
         self.distances = Distances(cells, narrow_slots(self.wire_dtype))
+
+    @property
+    def nodes(self) -> tuple[tuple[int, ...], ...]:
+        """All ranks of every node, whichever shards they hold."""
+        return (self.sharded or self.cluster).nodes
 
     def recut(self, **changes: Any) -> Seat:
         """This seat with another ``wire_dtype``, or other cells; nothing may be in flight."""

@@ -150,7 +150,7 @@ def _mixed_bytes(engine: Engine, number: int) -> int:
 def _largest(engine: Engine, mine: Times) -> Generator[Subject, None, Times]:
     """The largest of each number over all ranks: the lowest collects them, and answers."""
     seat, tag = engine.seat, tag_of("vote", engine.sequence, 1)
-    root, *others = sorted(rank for node in seat.cluster.nodes for rank in node)
+    root, *others = sorted(rank for node in seat.nodes for rank in node)
     peers = tuple(others) if seat.rank == root else (root,)
     rows = np.tile(np.array(mine, np.float64), (1 + len(peers), 1))
     exchange = Exchange(seat.wire, engine.sequence, 1, gated=False)

@@ -78,7 +78,7 @@ class ObservedModel:
         if self._samples is not None:
             self._samples.finish(0.0)  # Nodes have come or gone.
             self._samples = None
-        if not engine.alone:
+        if not (engine.alone or seat.sharded):  # One rank's shards are no sample of the model.
             self._samples = WeightSamples(self._wire or _second(seat.wire), seat, self._tag)
         self.facts = {
             "method": str(engine.method),

@@ -195,8 +195,8 @@ class Observation:
         key = engine.seat.record.key
         if (model := self._models.get(key)) is None:
             return
-        if engine.seat.cluster.nodes != self._nodes:
-            self._nodes = engine.seat.cluster.nodes
+        if engine.seat.nodes != self._nodes:
+            self._nodes = engine.seat.nodes
             self._latest[NODES] = len(self._nodes)
             self._write("nodes", number=engine.number, nodes=self._nodes)
         known = dict(model.facts)

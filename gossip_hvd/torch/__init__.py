@@ -22,6 +22,7 @@ from gossip_hvd.torch.functions import (
     broadcast_optimizer_state as broadcast_optimizer_state,
     broadcast_parameters as broadcast_parameters,
 )
+from gossip_hvd.torch.mesh import node_mesh as node_mesh
 from gossip_hvd.torch.mpi_ops import *
 from gossip_hvd.torch.operations.process_sets import node_process_set as node_process_set
 from gossip_hvd.torch.optimizer import DistributedOptimizer as DistributedOptimizer

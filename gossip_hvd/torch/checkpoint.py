@@ -31,6 +31,7 @@ from gossip_hvd.checkpoint.merge import Merge
 from gossip_hvd.checkpoint.together import load_newest, with_all_ranks
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
+from gossip_hvd.torch.operations.dtensors import SHARDING, as_shards, load_shards
 from gossip_hvd.torch.operations.values import KINDS
 from gossip_hvd.torch.saved import FORMAT, from_saved
 from gossip_hvd.torch.training.events import trainings
@@ -117,8 +118,8 @@ def save_checkpoint(
     def content() -> Content:
         state = {
             # Earlier versions can read plain dictionaries only.
-            "model": {name: dict(one.state_dict()) for name, one in models.items()},
-            "optimizer": {name: one.state_dict() for name, one in optimizers.items()},
+            "model": {name: as_shards(dict(one.state_dict())) for name, one in models.items()},
+            "optimizer": {name: as_shards(one.state_dict()) for name, one in optimizers.items()},
             "gossip": gossip,
             "random": _generators(),
             "extra": extra,
@@ -265,7 +266,8 @@ def _own_part(files: Merge, where: list[str], present: Callable[[], Any]) -> Any
 def _merged_model(
     files: Merge, name: str, masses: list[float], local: Mapping[str, torch.Tensor]
 ) -> Any:
-    state = files.model(["model", name], masses, from_saved, _layer_of, but=local)
+    shard, ranks = _of_shard(files, ["model", name])
+    state = shard.model(["model", name], masses[ranks], from_saved, _layer_of, but=local)
     for key, parameter in local.items():
         state[key] = _own_part(files, ["model", name, key], parameter.detach)
     return state
@@ -276,7 +278,16 @@ def _merged_optimizer(
 ) -> Any:
     if local and any(p in local for group in optimizer.param_groups for p in group["params"]):
         return _own_part(files, ["optimizer", name], optimizer.state_dict)
-    return files.optimizer(["optimizer", name], from_saved)
+    return _of_shard(files, ["optimizer", name])[0].optimizer(["optimizer", name], from_saved)
+
+
+def _of_shard(files: Merge, where: list[str]) -> tuple[Merge, slice]:
+    """The ranks whose state is averaged: all, or those that have saved this rank's shards."""
+    if not files.has_key(where, SHARDING):
+        return files, slice(None)
+    current = session.current()
+    index, size = current.cluster.node_rank(current.world.rank), len(current.node_ranks)
+    return files.of_shard(index, size), slice(index, None, size)
 
 
 def _warn_of_local(files: Merge, keys: list[str]) -> None:
@@ -328,7 +339,7 @@ def _load(state: Any, models: Mapping[str, Model], optimizers: Mapping[str, Opti
             mode = torch.inference_mode(torch.is_inference_mode_enabled() and what == "model")
             try:
                 with mode:
-                    target.load_state_dict(state[what][name])
+                    load_shards(target, state[what][name])
             except (RuntimeError, ValueError, KeyError, TypeError, AttributeError) as error:
                 raise CheckpointError(f"the saved {what} does not fit: {error}") from None
 

@@ -9,9 +9,10 @@ import cloudpickle  # type: ignore[import-untyped]  # Horovod needs it too
 import numpy as np
 import torch
 
-from gossip_hvd.adapter.registry import Adapter, broadcasting
+from gossip_hvd.adapter.registry import Adapter, broadcasting, running
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import Gatherer, require_agreement
+from gossip_hvd.torch.operations import dtensors
 from gossip_hvd.torch.operations.handles import begin, synchronize
 from gossip_hvd.torch.operations.optimizer_state import (
     broadcast_bytes,
@@ -19,7 +20,7 @@ from gossip_hvd.torch.operations.optimizer_state import (
     broadcast_tensors,
 )
 from gossip_hvd.torch.operations.process_sets import ProcessSet, global_process_set
-from gossip_hvd.torch.training.events import Training
+from gossip_hvd.torch.training.events import Training, trainings
 
 T = TypeVar("T")
 Tensors = Mapping[str, Any] | Iterable[Any]
@@ -82,6 +83,7 @@ def broadcast_parameters(params: Tensors, root_rank: int) -> None:
 
     During training, what other nodes have learned since their last exchange is lost. The method's
     state goes on, unless the root's weights have been loaded or edited (see docs/methods.md).
+    Of a sharded tensor (DTensor), every node gets the shards of the root's node.
 
     Args:
         params: a ``state_dict()``, or an iterable of tensors or of (name, tensor). Names, shapes
@@ -96,19 +98,29 @@ def broadcast_parameters(params: Tensors, root_rank: int) -> None:
         >>> model = torch.nn.Linear(3, 2)
         >>> hvd.broadcast_parameters(model.state_dict(), root_rank=0)
     """
+    for sharding in filter(None, (one.parameters.sharding for one in trainings(running()))):
+        sharding.reshard()
     tensors = _named_tensors(params)
-    facts = {f"tensor {n!r}": f"{tuple(t.shape)} {t.dtype}" for n, t in tensors}
+    dtensors.refuse_fsdp1(tensor for _, tensor in tensors)
+    shards = {name: tensor for name, tensor in tensors if dtensors.is_dtensor(tensor)}
+    facts = {
+        f"tensor {n!r}": f"{tuple(t.shape)} {t.dtype}{' sharded (DTensor)' * (n in shards)}"
+        for n, t in tensors
+    }
     facts["the number of tensors"] = str(len(tensors))
-    places = {tensor.data_ptr() for _, tensor in tensors}
+    places = {dtensors.address(tensor) for _, tensor in tensors}
 
     def sent(adapter: Adapter) -> list[bool]:
         trained = adapter.parameters.exchanged if isinstance(adapter, Training) else ()
-        return [p.data_ptr() in places for p in trained if p.numel()]
+        return [dtensors.address(p) in places for p in trained if p.numel()]
 
     with broadcasting(_all_ranks(), "broadcast_parameters.models", root_rank, sent):
         require_agreement(_all_ranks(), "broadcast_parameters", facts)
-        values = [tensor for _, tensor in tensors]
+        values = [tensor for _, tensor in tensors if not dtensors.is_dtensor(tensor)]
         broadcast_tensors(values, root_rank, "broadcast_parameters", global_process_set)
+        if shards:
+            dtensors.require_node_meshes("broadcast_parameters", tensors)
+            dtensors.broadcast_shards(shards.values(), root_rank, "broadcast_parameters")
     session.current().notices.levels()
 
 

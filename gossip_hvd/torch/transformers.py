@@ -27,7 +27,7 @@ from gossip_hvd.torch.distributed import wait_for_all
 
 REFUSED = {
     "deepspeed": "every rank needs the whole model",
-    "fsdp": "every rank needs the whole model",
+    "fsdp": "to shard a model inside each node, train it as examples/torch_sharded.py does",
     "parallelism_config": "every rank needs the whole model",
     "ddp_backend": "ranks talk over MPI",
     "auto_find_batch_size": "one rank would start again without the others",

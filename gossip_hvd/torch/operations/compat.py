@@ -18,6 +18,8 @@ require_supported("torch")
 
 VERSION = release(torch.__version__)
 
+HAS_FSDP2 = VERSION >= (2, 6)
+
 NEWER_DTYPES = {
     "float8_e4m3fn": "2.1",
     "float8_e5m2": "2.1",

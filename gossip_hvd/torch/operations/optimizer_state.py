@@ -11,6 +11,7 @@ import torch
 from gossip_hvd.collectives.group import LARGEST
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
+from gossip_hvd.torch.operations import dtensors
 from gossip_hvd.torch.operations.handles import begin, synchronize
 from gossip_hvd.torch.operations.process_sets import horovod_set
 from gossip_hvd.torch.operations.values import KINDS, TENSORS, on_the_host
@@ -39,9 +40,18 @@ def broadcast_state(
 def _broadcast(
     optimizer: torch.optim.Optimizer, root_rank: int, process_set: Any, name: str
 ) -> None:
-    is_root = session.current().world.rank == root_rank
-    text, tensors = _encoded(optimizer.state_dict()) if is_root else (b"", [])
-    header = json.loads(broadcast_bytes(text, root_rank, name, process_set))
+    current = session.current()
+    is_root = current.world.rank == root_rank
+    named = [*enumerate(p for group in optimizer.param_groups for p in group["params"])]
+    if sharded := any(dtensors.is_dtensor(p) for _, p in named):  # Each rank of its node sends.
+        dtensors.require_node_meshes(name, ((f"parameter {i}", p) for i, p in named))
+        is_root = current.node == (node := dtensors.root_node(root_rank, name))
+    text, tensors = _encoded(dtensors.as_shards(optimizer.state_dict())) if is_root else (b"", [])
+    if sharded:
+        with dtensors.counterparts() as ranks:
+            header = json.loads(ranks.allgather(text, name)[node])
+    else:
+        header = json.loads(broadcast_bytes(text, root_rank, name, process_set))
     if "refused" in header:
         raise ConfigError(f"broadcast_optimizer_state: {header['refused']}")
     if not is_root:
@@ -51,10 +61,13 @@ def _broadcast(
         ]
     # As bytes, so that every dtype can be sent.
     views = [tensor.reshape(-1).view(torch.uint8) for tensor in tensors if tensor.numel()]
-    broadcast_tensors(views, root_rank, f"{name}.tensors", process_set)
+    if sharded:
+        dtensors.broadcast_shards(views, root_rank, name)
+    else:
+        broadcast_tensors(views, root_rank, f"{name}.tensors", process_set)
     if not is_root:
         state = unflatten(header["tree"], len(tensors), lambda i: tensors[i], KINDS)
-        optimizer.load_state_dict(state)
+        dtensors.load_shards(optimizer, state)
 
 
 def _encoded(state: Any) -> tuple[bytes, list[torch.Tensor]]:

@@ -23,7 +23,7 @@ from gossip_hvd.torch.operations import compat
 from gossip_hvd.torch.operations.tensors import tensor_of
 from gossip_hvd.torch.training import cuda
 from gossip_hvd.torch.training.cuda import Call, Streams
-from gossip_hvd.torch.training.tensor_memory import History, TorchMemory, flat
+from gossip_hvd.torch.training.tensor_memory import History, Part, TorchMemory, flat, whole
 
 Parts = list[tuple[slice, torch.Tensor]]
 """What each tensor has in a range of addresses, and which elements of the range these are."""
@@ -41,13 +41,14 @@ def memory_for(
     parameters: Sequence[torch.Tensor],
     slots: Iterable[str],
     history: History,
+    part: Part = whole,
 ) -> TorchMemory:
     """A ``CardMemory`` if the model lies on one card and the method suits it."""
     first, *others = {parameter.device for parameter in parameters}
     streams = cuda.streams_of(first) if suits_a_card(method) and not others else None
     if streams is None:
-        return TorchMemory(layout, parameters, slots, history)
-    return CardMemory(streams, layout, parameters, slots, history)
+        return TorchMemory(layout, parameters, slots, history, part)
+    return CardMemory(streams, layout, parameters, slots, history, part)
 
 
 class CardMemory(TorchMemory, Card):
@@ -63,10 +64,11 @@ class CardMemory(TorchMemory, Card):
         parameters: Sequence[torch.Tensor],
         slots: Iterable[str],
         history: History,
+        part: Part = whole,
     ) -> None:
         self._streams, self._device = streams, streams.device
         self._waits: list[Call] = []
-        super().__init__(layout, parameters, slots, history)
+        super().__init__(layout, parameters, slots, history, part)
 
     # As a ``Memory`` -------------------------------------------------------------------------
 

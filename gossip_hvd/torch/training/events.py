@@ -158,6 +158,7 @@ class Training:
                 self._early.before_step()
             self.projections.before_step()
             model.before_step()
+            self.parameters.share()
             self._checked.prepared()
         if self._may_resume:
             self._notice_resume()
@@ -281,6 +282,7 @@ class Training:
         self.projections.before_rounds(self.parameters.exchanged)
 
     def _after_rounds(self) -> None:
+        self.parameters.share()
         self.projections.after_rounds(self.parameters.exchanged)
         self.parameters.remember()
 

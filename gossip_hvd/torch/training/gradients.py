@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from gossip_hvd.torch.operations import compat
+from gossip_hvd.torch.operations.dtensors import is_dtensor
 from gossip_hvd.torch.training import sparse
 
 Named = tuple[str, torch.Tensor]
@@ -56,9 +57,13 @@ class Launched:
 def bundles_of(named: Sequence[Named], groups: Sequence[Sequence[str]]) -> list[Bundle]:
     """The user's groups, and all other parameters by neighbours of one dtype and device.
 
-    Frozen ones by themselves: they would hold the others back.
+    Frozen ones by themselves: they would hold the others back. So is each DTensor, whose gradient
+    PyTorch reduces.
     """
+    sharded = [Bundle([one]) for one in named if is_dtensor(one[1])]
+    named = [one for one in named if not is_dtensor(one[1])]
     by_name = dict(named)
+    groups = [rest for group in groups if (rest := [name for name in group if name in by_name])]
     bundles = [Bundle([(name, by_name[name]) for name in group], True) for group in groups]
     grouped = {name for group in groups for name in group}
     kind: object = None
@@ -72,7 +77,7 @@ def bundles_of(named: Sequence[Named], groups: Sequence[Sequence[str]]) -> list[
             bundles.append(Bundle([]))
             room = BUNDLE - parameter.numel() * parameter.element_size()
         bundles[-1].members.append((name, parameter))
-    return bundles
+    return bundles + sharded
 
 
 def gradients_of(members: Sequence[Named]) -> str:

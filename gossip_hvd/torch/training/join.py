@@ -47,6 +47,11 @@ def join(device: int = -1) -> int:
         0
     """
     current = session.current()
+    if any(one.model.sharded for one in running()):
+        raise ConfigError(
+            "join cannot be used with a sharded model (DTensor), whose forward and backward need "
+            "all ranks of a node. Give every rank equally many batches."
+        )
     if _is_horovods():
         last = int(horovod.join(device))
         current.operations.renumber()

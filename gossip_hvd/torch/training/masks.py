@@ -11,6 +11,7 @@ import torch
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import digest, gather_values
+from gossip_hvd.torch.operations.dtensors import is_dtensor, local
 from gossip_hvd.torch.training.gradients import Names
 
 
@@ -59,7 +60,7 @@ def require_equal_masks(tensors: Mapping[str, torch.Tensor], shapes: set[torch.S
 def _is_mask(name: str, tensor: torch.Tensor) -> bool:
     if tensor.dim() < 2 and not name.endswith("_mask"):  # as PyTorch names them
         return False  # Flags or counts, one for each class say, have the shape of a bias.
-    if tensor.layout != torch.strided or tensor.is_quantized or tensor.is_meta:
+    if tensor.layout != torch.strided or tensor.is_quantized or tensor.is_meta or is_dtensor(tensor):
         return False
     ones = int((tensor == 1).count_nonzero())
     return 0 < ones < tensor.numel() and ones == int((tensor != 0).count_nonzero())
@@ -72,5 +73,5 @@ def digests_of_ranks(tensors: Mapping[str, torch.Tensor]) -> list[dict[str, str]
 
 
 def _bits(tensor: torch.Tensor) -> memoryview:
-    values = tensor.detach().cpu().resolve_conj().contiguous()
+    values = local(tensor).detach().cpu().resolve_conj().contiguous()
     return values.as_strided((values.numel(),), (1,)).view(torch.uint8).numpy().data

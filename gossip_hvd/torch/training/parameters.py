@@ -26,13 +26,14 @@ from gossip_hvd.failures.deadlock import RETRAINING
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods.timing import BACKWARD
-from gossip_hvd.torch.operations import compat
+from gossip_hvd.torch.operations import compat, dtensors
 from gossip_hvd.torch.training import cuda
 from gossip_hvd.torch.training.card import memory_for
 from gossip_hvd.torch.training.gradients import Named
 from gossip_hvd.torch.training.prediction import Predictions, why_unpredicted
 from gossip_hvd.torch.training.ready import ReadyGradients
-from gossip_hvd.torch.training.tensor_memory import COMPLEX, NAMES, field_of, require_apart
+from gossip_hvd.torch.training.sharding import Sharding
+from gossip_hvd.torch.training.tensor_memory import COMPLEX, NAMES, field_of, require_apart, whole
 from gossip_hvd.torch.training.weight_copies import MemoryWithCopies, WeightCopies, with_copies
 from gossip_hvd.torch.training.wrapped import WrappedOptimizer, weakly
 
@@ -55,6 +56,7 @@ class TrainedParameters:
         exchanged: those that required a gradient when the engine was built.
         resting: whether there are none; then steps make no rounds.
         copies: those that the optimizer keeps of them.
+        sharding: which part of each this rank exchanges; None if the model is not sharded.
         of_fields: for every field of the layout, the parameter that it holds or is a copy of.
         early: what rounds send during backward; None if they send nothing.
         polling: by a parameter's id, the hook that moves the exchange, with ``progress="hooks"``.
@@ -75,6 +77,8 @@ class TrainedParameters:
         self._optimizer = optimizer
         self.names = {p: name for name, p in named}
         self.known = set(map(id, self.names))
+        self.sharding = Sharding(model, named) if model.sharded else None
+        self._part = self.sharding.part if self.sharding else whole
         self.polling: dict[int, Any] = {}
         self._polls = threading.Lock()
 
@@ -83,7 +87,7 @@ class TrainedParameters:
         return with_copies(self._cut(blocks_of), self.copies.of(self._laid_out()))
 
     def _cut(self, finder: BlockFinder) -> Layout:
-        fields = [field_of(name, p) for name, p in self._laid_out().items()]
+        fields = [field_of(name, self._part(p, p)) for name, p in self._laid_out().items()]
         if not fields:
             raise ConfigError("no parameter of this optimizer can have a gradient.")
         unnamed = fields[0].name.startswith("allreduce.noname")
@@ -100,11 +104,14 @@ class TrainedParameters:
         names, copies = [field.name for field in layout.fields], self.copies.of(by_name)
         tensors = [copies[n].tensor if n in copies else by_name[n] for n in names]
         if len(model.session.cluster.nodes) > 1 and model.method.needs.drifts:
-            require_apart(names, tensors)
+            require_apart(names, [*map(self._part, tensors, tensors)])
         held = (layout, tensors, model.slots, self._optimizer.history)
         sent = [copies[n] for n in names if n in copies]
-        memory = MemoryWithCopies(*held, sent) if sent else memory_for(model.method, *held)
+        memory = (
+            MemoryWithCopies(*held, sent) if sent else memory_for(model.method, *held, self._part)
+        )
         model.build(layout, memory, state)
+        self._memory = memory
         self._unfrozen = [p.requires_grad for p in self.names]
         self._lacks_copies = len(sent) < len(copies)
         self.of_fields = [copies[n].parameter if n in copies else by_name[n] for n in names]
@@ -126,6 +133,12 @@ class TrainedParameters:
         for p in self.exchanged if model.options.progress == "hooks" else ():
             if id(p) not in self.polling:
                 self.polling[id(p)] = compat.after_accumulating(p, weakly(self._poll))
+
+    def share(self) -> None:
+        """Let the node's ranks agree on what rounds have changed of a sharded model; all call."""
+        if self.sharding:
+            saved, self._memory.saved = self._memory.saved, set()
+            self.sharding.share(saved, self.of_fields, self._memory.find)
 
     @property
     def changed(self) -> bool:
@@ -167,6 +180,13 @@ class TrainedParameters:
         """Name more parameters; they are exchanged from the next ``rebuild`` on."""
         names = {id(p): name for name, p in self.offered}
         named = [(names.get(id(p), f"added.{i}"), p) for i, p in enumerate(new, len(self.names))]
+        if self.sharding:
+            self.sharding.update([*((name, p) for p, name in self.names.items()), *named])
+        elif any(map(dtensors.is_dtensor, new)):
+            raise ConfigError(
+                "add_param_group: these parameters are sharded (DTensor), and the optimizer had "
+                "none such when it was wrapped. Wrap a new optimizer for all parameters."
+            )
         self.names.update((p, name) for name, p in named)
         self.known.update(map(id, new))
         self.copies.find()
@@ -201,7 +221,7 @@ class TrainedParameters:
             self._model.replaced()
 
     def _sample(self) -> list[torch.Tensor]:
-        return [_first_values(parameter.detach()) for parameter in self._sampled]
+        return [_first_values(dtensors.local(parameter).detach()) for parameter in self._sampled]
 
     def _poll(self, _: torch.Tensor) -> None:
         # A model on several devices has a backward thread for each.
@@ -220,7 +240,8 @@ def compared(named: Sequence[Named], segments: Segments) -> dict[str, object]:
         "the devices of parameters": _devices(p for _, p in named),
     }
     for name, p in named:
-        facts[f"parameter {name!r}"] = f"{tuple(p.shape)} {p.dtype} grad={p.requires_grad}"
+        kind = " sharded (DTensor)" * dtensors.is_dtensor(p)
+        facts[f"parameter {name!r}"] = f"{tuple(p.shape)} {p.dtype} grad={p.requires_grad}{kind}"
     # What is matched by place (an optimizer's state, bundles, the address space) needs it.
     return facts | {f"the name of parameter {i}": name for i, (name, _) in enumerate(named)}
 

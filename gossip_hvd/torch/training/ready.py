@@ -26,7 +26,8 @@ class ReadyGradients:
     def __init__(self, memory: TorchMemory, parameters: Sequence[torch.Tensor]) -> None:
         self._memory, self._parameters = memory, parameters
         self._fields = {id(p): i for i, p in enumerate(parameters)}
-        self._gradients: dict[int, tuple[torch.Tensor, int]] = {}
+        # This rank's part of each, the program's tensor, and their versions.
+        self._gradients: dict[int, tuple[torch.Tensor, torch.Tensor, int]] = {}
         self._unsteady: set[int] = set()
         self._retried = False
         self.intact = True
@@ -42,8 +43,11 @@ class ReadyGradients:
             i, gradient = self._fields.get(id(parameter)), parameter.grad
             if i is None or gradient is None or i in self._unsteady or i in self._gradients:
                 continue
-            if self._memory.fits(i, parameter) and self._memory.fits(i, gradient):
-                self._gradients[i] = gradient, gradient._version
+            if gradient.is_sparse:
+                continue
+            own = self._memory.part(parameter, gradient)
+            if self._memory.fits(i, self._weights(i)) and self._memory.fits(i, own):
+                self._gradients[i] = own, gradient, own._version + gradient._version
                 fields.append(i)
         self._memory.follow()
         return fields
@@ -52,8 +56,9 @@ class ReadyGradients:
         """Backward is over, and all is read. A gradient that has changed will do so again."""
         changed = {
             i
-            for i, (gradient, version) in self._gradients.items()
-            if self._parameters[i].grad is not gradient or gradient._version != version
+            for i, (own, gradient, version) in self._gradients.items()
+            if self._parameters[i].grad is not gradient
+            or own._version + gradient._version != version
         }
         self.intact = not (changed or self._retried)
         if not self._retried:
@@ -79,6 +84,9 @@ class ReadyGradients:
                 host.copy_(flat(self._gradients[i][0])[where], non_blocking=True)
 
         self._memory.aside(work)
+
+    def _weights(self, field: int) -> torch.Tensor:
+        return self._memory.part(self._parameters[field], self._parameters[field])
 
     def _pieces(self, chunk: Cell, out: Bytes) -> Iterator[Piece]:
         """What each field has in a chunk; clears the padding in ``out``."""

@@ -38,6 +38,7 @@ class Reducers:
     Attributes:
         process_set: Horovod's; None for a node of one rank, which has nothing to reduce.
         scale: what every gradient is multiplied by (see ``Model.gradient_scale``).
+        sharded: whether PyTorch reduces some of the gradients.
         prefix: makes operation names unique among optimizers.
         calls: counts the reductions, for the watch.
     """
@@ -47,6 +48,7 @@ class Reducers:
         self._ranks: Sequence[int] = session.node_ranks
         self.process_set = session.process_sets["torch"]
         self.scale = model.gradient_scale(summed=op == horovod.Sum)
+        self.sharded = model.sharded
         if model.delegated:
             self._ranks = range(session.world.size)
             self.process_set = horovod.global_process_set

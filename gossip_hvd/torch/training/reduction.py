@@ -9,7 +9,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import horovod.torch as hvd
 import torch
@@ -17,6 +17,7 @@ import torch
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.torch.operations import compat
+from gossip_hvd.torch.operations.dtensors import is_dtensor
 from gossip_hvd.torch.operations.handles import countable, watched
 from gossip_hvd.torch.training import cuda, sparse
 from gossip_hvd.torch.training.gradients import (
@@ -113,7 +114,7 @@ class NodeReduction:
         """Hook parameters that want gradients and have no hook yet; cheap to call often."""
         new = {id(p): p for p in self._unhooked if p.requires_grad}
         if self._process_set is not None and not self.options.sparse_as_dense:
-            self._unknown.update(new)
+            self._unknown.update(key for key, p in new.items() if not is_dtensor(p))
         for key, p in new.items():
             self.hooked[key] = compat.after_accumulating(p, weakly(self._on_gradient))
             if self._scale != 1.0:
@@ -194,7 +195,9 @@ class NodeReduction:
             self._forget()
             ending = functools.partial(self._at_end_of_backward)
             self._ending = weakref.ref(ending)
-            at_end_of_backward(ending)
+            # FSDP reduces its last gradients in such a function, which may be queued later.
+            last = functools.partial(at_end_of_backward, ending)
+            at_end_of_backward(last if self._reducers.sharded else ending)
         if self._done_passes + 1 < self.passes:
             return
         bundle = self._bundle_of[id(parameter)]
@@ -337,7 +340,7 @@ class NodeReduction:
         self, members: list[Named], prepared: list[tuple[torch.Tensor, Any]]
     ) -> tuple[Any, ...]:
         """Hand gradients to Horovod; returns its handles."""
-        if self._process_set is None:
+        if self._process_set is None or is_dtensor(members[0][1]):
             return ()
         name, tensor = f"{self._reducers.prefix}.{members[0][0]}", prepared[0][0]
         if tensor.is_sparse:
@@ -358,7 +361,12 @@ class NodeReduction:
                     "of groups, or pass sparse_as_dense=True to DistributedOptimizer."
                 )
             return gradient, None
-        if self._process_set is None:
+        if is_dtensor(parameter) and cast(Any, gradient).placements != parameter.placements:
+            # Partial sums, as under sequence parallelism; the optimizer would reduce them.
+            with torch.no_grad():
+                gradient = cast(Any, gradient).redistribute(placements=parameter.placements)
+            parameter.grad = gradient
+        if self._process_set is None or is_dtensor(parameter):
             return gradient, None
         tensor = torch.view_as_real(gradient) if gradient.is_complex() else gradient
         if tensor.dtype not in NATIVE:  # Horovod has no bfloat16

@@ -78,6 +78,14 @@ NOTHING: Bytes = np.empty(0, np.uint8)
 
 History = Callable[[str, torch.Tensor], torch.Tensor | None]
 
+Part = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
+"""Of a parameter and a tensor like it, returns a view of what this rank exchanges."""
+
+
+def whole(_: torch.Tensor, tensor: torch.Tensor) -> torch.Tensor:
+    """The ``Part`` of a model that is not sharded."""
+    return tensor
+
 
 @dataclass(frozen=True)
 class _Form:
@@ -126,6 +134,10 @@ class TorchMemory(FieldMemory):
         slots: which payload slots to hold, weights included.
         history: finds a parameter's buffer in the optimizer, for the slots ``"momentum"`` and
             ``"variance"``; None where there is none yet, which counts as zeros.
+        part: is applied at every use, since FSDP may move a shard.
+
+    Attributes:
+        saved: the slots that rounds have changed since somebody has cleared it.
     """
 
     _device = torch.device("cpu")
@@ -139,10 +151,12 @@ class TorchMemory(FieldMemory):
         parameters: Sequence[torch.Tensor],
         slots: Iterable[str] = (WEIGHTS,),
         history: History | None = None,
+        part: Part = whole,
     ) -> None:
         super().__init__(layout)
         self._parameters, self._history = list(parameters), history
-        self._forms = [_Form.of(p) for p in self._parameters]
+        self.part, self.saved = part, set[str]()
+        self._forms = [_Form.of(part(p, p)) for p in self._parameters]
         # Where each tensor was when it was last looked at; a list compares faster than ten
         # thousand tensors are looked at one by one.
         known = (WEIGHTS, *slots)
@@ -173,6 +187,7 @@ class TorchMemory(FieldMemory):
         """Copy back what was staged, and tell autograd which parameters have changed."""
         with torch.no_grad():
             for slot in slots:
+                self.saved.add(slot)
                 for i, values in self._staged[slot].items():
                     self._unstage(slot, self._parameters[i], values)
                 if slot == WEIGHTS:
@@ -183,7 +198,7 @@ class TorchMemory(FieldMemory):
         if self._places is not places:
             self._places, self._indices = places, [torch.from_numpy(some) for some in places]
         parts, device = [], self._parameters[0].device
-        for i, tensor in enumerate(self._parameters):
+        for i, tensor in enumerate(map(self.part, self._parameters, self._parameters)):
             self._require_form(WEIGHTS, i, tensor)
             self._indices[i] = index = self._indices[i].to(tensor.device)
             values = flat(tensor if _dense(tensor) else tensor.detach().contiguous())
@@ -205,7 +220,7 @@ class TorchMemory(FieldMemory):
 
     def _tensors(self, slot: str) -> list[torch.Tensor | None]:
         if slot == WEIGHTS:
-            return list(self._parameters)
+            return list(map(self.part, self._parameters, self._parameters))
         return [self._tensor(slot, parameter) for parameter in self._parameters]
 
     def _look(self, slot: str, i: int, tensor: torch.Tensor | None) -> None:
@@ -234,15 +249,20 @@ class TorchMemory(FieldMemory):
         return values
 
     def _unstage(self, slot: str, parameter: torch.Tensor, values: torch.Tensor) -> None:
-        target = parameter.data if slot == WEIGHTS else self._tensor(slot, parameter)
+        target = self._tensor(slot, parameter)
         if target is None:
             return
         if target.is_sparse:  # a gradient: no optimizer keeps sparse history
             parameter.grad = values.to_sparse(target.sparse_dim()).to(target.device)
         else:
-            target.copy_(values)
+            (target.data if slot == WEIGHTS else target).copy_(values)
 
     def _tensor(self, slot: str, parameter: torch.Tensor) -> torch.Tensor | None:
+        tensor = self.find(slot, parameter)
+        return None if tensor is None else self.part(parameter, tensor)
+
+    def find(self, slot: str, parameter: torch.Tensor) -> torch.Tensor | None:
+        """A parameter's tensor of a slot, as the program has it."""
         if slot == WEIGHTS:
             return parameter
         if slot == GRADIENTS:

@@ -22,12 +22,14 @@ from gossip_hvd.compat.old_members import forward
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods import Method
+from gossip_hvd.torch.operations.dtensors import is_dtensor, refuse_fsdp1
 from gossip_hvd.torch.training.events import Training
 from gossip_hvd.torch.training.gradients import Named
 from gossip_hvd.torch.training.masks import Owners, require_equal_masks
 from gossip_hvd.torch.training.parameters import compared, require_own_cards
 from gossip_hvd.torch.training.prediction import Predictions
 from gossip_hvd.torch.training.reducers import ReductionOptions
+from gossip_hvd.torch.training.sharding import require_shardable
 from gossip_hvd.torch.training.weight_copies import WeightCopies
 from gossip_hvd.torch.training.wrapped import WrappedOptimizer
 
@@ -75,6 +77,7 @@ class TorchGossip(Trained):
         weight_copies: str | Iterable[str] | None = None,
     ) -> None:
         # What the optimizer is like.
+        refuse_fsdp1(p for _, p in named)
         wrapped = WrappedOptimizer(optimizer)
         kind = wrapped.kind.__name__
         copies = WeightCopies(wrapped, method, weight_copies)
@@ -93,6 +96,9 @@ class TorchGossip(Trained):
         how = reduction.compression, reduction.op, reduction.gradient_predivide_factor
         given = Arguments.of(horovod, *how, reduction.groups, segments)
         self._model = Model(current, method, options, given)
+        self._model.sharded = any(is_dtensor(p) for _, p in named)
+        if self._model.sharded:
+            require_shardable(self._model, reduction.op, copies.keys)
         require_own_cards(current, (p for _, p in named), world=self._model.delegated)
         # From now on its reductions and steps are followed.
         self._training = Training(self._model, wrapped, named, reduction, segments, copies)

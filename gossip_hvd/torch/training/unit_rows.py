@@ -15,6 +15,7 @@ import torch
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.agreement import gather_values
+from gossip_hvd.torch.operations.dtensors import is_dtensor
 from gossip_hvd.torch.training.gradients import Names
 from gossip_hvd.transport.world import World
 
@@ -117,6 +118,7 @@ def _find(names: Names) -> list[ParameterRows]:
         ParameterRows(name, p, dim)
         for p, name in names.items()
         if p.requires_grad and p.is_floating_point() and p.dim() > 1 and 1 < len(p) < p.numel()
+        if not is_dtensor(p)
         for dim in (1, 0)
     )
     return [*filter(ParameterRows.are_unit, every)]

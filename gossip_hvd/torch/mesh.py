@@ -1,0 +1,93 @@
+"""``node_mesh``: the device mesh of this rank's node, on which PyTorch shards a model."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from functools import partial
+from typing import Any
+from unittest.mock import patch
+
+import torch
+from torch import distributed as dist
+
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.job import session
+from gossip_hvd.job.context import Session
+from gossip_hvd.torch.distributed import OWN_GROUP, JobGroup, init_process_group
+from gossip_hvd.torch.operations import compat, dtensors
+
+NAME = "hvd.node_mesh"
+
+_meshes: dict[tuple[str, Any], Any] = {}
+"""Of the running job, by the type of their devices and the default group."""
+
+
+def node_mesh(device_type: str | None = None) -> Any:
+    """Return the ``DeviceMesh`` of this rank's node; all ranks must call this.
+
+    Give it to ``fully_shard`` or ``parallelize_module``, and the optimizer to
+    ``DistributedOptimizer`` as usual. If ``torch.distributed`` has not been initialized, it gets a
+    default group of all ranks over MPI, and the node a group with NCCL or gloo. Neither needs an
+    address or a port.
+
+    Args:
+        device_type: ``"cuda"`` or ``"cpu"``; by default ``"cuda"`` if there is a GPU. Choose this
+            rank's GPU first, with ``torch.cuda.set_device(hvd.local_rank())``.
+
+    Returns:
+        A mesh with one dimension, named ``"node"``; the same one at every call.
+
+    Raises:
+        ConfigError: if PyTorch has no FSDP2, or nodes have different numbers of ranks.
+
+    Example:
+        >>> def shard(model):  # on all ranks, before the optimizer is made
+        ...     from torch.distributed.fsdp import fully_shard
+        ...     for block in (*model.blocks, model):
+        ...         fully_shard(block, mesh=hvd.node_mesh())
+    """
+    current = session.current()
+    if not compat.HAS_FSDP2:
+        raise ConfigError(
+            f"{NAME}: PyTorch {torch.__version__} has no FSDP2 (torch.distributed.fsdp."
+            "fully_shard). Install PyTorch 2.6 or newer, or train without sharding."
+        )
+    device_type = device_type or ("cuda" if torch.cuda.is_available() else "cpu")
+    if device_type not in ("cpu", "cuda") or not getattr(torch, device_type).is_available():
+        raise ConfigError(f"{NAME}({device_type!r}): expected 'cpu', or 'cuda' if there is a GPU.")
+    if (device_type, dist.group.WORLD) not in _meshes:
+        dtensors.require_node_meshes(NAME, ())
+        init_process_group()
+        backend = "nccl" if device_type == "cuda" else "gloo"
+        if isinstance(dist.group.WORLD, JobGroup):
+            group = _node_group(current, backend)
+        else:
+            nodes = [list(ranks) for ranks in current.cluster.nodes]
+            group, _ = dist.new_subgroups_by_enumeration(nodes, backend=backend)
+        mesh = dist.DeviceMesh.from_group(group, device_type, mesh_dim_names=("node",))
+        _meshes[device_type, dist.group.WORLD] = mesh
+        current.closers[NAME] = _meshes.clear
+    return _meshes[device_type, dist.group.WORLD]
+
+
+def _node_group(current: Session, backend: str) -> Any:
+    """A native group of the node's ranks, which meet in a folder that only their user can read."""
+    siblings, ranks, hosts = current.siblings, list(current.node_ranks), current.world.hosts
+    if any(len({hosts[rank] for rank in node}) > 1 for node in current.cluster.nodes):
+        raise ConfigError(f"{NAME}: a node has ranks on several hosts. {OWN_GROUP}")
+    folder = "" if siblings.rank else tempfile.mkdtemp(prefix="gossip_hvd-")
+    if folder:  # NCCL uses the store at its first collective.
+        current.closers[folder] = partial(shutil.rmtree, folder, ignore_errors=True)
+    path = os.path.join(siblings.allgather(folder.encode(), NAME)[0].decode(), "store")
+    store, c10d = dist.FileStore(path, len(ranks)), dist.distributed_c10d
+    # gloo would listen on the address of the host's name, which need not have one.
+    with patch.dict(os.environ, GLOO_SOCKET_IFNAME="lo"):
+        # Not new_group: it would take the default group's store, and ours has none.
+        group, _ = c10d._new_process_group_helper(
+            *(len(ranks), siblings.rank, ranks, dist.Backend(backend), store, f"node-{backend}"),
+            timeout=c10d._get_default_timeout(dist.Backend(backend)),
+        )
+    c10d._world.pg_group_ranks[group] = {rank: i for i, rank in enumerate(ranks)}
+    return group
