@@ -27,8 +27,8 @@ if has("torch", "2.6"):
 
 fsdp2 = needs("torch", "2.6", "FSDP2")
 NODES = [Job(4, "node", 2)]
-SGD = partial(torch.optim.SGD, lr=0.05, momentum=0.9)
-ADAM = partial(torch.optim.AdamW, lr=0.01, eps=1e-4)
+SGD = partial(torch.optim.SGD, lr=0.02, momentum=0.9)
+ADAM = partial(torch.optim.AdamW, lr=1e-4, eps=1e-4)
 
 
 class Net(nn.Module):
@@ -47,7 +47,7 @@ class Net(nn.Module):
         for block in self.blocks:
             plain = self.recompute is None
             x = x + (block(x) if plain else checkpoint(block, x, use_reentrant=self.recompute))
-        return self.head(self.norm(x)).square()
+        return self.head(self.norm(x)).tanh()
 
 
 class Scaled(nn.Module):
@@ -123,7 +123,7 @@ def whole(tensors):
     return torch.cat([(t.full_tensor() if isinstance(t, DTensor) else t).flatten() for t in tensors])
 
 
-def compare(me, shard, backward=None, atol=2e-6, **options):
+def compare(me, shard, backward=None, atol=2e-6, more=0.03, **options):
     """The sharded run, which has the weights and the bytes of the unsharded one."""
     loop = {"backward": backward} if backward else {}
     plain, sharded = (Run(how, **options).train(**loop) for how in (unsharded, shard))
@@ -133,15 +133,15 @@ def compare(me, shard, backward=None, atol=2e-6, **options):
     assert len({every[rank] for rank in me.nodes[me.node]}) == 1, options
     assert sharded.gossip.round == plain.gossip.round
     sent = [sum(me.gather(run.gossip.bytes_sent)) for run in (plain, sharded)]
-    assert sent[1] == pytest.approx(sent[0], rel=0.03), options
+    assert sent[1] == pytest.approx(sent[0], rel=more), (options, sent)
     return sharded
 
 
 @fsdp2
 @on_ranks(NODES)
 def test_methods_give_the_weights_and_bytes_of_the_unsharded_run(me: Rank):
-    assert compare(me, fully, make=ADAM, atol=2e-5).early == [False, True, True, True]
-    assert compare(me, fully, method="allreduce").early == [True] * 4
+    compare(me, fully, make=ADAM, atol=2e-5)
+    compare(me, fully, method="allreduce")
     compare(me, fully, method="gossip", timing="blocking", segments=3)
     compare(me, fully, method="gossip_pga", period=3, timing="delayed")
     compare(me, partly, method="local_sgd", period=2)
@@ -152,9 +152,18 @@ def test_methods_give_the_weights_and_bytes_of_the_unsharded_run(me: Rank):
 
 @fsdp2
 @on_ranks(NODES)
+def test_shards_are_sent_during_backward(me: Rank):
+    for options in ({"make": ADAM}, {"make": SGD}, {"method": "allreduce"}):
+        run = Run(fully, **options).train()
+        assert run.early == ["method" in options, True, True, True], (options, run.early)
+
+
+@fsdp2
+@on_ranks(NODES)
 def test_quantized_wires(me: Rank):
     compare(me, partly, recipe="accurate", atol=5e-3)
-    compare(me, fully, method="split_allreduce", warm_up=1, timing="delayed", atol=0.1)
+    # Each shard of a matrix has its own sketch.
+    compare(me, fully, method="split_allreduce", warm_up=1, timing="delayed", atol=5e-3, more=0.2)
     compare(me, partly, wire_dtype="int8", timing="delayed", atol=5e-3)
     compare(me, fully, wire_dtype="bfloat16", atol=2e-2)
 
@@ -241,8 +250,8 @@ def test_averages_broadcasts_and_distances(me: Rank):
     run = Run(frozen, make=ADAM, seed=me.node, timing="delayed").train(2)
     first, second = of_nodes(run.weights())
     trained = whole(torch.full(p.shape, p.requires_grad) for p in run.model.parameters())
-    distance = float((first - second)[trained].norm()) / 2
-    assert run.gossip.consensus_distance() == pytest.approx(distance, rel=1e-4)
+    distance = float((first - second)[trained].double().norm()) / 2
+    assert (found := run.gossip.consensus_distance()) == pytest.approx(distance, rel=1e-3), (found, distance)
     for average in (run.gossip.average_parameters, lambda: hvd.average_parameters(run.model)):
         with torch.no_grad():  # FSDP keeps the gathered weights of its root after this.
             run.model(torch.ones(1, 5))
@@ -332,8 +341,10 @@ def test_the_programs_own_process_group(me: Rank):
     with a_folder(me) as folder, pytest.MonkeyPatch.context() as patch:
         patch.setenv("GLOO_SOCKET_IFNAME", "lo")
         dist.init_process_group("gloo", f"file://{folder}/store", rank=me.rank, world_size=4)
-        compare(me, fully)
+        assert dist.get_process_group_ranks(hvd.node_mesh().get_group()) == me.nodes[me.node]
         meshes = dist.device_mesh.init_device_mesh("cpu", (2, 2, 1), mesh_dim_names=(*"abc",))
+        compare(me, on(meshes["b"]))
+        compare(me, on(meshes["b", "c"]))  # replicas inside the node
         with pytest.raises(ConfigError, match=r"spans nodes.*hvd\.node_mesh"):
             Run(on(meshes["a", "b"]))
         with pytest.raises(ConfigError, match="no device mesh has all ranks of the node"):
