@@ -203,7 +203,10 @@ def load_shards(target: torch.nn.Module | torch.optim.Optimizer, saved: Any) -> 
         if has_shards(saved):
             numbers = [i for group in saved["param_groups"] for i in group["params"]]
             like: Mapping[Any, Any] = dict(zip(numbers, own, strict=True))
-            saved = {**saved, "state": {i: as_dtensors(s, like[i]) for i, s in saved["state"].items()}}
+            saved = {
+                **saved,
+                "state": {i: as_dtensors(s, like[i]) for i, s in saved["state"].items()},
+            }
     elif has_shards(saved):
         like = target.state_dict()
         saved = {key: as_dtensors(value, like.get(key)) for key, value in saved.items()}

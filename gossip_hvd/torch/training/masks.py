@@ -60,7 +60,12 @@ def require_equal_masks(tensors: Mapping[str, torch.Tensor], shapes: set[torch.S
 def _is_mask(name: str, tensor: torch.Tensor) -> bool:
     if tensor.dim() < 2 and not name.endswith("_mask"):  # as PyTorch names them
         return False  # Flags or counts, one for each class say, have the shape of a bias.
-    if tensor.layout != torch.strided or tensor.is_quantized or tensor.is_meta or is_dtensor(tensor):
+    if (
+        tensor.layout != torch.strided
+        or tensor.is_quantized
+        or tensor.is_meta
+        or is_dtensor(tensor)
+    ):
         return False
     ones = int((tensor == 1).count_nonzero())
     return 0 < ones < tensor.numel() and ones == int((tensor != 0).count_nonzero())

@@ -141,10 +141,18 @@ class Predictions(ReadyGradients):
         return usual and trust.regular >= trust.needed
 
     def _predictable(self, field: int, parameter: torch.Tensor) -> bool:
-        group, state = self._groups.get(id(parameter)), self._optimizer.state_of(parameter)
+        group = self._groups.get(id(parameter))
         if group is None or group.get("differentiable") or parameter.is_complex():
             return False
-        return all(self._memory.fits(field, one) for one in _elementwise(state).values())
+        return all(self._memory.fits(field, one) for one in self._elementwise(parameter).values())
+
+    def _elementwise(self, parameter: torch.Tensor) -> dict[str, torch.Tensor]:
+        """This rank's part of each tensor in a parameter's state."""
+        return {
+            name: self._memory.part(parameter, value)
+            for name, value in self._optimizer.state_of(parameter).items()
+            if name != "step" and isinstance(value, torch.Tensor)
+        }
 
     def read(self, chunk: Cell, out: Bytes) -> None:
         """Write ŷ."""
@@ -176,9 +184,9 @@ class Predictions(ReadyGradients):
 
     def before_step(self) -> None:
         """Find the number by which the program has multiplied the gradients, if there is one."""
-        gradients = [self._parameters[i].grad for i in self._norms]
-        present = [one for one in gradients if one is not None and not one.is_sparse]
-        if not (self._awaits_step and present and len(present) == len(gradients)):
+        measured, part = [self._parameters[i] for i in self._norms], self._memory.part
+        present = [part(p, p.grad) for p in measured if p.grad is not None and not p.grad.is_sparse]
+        if not (self._awaits_step and present and len(present) == len(measured)):
             return
         self._memory.follow()
         before, now = list(self._norms.values()), self._norms_of(present)
@@ -209,7 +217,7 @@ class Predictions(ReadyGradients):
         unchanged = abs(scale - 1) < 1e-6
         self._step(probes, 1.0 if unchanged else scale)
         expected = _joined([one.weights for one in probes])
-        found = _joined([flat(self._parameters[i])[:VALUES] for i in self._probes])
+        found = _joined([flat(self._weights(i))[:VALUES] for i in self._probes])
         if unchanged:
             return torch.equal(expected, found)
         rounding = max(torch.finfo(one.weights.dtype).eps for one in probes) * before.abs()
@@ -229,8 +237,8 @@ class Predictions(ReadyGradients):
     def _copy(self, field: int, where: slice, host: torch.Tensor | None = None) -> Copy:
         """The weights are copied into ``host``, unless they are on a GPU."""
         parameter = self._parameters[field]
-        state, weights = self._optimizer.state_of(parameter), flat(parameter)[where]
-        some = {name: flat(tensor)[where] for name, tensor in _elementwise(state).items()}
+        state, weights = self._optimizer.state_of(parameter), flat(self._weights(field))[where]
+        some = {name: flat(tensor)[where] for name, tensor in self._elementwise(parameter).items()}
         in_place = host is not None and host.device == weights.device
         return Copy(
             host.copy_(weights) if host is not None and in_place else weights.clone(),
@@ -273,10 +281,6 @@ def _norm(gradient: torch.Tensor) -> torch.Tensor:
     wide = torch.promote_types(values.dtype, torch.float32)
     norm: torch.Tensor = torch.linalg.vector_norm(values, dtype=wide)
     return norm.double()
-
-
-def _elementwise(state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
-    return {k: v for k, v in state.items() if k != "step" and isinstance(v, torch.Tensor)}
 
 
 def _cloned(value: Any) -> Any:

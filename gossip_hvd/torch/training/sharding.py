@@ -39,8 +39,8 @@ def require_shardable(model: Model, op: object, copies: Sequence[str]) -> None:
     refused = {
         "staleness: the ranks of a node would merge different rounds. Use timing='delayed' "
         "without it": model.options.staleness,
-        "op=hvd.Sum: PyTorch averages its gradients. Use hvd.Average, and scale the "
-        "loss": op != horovod.Average,
+        "op=hvd.Sum: PyTorch averages its gradients. Use hvd.Average, and scale the loss": op
+        != horovod.Average,
         "method='allreduce' in horovod_scope='world', where Horovod would average different "
         "shards. Use hvd.init(horovod_scope='node')": model.delegated,
         f"an optimizer that keeps copies of the weights in {list(copies)}. Keep the parameters in "

@@ -120,7 +120,9 @@ class Run:
 
 
 def whole(tensors):
-    return torch.cat([(t.full_tensor() if isinstance(t, DTensor) else t).flatten() for t in tensors])
+    return torch.cat(
+        [(t.full_tensor() if isinstance(t, DTensor) else t).flatten() for t in tensors]
+    )
 
 
 def compare(me, shard, backward=None, atol=2e-6, more=0.03, **options):
@@ -251,7 +253,10 @@ def test_averages_broadcasts_and_distances(me: Rank):
     first, second = of_nodes(run.weights())
     trained = whole(torch.full(p.shape, p.requires_grad) for p in run.model.parameters())
     distance = float((first - second)[trained].double().norm()) / 2
-    assert (found := run.gossip.consensus_distance()) == pytest.approx(distance, rel=1e-3), (found, distance)
+    assert (found := run.gossip.consensus_distance()) == pytest.approx(distance, rel=1e-3), (
+        found,
+        distance,
+    )
     for average in (run.gossip.average_parameters, lambda: hvd.average_parameters(run.model)):
         with torch.no_grad():  # FSDP keeps the gathered weights of its root after this.
             run.model(torch.ones(1, 5))
@@ -293,7 +298,9 @@ def test_checkpoints(me: Rank):
         assert torch.equal(again.train(2).weights(), run.train(2).weights())
 
         hvd.save_checkpoint(folder, model=run.model, optimizer=run.optimizer, extra=me.rank)
-        assert hvd.restore(folder, model=again.model, optimizer=again.optimizer, merge=True).extra == 0
+        assert (
+            hvd.restore(folder, model=again.model, optimizer=again.optimizer, merge=True).extra == 0
+        )
         hvd.average_parameters(run.model)
         torch.testing.assert_close(again.weights(), run.weights())
         torch.testing.assert_close(again.state(), hvd.allreduce(run.state()))
