@@ -12,6 +12,7 @@ from gossip_hvd.adapter.local_parameters import warn_of_local
 from gossip_hvd.adapter.registry import everywhere
 from gossip_hvd.collectives.named import Handle
 from gossip_hvd.job import session
+from gossip_hvd.torch.operations import dtensors
 from gossip_hvd.torch.operations.tensors import array_of, overwrite
 from gossip_hvd.torch.training.events import trainings
 from gossip_hvd.torch.training.local_parameters import local_among
@@ -36,6 +37,8 @@ def average_parameters(
     Parameters that a plain optimizer trains, beside those of a distributed one, are local to their
     rank, like sharded embedding tables. They stay as they are, with a warning if they differ.
 
+    A sharded model is averaged shard by shard; then every node has the same model.
+
     Args:
         model: the model; its parameters must have the same shapes on all ranks.
         buffers: whether to average floating-point buffers too. For the statistics of batch norm
@@ -51,7 +54,9 @@ def average_parameters(
         >>> hvd.average_parameters(model)
     """
     current = session.current()
+    dtensors.reshard(model.modules())
     parameters = list(model.parameters())
+    dtensors.refuse_fsdp1(parameters)
     every = trainings(everywhere(current.world, "average_parameters"))
     trainers = [one for one in every if not one.parameters.exchanged.isdisjoint(parameters)]
     exchanged = {p for one in trainers for p in one.parameters.exchanged}
@@ -73,8 +78,11 @@ def average_parameters(
     weight, parts = 1.0, current.world.size
     if trainers:
         weight, parts = 1.0 / len(current.node_ranks), len(current.cluster.nodes)
-    floats = [t for t in rest.values() if t.is_floating_point() or t.is_complex()]
-    _average(_different(floats), weight, parts)
+    floats = {n: t for n, t in rest.items() if t.is_floating_point() or t.is_complex()}
+    if shards := [(n, floats.pop(n)) for n in [*floats] if dtensors.is_dtensor(floats[n])]:
+        dtensors.require_node_meshes("average_parameters", named.items())
+        dtensors.average_shards((tensor for _, tensor in shards), "average_parameters")
+    _average(_different([*floats.values()]), weight, parts)
 
 
 def _different(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
