@@ -26,7 +26,7 @@ class ReadyGradients:
     def __init__(self, memory: TorchMemory, parameters: Sequence[torch.Tensor]) -> None:
         self._memory, self._parameters = memory, parameters
         self._fields = {id(p): i for i, p in enumerate(parameters)}
-        # This rank's part of each, the program's tensor, and their versions.
+        # This rank's part of each, the program's tensor, and its version.
         self._gradients: dict[int, tuple[torch.Tensor, torch.Tensor, int]] = {}
         self._unsteady: set[int] = set()
         self._retried = False
@@ -47,7 +47,7 @@ class ReadyGradients:
                 continue
             own = self._memory.part(parameter, gradient)
             if self._memory.fits(i, self._weights(i)) and self._memory.fits(i, own):
-                self._gradients[i] = own, gradient, own._version + gradient._version
+                self._gradients[i] = own, gradient, gradient._version
                 fields.append(i)
         self._memory.follow()
         return fields
@@ -56,9 +56,8 @@ class ReadyGradients:
         """Backward is over, and all is read. A gradient that has changed will do so again."""
         changed = {
             i
-            for i, (own, gradient, version) in self._gradients.items()
-            if self._parameters[i].grad is not gradient
-            or own._version + gradient._version != version
+            for i, (_, gradient, version) in self._gradients.items()
+            if self._parameters[i].grad is not gradient or gradient._version != version
         }
         self.intact = not (changed or self._retried)
         if not self._retried:

@@ -201,6 +201,8 @@ class NodeReduction:
         if self._done_passes + 1 < self.passes:
             return
         bundle = self._bundle_of[id(parameter)]
+        if bundle.launched and is_dtensor(parameter.grad):  # FSDP has added to it, unnoticed.
+            compat.increment_versions([parameter.grad])
         bundle.ready.add(id(parameter))
         complete = len(bundle.ready) == len(bundle.members)
         if complete and not bundle.launched and not bundle.ready & self._unknown:

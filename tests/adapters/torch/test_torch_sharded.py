@@ -6,6 +6,7 @@ import contextlib
 import shutil
 import tempfile
 from functools import partial
+from unittest import mock
 
 import pytest
 import torch
@@ -94,7 +95,7 @@ class Run:
         shard(self.model)
         named = self.model.named_parameters()
         self.optimizer = hvd.DistributedOptimizer(make(self.model.parameters()), named, **options)
-        self.gossip, self.batches, self.early = self.optimizer.gossip, 0, []
+        self.gossip, self.batches = self.optimizer.gossip, 0
         self.reader = hvd.rank() if reader is None else reader
 
     def loss(self):
@@ -106,8 +107,6 @@ class Run:
         for _ in range(steps):
             self.optimizer.zero_grad()
             backward(self)
-            early = self.gossip.engine._early
-            self.early.append(early is not None and not early.flight.held)
             self.optimizer.step()
         return self
 
@@ -155,9 +154,12 @@ def test_methods_give_the_weights_and_bytes_of_the_unsharded_run(me: Rank):
 @fsdp2
 @on_ranks(NODES)
 def test_shards_are_sent_during_backward(me: Rank):
-    for options in ({"make": ADAM}, {"make": SGD}, {"method": "allreduce"}):
-        run = Run(fully, **options).train()
-        assert run.early == ["method" in options, True, True, True], (options, run.early)
+    for options in ({"make": ADAM}, {"method": "allreduce"}):
+        run = Run(fully, **options).train(1)
+        source = run.gossip._training.parameters.early
+        with mock.patch.object(source, "read", wraps=source.read) as read:
+            run.train(1)
+        assert sum(call.args[0].nbytes for call in read.mock_calls) == run.gossip.layout.nbytes
 
 
 @fsdp2
@@ -184,6 +186,9 @@ def test_accumulation_clipping_recomputation_and_mixed_precision(me: Rank):
         run.loss().backward()
         run.loss().backward()
 
+    def reused(run):  # FSDP reduces the gradients of a block twice in one backward.
+        (run.loss() + run.loss()).backward()
+
     def without_sync(run):
         sync = getattr(run.model.net, "set_requires_gradient_sync", lambda _: None)
         sync(False)
@@ -204,6 +209,7 @@ def test_accumulation_clipping_recomputation_and_mixed_precision(me: Rank):
             run.loss().backward()
 
     compare(me, fully, twice, backward_passes_per_step=2, method="allreduce")
+    compare(me, fully, reused, method="allreduce", more=0.3)
     compare(me, fully, without_sync)
     compare(me, fully, clipped, timing="blocking")
     compare(me, fully, clipped, atol=1e-3)
@@ -305,7 +311,7 @@ def test_checkpoints(me: Rank):
         torch.testing.assert_close(again.weights(), run.weights())
         torch.testing.assert_close(again.state(), hvd.allreduce(run.state()))
         again.train(1)
-        with pytest.raises(CheckpointError, match="it was sharded.*torch.distributed.checkpoint"):
+        with pytest.raises(CheckpointError, match=r"it was sharded.*torch.distributed.checkpoint"):
             hvd.restore(folder, model=Scaled())
 
         dcp.save(run.model.state_dict(), checkpoint_id=f"{folder}/merged")
