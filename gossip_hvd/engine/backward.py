@@ -26,7 +26,7 @@ import numpy as np
 
 from gossip_hvd.buffer.layout import Cell, Layout
 from gossip_hvd.buffer.memory import Bytes, PlainMemory
-from gossip_hvd.engine.cells import Key
+from gossip_hvd.engine.chunks import Key
 from gossip_hvd.engine.flight import Flight
 from gossip_hvd.engine.gather import Gather
 from gossip_hvd.engine.lane import Arena, Lane
@@ -149,6 +149,11 @@ class EarlyRound(ABC):
         """Its messages are complete, or its wire is closed."""
         _unfinished.pop(id(self.flight), None)
 
+    def _note_ready(self, chunks: Sequence[Cell], stage: int = 0) -> None:
+        """Tell observers from when on these chunks travel; until then the link may be idle."""
+        for chunk in chunks:
+            self.flight.seat.record("ready", self.flight.sequence, stage, chunk.index)
+
     @property
     @abstractmethod
     def arrived(self) -> bool:
@@ -195,6 +200,7 @@ class PredictedGossip(EarlyRound):
         yield from self.finish()
 
     def _send(self, chunks: Sequence[Cell], source: Source | None) -> None:
+        self._note_ready(chunks)
         self.flight.admit(chunks, source.read if source else None)
         self.flight.poll()
 
@@ -319,9 +325,11 @@ class PipelinedMean(EarlyRound):
                 memory = self._seat.values.memory
                 memory.read(GRADIENTS, chunk.start, chunk.stop, self._staging.of(chunk))
         self._scattering += chunks
+        self._note_ready(chunks)
         self.flight.admit(chunks)
         self.flight.poll()
         self._gathering += (summed := self._settled(self.flight, self._scattering))
+        self._note_ready(summed, stage=1)
         self._second.admit(summed)
         self._second.poll()
 

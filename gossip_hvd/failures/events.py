@@ -12,7 +12,8 @@ class Event(NamedTuple):
 
     Attributes:
         time: seconds on this machine's monotonic clock.
-        what: ``post``, ``request``, ``send``, ``sent``, ``received``, ``mixed``, ``done`` …
+        what: ``post``, ``request``, ``send``, ``sent``, ``received``, ``mixed``, ``done`` …; in a
+            round that has started during backward, ``ready`` when a chunk may leave.
         flight: sequence number of the flight (see ``engine/flight.py``).
         stage: index of the stage in its round.
         cell: index of the cell, or -1.

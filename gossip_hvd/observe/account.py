@@ -3,6 +3,9 @@
 One rule divides the time. A moment that ends when a message of a peer is complete was a wait for
 this peer: an *exposed* wait while the program's thread runs rounds, a *hidden* one while it
 computes. Every other moment within rounds is work: planning, copying and mixing.
+
+A round that starts during backward has pauses, in which it waits for gradients and not for peers.
+So there a hidden wait for a message begins no earlier than its chunk was ready.
 """
 
 from __future__ import annotations
@@ -23,6 +26,9 @@ COMPUTE, NODE, ROUNDS = "compute", "node", "rounds"
 BEGINS = {"reduce": NODE, "reduced": COMPUTE, "enter": ROUNDS, "leave": COMPUTE}
 """What it does after each mark."""
 
+READY = "ready"
+"""The event from which on a chunk travels, in a round that has started during backward."""
+
 FALLBACK = "fallback"
 """The event by which a wire says that it has to send a message again, in full."""
 
@@ -37,7 +43,8 @@ class Passage:
         nbytes: bytes.
         first: when the first message began (if sent) or was complete (if received); seconds.
         last: when the last one was complete.
-        busy: seconds for which a message was on its way; known to the sender only.
+        busy: seconds for which a message was on its way; known to the sender only. If stages
+            overlap, each moment counts for one of them.
     """
 
     stage: int
@@ -116,7 +123,7 @@ class Account:
         self._doing, self._reduced = COMPUTE, False
         self._step = StepTaken(whole=False)
         self._under_way: dict[int, _Flight] = {}
-        self._over: list[RoundTaken] = []
+        self._over: list[int] = []
 
     def read(self) -> tuple[list[StepTaken], list[RoundTaken]]:
         """The steps and rounds that have ended since the last call."""
@@ -158,26 +165,30 @@ class Account:
         return sorted(items, key=itemgetter(0))
 
     def _event(self, event: Event, gap: float) -> None:
-        complete = event.what in MESSAGES
+        complete, flight = event.what in MESSAGES, self._under_way.get(event.flight)
+        early = flight is not None and flight.early
         if self._doing == ROUNDS:
             if complete:
                 self._step.waits[event.peer] += gap
             else:
                 self._step.work += gap
         elif complete:
-            self._step.hidden += max(0.0, event.time - self._moved)
-        self._moved = max(event.time, self._moved)
+            since = flight.ready_since(event) if flight and early else self._moved
+            self._step.hidden += max(0.0, event.time - max(since, self._moved))
+        if not early or event.what in ("sent", "received"):
+            self._moved = max(event.time, self._moved)
         self._step.fallbacks += event.what == FALLBACK
-        if (flight := self._under_way.get(event.flight)) is not None:
+        if flight is not None:
             flight.note(event)
+            # An all-reduce during backward is passed on inside the node after it is done.
             if event.what == "done":
-                self._over.append(self._under_way.pop(event.flight).taken)
+                self._over.append(event.flight)
 
     def _round_begins(self, mark: Mark) -> None:
         plan: Round = mark.about
         rule = plan.stages[0].rule if plan.stages else "none"
         taken = RoundTaken(mark.flight, mark.number, rule, mark.time)
-        self._under_way[mark.flight] = _Flight(taken)
+        self._under_way[mark.flight] = _Flight(taken, early=self._doing != ROUNDS)
 
     def _turn_to(self, doing: str) -> None:
         """What the program's thread does from now on."""
@@ -189,23 +200,34 @@ class Account:
 
     def _ended(self, posted: int) -> list[RoundTaken]:
         """The rounds that ended since the program's thread began to run rounds."""
-        ended, self._over = self._over, []
+        ended = [self._under_way.pop(n).taken for n in self._over if n in self._under_way]
+        self._over = []
         for taken in ended:
             taken.late = max(0, posted - 1 - taken.number)
         return ended
 
 
 class _Flight:
-    """Adds up the messages of one round under way."""
+    """Adds up the messages of one round under way; an ``early`` one has started in backward."""
 
-    def __init__(self, taken: RoundTaken) -> None:
-        self.taken = taken
+    def __init__(self, taken: RoundTaken, *, early: bool) -> None:
+        self.taken, self.early = taken, early
         self._passages: dict[tuple[bool, int, int], Passage] = {}
-        self._on_way: dict[tuple[bool, int, int], int] = defaultdict(int)
+        self._ready: dict[tuple[int, int], float] = {}
+        # By peer, for all stages: messages to it that are on their way, and the last change.
+        self._on_way: dict[int, tuple[int, float]] = {}
+
+    def ready_since(self, event: Event) -> float:
+        """When the chunk of a complete message was ready; a request may come at any time."""
+        if event.what == "request":
+            return event.time
+        return self._ready.get((event.stage, event.cell), event.time)
 
     def note(self, event: Event) -> None:
         """Add an event."""
         self.taken.end = event.time
+        if event.what == READY:
+            self._ready[event.stage, event.cell] = event.time
         if event.what not in ("send", "sent", "received"):
             return
         received = event.what == "received"
@@ -214,12 +236,13 @@ class _Flight:
             passage = Passage(event.stage, event.peer, 0, event.time, event.time)
             self._passages[key] = passage
             (self.taken.received if received else self.taken.sent).append(passage)
-        if self._on_way[key]:
-            passage.busy += event.time - passage.last
         passage.last = event.time
-        if event.what == "send":
-            self._on_way[key] += 1
+        passage.nbytes += 0 if event.what == "send" else event.nbytes
+        if received:
             return
-        passage.nbytes += event.nbytes
-        if not received:  # Small answers are complete without having been begun.
-            self._on_way[key] = max(0, self._on_way[key] - 1)
+        count, since = self._on_way.get(event.peer, (0, 0.0))
+        if count:
+            passage.busy += event.time - since
+        # Small answers are complete without having been begun.
+        count = count + 1 if event.what == "send" else max(0, count - 1)
+        self._on_way[event.peer] = count, event.time

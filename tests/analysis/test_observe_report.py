@@ -230,6 +230,24 @@ def test_the_largest_cost_comes_first_with_a_suggestion(tmp_path: Path, how, mod
     assert words in next(Report(run).sentences())[0]
 
 
+@pytest.mark.parametrize(
+    ("model", "hidden", "words"),
+    [
+        ({"timing": "atc"}, 0.0, "timing='backward' hides"),
+        ({"timing": "atc", "method": "AllReduce()"}, 0.0, "timing='backward' hides"),
+        ({"timing": "backward"}, 0.0, "No message travelled during backward"),
+        ({"timing": "backward"}, 0.05, None),
+        ({"timing": "atc", "method": "SGP()"}, 0.0, None),
+        ({"timing": "awc"}, 0.0, None),
+    ],
+)
+def test_a_missed_overlap_with_backward_is_named(tmp_path: Path, model, hidden, words) -> None:
+    run = replace(made(tmp_path), models={"m": MODEL | model})
+    run.ranks[0].main[5].hidden = hidden
+    found = [text for text, _ in list(Report(run).sentences())[1:] if "backward" in text]
+    assert [words in text for text in found] == ([True] if words else [])
+
+
 def test_a_run_is_known_by_date_length_and_command_without_secrets(tmp_path: Path) -> None:
     typed = [
         "/bin/python",

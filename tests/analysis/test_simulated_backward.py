@@ -123,7 +123,9 @@ def test_the_clock_hides_the_exchange_behind_backward(tmp_path, method, megabyte
     assert early["merged_loss"] == blocking["merged_loss"]
     wire = np.diff(blocking["seconds"]) - 0.9
     assert (wire > 0.6).all() == (megabytes == 200)
-    np.testing.assert_allclose(np.diff(early["seconds"]), 0.3 + np.maximum(0.6, wire), rtol=0.05)
+    # The first chunk waits for an eighth of backward, and the last one travels after it.
+    expected = 0.3 + np.maximum(0.6 + wire / 8, 0.6 / 8 + wire)
+    np.testing.assert_allclose(np.diff(early["seconds"]), expected, rtol=0.03)
     assert (early["seconds"][0] == blocking["seconds"][0]) == (method == "crossover")
 
 

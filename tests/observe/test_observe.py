@@ -20,13 +20,14 @@ from gossip_hvd.cli import main
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.events import Recorder
 from gossip_hvd.failures.record import path_of as path_of_record
-from gossip_hvd.methods import Crossover, GossipPGA, Method
+from gossip_hvd.methods import Crossover, GossipPGA, Method, method_of
 from gossip_hvd.methods.plan import Round, Stage
 from gossip_hvd.observe.account import Account
 from gossip_hvd.observe.clocks import Bounds
 from gossip_hvd.observe.consensus import WeightSamples
 from gossip_hvd.observe.entries import facts_of_round, facts_of_step
 from gossip_hvd.observe.lines import Lines, RunError, path_of, read_lines
+from gossip_hvd.observe.model import ObservedModel
 from gossip_hvd.observe.observation import Wanted
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
@@ -49,9 +50,11 @@ class Story:
         self._now = seconds
         self.record.mark(what, 1, number, MIX)
 
-    def event(self, seconds: float, what: str, peer: int = -1, stage: int = 0) -> None:
+    def event(
+        self, seconds: float, what: str, peer: int = -1, stage: int = 0, chunk: int = 0
+    ) -> None:
         self._now = seconds
-        self.record(what, 1, stage, 0, peer, 100)
+        self.record(what, 1, stage, chunk, peer, 100)
 
 
 def test_a_moment_before_a_message_is_a_wait_for_its_peer(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -116,6 +119,42 @@ def test_a_link_is_busy_while_a_message_is_on_its_way(monkeypatch: pytest.Monkey
     assert (first.busy, second.busy) == (2.5, 0.5)
 
 
+def test_a_pause_of_the_link_during_backward_is_no_hidden_wait(monkeypatch) -> None:
+    story = Story(monkeypatch)
+    story.mark(1.0, "leave", 0)
+    story.mark(2.0, "round", 0)
+    story.event(2.0, "ready", chunk=0)
+    story.event(2.2, "received", 2, chunk=0)
+    story.event(2.9, "request", 2, chunk=1)  # The peer's gradient is ready earlier.
+    story.event(3.0, "ready", chunk=1)
+    story.event(3.1, "ready", chunk=2)  # The link is busy meanwhile.
+    story.event(3.2, "received", 2, chunk=1)
+    story.mark(3.2, "reduce")
+    story.mark(3.2, "reduced")
+    story.mark(3.2, "enter")
+    story.event(3.5, "received", 2, chunk=2)
+    story.event(3.6, "done")
+    story.mark(3.6, "leave", 1)
+    (step,), (taken,) = story.account.read()
+    assert step.hidden == pytest.approx(0.4)
+    assert step.waits == {2: pytest.approx(0.3)}
+    assert step.seconds("compute") == pytest.approx(2.2)
+    assert (taken.begin, taken.late) == (2.0, 0)
+
+
+def test_stages_that_overlap_share_the_link(monkeypatch) -> None:
+    story = Story(monkeypatch)
+    story.mark(1.0, "round", 0)
+    story.event(1.0, "send", 2, stage=0)
+    story.event(2.0, "send", 2, stage=1)
+    story.event(3.0, "sent", 2, stage=0)
+    story.event(4.0, "sent", 2, stage=1)
+    story.event(4.0, "done")
+    story.mark(4.0, "leave", 1)
+    _, (taken,) = story.account.read()
+    assert sum(passage.busy for passage in taken.sent) == 3.0
+
+
 def test_nothing_is_kept_unless_somebody_observes() -> None:
     record = Recorder()
     record.mark("enter")
@@ -129,23 +168,52 @@ def test_nothing_is_kept_unless_somebody_observes() -> None:
     assert record.heard is None
 
 
-def observed(folder: Path, method: Method, steps: int, node_size: int = 1, **options: str) -> Run:
+def mark_reductions(simulation: Simulation) -> None:
+    """Mark the end of backward as an adapter does; backward is long enough for some messages."""
+    for engine in simulation.engines:
+
+        def reduced(engine=engine, itself=engine.reduced):
+            for other in simulation.engines * 20 if engine.seat.rank == 0 else ():
+                other.poll()
+            engine.seat.record.mark("reduced")
+            engine.seat.record.mark("enter")
+            return itself()
+
+        engine.reduced = reduced
+
+
+def observed(
+    folder: Path,
+    method: Method,
+    steps: int,
+    node_size: int = 1,
+    *,
+    train: bool = False,
+    **options: str,
+) -> Run:
     """Simulate eight ranks, and read the files that they have written."""
     cluster = Cluster.grouped(8, node_size)
     simulation = Simulation(cluster, method, LAYOUT, seed=3, **options)  # type: ignore[arg-type]
     records = [engine.seat.record for engine in simulation.engines]
     accounts = [Account(record) for record in records]
+    if train:
+        mark_reductions(simulation)
     for step in range(steps + 1):
-        for record in records:
-            record.mark("reduced" if step < steps else "enter")
-            record.mark("enter")
-        simulation.step() if step < steps else simulation.drain()
+        if train and step < steps:
+            simulation.train(lambda node, weights: weights + node, lambda arrays: None)
+        else:
+            for record in records:
+                record.mark("reduced" if step < steps else "enter")
+                record.mark("enter")
+            simulation.step() if step < steps else simulation.drain()
         for record, engine in zip(records, simulation.engines, strict=True):
             record.mark("leave", number=engine.number)
     for rank, account in enumerate(accounts):
         head = {"rank": rank, "host": "here", "nodes": cluster.nodes, "run": 1}
         lines = Lines(path_of(folder, rank), {**head, "started": 0.0, "clock_error": 0.0})
-        lines.write("model", key="m", method=str(method))
+        model = ObservedModel(Recorder(), simulation.board.wire(rank), 10**6)
+        model.news(simulation.engines[rank])
+        lines.write("model", key="m", **model.facts)
         taken, rounds = account.read()
         for one in taken:
             lines.write("step", model="m", **facts_of_step(one, float))
@@ -186,6 +254,25 @@ def test_files_say_who_met_whom(
             received.update({(p.peer, its.rank, p.stage): p.nbytes for p in taken.received})
     assert sent == received
     assert sent.total() > 0
+
+
+@pytest.mark.parametrize("method", ["crossover", "allreduce", "rounded_allreduce"])
+def test_rounds_during_backward_are_observed_whole(tmp_path: Path, method: str) -> None:
+    """The same bytes as when blocking, also inside the nodes."""
+
+    def traffic(timing: str) -> Counter[tuple[int, int, int]]:
+        run = observed(tmp_path / timing, method_of(method), 3, 2, train=True, timing=timing)
+        assert all(len(its.main) == len(its.rounds["m"]) == 3 for its in run.ranks.values())
+        assert (sum(step.hidden for step in run.ranks[0].main) > 0) == (timing == "backward")
+        require_no_overlap([event for event in trace(run) if event["ph"] == "X"])
+        found: Counter[tuple[int, int, int]] = Counter()
+        for one in messages(run):
+            found[one.number, one.sender, one.receiver] += one.nbytes
+        return found
+
+    early, blocking = traffic("backward"), traffic("blocking")
+    assert early.keys() == blocking.keys()
+    assert all(early[key] - blocking[key] in (0, 1) for key in early), "a vote has one byte"
 
 
 @pytest.mark.parametrize("drift", [0.0, 1.23456e-4])

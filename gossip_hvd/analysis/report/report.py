@@ -16,14 +16,17 @@ from gossip_hvd.analysis.report.pairs import Pairs, pairs
 from gossip_hvd.analysis.report.run import Run
 from gossip_hvd.analysis.report.spending import (
     COMPUTING,
+    MESSAGES,
     PARTS,
     milliseconds,
+    missed_overlap,
     parts_of,
     percent,
     spending,
     suggestion,
 )
 from gossip_hvd.analysis.report.times import STRAGGLER, RankTimes, rank_times
+from gossip_hvd.methods.timing import PAPERS
 
 AXES = {"steps": "steps", "seconds": "seconds", "megabytes": "MB sent by a node"}
 """What curves are drawn against: an attribute of ``Curve``, and its name with its unit."""
@@ -77,6 +80,12 @@ class Report:
         return next((str(facts["method"]) for facts in self.run.models.values()), "none")
 
     @property
+    def timing(self) -> str:
+        """Of the first model, at the end; files have the papers' names, such as ``"atc"``."""
+        found = str(next(iter(self.run.models.values()), {}).get("timing", "not recorded"))
+        return next((name for name, paper in PAPERS.items() if paper == found), found)
+
+    @property
     def steps(self) -> int:
         """Of the rank that has made most."""
         return max((len(its.main) for its in self.run.ranks.values()), default=0)
@@ -95,6 +104,7 @@ class Report:
             "nodes": str(len(run.nodes)),
             "ranks": str(sum(map(len, run.nodes))),
             "method": self.method,
+            "timing": self.timing,
             "command": run.command or "not recorded",
         }
 
@@ -135,6 +145,10 @@ class Report:
         yield f"{largest} {self._suggestion(first)}", False
         if first == COMPUTING and shares[1] >= WORTH_A_LOOK:
             yield f"Next is {second}: {shares[1]}%. {self._suggestion(second)}", False
+        if shares[list(spent).index(MESSAGES)] >= WORTH_A_LOOK:
+            model = next(iter(self.run.models.values()), {})
+            if sentence := missed_overlap(model, self.times):
+                yield sentence, False
 
     def _suggestion(self, part: str) -> str:
         """What to try against a part; a slow rank is blamed if its delay explains half of it."""

@@ -8,8 +8,11 @@ from typing import Any
 
 from gossip_hvd.analysis.choices import LAST_RESORT, next_after
 from gossip_hvd.analysis.report.times import RankTimes
+from gossip_hvd.engine.backward import why_it_blocks
 from gossip_hvd.engine.chunks import NARROW
+from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.registry import METHODS, method_in, method_of
+from gossip_hvd.methods.timing import BACKWARD
 
 COMPUTING, GRADIENTS = "computing", "waiting for the node's gradients"
 MIXING, MESSAGES = "mixing", "waiting for messages"
@@ -70,13 +73,36 @@ def suggestion(part: str, model: Mapping[str, Any], slow_rank: int | None, slow_
     return _fewer_waits(model)
 
 
-def _fewer_waits(model: Mapping[str, Any]) -> str:
-    """The next row of the table of choices, which shortens the wait for messages."""
+def missed_overlap(model: Mapping[str, Any], ranks: Sequence[RankTimes]) -> str:
+    """A sentence if messages could travel during backward, and did not; otherwise empty."""
+    method, timing = _method_in(model), model.get("timing")
+    if method is None or why_it_blocks(method):
+        return ""
+    if timing == "atc":
+        return (
+            "In PyTorch, timing='backward' hides messages behind the backward pass; gossip needs "
+            "SGD, Adam or AdamW for that."
+        )
+    unpredicted = timing == BACKWARD and not method.needs.replicated
+    if unpredicted and not any(one.hidden for one in ranks):
+        return (
+            "No message travelled during backward: steps are not predicted if the loop changes "
+            "weights, single gradients or the learning rate between backward and step."
+        )
+    return ""
+
+
+def _method_in(model: Mapping[str, Any]) -> Method | None:
+    """None for one that is not of this library."""
     text = str(model.get("method"))
     try:
-        method = method_of(text) if text in METHODS else method_in(text)
+        return method_of(text) if text in METHODS else method_in(text)
     except ValueError:
-        method = None
+        return None
+
+
+def _fewer_waits(model: Mapping[str, Any]) -> str:
+    """The next row of the table of choices, which shortens the wait for messages."""
     quantized = str(model.get("wire_dtype")) in NARROW
-    row = next_after(method, str(model.get("timing")), quantized=quantized)
+    row = next_after(_method_in(model), str(model.get("timing")), quantized=quantized)
     return LAST_RESORT if row is None else f"Try {row.text}. Cost in accuracy: {row.accuracy}."

@@ -8,8 +8,8 @@ Each node i has its own time t_i. The seconds of an exchange are those of ``cost
     merged         t_i ← max(t_i, a_i)
 
 a_i is the time at which the last exchange of node i ends: its link carries one after the other.
-An exchange that starts during backward has a head start of two thirds of the computation; its last
-chunk still leaves when backward ends.
+Of an exchange that starts during backward, the last two thirds of the computation, only the seconds
+after it count; but all do if a node or one of its peers sends after the step.
 """
 
 from __future__ import annotations
@@ -23,9 +23,6 @@ from gossip_hvd.analysis.costs.loads import load_of
 from gossip_hvd.analysis.costs.prediction import beat_of
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.methods.plan import Round
-
-BACKWARD_SHARE = 2 / 3
-"""The part of a step's computation that is backward."""
 
 Links = Sequence[tuple[Array, Array]]
 """Nodes that receive, and from whom, as equally long arrays."""
@@ -80,25 +77,29 @@ class Clock:
         """
         loads = [load_of(stage, self._job).times(part) for stage in plan.stages]
         beat = beat_of(loads, self._job, self._speeds, self._wire_dtype, hidden=late)
-        start = self.now - BACKWARD_SHARE * self._job.compute * early
-        arrival = np.maximum(self._ready(start, links, late=late), self._last) + beat.seconds
+        seconds: Array | float = beat.seconds
         if np.any(early):
-            merging = beat_of(loads, self._job, self._speeds, self._wire_dtype, hidden=True).merging
-            arrival = np.maximum(arrival, self._ready(self.now, links, late=late) + merging)
-        self._last = arrival
-        self._arrivals[plan.number] = arrival, beat.merging
+            after = beat_of(
+                loads, self._job, self._speeds, self._wire_dtype, hidden=False, early=True
+            )
+            blocks = self._latest(
+                np.zeros(len(self.now), bool) | np.logical_not(early), links, late=late
+            )
+            seconds = np.where(blocks, beat.seconds, after.seconds)
+        self._last = np.maximum(self._latest(self.now, links, late=late), self._last) + seconds
+        self._arrivals[plan.number] = self._last, beat.merging
 
     @staticmethod
-    def _ready(times: Array, links: Links | None, *, late: bool) -> Array:
-        """For each node, the latest of its own time and those of the peers that it waits for."""
-        ready = times.copy()
+    def _latest(values: Array, links: Links | None, *, late: bool) -> Array:
+        """For each node, the largest of its own value and those of the peers that it waits for."""
+        ready = values.copy()
         if links is None:
             ready[:] = ready.max()
         for nodes, peers in links or ():
-            np.maximum.at(ready, nodes, times[peers])
+            np.maximum.at(ready, nodes, values[peers])
             if not late:
                 # Nobody goes on before the peers have taken what was sent to them.
-                np.maximum.at(ready, peers, times[nodes])
+                np.maximum.at(ready, peers, values[nodes])
         return ready
 
     def merged(self, number: int) -> None:
