@@ -13,7 +13,6 @@ import tensorflow as tf
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import ranks, session
-from gossip_hvd.tensorflow.keras.watching import watch
 from gossip_hvd.tensorflow.operations.dispatch import as_tensor
 
 WORLD = 0
@@ -62,6 +61,9 @@ def init(
         on_node_loss=on_node_loss,
     )
     if keras.backend.backend() == "tensorflow":
+        # The Keras adapter imports this module.
+        from gossip_hvd.tensorflow.keras.watching import watch
+
         watch()
 
 
