@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Collection, Iterable
 from itertools import pairwise
 
@@ -85,6 +85,8 @@ def hidden(
 ) -> float | None:
     """The part of the time of all exchanges between nodes in which the program did not wait.
 
+    A round that starts during backward counts only while a chunk that is ready has not arrived.
+
     Args:
         events: of one rank, in order.
         siblings: the other ranks of its node.
@@ -93,17 +95,33 @@ def hidden(
     Returns:
         From 0 to 1; None if the events show no whole exchange.
     """
-    begun: dict[int, float] = {}
-    ended: dict[int, float] = {}
+    posted: dict[int, float] = {}
+    ready: dict[int, dict[tuple[int, int], float]] = defaultdict(dict)
+    travels: dict[int, list[Interval]] = defaultdict(list)
     for event in events:
+        chunks, chunk = ready[event.flight], (event.stage, event.cell)
         if event.what == "post":
-            begun.setdefault(event.flight, event.time)
-        elif event.what == "received" and event.peer not in siblings and event.flight in begun:
-            ended[event.flight] = event.time
-    total = sum(end - begun[flight] for flight, end in ended.items())
+            posted.setdefault(event.flight, event.time)
+        elif event.what == "ready":
+            chunks[chunk] = event.time
+        elif event.what == "received" and event.peer not in siblings and event.flight in posted:
+            since = chunks.get(chunk, event.time) if chunks else posted[event.flight]
+            travels[event.flight].append((since, event.time))
+    spans = [span for some in travels.values() for span in _union(some)]
+    total = sum(end - begin for begin, end in spans)
     waited = sum(
-        max(0.0, min(end, until) - max(begun[flight], since))
-        for flight, end in ended.items()
+        max(0.0, min(end, until) - max(begin, since))
+        for begin, end in spans
         for since, until in waits
     )
     return 1 - waited / total if total else None
+
+
+def _union(spans: Iterable[Interval]) -> list[Interval]:
+    joined: list[Interval] = []
+    for begin, end in sorted(spans):
+        if joined and begin <= joined[-1][1]:
+            joined[-1] = joined[-1][0], max(end, joined[-1][1])
+        else:
+            joined.append((begin, end))
+    return joined

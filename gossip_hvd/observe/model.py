@@ -7,6 +7,7 @@ from typing import Any, NamedTuple, cast
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.failures.events import Recorder
+from gossip_hvd.methods.timing import BACKWARD
 from gossip_hvd.observe.account import Account, RoundTaken, StepTaken
 from gossip_hvd.observe.consensus import TAGS, Estimate, WeightSamples
 from gossip_hvd.transport import Wire
@@ -53,7 +54,8 @@ class ObservedModel:
         if self._seat is None or self._seat.values is not engine.seat.values:
             self._meet(engine)
         # "auto" changes these two.
-        self.facts |= {"timing": engine.timing, "wire_dtype": engine.seat.wire_dtype}
+        timing = BACKWARD if engine.backward else engine.timing
+        self.facts |= {"timing": timing, "wire_dtype": engine.seat.wire_dtype}
         self.number = engine.number
         estimates: list[Estimate] = []
         if self._samples is not None:

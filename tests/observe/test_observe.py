@@ -13,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip_hvd.analysis.report.pairs import messages, pairs
+from gossip_hvd.analysis.report.report import Report
 from gossip_hvd.analysis.report.run import Run, read_run
 from gossip_hvd.analysis.report.trace import HOROVOD, lanes, trace
 from gossip_hvd.buffer.layout import Field, Layout
@@ -265,6 +266,7 @@ def test_rounds_during_backward_are_observed_whole(tmp_path: Path, method: str) 
         assert all(len(its.main) == len(its.rounds["m"]) == 3 for its in run.ranks.values())
         assert (sum(step.hidden for step in run.ranks[0].main) > 0) == (timing == "backward")
         require_no_overlap([event for event in trace(run) if event["ph"] == "X"])
+        assert Report(run).facts["timing"] == timing
         found: Counter[tuple[int, int, int]] = Counter()
         for one in messages(run):
             found[one.number, one.sender, one.receiver] += one.nbytes

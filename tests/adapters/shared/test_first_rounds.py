@@ -32,6 +32,22 @@ def test_the_time_without_waiting_counts_as_hidden() -> None:
     assert hidden(seen[:1], [3], []) is None
 
 
+def test_during_backward_only_the_time_of_chunks_that_are_ready_counts() -> None:
+    def round_(*chunks: tuple[float, float]) -> list[Event]:
+        found = [Event(0.0, "post", 1, 0)]
+        for chunk, (ready, received) in enumerate(chunks):
+            found += [
+                Event(ready, "ready", 1, 0, chunk),
+                Event(received, "received", 1, 0, chunk, 1),
+            ]
+        return sorted(found)
+
+    step = [(10.0, 20.0)]
+    assert hidden(round_((10.0, 11.0), (10.0, 12.0)), [], step) == 0, "nothing was predicted"
+    assert hidden(round_((1.0, 2.0), (10.0, 11.0)), [], step) == 0.5
+    assert hidden(round_((1.0, 7.0), (2.0, 11.0)), [], step) == 0.9
+
+
 @pytest.mark.parametrize(
     ("method", "rounds", "sent"),
     [(Crossover(), ROUNDS, "1.05 MB"), (LocalSGD(period=12), 24, "131 KB")],
