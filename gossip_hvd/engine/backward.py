@@ -26,12 +26,10 @@ import numpy as np
 
 from gossip_hvd.buffer.layout import Cell, Layout
 from gossip_hvd.buffer.memory import Bytes, PlainMemory
-from gossip_hvd.engine.chunks import Key
-from gossip_hvd.engine.flight import Flight
+from gossip_hvd.engine.chunks import Arena, Key, Lane
+from gossip_hvd.engine.flight import Flight, notes_to_receive, notes_to_send, rooms_for_notes
 from gossip_hvd.engine.gather import Gather
-from gossip_hvd.engine.lane import Arena, Lane
 from gossip_hvd.engine.merging import is_plain
-from gossip_hvd.engine.notes import notes_to_receive, notes_to_send, rooms_for_notes
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.engine.values import Values
 from gossip_hvd.engine.vote import Vote
@@ -250,7 +248,7 @@ class PipelinedMean(EarlyRound):
         stage = partial(start, staging.seat, held=True)
         super().__init__(stage(only=0), source)
         self._seat, self._staging, lane = seat, staging, staging.lane
-        if not self.flight.round.stages[1].bits:
+        if not self.flight.round.stages[1].codec_name:
             lane = Lane()
             lane.incoming = _InPlace(staging)
         self._second = stage(only=1, lane=lane)

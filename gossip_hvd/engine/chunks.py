@@ -1,6 +1,6 @@
 """Turns a stage of a plan, in terms of nodes and units, into one rank's chunks.
 
-From top to bottom: which codec a slot has, how large a chunk's message is (``CellState``), how far
+From top to bottom: which codec a slot has, the size of a chunk's message (``ChunkFormat``), how far
 it has come in a stage (``ChunkState``), its peers (``Lowered``) and its staging memory (``Lane``).
 
 ``wire_dtype="int4"`` names the codec of the weights; the optimizer state then travels in 16 bits.
@@ -84,7 +84,7 @@ def mean_codec(name: str | None, chunks: Sequence[Cell], layout: Layout | None) 
 
 
 @dataclass(slots=True, eq=False)
-class CellState:
+class ChunkFormat:
     """One payload slot of a chunk as it travels, in every round.
 
     Attributes:
@@ -144,16 +144,9 @@ class CellState:
         return values, copy[self.copied - self.nbytes : self.copied]
 
 
-def on_wire(place: Cell, slot: str, wire_dtype: str | None) -> CellState:
+def on_wire(place: Cell, slot: str, wire_dtype: str | None) -> ChunkFormat:
     """One slot of the chunk as it travels in gossip."""
-    return CellState(place, codec_of(wire_dtype, slot, place))
-
-
-def in_bits(place: Cell, stage: Stage, layout: Layout) -> CellState:
-    """The chunk as it travels in a quantized mean."""
-    codec = mean_codec(stage.codec_name, [place], layout)
-    assert codec is not None
-    return CellState(place, codec, in_mean=True)
+    return ChunkFormat(place, codec_of(wire_dtype, slot, place))
 
 
 def largest_cell(message: int, dtype: str, wire_dtype: str | None) -> int:
@@ -205,7 +198,7 @@ class ChunkState:
     """
 
     slot: str
-    format: CellState
+    format: ChunkFormat
     sources: list[tuple[Transfer, int]] = field(default_factory=list)
     destinations: list[int] = field(default_factory=list)
     received: list[tuple[Transfer, Array]] = field(default_factory=list)
@@ -305,7 +298,7 @@ class Lowered:
                 state = self._state(cell, transfer.slot)
                 yield transfer, state, seat.holder(stage.grid, cell.place, transfer.peer)
 
-    def _state(self, cell: CellState, slot: str) -> ChunkState:
+    def _state(self, cell: ChunkFormat, slot: str) -> ChunkState:
         """The record of a slot and chunk, made when it is first asked for."""
         states = self.cells.setdefault(cell.place.index, [])
         for state in states:

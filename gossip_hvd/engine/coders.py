@@ -384,7 +384,7 @@ CODERS: dict[Kind, type[Coder]] = {
 
 
 def coders_of(outbox: Outbox, states: Iterable[ChunkState]) -> dict[Kind, Coder]:
-    """The coders that these chunks need, by ``CellState.kind``."""
+    """The coders that these chunks need, by ``ChunkFormat.kind``."""
     return {kind: CODERS[kind](outbox) for kind in {state.format.kind for state in states}}
 
 

@@ -8,11 +8,16 @@ from typing import Any
 
 from gossip_hvd.buffer.layout import LARGE, LARGEST_MESSAGE, Cell, CellGrid, Layout, owner
 from gossip_hvd.buffer.memory import Memory
-from gossip_hvd.engine.cells import CellState, in_bits, largest_cell, on_wire
-from gossip_hvd.engine.distances import Distances
-from gossip_hvd.engine.lane import Lane
+from gossip_hvd.engine.chunks import (
+    ChunkFormat,
+    Lane,
+    largest_cell,
+    mean_codec,
+    narrow_slots,
+    on_wire,
+)
+from gossip_hvd.engine.coders import Distances
 from gossip_hvd.engine.values import Values
-from gossip_hvd.engine.widths import narrow_slots
 from gossip_hvd.failures.events import Recorder
 from gossip_hvd.methods.plan import Stage
 from gossip_hvd.topology.nodes import Cluster
@@ -78,7 +83,7 @@ class Seat:
         self.share = self.layout.share(self.ranks, self.index)
         self.values = Values(memory, self.layout, self.share)
         self.lanes = [Lane()]
-        self._carried: dict[tuple[str, int, str, str, int | None, bool], list[CellState]] = {}
+        self._carried: dict[tuple[str, int, str, str, str | None], list[ChunkFormat]] = {}
         self.sending.follow(self.asking)
         dtypes = {field.dtype for field in self.layout.fields}
         cell = min(
@@ -128,13 +133,13 @@ class Seat:
         owners = self._owners[grid][self.ranks]
         return (c for c in self._grids[grid].by_unit[unit] if owners[c.index] == self.index)
 
-    def carried(self, stage: Stage, unit: int, slot: str) -> list[CellState]:
+    def carried(self, stage: Stage, unit: int, slot: str) -> list[ChunkFormat]:
         """The same cells, as one of their slots travels in a stage."""
-        key = stage.grid, unit, stage.rule, slot, stage.bits, stage.rotated
+        key = stage.grid, unit, stage.rule, slot, stage.codec_name
         if key not in self._carried:
             self._carried[key] = [
-                in_bits(cell, stage, self.layout)
-                if stage.bits
+                ChunkFormat(cell, codec, in_mean=True)
+                if (codec := mean_codec(stage.codec_name, [cell], self.layout))
                 else self.on_wire(cell, stage.rule, slot)
                 for cell in self.cells(stage.grid, unit)
             ]
@@ -147,6 +152,6 @@ class Seat:
             if a < b:
                 yield Cell(-1, -1, a, b, dtype)
 
-    def on_wire(self, cell: Cell, rule: str, slot: str) -> CellState:
+    def on_wire(self, cell: Cell, rule: str, slot: str) -> ChunkFormat:
         """One slot of the cell as it travels; exact means are never rounded on the wire."""
         return on_wire(cell, slot, self.wire_dtype if rule == "mix" else None)

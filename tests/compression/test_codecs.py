@@ -11,7 +11,7 @@ from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.analysis.costs.loads import load_of
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.compression.codec import CODECS, Codec
-from gossip_hvd.costs import Job
+from gossip_hvd.costs import Job, Speeds, predict
 from gossip_hvd.engine.state import checked, plain_state, set_state
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import SGP, AllReduce, Crossover, GossipGraD
@@ -69,8 +69,7 @@ class Mean(AllReduce):
 
     def plan(self, state, number, me):
         exact = super().plan(state, number, me)
-        named = {"codec": self.codec, "bits": CODECS[self.codec].bits}
-        return replace(exact, stages=tuple(replace(s, **named) for s in exact.stages))
+        return replace(exact, stages=tuple(replace(s, codec=self.codec) for s in exact.stages))
 
 
 def fill(simulation, rows, slot="weights"):
@@ -167,6 +166,13 @@ def test_a_round_of_a_new_codec_is_saved_in_flight():
         simulation.step()
         simulation.drain()
     np.testing.assert_array_equal(old.nodes(), new.nodes())
+
+
+def test_the_cost_model_predicts_the_steps_of_a_new_codec():
+    job = Job.of(nodes=4, ranks=1, nbytes=64_000_000, compute=0.0)
+    speeds = Speeds(1e6, 0.0, mixing=1e15, message=0.0)
+    toy, exact = (predict(Crossover(), job, speeds, "atc", wire) for wire in ("toy", None))
+    assert toy.seconds == pytest.approx(0.75 * exact.seconds, rel=1e-3)
 
 
 def test_a_codec_is_refused_where_it_cannot_work():

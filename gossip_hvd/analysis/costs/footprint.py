@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from gossip_hvd.analysis.costs.cards import mirror, on_card, pinned
 from gossip_hvd.analysis.costs.job import Job
 from gossip_hvd.analysis.costs.loads import Load
+from gossip_hvd.analysis.costs.wires import is_encoded
 from gossip_hvd.buffer.mixing import accumulator, dtype_of
-from gossip_hvd.engine.chunks import NARROW
 from gossip_hvd.methods.contract import Method
 
 
@@ -47,7 +47,7 @@ def memory(
         load.on_wire(load.received, job, wire_dtype) + (not load.exact) * change * load.touched
         for load in stages
     ]
-    kept = 4 / job.itemsize if wire_dtype in NARROW else 0.0
+    kept = 4 / job.itemsize if is_encoded(wire_dtype) else 0.0
     card = on_card(method, job)
     copies = [
         load.on_wire(load.sent, job, None)

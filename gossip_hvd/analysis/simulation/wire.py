@@ -13,7 +13,7 @@ from gossip_hvd.buffer.numpy_compat import cast_into
 from gossip_hvd.compression import modulo
 from gossip_hvd.compression.codec import Side, key_of
 from gossip_hvd.compression.modulo import Modulo, rows_of, values_of
-from gossip_hvd.engine.chunks import CellState, narrow_slots, on_wire, wire_dtypes
+from gossip_hvd.engine.chunks import ChunkFormat, narrow_slots, on_wire, wire_dtypes
 from gossip_hvd.engine.coders import Distances
 from gossip_hvd.errors import PlanError, unknown
 from gossip_hvd.methods.plan import VARIANCE
@@ -59,11 +59,11 @@ class Rounding:
         slots = narrow_slots(wire_dtype)
         self._known = [Distances(cells, slots) for _ in range(nodes if slots else 0)]
 
-    def cell(self, place: Cell, slot: str, *, mixes: bool) -> CellState:
+    def cell(self, place: Cell, slot: str, *, mixes: bool) -> ChunkFormat:
         """One slot of the cell as it travels; only mixing may be rounded."""
         return on_wire(place, slot, self._dtype if mixes else None)
 
-    def rounded(self, values: Array, cell: CellState) -> Array:
+    def rounded(self, values: Array, cell: ChunkFormat) -> Array:
         """A copy of values, in the dtype in which the peers get them."""
         sent = np.empty_like(values, cell.dtype)
         try:
@@ -78,7 +78,7 @@ class Rounding:
     def encode(
         self,
         slot: str,
-        cell: CellState,
+        cell: ChunkFormat,
         number: int,
         values: Array,
         sources: Mapping[int, Sequence[int]],
