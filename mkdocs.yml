@@ -30,7 +30,7 @@ markdown_extensions:
 
 plugins:
   - search:
-      separator: '[\s\-,:!=\[\]()"`/]+|\.(?!\d)'
+      separator: '[\s\-,:!=\[\]()"`]+|\.(?!\d)'
   - mkdocstrings:
       handlers:
         python:

@@ -13,6 +13,9 @@ ADAPTERS = ("torch", "tensorflow", "tensorflow.keras")
 FIRST = ("init", "DistributedOptimizer", "DistributedGradientTape")
 """An adapter's page begins with these, and goes on by the alphabet."""
 
+FRONTS = ("torch.training.torch_front.TorchGossip", "adapter.variables_front.VariablesGossip")
+"""The classes of ``optimizer.gossip``, whose overrides inherit their docstrings."""
+
 
 class PublicNames(griffe.Extension):
     """Finds the adapters' public names, and lets examples be shown as code."""
@@ -28,6 +31,15 @@ class PublicNames(griffe.Extension):
             module.exports = sorted(names, key=lambda name: (name not in FIRST, name.lower()))
             for name, member in module.members.items():
                 member.public = name in names
+        for path in FRONTS:
+            _inherit_docstrings(pkg[path])
+
+
+def _inherit_docstrings(front: griffe.Class) -> None:
+    for name, method in front.functions.items():
+        for base in front.mro():
+            if not method.docstring and name in base.members:
+                method.docstring = base.members[name].docstring
 
 
 def _is_listed(name: str, member: griffe.Object | griffe.Alias) -> bool:

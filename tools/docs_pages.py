@@ -29,6 +29,13 @@ def target_of(link: re.Match[str], page: str) -> str:
     return posixpath.normpath(posixpath.join(posixpath.dirname(page), link[2]))
 
 
+def _boost(path: str) -> float:
+    """A page's weight in the search: messages first, then the manual, then all else."""
+    if path == "docs/troubleshooting.md":
+        return 4
+    return 2 if posixpath.dirname(path) == "docs" else 0.5
+
+
 def on_files(files: Files, config: Any) -> Files:
     """Add README.md, and every file that can be reached from it by links."""
     seen, waiting = set(), ["README.md"]
@@ -48,6 +55,7 @@ def on_files(files: Files, config: Any) -> Files:
 def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
     """Point relative links at the site; a link to a folder becomes its text."""
     path = Path(page.file.abs_src_path).resolve().relative_to(ROOT).as_posix()
+    page.meta["search"] = {"boost": _boost(path)}
 
     def moved(link: re.Match[str]) -> str:
         target = target_of(link, path)

@@ -24,8 +24,8 @@ SPEEDS = {
     "accurate-4": PENDING,
     "delayed-int8": (
         "to the same loss, 1.04 times as fast as Horovod fp16 at 200 Mbit/s (within noise) and "
-        "1.5 times at 50, with half its bits; in float32 at 1 Gbit/s and 100 ms, 0.35 s a step "
-        "against untuned Horovod's 1.77"
+        "1.5 times at 50, with half its bits; in float32 at 1 Gbit/s and 100 ms, 0.34 s a step "
+        "against untuned Horovod's 1.80"
     ),
     "decentralized": "not measured",
     "node-loss": "while no node is lost, the time of a gossip step changes by −1.7 ±2.6 %",

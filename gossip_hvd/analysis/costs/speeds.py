@@ -22,8 +22,8 @@ TCP_WINDOW = 3e6
 SOURCES, LONGER = (1, 3, 5), (1.0, 1.08, 1.33)
 """How many times longer an exchange with so many nodes at once takes than with one.
 
-Measured with 4 and 8 hosts (benchmarks/README.md, "Methods and hosts"): a round lasts as long as
-its slowest part. More than five sources were not measured, and count as five.
+Measured with 4 and 8 hosts (methods.json and race-8x1.json in benchmarks/results): a round
+lasts as long as its slowest part. More than five sources were not measured, and count as five.
 """
 
 
