@@ -159,7 +159,7 @@ def test_shards_are_sent_during_backward(me: Rank):
         source = run.gossip._training.parameters.early
         with mock.patch.object(source, "read", wraps=source.read) as read:
             run.train(1)
-        assert sum(call.args[0].nbytes for call in read.mock_calls) == run.gossip.layout.nbytes
+        assert sum(c.args[0].nbytes for c in read.call_args_list) == run.gossip.layout.nbytes
 
 
 @fsdp2
