@@ -92,6 +92,7 @@ class Training:
         unusual = self.shadows.following or parameters.resting or parameters.changed
         self._early = None if unusual else parameters.early
         if self._early:
+            parameters.notice_load()  # Later it would discard the round that begins now.
             self._early.begin()
 
     def ready(self, parameters: Sequence[torch.Tensor]) -> None:

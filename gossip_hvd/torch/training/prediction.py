@@ -144,6 +144,9 @@ class Predictions(ReadyGradients):
         group = self._groups.get(id(parameter))
         if group is None or group.get("differentiable") or parameter.is_complex():
             return False
+        # The CPU's kernels round 16-bit values differently at the end of a slice.
+        if parameter.device.type == "cpu" and parameter.element_size() == 2:
+            return False
         return all(self._memory.fits(field, one) for one in self._elementwise(parameter).values())
 
     def _elementwise(self, parameter: torch.Tensor) -> dict[str, torch.Tensor]:

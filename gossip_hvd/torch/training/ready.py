@@ -34,7 +34,7 @@ class ReadyGradients:
 
     def begin(self) -> None:
         """A backward begins that ends with a reduction; the last one may have raised."""
-        self._retried = bool(self._gradients)
+        self._retried, self.intact = bool(self._gradients), False
 
     def add(self, parameters: Iterable[torch.Tensor]) -> list[int]:
         """These gradients are final; returns the fields that can be read as they lie."""

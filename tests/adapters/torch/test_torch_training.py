@@ -83,7 +83,8 @@ def test_clipping_sees_the_averaged_gradient(me: Rank) -> None:
         assert norm > 0.5, "the norm is too small for this test"
         optimizer.step()
 
-    assert_as_academic(me, body=body)
+    assert_as_academic(me, body=body, timing="blocking")
+    assert_as_academic(me, body=body, methods=["allreduce"])
 
 
 @on_ranks(FEW)
