@@ -236,9 +236,9 @@ def _print(
     ]
     show(
         f"{counted(job.nodes, 'node')} of {counted(job.ranks, 'rank')}, "
-        f"{figure(speeds.bandwidth / 1e6)} MB/s and {in_words(speeds.latency)} between them; "
+        f"{figure(speeds.bandwidth / 1e6)} MB/s and {in_words(speeds.latency)} one way; "
         f"{figure(job.layout.nbytes / MB)} MB of weights, {_ms(job.compute)} ms of computation; "
-        f"{choice.wire_dtype or 'float32'} on the wire",
+        f"gossip in {choice.wire_dtype or 'float32'}",
         [*COLUMNS, *(f"{wire or 'float32'}\nms" for wire in others)],
         rows,
         texts=2,

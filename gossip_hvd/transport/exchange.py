@@ -238,7 +238,8 @@ class Exchange:
                 f"rank {self._wire.rank} is in round {self._purpose[0]} ({self._purpose[1]}), and "
                 f"rank {request.peer} in round {number} of another kind: one of them averages, or "
                 "has made another number of steps. Let all ranks take equally many steps and call "
-                f"the same operations in the same order. {OWN_DECISION}"
+                f"the same operations in the same order. {OWN_DECISION} A backward pass that has "
+                "raised may have begun its round too, unless timing='blocking'."
             )
         peer = request.peer
         named = [(peer, tag) for tag in tags[: len(tags) - tags.count(UNUSED)]]

@@ -138,5 +138,5 @@ def test_a_large_model_and_a_fast_link_are_written_in_full(
     large = "--nodes 2 --model-mb 12GB --compute-ms 12s --bandwidth 100gbit --latency 999.9us"
     assert main(f"{PLAN} {large}".split()) == 0
     said = " ".join(capsys.readouterr().out.split())
-    assert "11750 MB/s and 1000 µs between them; 12000 MB of weights, 12000 ms" in said
+    assert "11750 MB/s and 1000 µs one way; 12000 MB of weights, 12000 ms" in said
     assert "e+" not in said

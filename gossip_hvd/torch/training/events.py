@@ -226,6 +226,8 @@ class Training:
             loss = closure()
             if not skipping:
                 self._synchronize()
+            if self._early:
+                self._early.before_step()
             return loss
 
         return both

@@ -17,6 +17,7 @@ from __future__ import annotations
 import inspect
 import logging
 import math
+import weakref
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass
@@ -104,6 +105,7 @@ class Predictions(ReadyGradients):
         self._norms: dict[int, float] = {}
         self._probes: dict[int, Copy] = {}
         self._scale: float | None = None
+        self._used: tuple[weakref.ref[torch.Tensor], int] | None = None
         self._square, self._awaits_step = 0.0, False
 
     def saved(self) -> list[float]:
@@ -125,9 +127,19 @@ class Predictions(ReadyGradients):
             self._irregular("a backward pass had no step")
         elif self._awaits_step:  # A loss scaler has skipped it, and changes its scale.
             self.trust.overflowed()
+        if self._adds_to_used():
+            self.trust.regular = 0
         self._norms, self._square, self._awaits_step = {}, 0.0, False
         groups = self._optimizer.groups
         self._groups = {id(p): group for group in groups for p in group["params"]}
+
+    def _adds_to_used(self) -> bool:
+        """Whether gradients have not been cleared: a GAN's generator passes through its critic."""
+        used, version = self._used or (lambda: None, 0)
+        if (gradient := used()) is None or gradient._version != version or not self._norms:
+            return False
+        parameter = self._parameters[min(self._norms)]
+        return parameter.grad is gradient and bool(self._memory.part(parameter, gradient).any())
 
     def accepts(self, field: int) -> bool:
         """Whether its step can be predicted, and the gradient so far is of the usual size."""
@@ -194,8 +206,9 @@ class Predictions(ReadyGradients):
         self._memory.follow()
         before, now = list(self._norms.values()), self._norms_of(present)
         scale = math.hypot(*now) / math.hypot(*before) if any(before) else self.trust.scale
-        pairs = zip(before, now, strict=True)
-        if all(abs(b - scale * a) <= ALIKE * (b + ALIKE * max(now)) for a, b in pairs):
+        if (used := self._parameters[min(self._norms)].grad) is not None:
+            self._used = weakref.ref(used), used._version
+        if _is_one_factor(before, now, scale, max(torch.finfo(g.dtype).eps for g in present)):
             # A fused optimizer divides by the loss scale itself.
             self._scale = scale / float(getattr(self._optimizer.itself, "grad_scale", None) or 1)
 
@@ -275,6 +288,15 @@ class Predictions(ReadyGradients):
 
         self._memory.aside(work)
         return [float(norm) for norm in found[0].tolist()]
+
+
+def _is_one_factor(before: list[float], now: list[float], scale: float, eps: float) -> bool:
+    """Whether all norms are ``scale`` times what they were; one factor changes all or none."""
+    pairs = list(zip(before, now, strict=True))
+    if any(0 < a == b for a, b in pairs) and eps < 1e-6:
+        return before == now
+    rounding = min(ALIKE, max(1e-4, 16 * eps))
+    return all(abs(b - scale * a) <= rounding * (b + rounding * max(now)) for a, b in pairs)
 
 
 def _norm(gradient: torch.Tensor) -> torch.Tensor:

@@ -244,6 +244,10 @@ def clamp(run):
         p.grad.data.clamp_(-1e-2, 1e-2)
 
 
+def mask_one_weight(run):
+    run.parameters[2].grad[-1, -8:] = 0
+
+
 def every_second(run):
     if run.step % 2:
         run.optimizer.step()
@@ -252,10 +256,34 @@ def every_second(run):
 @on_ranks(TWO)
 def test_loops_that_cannot_be_predicted_block(rank: Rank) -> None:
     for loop in (
-        *({"between": f} for f in (late_rate, decay_by_hand, clamp)),
+        *({"between": f} for f in (late_rate, decay_by_hand, clamp, mask_one_weight)),
         {"step": every_second},
     ):
         assert not any(both(rank, loop).early), loop
+
+
+@on_ranks(TWO)
+def test_a_step_with_a_closure_is_predicted(rank: Rank) -> None:
+    def step(run):
+        def closure():
+            run.loss().backward()
+            early = run.optimizer.gossip.engine._early
+            sent.append(early is not None and not early.flight.held)
+
+        run.optimizer.step(closure)
+
+    sent = []
+    both(rank, {"backward": lambda _: None, "step": step})
+    assert sent[:STEPS] == [False, True, True, True, True]
+
+
+@on_ranks(TWO)
+def test_a_backward_through_a_critic_that_has_stepped_is_not_predicted(rank: Rank) -> None:
+    def step(run):
+        run.optimizer.step()
+        run.loss().backward()
+
+    both(rank, {"step": step})
 
 
 @on_ranks([Job(2), Job(3, "node", 2)])
