@@ -25,6 +25,7 @@ from benchmarks.studies.adamw import (
     OVERLAP_ADAMW,
     ROTATED_ADAMW,
 )
+from benchmarks.studies.backward import CLIPPED_IMAGES, CLIPPED_TEXT
 from benchmarks.studies.contract import Study
 from benchmarks.studies.contraction import Contraction
 from benchmarks.studies.gossipgrad import GOSSIPGRAD
@@ -60,6 +61,8 @@ STUDIES: Mapping[str, Study] = {
     "transient": TRANSIENT,
     "gossipgrad": GOSSIPGRAD,
     "timings": TIMINGS,
+    "backward": CLIPPED_IMAGES,
+    "backward_text": CLIPPED_TEXT,
     "text": TEXT,
     "links": Links(),
     "unlimited": UNLIMITED,

@@ -15,7 +15,7 @@ QUESTIONS = {
     "Do the claims of Crossover-SGD hold?": "scaling large_batches",
     "Do the claims of Gossip-PGA and -AGA hold?": "transient",
     "Do the claims of GossipGraD hold?": "gossipgrad contraction",
-    "What do delay and quantization cost gossip?": "timings text",
+    "What do delay and quantization cost gossip?": "backward backward_text timings text",
     "Can gossip match all-reduce on 64 nodes?": "recipe",
     "Do the recipes match all-reduce on images?": "accurate accurate_batches late",
     "Do the recipes match all-reduce on text?": (
