@@ -142,6 +142,8 @@ def launch(bed: Testbed, part: str) -> list[dict[str, Any]]:
         "OMP_NUM_THREADS": "1",
         "OMPI_MCA_mpi_yield_when_idle": "1",
         "GOSSIP_HVD_LOG": "error",
+        "TORCH_CPP_LOG_LEVEL": "ERROR",
+        "PYTHONWARNINGS": "ignore:FSDP2-wrapped",
         "GLOO_SOCKET_IFNAME": LINK,
         "MASTER_ADDR": bed.address(bed.hosts[0]),
         "MASTER_PORT": "29600",

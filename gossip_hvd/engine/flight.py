@@ -262,6 +262,8 @@ class Flight:
         self._early = self.late and self.method.linear and stage.rule == "mix"
         if self._predicted and seat.wire_dtype is None:  # Its merge needs ŷ and r apart.
             self._early = False
+        if seat.sharded and seat.wire_dtype is not None:  # The changes would take another shard.
+            self._early = False
         self._ours = Lowered(seat, stage, late=self.late, early=self._early)
         self._waiting = dict(self._ours.cells)
         # Notes travel first: the merge of a chunk needs those of its senders.

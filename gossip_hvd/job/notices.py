@@ -153,6 +153,16 @@ class Notices:
         """Note that all nodes have equal weights now."""
         self._apart = False
 
+    def saves_shards(self) -> None:
+        """Warn once if PyTorch takes the shards of nodes that differ for replicas."""
+        if self._apart and not (self._said or self._rank):
+            self._said = True
+            log.warning(
+                "gossip_hvd: torch.distributed.checkpoint saves each shard from any one node, and "
+                "the nodes' weights differ, so this checkpoint mixes their models. Call "
+                "hvd.average_parameters(model) first, or resume by hvd.save_checkpoint."
+            )
+
     def knows(self) -> None:
         """Note that the program averages or saves all replicas, so that it needs no warning."""
         self._known = self._known or self._apart

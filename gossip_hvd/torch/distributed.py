@@ -13,6 +13,7 @@ import inspect
 import math
 import sys
 import time
+import traceback
 from collections.abc import Callable, Sequence
 from functools import wraps
 from typing import Any, NoReturn
@@ -21,6 +22,7 @@ import horovod.torch as horovod
 import torch
 from torch import distributed as dist
 
+from gossip_hvd.adapter.registry import running
 from gossip_hvd.errors import ConfigError, OperationError
 from gossip_hvd.failures.waits import while_waiting
 from gossip_hvd.failures.watch import Patience
@@ -124,6 +126,11 @@ class JobGroup(ProcessGroup):  # type: ignore[misc]
         """The name that PyTorch has given to the group."""
         return dist.distributed_c10d._world.pg_names[self]
 
+    @property
+    def _device_types(self) -> list[torch.device]:
+        """Those whose tensors it takes; PyTorch asks before it broadcasts a ``state_dict``."""
+        return [torch.device(kind) for kind in ("cpu", "cuda")[: 1 + torch.cuda.is_available()]]
+
     def new_group(self, ranks: Sequence[int], **_: Any) -> JobGroup | None:
         """A subgroup, whichever backend is asked for; recent PyTorch calls this on all ranks."""
         if len(ranks) == self.size():
@@ -185,6 +192,8 @@ class JobGroup(ProcessGroup):  # type: ignore[misc]
 
     def gather(self, outputs: list[Tensors], inputs: Tensors, opts: Any) -> Any:
         """Write the tensors of all ranks into the root's list."""
+        if any(one.model.sharded for one in running()) and _in_dcp_save():
+            session.current().notices.saves_shards()
         rows = self._run("allgather", inputs[0].unsqueeze(0))
         if self.rank() == opts.rootRank:
             for output, row in zip(outputs[0], rows, strict=True):
@@ -306,6 +315,12 @@ def _destroy() -> None:
     """Destroy the default group if it is ours."""
     if isinstance(dist.group.WORLD, JobGroup):
         dist.destroy_process_group()
+
+
+def _in_dcp_save() -> bool:
+    """Whether ``torch.distributed.checkpoint.save`` has called, which has no hook."""
+    modules = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(None))
+    return "torch.distributed.checkpoint.state_dict_saver" in modules
 
 
 def _write(tensor: torch.Tensor, values: torch.Tensor) -> None:

@@ -9,7 +9,7 @@ import cloudpickle  # type: ignore[import-untyped]  # Horovod needs it too
 import numpy as np
 import torch
 
-from gossip_hvd.adapter.registry import Adapter, broadcasting, running
+from gossip_hvd.adapter.registry import Adapter, broadcasting
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import Gatherer, require_agreement
 from gossip_hvd.torch.operations import dtensors
@@ -20,7 +20,7 @@ from gossip_hvd.torch.operations.optimizer_state import (
     broadcast_tensors,
 )
 from gossip_hvd.torch.operations.process_sets import ProcessSet, global_process_set
-from gossip_hvd.torch.training.events import Training, trainings
+from gossip_hvd.torch.training.events import Training
 
 T = TypeVar("T")
 Tensors = Mapping[str, Any] | Iterable[Any]
@@ -98,8 +98,7 @@ def broadcast_parameters(params: Tensors, root_rank: int) -> None:
         >>> model = torch.nn.Linear(3, 2)
         >>> hvd.broadcast_parameters(model.state_dict(), root_rank=0)
     """
-    for sharding in filter(None, (one.parameters.sharding for one in trainings(running()))):
-        sharding.reshard()
+    dtensors.reshard(dtensors.fsdp_modules())
     tensors = _named_tensors(params)
     dtensors.refuse_fsdp1(tensor for _, tensor in tensors)
     shards = {name: tensor for name, tensor in tensors if dtensors.is_dtensor(tensor)}

@@ -27,6 +27,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method
 from gossip_hvd.torch.compiler import keep_compiler_out
+from gossip_hvd.torch.operations import dtensors
 from gossip_hvd.torch.operations.process_sets import is_world
 from gossip_hvd.torch.training.gradients import Named
 from gossip_hvd.torch.training.prediction import why_unpredicted
@@ -131,6 +132,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     # Horovod's arguments concern the node.
     world = is_world(process_set)
     require_reducible(horovod, op, gradient_predivide_factor, backward_passes_per_step, world=world)
+    dtensors.reshard(dtensors.fsdp_modules())
     given_names = None if named_parameters is None else list(named_parameters)
     named = _named_of(optimizer, given_names)
     reduction = ReductionOptions(
@@ -207,6 +209,7 @@ def _named_of(
     if any(id(p) not in ids for p in own):
         raise ValueError(
             "named_parameters was specified, but one or more model parameters were not named."
+            + f" {dtensors.OPTIMIZER_LAST}" * any(dtensors.is_dtensor(p) for _, p in named)
         )
     mine = {id(p) for p in own}
     return _once((name, p) for name, p in named if id(p) in mine)

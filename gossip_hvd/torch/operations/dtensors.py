@@ -6,6 +6,7 @@ shards. Nothing here computes with a DTensor itself, which could start a collect
 
 from __future__ import annotations
 
+import gc
 import json
 import sys
 from collections.abc import Iterable, Iterator, Mapping
@@ -22,6 +23,11 @@ from gossip_hvd.transport.world import Part
 MODULE = "torch.distributed.tensor"
 
 WAY_OUT = "Shard with fully_shard(model, mesh=hvd.node_mesh()), on nodes of equally many ranks."
+
+OPTIMIZER_LAST = (
+    "Make the optimizer after the model has been sharded, and after model.reshard() if a forward "
+    "has run."
+)
 
 RESHARDING = (
     "Shard the model as before; to change that, call hvd.average_parameters and save it with "
@@ -62,7 +68,7 @@ def shard_index(tensor: torch.Tensor) -> list[int]:
     return [index for index, placement in pairs if not placement.is_replicate()]
 
 
-def reshard(modules: Iterable[torch.nn.Module]) -> None:
+def reshard(modules: Iterable[torch.nn.Module | None]) -> None:
     """Free FSDP's gathered copies, which stand for the shards after a forward without backward."""
     for module in filter(is_fsdp, modules):
         module.reshard()
@@ -72,6 +78,12 @@ def is_fsdp(module: object) -> TypeGuard[Any]:
     """Whether ``fully_shard`` has been applied to it."""
     kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", None)
     return kind is not None and issubclass(type(module), kind)
+
+
+def fsdp_modules() -> list[torch.nn.Module]:
+    """All of this process; nothing leads from a parameter to its module."""
+    possible = "torch.distributed.fsdp" in sys.modules and torch.distributed.is_initialized()
+    return [*filter(is_fsdp, gc.get_objects())] if possible else []
 
 
 def refuse_fsdp1(parameters: Iterable[torch.Tensor]) -> None:

@@ -144,6 +144,8 @@ class Training:
         """The optimizer is about to step; returns the closure that it is to call."""
         model = self.model
         self._refuse_wrong_step(closure)
+        if not (self.checks.count or model.session.world.rank):
+            mistakes.warn_of_late_sharding(self.parameters.names)
         if closure is None and not self._skipping:
             self._synchronize()
         # The learning rates may have changed since backward.

@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import Method
-from gossip_hvd.torch.operations import compat
+from gossip_hvd.torch.operations import compat, dtensors
 
 log = logging.getLogger("gossip_hvd")
 
@@ -105,6 +105,19 @@ def refuse_late_changes(method: Method, before: Sequence[float], now: Sequence[f
         raise ConfigError(
             f"method {method.name!r} uses the learning rate when backward ends, and it has changed "
             "between backward and step: set it before backward."
+        )
+
+
+def warn_of_late_sharding(names: Mapping[torch.Tensor, str]) -> None:
+    """Before the first step: ``fully_shard`` may have replaced the optimizer's parameters."""
+    if any(p.grad is not None or dtensors.is_dtensor(p) for p in names):
+        return
+    sharded = (p for module in dtensors.fsdp_modules() for p in module.parameters())
+    if {p.shape for p in sharded if p.grad is not None} & {p.shape for p in names}:
+        log.warning(
+            "gossip_hvd: no parameter of this optimizer has a gradient, and those of a sharded "
+            "model have: fully_shard replaces parameters, so this step trains nothing. %s",
+            dtensors.OPTIMIZER_LAST,
         )
 
 

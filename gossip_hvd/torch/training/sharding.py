@@ -7,7 +7,6 @@ each exchanges some of the rows, and they gather them afterwards. So every byte 
 
 from __future__ import annotations
 
-import gc
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -69,9 +68,7 @@ class Sharding:
             ranks = [rank for rank, theirs in enumerate(every) if theirs[i] == mine[i]]
             if len(ranks) > 1:
                 self._replicas[p] = ranks
-        # Nothing leads from a parameter to its module.
-        own = {p for _, p in named}
-        modules = filter(dtensors.is_fsdp, gc.get_objects())
+        own, modules = {p for _, p in named}, dtensors.fsdp_modules()
         self._modules = [weakref.ref(m) for m in modules if not own.isdisjoint(m.parameters())]
 
     def part(self, parameter: torch.Tensor, tensor: torch.Tensor) -> torch.Tensor:
@@ -85,10 +82,6 @@ class Sharding:
                 "make the embedding with sparse=False."
             )
         return _rows(shard, len(ranks))[ranks.index(self._me)]
-
-    def reshard(self) -> None:
-        """Make FSDP gather the shards again before the next forward."""
-        dtensors.reshard(filter(None, (module() for module in self._modules)))
 
     @torch.no_grad()
     def share(self, slots: set[str], parameters: Sequence[torch.Tensor], find: Find) -> None:
@@ -106,8 +99,8 @@ class Sharding:
             found = [(p, tensor) for p in replicated if (tensor := find(slot, p)) is not None]
             for batch in _batches(found):
                 self._gather(batch)
-        if WEIGHTS in slots:
-            self.reshard()
+        if WEIGHTS in slots:  # The next forward must gather them again.
+            dtensors.reshard(module() for module in self._modules)
 
     def _gather(self, batch: Sequence[Pair]) -> None:
         mine = b"".join(_bytes(self.part(*pair)) for pair in batch)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import shutil
 import tempfile
 from functools import partial
@@ -24,9 +25,11 @@ from gossip_hvd.errors import CheckpointError, ConfigError
 if has("torch", "2.6"):
     from torch.distributed import checkpoint as dcp
     from torch.distributed import fsdp
+    from torch.distributed.checkpoint import state_dict
     from torch.distributed.tensor import DTensor, Shard, parallel
 
 fsdp2 = needs("torch", "2.6", "FSDP2")
+log = logging.getLogger("gossip_hvd")
 NODES = [Job(4, "node", 2)]
 SGD = partial(torch.optim.SGD, lr=0.02, momentum=0.9)
 ADAM = partial(torch.optim.AdamW, lr=1e-4, eps=1e-4)
@@ -168,7 +171,9 @@ def test_quantized_wires(me: Rank):
     compare(me, partly, recipe="accurate", atol=5e-3)
     # Each shard of a matrix has its own sketch.
     compare(me, fully, method="split_allreduce", warm_up=1, timing="delayed", atol=5e-3, more=0.2)
-    compare(me, partly, wire_dtype="int8", timing="delayed", atol=5e-3)
+    run = compare(me, partly, wire_dtype="int8", timing="delayed", atol=5e-3)
+    (lane,) = run.gossip.engine.seat.lanes
+    assert lane.incoming.nbytes + lane.outgoing.nbytes < 1.6 * run.gossip.layout.nbytes
     compare(me, fully, wire_dtype="bfloat16", atol=2e-2)
 
 
@@ -319,6 +324,34 @@ def test_checkpoints(me: Rank):
         with pytest.warns(UserWarning, match="single process"):
             dcp.load(state, checkpoint_id=f"{folder}/merged", no_dist=True)
         assert torch.equal(whole(state.values()), run.weights())
+
+
+@fsdp2
+@on_ranks(NODES)
+def test_loading_evaluating_and_saving_as_fsdp_scripts_do(me: Rank):
+    def loaded_and_evaluated(model):
+        full = {key: value.clone() for key, value in model.state_dict().items() if not me.rank}
+        fully(model)
+        how = state_dict.StateDictOptions(full_state_dict=True, broadcast_from_rank0=True)
+        state_dict.set_model_state_dict(model, full, options=how)
+        with torch.no_grad():
+            model(torch.ones(1, 5))
+        hvd.broadcast_parameters(model.named_parameters(), 0)
+
+    with a_folder(me) as folder, mock.patch.object(log, "warning") as warning:
+        run = Run(loaded_and_evaluated, seed=me.rank, method="local_sgd")
+        assert torch.equal(run.weights(), whole(Run(unsharded).model.state_dict().values()))
+        dcp.save(run.model.state_dict(), checkpoint_id=f"{folder}/equal")
+        assert "mixes their models" not in str(warning.mock_calls)
+        dcp.save(run.train(1).model.state_dict(), checkpoint_id=f"{folder}/different")
+        assert ("mixes their models" in str(warning.mock_calls)) == (me.rank == 0)
+
+        late = Run(lambda model: model.gain.requires_grad_(False))
+        fully(late.model)
+        late.train(1)
+        assert ("trains nothing" in str(warning.mock_calls)) == (me.rank == 0)
+        with pytest.raises(ValueError, match="Make the optimizer after"):
+            hvd.DistributedOptimizer(SGD(Net().parameters()), late.model.named_parameters())
 
 
 @fsdp2
