@@ -42,9 +42,9 @@ NOTES = (
     "compared with the paper. ‡ The rule follows the authors' code or slides; the paper's full "
     "text could not be read. *Backward* needs `gossip_hvd.torch` and, for gossip, SGD, Adam or "
     "AdamW; otherwise the job blocks. *No effect*: accepted with a warning. *Tape* is "
-    "`DistributedGradientTape`. *GPU* says whether chunks go straight between device and network, "
-    "or the host keeps a copy of the model. *Sharding* (FSDP2) is for PyTorch, and cannot be "
-    "combined with lost nodes or `staleness`."
+    "`DistributedGradientTape`. *GPU* says whether PyTorch copies chunks through host memory while "
+    "it computes, or whole tensors, as Keras always does. *Sharding* (FSDP2) is for PyTorch, and "
+    "cannot be combined with lost nodes or `staleness`."
 )
 
 
@@ -60,7 +60,7 @@ def choices() -> str:
         code = row.text.replace("'", '"')
         return f"`{code}`" if row.arguments or row.call else "nothing: the default"
 
-    head = ("your situation", "what to type", "speed against the best baseline", "accuracy")
+    head = ("your situation", "what to type", "speed against the best baseline", "accuracy cost")
     rows = [(row.situation, typed(row), row.speed, row.accuracy) for row in (*CHOICES, NODE_LOSS)]
     return f"{markdown(head, rows)}\n{LEGEND}\n"
 
@@ -78,7 +78,7 @@ def features_of(method: Method, delayed: Method | None = None) -> dict[str, str]
         "PyTorch": ", ".join(needs.optimizers) or YES,
         "Keras": YES if not needs.optimizers and "SGD" in in_keras else ", ".join(in_keras) or NO,
         "tape": "not delayed" if tape == YES and why_no_tape(late, "awc") else tape,
-        "GPU": "direct" if suits_a_card(method) else "host copy",
+        "GPU": "by chunks" if suits_a_card(method) else "whole copy",
         "lost nodes": NO if why_no_node_loss(method, NODES) else YES,
         "sharding": YES,  # No method is refused for it.
     }

@@ -117,7 +117,7 @@ def same_loss(*conditions: str, of: str = ROUNDED) -> tuple[Claim, ...]:
 
 ACCURATE = Priced(
     title="Accuracy against bits",
-    about="64 nodes with batches of 16 pictures take 600 steps, all with the learning rate that is "
+    about="64 nodes with batches of 16 images take 600 steps, all with the learning rate that is "
     "best for all-reduce. *Accurate* and *decentralized* are "
     "[the recipes](../../docs/choosing.md#recipes), "
     "which were chosen with other seeds. The first is a rounded all-reduce, which under AWC waits "

@@ -101,7 +101,7 @@ OVERLAP_ADAMW = replace(
     FOUR_NODES,
     title="The recipe with AdamW under AWC",
     about='The same with `timing="awc"`. The model is 64 values wide, so its matrices have '
-    "only 8 to 12 timely directions.",
+    "only 8 to 12 directions that are not delayed.",
     methods={ALLREDUCE: BOTH[ALLREDUCE], SPLIT: OVERLAPPING},
     claims=same_loss("4 nodes", of=SPLIT),
 )

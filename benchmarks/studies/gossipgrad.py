@@ -7,7 +7,7 @@ FULL = "GossipGraD"
 
 GOSSIPGRAD = Grid(
     title="GossipGraD",
-    about="16 nodes with batches of 64 pictures. The study of contraction tests the claim that "
+    about="16 nodes with batches of 64 images. The study of contraction tests the claim that "
     "updates reach all nodes after log₂ p steps. The exchange of samples is not simulated: each "
     "node keeps its own samples.",
     common="--problem fashion --model small --steps 600 --every 600 --decay cosine",

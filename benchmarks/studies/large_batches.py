@@ -6,7 +6,7 @@ SMALL, LARGE, LARGEST = "512", "8,192", "32,768"
 
 LARGE_BATCHES = Grid(
     title="Large batches",
-    about="Eight nodes train on 600,000 pictures, which are ten epochs, with different sizes of "
+    about="Eight nodes train on 600,000 images, which are ten epochs, with different sizes of "
     "the global batch. As in the paper, the learning rate rises in the first 40 % of all steps, "
     "and then falls.",
     common="--problem fashion --model small --nodes 8 --decay crossover",

@@ -16,7 +16,7 @@ RECIPES = {
 
 RECIPE = Grid(
     title="A recipe for 64 nodes",
-    about="64 nodes with batches of 16 pictures. The merged model is the mean of all nodes, as "
+    about="64 nodes with batches of 16 images. The merged model is the mean of all nodes, as "
     "after `average_parameters`. The model has no batch norm.",
     common="--problem fashion --model small --steps 600 --every 600 --decay cosine",
     rate=0.2,

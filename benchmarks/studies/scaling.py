@@ -7,7 +7,7 @@ MANY, FEW = "64 nodes", "4 nodes"
 
 SCALING = Grid(
     title="Crossover-SGD as nodes grow",
-    about="A global batch of 1,024 pictures is divided among 4, 16 or 64 nodes. The ranks of a "
+    about="A global batch of 1,024 images is divided among 4, 16 or 64 nodes. The ranks of a "
     "node average their gradients. So the results for 4 nodes also hold for 64 ranks in 4 nodes.",
     common="--problem fashion --model small --steps 600 --every 600 --decay cosine",
     axis="nodes",

@@ -66,8 +66,8 @@ class Timings(Grid):
 
 
 TIMINGS = Timings(
-    title="Overlap, staleness and narrow wires",
-    about="Crossover-SGD on 16 nodes with batches of 64 pictures. The cost model computes "
+    title="Overlap, staleness and quantization",
+    about="Crossover-SGD on 16 nodes with batches of 64 images. The cost model computes "
     "the seconds for 1 s of computation, 34 MB of weights and links of 200 Mbit/s.",
     common="--problem fashion --model small --steps 600 --every 600 --decay cosine "
     "--compute-ms 1000 --bandwidth 200mbit --model-mb 34",

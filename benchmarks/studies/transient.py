@@ -70,7 +70,7 @@ class Transient(Grid):
 
 TRANSIENT = Transient(
     title="Gossip-PGA's transient stage",
-    about="Softmax regression on pictures, a convex problem, with 32 nodes. Most nodes have only "
+    about="Softmax regression on images, a convex problem, with 32 nodes. Most nodes have only "
     "one to three of the ten labels (Dirichlet 0.1). All methods have the learning rate that is "
     "best for all-reduce. The score is the test loss of the merged model, as the mean over all "
     "steps. Gossip-AGA computes the number of steps until its next exact average as H ← ⌈(F₀ / F) "

@@ -143,7 +143,7 @@ UNLIMITED_ROTATED = Unlimited(
     "on another machine with two cores. Its bits were chosen with two other seeds, and the number "
     "of seeds was fixed before the first run. A node sends 410 kB in a step, so the 256 kB that "
     "pass at once matter: on a link without them the same bytes take up to 41 ms more. "
-    "These runs lack the rotation's mirrors G, which change neither its bytes nor its error.",
+    "These runs predate the quantizer's last change, which altered neither bytes nor error.",
     ours={"Rotated all-reduce at 50 Mbit/s": ("50mbit", {"method": "rotated_allreduce"})},
     seeds=range(12, 36),
     turn=5,

@@ -24,8 +24,7 @@ SPEEDS = {
     "accurate-4": PENDING,
     "delayed-int8": (
         "to the same loss, 1.04 times as fast as Horovod fp16 at 200 Mbit/s (within noise) and "
-        "1.5 times at 50, with half its bits; in float32 at 1 Gbit/s and 100 ms, 0.34 s a step "
-        "against untuned Horovod's 1.80"
+        "1.5 times at 50, with half its bits; without latency, and before the current transport"
     ),
     "decentralized": "not measured",
     "node-loss": "while no node is lost, the time of a gossip step changes by −1.7 ±2.6 %",
@@ -42,11 +41,14 @@ ANY = range(1, 1 << 31)
 
 LEGEND = (
     "*Transfer* is the time in which a node's link carries one float32 copy of the model (100 MB "
-    "at 1 Gbit/s: 0.8 s), and *compute* that of a step on one node. Take the first row that fits; "
-    "if your script needs equal gradients on all nodes, the first that keeps them. "
-    "`python -m gossip_hvd plan` finds it for your numbers. Keras does not overlap with backward, "
+    "at 1 Gbit/s: 0.8 s), and *compute* that of a step on one node. *High latency* is a round trip "
+    "of a twentieth of compute or more. If the row for high latency or that for many nodes with "
+    "stragglers fits, take it; otherwise the first row that fits. If your script needs equal "
+    "gradients on all nodes, count only the rows that keep them. The bounds are rules of thumb; "
+    "`python -m gossip_hvd plan` decides for your numbers. Keras does not overlap with backward, "
     "so it needs the later rows sooner. Accuracy is against all-reduce, from small simulated "
-    "tasks: points on Fashion-MNIST, test loss on text, ± a 95 % interval."
+    "tasks, ± a 95 % interval: points on Fashion-MNIST (higher is better), and test loss on text "
+    "(lower is better)."
 )
 
 LAST_RESORT = (
@@ -120,7 +122,8 @@ CHOICES = (
         "default",
         f"Transfer up to two thirds of compute, or stragglers; up to {FEW} nodes",
         {},
-        "+0.08 ±0.18 points with 4 nodes, −0.3 with 16, −0.8 ±0.3 with 64",
+        "+0.08 ±0.18 points with 4 nodes, −0.28 ±0.23 with 16, −0.8 ±0.3 with 64 (measured with "
+        "blocking timing, on images only)",
         range(1, FEW + 1),
     ),
     Choice(
@@ -138,16 +141,15 @@ CHOICES = (
     ),
     Choice(
         "accurate-4",
-        "Lower bandwidth; any number of nodes. Keeps gradients equal",
+        "Lower bandwidth: a longer transfer; any number of nodes. Keeps gradients equal",
         {"recipe": "accurate", "bits": 4},
         "+0.03 ±0.10 points with 64 nodes",
     ),
     Choice(
         "delayed-int8",
-        "Lower bandwidth, or high latency: a round trip above a tenth of compute; "
-        f"up to {FEW} nodes",
+        f"High latency, and transfer up to 4 times compute; up to {FEW} nodes",
         {"timing": "delayed", "wire_dtype": "int8"},
-        "−0.6 points with 16 nodes; text +0.05 with 4",
+        "−0.58 ±0.21 points with 16 nodes; text +0.05 with 4",
         range(1, FEW + 1),
     ),
     Choice(
