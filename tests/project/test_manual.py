@@ -16,8 +16,13 @@ SOURCES = [
     for path in (ROOT / folder).rglob("*")
     if path.suffix in (".py", ".sh", ".yaml")
 ]
-NO_STRINGS = {"libmpi.so", "Executable: none", "unknown environment variable"}
-"""Messages of mpi4py and Open MPI, and one that is put together from two strings."""
+NO_STRINGS = {
+    "HorovodInternalError",
+    "libmpi.so",
+    "Executable: none",
+    "unknown environment variable",
+}
+"""Messages of Horovod, mpi4py and Open MPI, and one that is put together from two strings."""
 
 
 def prose(path):
