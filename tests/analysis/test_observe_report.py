@@ -211,7 +211,7 @@ def test_printed_parts_add_up(seconds: list[float]) -> None:
     ("how", "model", "words"),
     [
         ({}, {"timing": "atc"}, "messages: 90% of a step of 1000 ms. Try wire_dtype='int8'"),
-        ({}, {}, "Try timing='delayed', wire_dtype='int8'. Cost in accuracy: −0.6"),
+        ({}, {}, "Try timing='delayed', wire_dtype='int8'. Cost in accuracy: −0.58"),
         ({}, {"timing": "backward", "wire_dtype": "int8"}, "Try timing='delayed'"),
         ({}, {"method": "AllReduce()", "timing": "backward"}, "Try recipe='accurate'. "),
         ({}, {"method": "RoundedAllReduce(bits=7)"}, "Try recipe='accurate', bits=4"),
