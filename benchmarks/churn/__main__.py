@@ -134,16 +134,21 @@ def main() -> int:
     parser.add_argument(
         "--out", type=Path, help="folder for the files of the run; by default a new one"
     )
+    parser.add_argument("--recipe", default="", help="such as accurate; by default crossover")
+    parser.add_argument("--round-trip", type=float, help="milliseconds between two hosts")
     asked = parser.parse_args()
     exit_on_sigterm()
     folder = asked.out or Path(tempfile.mkdtemp(prefix="churn-"))
     folder.mkdir(parents=True, exist_ok=True)
-    with Testbed(asked.hosts, asked.link, name="churn", network=78) as bed:
+    with Testbed(
+        asked.hosts, asked.link, name="churn", network=78, round_trip=asked.round_trip
+    ) as bed:
         churn = Churn(bed, folder, asked.seed, asked.rate)
         until = time.time() + 60 * asked.minutes
         launch = [*(sys.executable, "-m", "gossip_hvd", "launch", "--restart", "1000")]
         launch += ["--hosts", ",".join(bed.hosts), "--ranks", str(asked.ranks)]
         program = [*WHILE_STARTING, sys.executable, str(PROGRAM), str(folder), str(until)]
+        program += filter(None, [asked.recipe])
         environ = {**os.environ, **bed.environment(), "OMP_NUM_THREADS": "1"}
         environ["GOSSIP_HVD_LOSS_PATIENCE"] = str(asked.patience)
         environ["PYTHONPATH"] = str(PROGRAM.parents[2])

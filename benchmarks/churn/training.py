@@ -41,7 +41,7 @@ class Log:
 
 
 def main() -> None:
-    """Train until the time on the command line, in seconds since 1970."""
+    """Train until the time on the command line, in seconds since 1970; a recipe may follow."""
     folder, until = Path(sys.argv[1]), float(sys.argv[2])
     torch.set_num_threads(1)
     text = torch_text.data(KILOBYTES)[0].tensors[0]
@@ -51,7 +51,8 @@ def main() -> None:
     torch.manual_seed(0)
     model = torch_text.Transformer()
     adam = torch.optim.AdamW(model.parameters(), 2e-3)
-    optimizer = hvd.DistributedOptimizer(adam, model.named_parameters(), method="crossover")
+    options: dict[str, Any] = {"recipe": sys.argv[3]} if sys.argv[3:] else {"method": "crossover"}
+    optimizer = hvd.DistributedOptimizer(adam, model.named_parameters(), **options)
     state = hvd.elastic.TorchState(model, optimizer, step=0, over=False)
     state.register_reset_callbacks([lambda: log.write("members", nodes=hvd.nodes())])
 

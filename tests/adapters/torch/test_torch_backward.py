@@ -198,6 +198,18 @@ def test_clipped_steps_keep_the_mean_and_depend_on_no_timing(rank: Rank) -> None
     assert 0 < (run.weights() - blocking).norm() < 0.05 * (blocking - start).norm()
 
 
+@on_ranks([Job(2), Job(4, "node", 2)])
+def test_a_step_that_was_predicted_and_left_out_keeps_the_mean(rank: Rank) -> None:
+    means = []
+    for timing in "backward", "blocking":
+        run = Run(rank, timing=timing).train(2)
+        run.train(1, step=lambda run: rank.node and run.optimizer.step())
+        assert run.early[-1] == (timing == "backward")
+        means.append(sum(rank.gather(run.weights())))
+        assert run.optimizer.gossip.round == 3
+    torch.testing.assert_close(*means, atol=1e-6, rtol=0)
+
+
 @on_ranks(TWO)
 def test_a_spike_that_clipping_removes_is_not_sent(rank: Rank) -> None:
     def backward(run):

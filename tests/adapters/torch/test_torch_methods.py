@@ -356,7 +356,7 @@ def test_an_infinity_on_one_rank_makes_its_node_skip_the_step_and_no_rank_hangs(
 @on_ranks(BOTH_SCOPES)
 def test_shutdown_runs_a_round_that_is_still_due(me: Rank) -> None:
     model = mlp(torch.float32)
-    optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters())
+    optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters(), timing="blocking")
     plain(model, optimizer, *batch(me.rank, 0, torch.float32, 5, 3))
     optimizer.zero_grad()
     x, y = batch(me.rank, 1, torch.float32, 5, 3)
