@@ -44,7 +44,8 @@ PARTS = {
     "time": [(name, SMALL, WARM + 8) for _ in range(3) for name in COMPARED],
     "loss": [
         *((name, SMALL, 120) for name in COMPARED),
-        *((name, SMALL, WARM + 4) for name in list(GOSSIP)[2:]),
+        # The first quantized rounds send more, so bytes are compared over equally many steps.
+        *((name, SMALL, WARM + 4) for name in GOSSIP),
     ],
     # The small runs load all code first.
     "memory": [
@@ -109,7 +110,7 @@ def train(name: str, size: tuple[int, int], steps: int, text: Any, hybrid: Any) 
         loss = loss_of(text[:128]).item() if size == SMALL and steps > 100 else None
     seconds, peak = map(max, zip(*hvd.allgather_object((seconds, peak)), strict=True))
     found = {"seconds": seconds, "sent": sent, "loss": loss, "peak": peak, "shard": nbytes // 2}
-    return {"name": name, **found}
+    return {"name": name, "steps": steps, **found}
 
 
 def rank_main(part: str, file: Path) -> None:
@@ -168,10 +169,10 @@ def report(part: str, runs: list[dict[str, Any]]) -> None:
             spread = f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
             print(f"| {name} | {', '.join(f'{one:.3f}' for one in own)} | {spread} |")
     elif part == "loss":
-        print("| | test loss | MB that a host sends in a step |\n|---|---|---|")
+        print("| | steps | test loss | MB that a host sends in a step |\n|---|---|---|---|")
         for run in runs:
             loss = "" if run["loss"] is None else f"{run['loss']:.3f}"
-            print(f"| {run['name']} | {loss} | {run['sent'] / 1e6:.2f} |")
+            print(f"| {run['name']} | {run['steps']} | {loss} | {run['sent'] / 1e6:.2f} |")
     else:
         print("| | peak MB of a rank | shards more than FSDP2 alone |\n|---|---|---|")
         for run in (large := runs[len(runs) // 2 :]):
