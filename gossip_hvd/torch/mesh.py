@@ -10,7 +10,6 @@ from typing import Any
 from unittest.mock import patch
 
 import torch
-from torch import distributed as dist
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
@@ -19,6 +18,8 @@ from gossip_hvd.torch.distributed import OWN_GROUP, JobGroup, init_process_group
 from gossip_hvd.torch.operations import compat, dtensors
 
 NAME = "hvd.node_mesh"
+
+dist: Any = torch.distributed  # Its names and signatures differ between versions.
 
 _meshes: dict[tuple[str, Any], Any] = {}
 """Of the running job, by the type of their devices and the default group."""

@@ -135,7 +135,7 @@ def counterparts() -> Iterator[Part]:
     """This rank and its counterparts, in the order of their nodes; all ranks must call."""
     current = session.current()
     index = current.cluster.node_rank(current.world.rank)
-    comm = current.world.comm.Split(index, current.node)
+    comm: Any = current.world.comm.Split(index, current.node)
     yield current.world.part(comm, [ranks[index] for ranks in current.cluster.nodes])
     comm.Free()
 

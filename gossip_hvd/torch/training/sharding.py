@@ -118,7 +118,7 @@ class Sharding:
 
 def _rows(tensor: torch.Tensor, count: int) -> Sequence[torch.Tensor]:
     """Views of so many parts; some are empty if there are fewer rows."""
-    return torch.atleast_1d(tensor.detach()).tensor_split(count)
+    return (tensor if tensor.dim() else tensor[None]).detach().tensor_split(count)
 
 
 def _bytes(tensor: torch.Tensor) -> bytes:
