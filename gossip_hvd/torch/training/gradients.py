@@ -46,12 +46,14 @@ class Launched:
         members: whose gradients it reduces.
         prepared: of each, what is reduced in place and how it was compressed.
         collected: whether its results are in ``grad``.
+        error: what the wait for it has raised during backward.
     """
 
     handles: tuple[Any, ...]
     members: list[Named]
     prepared: list[tuple[torch.Tensor, Any]]
     collected: bool = False
+    error: Exception | None = None
 
 
 def bundles_of(named: Sequence[Named], groups: Sequence[Sequence[str]]) -> list[Bundle]:

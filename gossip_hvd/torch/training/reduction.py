@@ -218,14 +218,22 @@ class NodeReduction:
             self._begun = True
             listener.begins()
         while under_way and (wait or self._has_ended(under_way[0])):
-            self._collect(launched := under_way.popleft())
+            try:
+                self._collect(launched := under_way[0])
+            except Exception as error:
+                if wait:
+                    raise
+                # Every rank must start all operations, whenever it learns that one has failed.
+                launched.error = error
+                return
+            under_way.popleft()
             # A later hook of the program may still change the gradient.
             final = (p for _, p in launched.members if compat.is_last(p, self.hooked.get(id(p))))
             listener.ready(list(final))
 
     @staticmethod
     def _has_ended(launched: Launched) -> bool:
-        return all(map(hvd.poll, launched.handles))
+        return launched.error is None and all(map(hvd.poll, launched.handles))
 
     def _forget(self) -> None:
         """Drop what a backward that raised has left behind."""
@@ -406,6 +414,8 @@ class NodeReduction:
 
     def _collect(self, launched: Launched) -> None:
         """Wait for an operation, and put its results into ``grad``."""
+        if launched.error is not None:
+            raise launched.error
         if launched.collected:
             return
         launched.collected = True

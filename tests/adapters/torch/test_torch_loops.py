@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import traceback
 from typing import Any
 
@@ -29,6 +30,8 @@ ON_THREE_NODES = ("loops_optimizers", "loops_autograd", "loops_modules")
 
 def found(me: Rank, one: Loop, **options: Any) -> list[torch.Tensor] | str:
     """Run one loop on this rank; returns its values, or the error."""
+    if "clip_grad" in inspect.getsource(one.run):  # The reference mixes after the step.
+        options.setdefault("timing", "blocking")
     try:
         place = Real(me.node, me.rank, len(me.nodes), len(me.nodes[0]), **options)
         values = one.run(place)

@@ -93,7 +93,7 @@ def test_a_rank_that_never_has_data_joins_again_at_once(me: Rank) -> None:
 def test_a_rank_without_data_changes_only_the_mean(me: Rank) -> None:
     """One of two ranks has data: the node's gradient is half of this rank's, and then clipped."""
     lengths = [4, 0, 4, 0]
-    model, _ = trained(me, lengths, infinite=False, method="crossover")
+    model, _ = trained(me, lengths, infinite=False, method="crossover", timing="blocking")
     replicas = [mlp(torch.float32) for _ in me.nodes]
     optimizers = [torch.optim.SGD(m.parameters(), lr=0.1, momentum=0.9) for m in replicas]
     for step in range(4):
