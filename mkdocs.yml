@@ -30,6 +30,7 @@ markdown_extensions:
 
 plugins:
   - search:
+      pipeline: [stopWordFilter]
       separator: '[\s\-,:!=\[\]()"`]+|\.(?!\d)'
   - mkdocstrings:
       handlers:
