@@ -14,6 +14,7 @@ or adds to a gradient that was sent, does no harm: then all ranks repeat the rou
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from bisect import bisect_left, bisect_right
 from collections import defaultdict, deque
@@ -41,6 +42,9 @@ from gossip_hvd.transport.exchange import Exchange, tag_of
 
 BATCH = 1 << 21
 """Bytes of small chunks that are sent together, so that the transport can fuse their messages."""
+
+SHARDED = 0.75
+"""The part of a sharded model that is predicted, so that its buffers stay below two shards."""
 
 _unfinished: dict[int, Wire] = {}
 """The wires of early rounds. One whose optimizer is deleted before the step keeps receives posted,
@@ -100,12 +104,15 @@ class EarlyRound(ABC):
         self._unsent = {chunk.index: chunk for chunk in flight.held}
         self._chunks_of: dict[int, list[Cell]] = defaultdict(list)
         self._missing: dict[int, int] = {}
+        limited = flight.seat.sharded and flight.late
+        self._budget = SHARDED * flight.seat.layout.nbytes if limited else math.inf
         for chunk in self._unsent.values():
             fields = fields_of(flight.seat.layout, chunk)
             self._missing[chunk.index] = len(fields)
             for field in fields:
                 self._chunks_of[field].append(chunk)
         _unfinished[id(flight)] = flight.seat.wire
+        flight.seat.record.early = flight.sequence
 
     def add(self, fields: Iterable[int]) -> None:
         """The gradients of these fields are final; the next ``poll`` sends their chunks."""
@@ -128,6 +135,9 @@ class EarlyRound(ABC):
         chunks = self._chunks_of.pop(field, [])
         if not (chunks and self._source and self._source.accepts(field)):
             return []
+        self._budget -= self.flight.seat.layout.fields[field].nbytes
+        if self._budget < 0:
+            return []
         for chunk in chunks:
             self._missing[chunk.index] -= 1
         return [chunk for chunk in chunks if not self._missing[chunk.index]]
@@ -140,12 +150,14 @@ class EarlyRound(ABC):
         """Send the other chunks as they are in memory now."""
         self.poll()
         self._chunks_of.clear()
+        self.flight.seat.record.early = None
         rest, self._unsent = list(self._unsent.values()), {}
         self._send(rest, None)
 
     def close(self) -> None:
         """Its messages are complete, or its wire is closed."""
         _unfinished.pop(id(self.flight), None)
+        self.flight.seat.record.early = None
 
     def _note_ready(self, chunks: Sequence[Cell], stage: int = 0) -> None:
         """Tell observers from when on these chunks travel; until then the link may be idle."""

@@ -53,6 +53,7 @@ class Outbox:
         before: what a stopped job had sent of each chunk, and its message if that is known.
         final: whether the stage is the round's last, in which a mean sends its results.
         read: gives the values of the next chunks of a late flight; None for those in memory.
+        merging: whether chunks are merged as they arrive.
     """
 
     seat: Seat
@@ -65,6 +66,7 @@ class Outbox:
     before: Mapping[Key, tuple[Bytes, Bytes | None]]
     final: bool
     read: Callable[[Cell, Bytes], None] | None = None
+    merging: bool = True
 
     @cached_property
     def key(self) -> int:
@@ -142,6 +144,9 @@ class Coder:
 
     def mixed(self, state: ChunkState, now: Array | None) -> None:
         """A chunk that was read has been mixed into ``now``; None if that is on a GPU."""
+
+    def land(self) -> None:
+        """From now on chunks are merged as they arrive."""
 
     def _read(self, slot: str, place: Cell, out: Bytes) -> None:
         self._outbox.seat.values.memory.read(slot, place.start, place.stop, out)
@@ -245,13 +250,13 @@ class Answer(ChunkMessage):
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class Again(ChunkMessage):
-    """The rows that this rank could not decode, in full, end to end.
+    """The rows that a rank could not decode, in full, end to end.
 
     Attributes:
         where: which values of the chunk they are.
     """
 
-    where: Array
+    where: Array | slice
 
 
 class RelativeCoder(EncodingCoder):
@@ -272,6 +277,7 @@ class RelativeCoder(EncodingCoder):
         self._last: dict[tuple[ChunkState, int], tuple[Array, Array]] = {}
         self._found: dict[ChunkState, list[Array]] = {}
         self._steps: dict[ChunkState, Array] = {}
+        self._unanswered: list[tuple[ChunkState, int, Array]] = []
 
     def take(self, state: ChunkState, values: Array, out: Bytes, *, exact: bool = False) -> None:
         """For receivers as near as they are known to be now; if ``exact``, all rows go again."""
@@ -292,6 +298,9 @@ class RelativeCoder(EncodingCoder):
         state, peer = message.state, message.peer
         if isinstance(message, Answer):
             self._send_again(state, peer, message.data)
+            state.pending -= 1
+            return False
+        if what == "told":
             state.pending -= 1
             return False
         if isinstance(message, Again):
@@ -350,21 +359,35 @@ class RelativeCoder(EncodingCoder):
         values, distances = self._decoded(state, data)
         self._last = {(state, peer): (values, distances)}  # Usually it is mixed next.
         unread = np.isinf(distances)
+        if unread.all() and self._outbox.seat.sharded and not self._outbox.merging:
+            # In the first round this is every chunk: until the merge it would take another shard.
+            self._unanswered.append((state, peer, unread))
+        else:
+            self._answer(state, peer, unread)
+        return not unread.any()
+
+    def land(self) -> None:
+        """See ``Coder``."""
+        while self._unanswered:
+            self._answer(*self._unanswered.pop(0))
+
+    def _answer(self, state: ChunkState, peer: int, unread: Array) -> None:
         if unread.any():
-            where = values_of(unread, state.format.size)
-            room = np.empty(4 * np.count_nonzero(where), np.uint8)
-            about = self._about("again", state, room)
+            where = _where(unread, size := state.format.size)
+            count = size if isinstance(where, slice) else np.count_nonzero(where)
+            about = self._about("again", state, np.empty(4 * count, np.uint8))
             self._exchange.hear(Again(peer, *about, state=state, where=where))
         self._exchange.tell(Message(peer, *self._about("answer", state, np.packbits(unread))))
-        return not unread.any()
 
     def _send_again(self, state: ChunkState, peer: int, bits: Bytes) -> None:
         """Send the rows in full whose bits are 1."""
         unread = np.unpackbits(bits, count=rows_of(state.format.size)).view(np.bool_)
         if unread.any():
             self._outbox.seat.record("fallback", *self._turn, state.key[1], peer)
-            data = self._own(state)[values_of(unread, state.format.size)].view(np.uint8)
-            self._exchange.tell(Message(peer, *self._about("again", state, data)))
+            where = _where(unread, state.format.size)
+            about = self._about("again", state, self._own(state)[where].view(np.uint8))
+            state.pending += 1  # All rows are sent from where they lie.
+            self._exchange.tell(Again(peer, *about, state=state, where=where), reported=True)
 
     def _key(self, state: ChunkState) -> int:
         return modulo.shared_key(self._outbox.seed, self._outbox.number, state.key[1])
@@ -373,6 +396,10 @@ class RelativeCoder(EncodingCoder):
         """A message's tag, its data and the index of its chunk."""
         slot, index = state.key
         return tag_of(kind, *self._turn, index, SHARED_SLOTS.index(slot)), data, index
+
+
+def _where(unread: Array, size: int) -> Array | slice:
+    return slice(None) if unread.all() else values_of(unread, size)
 
 
 CODERS: dict[Kind, type[Coder]] = {

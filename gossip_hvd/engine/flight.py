@@ -34,6 +34,7 @@ VERBS = {
     "hear": "waits for the answer of",
     "send": "waits to send to",
     "tell": "waits to send to",
+    "told": "waits to send to",
     "request": "waits for the request of",
 }
 
@@ -133,6 +134,8 @@ class Flight:
         """Exchange these held chunks from now on; ``read`` gives their values, if not memory."""
         if indices := [cell.index for cell in cells]:
             self._outbox.read = read
+            # What is not predicted is admitted after the step, and needs no snapshot.
+            self._outbox.late = self.late and read is not None
             self._admit(indices)
 
     def is_done_with(self, cell: Cell) -> bool:
@@ -170,6 +173,9 @@ class Flight:
             return
         self._landing = True
         if self.round.stages:
+            self._outbox.merging = True
+            for coder in self._coders.values():
+                coder.land()
             self._open_gather()
             self._mix_complete()
 
@@ -295,6 +301,7 @@ class Flight:
             instead=instead if stage.rule == "mix" and not plain else None,
             before=self._again.by_cell(self._ours.slots) if self._again is not None else {},
             final=self._last,
+            merging=self._mixes,
         )
         self._coders = coders_of(self._outbox, self._ours.slots)
         if (card := seat.values.card) is not None:

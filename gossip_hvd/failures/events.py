@@ -63,6 +63,7 @@ class Recorder:
         bytes_received: from other nodes, so far.
         bytes_shared: sent to ranks of the same node, so far.
         broken: True once a transfer has failed: nothing more is sent.
+        early: the flight that has started during backward, until its round is due; else None.
         heard: every event and mark that an observer has not read yet; None if nobody observes (see
             ``gossip_hvd/observe``).
     """
@@ -74,6 +75,7 @@ class Recorder:
         self.bytes_sent = self.bytes_received = 0
         self.bytes_shared = 0
         self.broken = False
+        self.early: int | None = None
         self.heard: list[Event | Mark] | None = None
 
     @property
@@ -81,6 +83,8 @@ class Recorder:
         """Number of the latest flight of which anything is kept; 0 once one has failed."""
         if self.broken:
             return 0  # Nobody need wait for what was begun.
+        if (early := self.early) is not None:
+            return early - 1  # Peers may wait for chunks that only its step will send.
         return max((event.flight for event in list(self.events)), default=0)
 
     def __call__(

@@ -39,7 +39,7 @@ SEQUENCES = 16
 REQUEST, UNUSED = 3 + MOST_PARTS, -1
 """Numbers of a request: of the round, its kind, the end of the piece, tags or ``UNUSED``."""
 
-OUTGOING, INCOMING = ("send", "tell"), ("receive", "hear")
+OUTGOING, INCOMING = ("send", "tell", "told"), ("receive", "hear")
 """How data travel: on request, or without one."""
 
 
@@ -130,9 +130,9 @@ class Exchange:
         self._grant()
         self._unsent.release(self._send)
 
-    def tell(self, message: Message) -> None:
-        """Send a message that its receiver awaits already."""
-        self._note("send", self._post_whole("tell", message))
+    def tell(self, message: Message, *, reported: bool = False) -> None:
+        """Send a message that its receiver awaits already; ``poll`` may report it as "told"."""
+        self._note("send", self._post_whole("told" if reported else "tell", message))
 
     def hear(self, message: Message) -> None:
         """Await a message that its sender will ``tell``."""
@@ -277,7 +277,7 @@ class Exchange:
             record.bytes_sent += nbytes
         else:  # Messages that need no request stay inside the node.
             record.bytes_shared += nbytes
-        return what == "send" and self._unsent.over(piece)
+        return what == "told" or (what == "send" and self._unsent.over(piece))
 
     def _post_whole(self, what: str, message: Message) -> Piece:
         self._post(what, piece := Piece(message, message.data))

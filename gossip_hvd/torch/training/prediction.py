@@ -20,7 +20,7 @@ import math
 import weakref
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, replace
 from typing import Any, NamedTuple
 
 import torch
@@ -110,7 +110,10 @@ class Predictions(ReadyGradients):
 
     def saved(self) -> list[float]:
         """The trust, as plain numbers."""
-        return [float(number) for number in astuple(self.trust)]
+        trust = replace(self.trust)
+        if self._awaits_step:  # As the next backward would count it.
+            trust.broken() if math.isfinite(self._square) else trust.overflowed()
+        return [float(number) for number in astuple(trust)]
 
     def restore(self, saved: object) -> None:
         """Go on from the result of ``saved``; after anything else the next step blocks."""
