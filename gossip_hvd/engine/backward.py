@@ -264,7 +264,7 @@ class PipelinedMean(EarlyRound):
             lane = Lane()
             lane.incoming = _InPlace(staging)
         self._second = stage(only=1, lane=lane)
-        self._scattering: list[Cell] = []
+        self._summing: list[Cell] = []
         self._gathering: list[Cell] = []
 
     @property
@@ -296,9 +296,8 @@ class PipelinedMean(EarlyRound):
     def abandon(self) -> Generator[Subject, None, None]:
         """See ``EarlyRound``."""
         self._ready.clear()
-        self._scattering += (rest := list(self._unsent.values()))
+        self._admit(list(self._unsent.values()))
         self._unsent.clear()
-        self.flight.admit(rest)
         while not self.arrived:
             self._send((), None)
             yield self._awaited
@@ -334,14 +333,25 @@ class PipelinedMean(EarlyRound):
             else:
                 memory = self._seat.values.memory
                 memory.read(GRADIENTS, chunk.start, chunk.stop, self._staging.of(chunk))
-        self._scattering += chunks
-        self._note_ready(chunks)
-        self.flight.admit(chunks)
+        self._admit(chunks)
         self.flight.poll()
-        self._gathering += (summed := self._settled(self.flight, self._scattering))
+        self._gathering += (summed := self._settled(self.flight, self._summing))
         self._note_ready(summed, stage=1)
         self._second.admit(summed)
         self._second.poll()
+
+    def _admit(self, chunks: Sequence[Cell]) -> None:
+        """Request other nodes' means at once: later a request would queue behind bulk data.
+
+        No mean can arrive before this rank's values of its chunk have left.
+        """
+        theirs = [chunk for chunk in chunks if chunk.unit != self._seat.node]
+        self._summing += [chunk for chunk in chunks if chunk.unit == self._seat.node]
+        self._gathering += theirs
+        self._note_ready(chunks)
+        self._note_ready(theirs, stage=1)
+        self._second.admit(theirs)
+        self.flight.admit(chunks)
 
     @staticmethod
     def _settled(flight: Flight, chunks: list[Cell]) -> list[Cell]:

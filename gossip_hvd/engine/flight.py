@@ -257,6 +257,9 @@ class Flight:
         self._prepare(self.round.stages[self._stage])
         if self._held:
             self.lane.lay(self._ours.incoming, self._ours.outgoing)
+            if self._predicted and self.seat.wire.fragment and self.seat.wire_dtype is None:
+                # With latency a later request would queue behind bulk data, and the link pause.
+                self._request(sorted(self._ours.slots, key=lambda s: -s.format.place.start))
         elif self._behind is None:
             self._admit_all()
             if self._mixes and self._last:
@@ -324,10 +327,14 @@ class Flight:
         assert self._exchange is not None
         states = [state for index in indices for state in self._waiting.pop(index)]
         # Peers learn that they may send before this rank copies what it sends itself.
-        self._exchange.receive([message for state in states for message in self._receives(state)])
+        self._request([state for state in states if state.key not in self._open])
         self._exchange.send([message for state in states for message in self._sends(state)])
         if self._mixes:
             self._mix_complete()
+
+    def _request(self, states: Sequence[ChunkState]) -> None:
+        assert self._exchange is not None
+        self._exchange.receive([message for state in states for message in self._receives(state)])
 
     def _receives(self, state: ChunkState) -> list[Message]:
         if not state.sources:

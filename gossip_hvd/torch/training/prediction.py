@@ -44,6 +44,9 @@ ALIKE = 0.02
 RARE = 100
 """Regular steps after which one that is not regular is taken for an exception."""
 
+TURNS = 8
+"""Steps in which each gradient and probe is compared once, in a loop that has been regular."""
+
 PROBED, VALUES = 4, 256
 """Tensors whose step is compared with its prediction, beside one of each group; values of each."""
 
@@ -105,6 +108,7 @@ class Predictions(ReadyGradients):
         self._norms: dict[int, float] = {}
         self._probes: dict[int, Copy] = {}
         self._scale: float | None = None
+        self._versions: list[tuple[weakref.ref[torch.Tensor], int]] = []
         self._used: tuple[weakref.ref[torch.Tensor], int] | None = None
         self._square, self._awaits_step = 0.0, False
 
@@ -191,29 +195,48 @@ class Predictions(ReadyGradients):
         spread = measured[:: max(1, len(measured) // PROBED)]
         firsts = {id(groups[id(self._parameters[i])]): i for i in measured}
         self._probes = {}
-        for i in {*spread, *firsts.values()}:
+        self._versions = [
+            (weakref.ref(g), v) for _, g, v in map(self._gradients.__getitem__, measured)
+        ]
+        for i in self._in_turn(sorted({*spread, *firsts.values()})):
             one = self._copy(i, slice(VALUES))
             group = {name: _cloned(value) for name, value in one.group.items()}
             self._probes[i] = one._replace(gradient=one.gradient.clone(), group=group)
         self._awaits_step, self._scale = True, None
         super().end()
 
+    def _in_turn(self, fields: list[int]) -> list[int]:
+        """All of them, until the loop has proved regular; then other ones in each step."""
+        trust = self.trust
+        turns = min(TURNS, len(fields)) if trust.regular > trust.needed + 1 else 1
+        return fields[int(trust.regular) % turns :: turns] if fields else []
+
     # During the step ---------------------------------------------------------------------------
 
     def before_step(self) -> None:
         """Find the number by which the program has multiplied the gradients, if there is one."""
-        measured, part = [self._parameters[i] for i in self._norms], self._memory.part
+        fields, part = sorted(self._norms), self._memory.part
+        if self._awaits_step and self.trust.scale == 1 and self._seem_unchanged(fields):
+            fields = self._in_turn(fields)  # A change through ``.data`` leaves the versions.
+        measured = [self._parameters[i] for i in fields]
         present = [part(p, p.grad) for p in measured if p.grad is not None and not p.grad.is_sparse]
         if not (self._awaits_step and present and len(present) == len(measured)):
             return
         self._memory.follow()
-        before, now = list(self._norms.values()), self._norms_of(present)
+        before, now = [self._norms[i] for i in fields], self._norms_of(present)
         scale = math.hypot(*now) / math.hypot(*before) if any(before) else self.trust.scale
         if (used := self._parameters[min(self._norms)].grad) is not None:
             self._used = weakref.ref(used), used._version
         if _is_one_factor(before, now, scale, max(torch.finfo(g.dtype).eps for g in present)):
             # A fused optimizer divides by the loss scale itself.
             self._scale = scale / float(getattr(self._optimizer.itself, "grad_scale", None) or 1)
+
+    def _seem_unchanged(self, fields: list[int]) -> bool:
+        return all(
+            (gradient := self._parameters[i].grad) is not None
+            and (gradient is known() and gradient._version == version)
+            for i, (known, version) in zip(fields, self._versions, strict=True)
+        )
 
     def after_step(self) -> None:
         """Decide whether the next step is predicted."""
