@@ -61,14 +61,15 @@ def main() -> None:
 def _turn(asked: argparse.Namespace, points: list[Point]) -> Iterator[Row]:
     """One launch of each library for each round trip."""
     jobs = dict.fromkeys(replace(point, megabits=0, round_trip=0.0) for point in points)
-    yield from _measured(asked, [(job, "alone") for job in jobs])
+    yield from _measured(asked, [(job, "alone") for job in jobs] * asked.repeats)
     for round_trip in dict.fromkeys(point.round_trip for point in points):
         ours = [RUNNERS[name] for name in asked.runners if RUNNERS[name].library in OURS]
-        bounds = [tcp(runner.bits) for runner in ours if round_trip]
+        bounds = [tcp(runner.bits) for runner in ours if not asked.model]
         names = list(dict.fromkeys([*bounds, *asked.runners]))
         every = list(product((p for p in points if p.round_trip == round_trip), names))
         for library in dict.fromkeys(RUNNERS[name].library for name in names):
             runs = [(point, name) for point, name in every if RUNNERS[name].library == library]
+            runs *= asked.repeats
             yield from _measured(asked, runs)
             if library in OURS and asked.against:
                 for row in _measured(asked, runs, "--checkout", f"{asked.against.resolve()}"):
@@ -135,6 +136,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--hosts", type=int, default=2)
     add("--ranks-per-host", type=int, default=1)
     add("--turns", type=int, default=3)
+    add("--repeats", type=int, default=1, help="of each measurement within a turn's launches")
     add("--seconds", type=float, default=2.0, help="of each measurement")
     add("--steps", type=int, default=2, help="of each measurement, at least")
     add("--baseline-steps", type=int, help="the same for other libraries; by default --steps")

@@ -135,5 +135,5 @@ class Point:
         if runner.operation:
             steps, warm_up = 3, 1
         elif runner.library == "tcp":
-            steps = min(steps, 7)
+            steps, warm_up = min(steps, 7), warm_up if self.round_trip else 1
         return {**asdict(self), **asdict(runner), "steps": steps, "warm_up": warm_up}

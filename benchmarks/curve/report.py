@@ -53,7 +53,7 @@ class Curve:
 
         During backward it is forward + max(the rest of a step alone, wire).
 
-        On a link with latency the wire's time is that of bare TCP, as it was measured.
+        The wire's time is that of bare TCP, where it was measured.
         """
         runner = RUNNERS[name.removesuffix(BEFORE)]
         alone, exchange, mixing = (
