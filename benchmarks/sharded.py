@@ -41,7 +41,7 @@ SMALL, LARGE = (384, 2), (768, 4)
 """Width and layers: 3.8 and 29 million parameters."""
 
 PARTS = {
-    "time": [(name, SMALL, WARM + 8) for _ in range(3) for name in COMPARED],
+    "time": [(name, SMALL, WARM + 8) for _ in range(3) for name in (*COMPARED, ALONE)],
     "loss": [
         *((name, SMALL, 120) for name in COMPARED),
         # The first quantized rounds send more, so bytes are compared over equally many steps.
@@ -163,7 +163,8 @@ def report(part: str, runs: list[dict[str, Any]]) -> None:
     """Print one part as a table."""
     if part == "time":
         print("| | seconds a step | times as fast as HSDP |\n|---|---|---|")
-        seconds = {name: [r["seconds"] for r in runs if r["name"] == name] for name in COMPARED}
+        names = (*COMPARED, ALONE)  # Nothing can be faster than nodes that exchange nothing.
+        seconds = {name: [r["seconds"] for r in runs if r["name"] == name] for name in names}
         for name, own in seconds.items():
             ratios = [a / b for a, b in zip(seconds[HSDP], own, strict=True)]
             spread = f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"

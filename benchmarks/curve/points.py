@@ -80,6 +80,7 @@ RUNNERS = {
     "accurate": Runner(
         "gossip_hvd, quantized all-reduce", options={"recipe": "accurate"}, bits=7.5
     ),
+    "accurate-4": Runner("… 4 bits", options={"recipe": "accurate", "bits": 4}, bits=4.5),
     "elastic-backward": Runner("gossip_hvd, fault-tolerant", "elastic"),
     "elastic-atc": Runner("gossip_hvd, fault-tolerant, ATC", "elastic", {"timing": "atc"}),
     "elastic-awc": Runner("gossip_hvd, fault-tolerant, AWC", "elastic", {"timing": "awc"}),

@@ -25,6 +25,7 @@ UNLIMITED = 25_000
 COLOURS = {
     "horovod": "#d55e00",
     "ddp": "#e69f00",
+    "horovod-tuned": "#8c2d04",
     "ddp-4": "#a67c00",
     "backward": "#000000",
     "accurate": "#cc79a7",
@@ -65,7 +66,8 @@ class Curve:
             wire = self.mean(point, tcp(runner.bits))
         if runner.operation:
             return wire
-        wire *= runner.copies(self.turns[point][name][0].get("hosts", 2))
+        rows = self.turns[point].get(name, [{}])
+        wire *= runner.copies(rows[0].get("hosts", 2))
         if runner.in_backward and point.compute:
             return max(alone, point.compute / 3 + wire)
         return alone + wire if runner.waits or not point.compute else max(alone, wire)
@@ -100,7 +102,8 @@ class Curve:
 
         figure = Figure((8, 4.4), layout="constrained")
         axes = figure.add_subplot(xscale="log", yscale="log", title=title)
-        points = sorted(self.turns, key=lambda point: point.megabits or UNLIMITED)
+        measured = (point for point, found in self.turns.items() if set(found) != {"alone"})
+        points = sorted(measured, key=lambda point: point.megabits or UNLIMITED)
         rates: list[float] = [point.megabits or UNLIMITED for point in points]
         labels = [f"{p.megabits:,}" if p.megabits else "no limit" for p in points]
         meaning = "link of each host, Mbit/s"

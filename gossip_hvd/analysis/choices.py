@@ -14,22 +14,17 @@ from gossip_hvd.methods import Method, method_of
 from gossip_hvd.methods.recipes import take_recipe
 from gossip_hvd.methods.timing import BACKWARD, of_method
 
-PENDING = "not measured yet"
-
 SPEEDS = {
-    "allreduce": PENDING,
-    "default": PENDING,
-    "accurate": PENDING,
-    "int8": PENDING,
-    "accurate-4": PENDING,
-    "delayed-int8": (
-        "to the same loss, 1.04 times as fast as Horovod fp16 at 200 Mbit/s (within noise) and "
-        "1.5 times at 50, with half its bits; without latency, and before the current transport"
-    ),
+    "allreduce": "1.11 times the step of tuned Horovod at 5 Gbit/s",
+    "default": "in float32, 1.07 times its step at 5 Gbit/s, 0.86 at 200 Mbit/s, 0.56 at 40 ms",
+    "accurate": "against fp16, 1.03 times its step at 1 Gbit/s, 0.83 at 200 Mbit/s",
+    "int8": "0.87 times PowerSGD's step at 200 Mbit/s, 1.9 at 50",
+    "accurate-4": "0.94 times PowerSGD's step at 200 Mbit/s, 1.9 at 50",
+    "delayed-int8": "0.47 times the step of DDP in fp16 at 40 ms, with half its bits",
     "decentralized": "not measured",
     "node-loss": "while no node is lost, the time of a gossip step changes by −1.7 ±2.6 %",
 }
-"""Each row's measured speed against the best baseline at equal bits, from ``benchmarks/results``.
+"""Each row's measured speed against the best baseline of about its bits; see docs/results.md.
 
 After a change run ``python tools/tables.py``.
 """

@@ -43,7 +43,7 @@ from gossip_hvd.transport.exchange import Exchange, tag_of
 BATCH = 1 << 21
 """Bytes of small chunks that are sent together, so that the transport can fuse their messages."""
 
-SHARDED = 0.75
+SHARDED = 2 / 3
 """The part of a sharded model that is predicted, so that its buffers stay below two shards."""
 
 _unfinished: dict[int, Wire] = {}

@@ -171,6 +171,16 @@ def test_bytes_travel_before_backward_ends(rank: Rank) -> None:
     assert len(seen) == 1 + len(MEANS)
 
 
+@on_ranks([Job(2), Job(4, "node", 2)])
+def test_buffers_take_at_most_one_shard_more_than_blocking(rank: Rank) -> None:
+    for options in {}, {"wire_dtype": "int8"}:
+        held = []
+        for timing in "backward", "blocking":
+            seat = Run(rank, timing=timing, **options).train(3).optimizer.gossip.engine.seat
+            held.append(sum(lane.incoming.nbytes + lane.outgoing.nbytes for lane in seat.lanes))
+        assert 0 < held[0] - held[1] <= seat.share.nbytes, options
+
+
 def clip(run):
     assert torch.nn.utils.clip_grad_norm_(run.parameters, 0.05) > 0.05
 
