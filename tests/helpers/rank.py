@@ -84,6 +84,7 @@ def main(folder: Path) -> None:
     todo = json.loads((folder / "todo.json").read_text())
     adapter = Job(**todo[0]["job"]).adapter
     compiles = not COMPILING.isdisjoint(entry["check"] for entry in todo)
+    compiles |= any("sharded" in Path(entry["file"]).name for entry in todo)  # DTensor does too.
     if adapter != "tensorflow" and not compiles:
         importlib.import_module("quick_torch")
         importlib.import_module("torch._prims.rng_prims")  # torch.Generator needs it.

@@ -162,7 +162,9 @@ def test_shards_are_sent_during_backward(me: Rank):
         source = run.gossip._training.parameters.early
         with mock.patch.object(source, "read", wraps=source.read) as read:
             run.train(1)
-        assert sum(c.args[0].nbytes for c in read.call_args_list) == run.gossip.layout.nbytes
+        part = sum(c.args[0].nbytes for c in read.call_args_list) / run.gossip.layout.nbytes
+        # Gossip leaves a third for after the step, which saves its copy.
+        assert part == 1 if "method" in options else 0 < part <= 0.7, part
 
 
 @fsdp2
