@@ -27,6 +27,7 @@ from gossip_hvd.engine.progress import Operation, Steps, ThreadProgress, drive
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.engine.tuner import AutoTuner
 from gossip_hvd.errors import BrokenOffError, ConfigError
+from gossip_hvd.failures.children import in_child
 from gossip_hvd.failures.events import Recorder
 from gossip_hvd.failures.interrupts import put_off
 from gossip_hvd.failures.waits import while_waiting
@@ -207,8 +208,9 @@ class Model:
         self._without_waiting(self.engine.end_of_backward)
 
     def _without_waiting(self, call: Callable[[], None]) -> None:
-        if self.delegated or self.broken or self.ended or self._unfinished or self._aside:
-            return
+        busy = self._unfinished or self._aside
+        if self.delegated or self.broken or self.ended or busy or in_child():
+            return  # The round is run, or refused, when it is due.
         with put_off():
             try:
                 call()

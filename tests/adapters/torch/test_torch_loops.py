@@ -31,7 +31,9 @@ ON_THREE_NODES = ("loops_optimizers", "loops_autograd", "loops_modules")
 def found(me: Rank, one: Loop, **options: Any) -> list[torch.Tensor] | str:
     """Run one loop on this rank; returns its values, or the error."""
     # The reference mixes after the step, and a prediction does not know a changing factor.
-    if any(word in inspect.getsource(one.run) for word in ("clip_grad", "GradScaler")):
+    if any(
+        word in inspect.getsource(one.run) for word in ("clip_grad", "GradScaler", "scaled_loop")
+    ):
         options.setdefault("timing", "blocking")
     try:
         place = Real(me.node, me.rank, len(me.nodes), len(me.nodes[0]), **options)
