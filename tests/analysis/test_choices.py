@@ -74,9 +74,10 @@ def test_what_a_row_says_to_type_is_what_is_predicted(row: Choice) -> None:
     ],
 )
 def test_plan_recommends_the_row_of_the_situation(
-    transfer: float, more: str, name: str, capsys: pytest.CaptureFixture[str]
+    transfer: float, more: str, name: str, capsys: pytest.CaptureFixture[str], monkeypatch
 ) -> None:
     """``transfer`` is in units of compute."""
+    monkeypatch.setenv("COLUMNS", "1000")  # A narrow terminal would get several tables.
     (row,) = (one for one in CHOICES if one.name == name)
     asked = (
         f"plan --model-mb 100 --local 4 --compute-ms 1000 --bandwidth {850 / transfer:.0f}mbit "

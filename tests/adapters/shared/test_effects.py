@@ -142,7 +142,8 @@ def test_auto_has_something_to_choose_or_is_named_once(name: str) -> None:
     overlaps = "awc" in EVERY[name].timings and outcome(name, **AWC) != outcome(name)
     said = warnings(name, timing="auto", wire_dtype="auto")
     assert named("wire_dtype", said) == (not gossips)
-    assert named("timing", said) == (not (gossips and overlaps))
+    reduces = EVERY[name].needs.replicated  # It may choose to overlap with backward.
+    assert named("timing", said) == (not (reduces or (gossips and overlaps)))
 
 
 def with_a_nan(name: str, policy: str) -> object:
