@@ -23,7 +23,7 @@ def options(description: str, epochs: int) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--method", help="allreduce, crossover (the default) or gossip")
     parser.add_argument(
-        "--timing", help="atc: exchange after the step (the default); awc: during the next one"
+        "--timing", help="atc: exchange after the step (the default here); backward; awc: delayed"
     )
     parser.add_argument("--scope", help="the ranks in one Horovod: node (the default) or world")
     parser.add_argument(
@@ -41,7 +41,7 @@ def options(description: str, epochs: int) -> argparse.ArgumentParser:
 
 def chosen(args: argparse.Namespace, seed: int) -> dict[str, Any]:
     """Return arguments of ``DistributedOptimizer``: the seed, and the options that were given."""
-    given = {"method": args.method, "timing": args.timing}
+    given = {"method": args.method, "timing": args.timing or "atc"}
     return {"seed": seed, **{name: value for name, value in given.items() if value is not None}}
 
 
