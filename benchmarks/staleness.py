@@ -14,7 +14,7 @@ import argparse
 import numpy as np
 
 from gossip_hvd.methods.crossover import PEERS
-from gossip_hvd.methods.timing import damping
+from gossip_hvd.methods.plan import damping
 from gossip_hvd.topology import named
 
 GRAPHS = {"crossover, fair": PEERS["fair"], "crossover, shift": PEERS["shift"]}

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import argparse
 import ast
-import re
 import sys
 from pathlib import Path
 from types import FrameType
@@ -25,7 +24,6 @@ from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
 
 PACKAGE = Path(gossip_hvd.__file__).parent
-SIMULATOR = re.compile(r"simulat|transport/faults")
 SIZES = (100_000, 100, 300, 50_000)
 
 
@@ -67,7 +65,7 @@ def main() -> None:
         lines += text.count("\n")
         if asked.list:
             print(Path(name).relative_to(PACKAGE))
-    stand_ins = sum(bool(SIMULATOR.search(name.removeprefix(f"{PACKAGE}"))) for name in called)
+    stand_ins = sum("simulat" in name.removeprefix(f"{PACKAGE}") for name in called)
     print(f"{len(called)} files, of which {stand_ins} are the simulator's; {lines} lines")
     print(f"{defined} classes in these files, of which {run} run a method")
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from gossip_hvd.engine.finite import finite
+from gossip_hvd.engine.merging import finite
 from gossip_hvd.failures.activity import in_debugger, user_line
 from gossip_hvd.failures.events import Recorder
 from gossip_hvd.failures.waits import Facts, waiting

@@ -11,8 +11,7 @@ from gossip_hvd.engine.choice import AUTO
 from gossip_hvd.engine.chunks import narrow_slots
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.needs import Needs
-from gossip_hvd.methods.plan import GRADIENTS, MOMENTUM, WEIGHTS
-from gossip_hvd.methods.timing import BACKWARD
+from gossip_hvd.methods.plan import BACKWARD, GRADIENTS, MOMENTUM, WEIGHTS
 
 COMPRESSORS = {"NoneCompressor": "none", "FP16Compressor": "fp16"}
 """Horovod has these classes once for each framework."""

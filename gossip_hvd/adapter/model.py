@@ -33,8 +33,7 @@ from gossip_hvd.failures.interrupts import put_off
 from gossip_hvd.failures.waits import while_waiting
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods import Method
-from gossip_hvd.methods.plan import WEIGHTS
-from gossip_hvd.methods.timing import of_method
+from gossip_hvd.methods.plan import WEIGHTS, of_method
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import Wire
 

@@ -12,12 +12,12 @@ from gossip_hvd.compression.codec import CODECS
 from gossip_hvd.engine.backward import why_it_blocks
 from gossip_hvd.engine.choice import AUTO
 from gossip_hvd.engine.chunks import wire_dtypes
-from gossip_hvd.engine.finite import NAN_POLICIES
+from gossip_hvd.engine.merging import NAN_POLICIES
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.job.notices import Start
 from gossip_hvd.methods import Method, method_of
+from gossip_hvd.methods.plan import BACKWARD, LONGEST, PAPERS, TIMINGS
 from gossip_hvd.methods.recipes import RECIPES, take_recipe
-from gossip_hvd.methods.timing import BACKWARD, LONGEST, PAPERS, TIMINGS
 from gossip_hvd.settings import given, setting
 from gossip_hvd.transport.traffic import Traffic
 
@@ -48,7 +48,7 @@ class EngineOptions:
             during the next forward and backward, and merges at their end. With ``"auto"``, here or
             as ``wire_dtype``, the job measures its first rounds and chooses (``engine.choice``).
         staleness: with ``"awc"``, how many rounds late an exchange may be merged; nodes then mix
-            more slowly (see ``methods/timing.py``).
+            more slowly (see ``damping`` in ``methods/plan.py``).
         wire_dtype: ``"int8"``, ``"int6"`` or ``"int4"`` sends each weight in so many bits, relative
             to those of the peer, and an optimizer's history in 16 bits; ``"bfloat16"`` or
             ``"float16"`` sends float32 and float64 values in 16 bits. The mean over nodes stays

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from gossip_hvd.methods import Method, method_of
+from gossip_hvd.methods.plan import BACKWARD, of_method
 from gossip_hvd.methods.recipes import take_recipe
-from gossip_hvd.methods.timing import BACKWARD, of_method
 
 SPEEDS = {
     "allreduce": "1.11 times the step of tuned Horovod at 5 Gbit/s",

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from gossip_hvd.analysis.simulation.backward import Backward
+from gossip_hvd.analysis.simulation.prediction import Backward
 from gossip_hvd.analysis.simulation.vector import VectorSimulation
 from gossip_hvd.buffer.layout import LARGEST_MESSAGE, Field, Layout, require_aligned
 from gossip_hvd.buffer.memory import PlainMemory
@@ -22,8 +22,7 @@ from gossip_hvd.failures.waits import Subject
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import GRADIENTS, MOMENTUM, WEIGHTS
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.transport.faults import NONE, Faults
-from gossip_hvd.transport.simulated import Switchboard
+from gossip_hvd.transport.simulated import NONE, Faults, Switchboard
 
 __all__ = ["Simulation", "VectorSimulation"]
 

@@ -15,7 +15,7 @@ So a cell of a large parameter lies in this parameter alone, and is sent and mix
 from __future__ import annotations
 
 import dataclasses
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -193,6 +193,15 @@ class Layout:
                 grains.append((start, stop, field.dtype))
             growing = bool(grains) and small and stop - grains[-1][0] < CLUSTER
         return tuple(grains)
+
+    def pieces(self, start: int, stop: int) -> list[tuple[int, int, int]]:
+        """The fields that have values in a range: the index of each, and the addresses there."""
+        offsets, found = self.offsets, []
+        for i in range(bisect_right(offsets, start) - 1, bisect_left(offsets, stop)):
+            a, b = max(start, offsets[i]), min(stop, offsets[i] + self.fields[i].nbytes)
+            if a < b:
+                found.append((i, a, b))
+        return found
 
     def share(self, ranks: int, index: int) -> Span:
         """The bytes that local rank ``index`` of a node of ``ranks`` ranks carries."""

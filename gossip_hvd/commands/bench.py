@@ -26,7 +26,7 @@ from gossip_hvd.elastic.launching.hosts import for_one_machine
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.info.check import ENVIRONMENT
 from gossip_hvd.job.bare import bare_job, launched
-from gossip_hvd.methods.timing import plain_name
+from gossip_hvd.methods.plan import plain_name
 from gossip_hvd.plain import as_json
 from gossip_hvd.quantities import figure
 from gossip_hvd.settings import PREFIX, refuse_unknown, setting

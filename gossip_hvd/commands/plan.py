@@ -30,7 +30,7 @@ from gossip_hvd.commands.tables import console, show
 from gossip_hvd.engine.collector import collector_paused
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, Method, method_of
-from gossip_hvd.methods.timing import plain_name
+from gossip_hvd.methods.plan import plain_name
 from gossip_hvd.plain import as_json
 from gossip_hvd.quantities import figure
 from gossip_hvd.settings import refuse_unknown

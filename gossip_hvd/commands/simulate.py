@@ -40,8 +40,8 @@ from gossip_hvd.commands.tables import console, show
 from gossip_hvd.engine.backward import why_it_blocks
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, Method, method_of
+from gossip_hvd.methods.plan import BACKWARD, PAPERS, TIMINGS
 from gossip_hvd.methods.recipes import RECIPES, take_recipe
-from gossip_hvd.methods.timing import BACKWARD, PAPERS, TIMINGS
 from gossip_hvd.quantities import figure
 from gossip_hvd.schedules import warm_up_and_decay
 from gossip_hvd.settings import refuse_unknown, setting

@@ -19,7 +19,6 @@ planes of 128 bits. ``rotated.c`` has the same loops for a compiler.
 from __future__ import annotations
 
 import ctypes
-from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from functools import cache
 from pathlib import Path
@@ -138,9 +137,8 @@ def _pieces(layout: Layout | None, chunk: Cell) -> Iterator[tuple[int, int]]:
     if layout is None:
         yield chunk.start, chunk.stop
         return
-    offsets = layout.offsets
-    for i in range(bisect_right(offsets, chunk.start) - 1, bisect_left(offsets, chunk.stop)):
-        yield max(offsets[i], chunk.start), min(offsets[i] + layout.fields[i].nbytes, chunk.stop)
+    for _, start, stop in layout.pieces(chunk.start, chunk.stop):
+        yield start, stop
 
 
 CODECS.update({f"rotated{bits}": RotatedBlocks(bits) for bits in range(2, 9)})

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from bisect import bisect_left, bisect_right
 from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Iterable, Sequence
 from copy import copy
@@ -25,7 +24,7 @@ from typing import Protocol
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import Cell, Layout
+from gossip_hvd.buffer.layout import Cell
 from gossip_hvd.buffer.memory import Bytes, PlainMemory
 from gossip_hvd.engine.chunks import Arena, Key, Lane
 from gossip_hvd.engine.flight import Flight, notes_to_receive, notes_to_send, rooms_for_notes
@@ -43,6 +42,10 @@ from gossip_hvd.transport.exchange import Exchange, tag_of
 BATCH = 1 << 21
 """Bytes of small chunks that are sent together, so that the transport can fuse their messages."""
 
+SPIKE, DECAY = 3.0, 0.9
+"""A predicted gradient's norm is at most so many times the largest of the last steps, of which
+this part is left after each step."""
+
 SHARDED = 2 / 3
 """The part of a sharded model that is predicted, so that its buffers stay below two shards."""
 
@@ -54,27 +57,25 @@ so it must stay alive, or the next optimizer would be given its communicator."""
 def why_it_blocks(method: Method) -> str:
     """Why a method's rounds cannot start during backward; empty if they can."""
     needs = method.needs
-    if needs.hooks or needs.arrays or needs.loss or needs.rate:
-        return f"what method {method.name!r} sends depends on more than the weights"
-    if needs.replicated and is_plain(method):
+    stateless = not (needs.hooks or needs.arrays or needs.loss or needs.rate)
+    if stateless and needs.replicated and is_plain(method):
         return ""
-    if not (needs.late and needs.gossiped):
+    if stateless and not (needs.late and needs.gossiped):
         return f"method {method.name!r} has no gossip of weights to overlap"
-    if not (method.linear and needs.writes == (WEIGHTS,)):
-        return f"what method {method.name!r} sends depends on more than the weights"
-    return ""
+    if stateless and method.linear and needs.writes == (WEIGHTS,):
+        return ""
+    return f"what method {method.name!r} sends depends on more than the weights"
+
+
+def rounded_scale(scale: float) -> float:
+    """A clipping factor in 9 bits, so that 1 and a loss scale are exact in spite of rounding."""
+    fraction, exponent = math.frexp(scale)
+    return math.ldexp(round(512 * fraction), exponent - 9)
 
 
 def gossips_early(method: Method, plan: Round) -> bool:
     """Whether this round of a method that does not block can send predictions."""
     return method.overlaps(plan) and [stage.rule for stage in plan.stages] == ["mix"]
-
-
-def fields_of(layout: Layout, chunk: Cell) -> list[int]:
-    """The fields that have values in a chunk."""
-    first = bisect_right(layout.offsets, chunk.start) - 1
-    stop = bisect_left(layout.offsets, chunk.stop)
-    return [i for i in range(first, stop) if layout.fields[i].size]
 
 
 class Source(Protocol):
@@ -107,9 +108,9 @@ class EarlyRound(ABC):
         limited = flight.seat.sharded and flight.late
         self._budget = SHARDED * flight.seat.layout.nbytes if limited else math.inf
         for chunk in self._unsent.values():
-            fields = fields_of(flight.seat.layout, chunk)
-            self._missing[chunk.index] = len(fields)
-            for field in fields:
+            pieces = flight.seat.layout.pieces(chunk.start, chunk.stop)
+            self._missing[chunk.index] = len(pieces)
+            for field, _, _ in pieces:
                 self._chunks_of[field].append(chunk)
         _unfinished[id(flight)] = flight.seat.wire
         flight.seat.record.early = flight.sequence
@@ -356,7 +357,9 @@ class PipelinedMean(EarlyRound):
     @staticmethod
     def _settled(flight: Flight, chunks: list[Cell]) -> list[Cell]:
         """Take those out of the list with which the flight is done."""
-        found = [chunk for chunk in chunks if flight.is_done_with(chunk)]
-        if found:
-            chunks[:] = [chunk for chunk in chunks if not flight.is_done_with(chunk)]
+        found: list[Cell] = []
+        others: list[Cell] = []
+        for chunk in chunks:
+            (found if flight.is_done_with(chunk) else others).append(chunk)
+        chunks[:] = others
         return found

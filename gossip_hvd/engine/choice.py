@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from gossip_hvd.compression.modulo import WIDTHS
-from gossip_hvd.methods.timing import BACKWARD
+from gossip_hvd.methods.plan import BACKWARD
 
 AUTO = "auto"
 

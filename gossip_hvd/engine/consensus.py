@@ -36,7 +36,7 @@ def mean_over_nodes(engine: Engine, memory: Memory) -> Steps:
 def squared_distance(engine: Engine, mean: Bytes) -> float:
     """This rank's share of ‖x − mean‖², in float64."""
     total, seat = 0.0, engine.seat
-    for cell in seat.share_cells():
+    for cell in seat.values.shard_chunks():
         with seat.values.opened(cell) as slots:
             common = mean[cell.start : cell.stop].view(dtype_of(cell.dtype))
             apart = minus(slots[WEIGHTS], common, np.float64)

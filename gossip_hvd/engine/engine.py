@@ -16,20 +16,20 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from gossip_hvd.buffer.layout import LARGE_IF_ROUNDED, Cell
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine import hooks
 from gossip_hvd.engine.backward import (
     EarlyRound,
     PipelinedMean,
     PredictedGossip,
     Source,
     Staging,
+    gossips_early,
     why_it_blocks,
 )
 from gossip_hvd.engine.calendar import ROUNDS, Calendar, Order
@@ -38,14 +38,22 @@ from gossip_hvd.engine.deferred import Deferred
 from gossip_hvd.engine.edits import Edits, PruningNotice, RestartNotice, sample_of
 from gossip_hvd.engine.flat_means import FlatMeans
 from gossip_hvd.engine.flight import Flight
-from gossip_hvd.engine.hooks import reported
 from gossip_hvd.engine.progress import CallerProgress, Progress, Steps
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.engine.vote import Vote
 from gossip_hvd.failures.waits import Subject
 from gossip_hvd.methods.contract import Context, Method, State
-from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS, Round, damped, exact_mean, halved
-from gossip_hvd.methods.timing import BACKWARD, damping, of_method
+from gossip_hvd.methods.plan import (
+    BACKWARD,
+    GRADIENTS,
+    WEIGHTS,
+    Round,
+    damped,
+    damping,
+    exact_mean,
+    halved,
+    of_method,
+)
 
 if TYPE_CHECKING:
     from gossip_hvd.engine.tuner import AutoTuner
@@ -109,7 +117,6 @@ class Engine:
 
     Attributes:
         calendar: the scheduler: which rounds have run, and what follows from an event.
-        backward: whether rounds start during backward; equal on all ranks.
         sequence: the number of the last flight, equal on all ranks.
         means: runs the rounds of a method that has a ``Reducer``; otherwise None.
         loss: of this node, equal on all its ranks; for methods with ``needs_loss``.
@@ -137,11 +144,10 @@ class Engine:
         self.tuner, self.membership = tuner, membership or FixedNodes()
         self.loss: float | None = None
         self.means: FlatMeans | None = None
-        self.backward = timing == BACKWARD and not why_it_blocks(method)
+        self._timing = timing
         self._progress: Progress = progress or CallerProgress()
         self._flying: list[Flight] = []
         self._early: EarlyRound | None = None
-        self._pruning, self._restarts = PruningNotice(), RestartNotice()
         self.sit(seat)
         self.method.require_timing(self.timing)
         self.membership.attach(self)
@@ -176,7 +182,7 @@ class Engine:
         """Go on with another timing and wire; all ranks must call, with nothing in flight."""
         reduced_late = self.method.reduces_late(self.timing)
         self.method, self.calendar = method, self.calendar.timed(of_method(timing))
-        self.backward = timing == BACKWARD and not why_it_blocks(method)
+        self._timing = timing
         self.seat, self._staging = self.seat.recut(wire_dtype=wire_dtype), None
         if self.method.reduces_late(timing) != reduced_late:
             self._make_reducer()
@@ -193,6 +199,11 @@ class Engine:
     def timing(self) -> str:
         """As the method sees it now: ``"atc"``, also during backward, or ``"awc"``."""
         return self.calendar.timing
+
+    @property
+    def backward(self) -> bool:
+        """Whether rounds start during backward; equal on all ranks."""
+        return self._timing == BACKWARD and not why_it_blocks(self.method)
 
     @property
     def number(self) -> int:
@@ -258,7 +269,8 @@ class Engine:
         """
         with self.membership.newest():
             self._notice_edit()
-            self._pruning.reduced(self.seat)
+            if self.seat.wire_dtype:
+                self._pruning.reduced(self.seat)
             orders = list(self.calendar.orders("reduced"))
             while orders and orders[0].action not in ROUNDS:
                 self.do(orders.pop(0))
@@ -339,7 +351,7 @@ class Engine:
             flight.apart = flight.ignored
         yield from self._drain()
         if whole and not edited and self.calendar.begun:
-            cells = list(self.seat.share_cells()) if self.method.arrays else []
+            cells = list(self._values.shard_chunks()) if self.method.arrays else []
             self._values.memory.load([WEIGHTS] if cells else [])
             self._overwritten = [(cell, self._values.of(WEIGHTS, cell).copy()) for cell in cells]
 
@@ -348,9 +360,17 @@ class Engine:
         cells, self._overwritten = self._overwritten, None
         if cells:
             self._values.memory.load([WEIGHTS])
-            hooks.copied(self._values, cells, self.method, self.state, self.number)
+            self._values.overwritten(cells, self.method, self.state, self.number)
         self._note_mixing()
         self._pruning.levelled(self.seat, self.method)
+
+    @cached_property
+    def _pruning(self) -> PruningNotice:
+        return PruningNotice()
+
+    @cached_property
+    def _restarts(self) -> RestartNotice:
+        return RestartNotice()
 
     def _leave_out(self) -> None:
         """Merge nothing of the exchanges under way, nor what has been merged into a copy."""
@@ -387,7 +407,7 @@ class Engine:
         """Before the first exchange or merge of a step; the weights are loaded."""
         if self._unpruned and plan.stages and self.calendar.stepping is not None:
             self._unpruned = False
-            hooks.prune(self.seat)
+            self._values.prune()
 
     # Orders ------------------------------------------------------------------------------------
 
@@ -405,14 +425,15 @@ class Engine:
         """Carry out an order that concerns this rank only."""
         self.calendar = self.calendar.done(order)
         if order.action == "begin":
-            hooks.begin(self.seat, self.method, self.state, order.number)
+            alone = len(self.seat.cluster.nodes) == 1
+            self._values.begin(self.method, self.state, order.number, alone=alone)
             if self.edits and (now := self._sample()) is not None:
                 self.edits.begins(now)
         elif order.action == "forget":
             self._leave_out()
         elif order.action in self.method.hooks and not self.alone:
-            reported(self.method, self._values.rates, self.loss, self.timing)  # Raises if missing.
-            hooks.call(order.action, self.seat, self.method, self.state, order.number)
+            self._context()  # Raises if a report is missing.
+            self._values.call(order.action, self.method, self.state, order.number)
 
     def poll(self) -> None:
         """Poll the exchanges in flight once, unless a thread does it."""
@@ -578,17 +599,17 @@ class Engine:
             if complete:
                 self._finish(early.flight)
             else:
-                yield from self._post(early.flight.round, self._context, None)
+                yield from self._post(early.flight.round, self._context(), None)
             return
         yield from self._plan_and_post(order)
 
     def _start_early(self, source: Source | None) -> EarlyRound | None:
         """Start the next round without a chunk; None if it cannot travel during backward."""
-        seat, method, number, context = self.seat, self.method, self.number, self._context
+        seat, method, number, context = self.seat, self.method, self.number, self._context()
         state = method.observe(self.state, number, context)
         plan = self.plan(number, state)
         averages = method.needs.replicated and [s.rule for s in plan.stages] == ["mean", "copy"]
-        gossips = method.overlaps(plan) and [s.rule for s in plan.stages] == ["mix"]
+        gossips = gossips_early(method, plan)
         if not (averages or (gossips and source)):
             return None
         sequence = self.next_sequence()
@@ -607,9 +628,8 @@ class Engine:
             self._progress.release(early)
         return early
 
-    @property
     def _context(self) -> Context:
-        return reported(self.method, self._values.rates, self.loss, self.timing)
+        return Context.of(self.method, self._values.rates, self.loss, self.timing)
 
     def _plan_and_post(self, order: Order) -> Steps:
         """Merge the flights under way, except those that may stay late, and post the next round.
@@ -628,7 +648,7 @@ class Engine:
             if ahead.own_note.size:  # the next plan may depend on notes
                 yield from self._merge(ahead)
         # The method plans; a round that runs at once needs all older ones in the weights.
-        context = self._context
+        context = self._context()
         self.state = self.method.observe(self.state, order.number, context)
         plan = self.plan(order.number)
         self.calendar = self.calendar.done(order)

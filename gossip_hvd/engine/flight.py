@@ -19,9 +19,8 @@ from gossip_hvd.buffer.memory import Bytes, PlainMemory
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.chunks import ChunkMessage, ChunkState, Key, Lane, Lowered, Posted
 from gossip_hvd.engine.coders import Outbox, coders_of
-from gossip_hvd.engine.finite import too_large
 from gossip_hvd.engine.gather import Gather
-from gossip_hvd.engine.merging import Merging, is_plain
+from gossip_hvd.engine.merging import Merging, is_plain, too_large
 from gossip_hvd.engine.on_card import OnCard
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.failures.waits import Facts

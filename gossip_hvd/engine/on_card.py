@@ -18,8 +18,7 @@ import numpy as np
 from gossip_hvd.buffer.card import Card, Peak, Terms
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.chunks import ChunkState, Key, Lane
-from gossip_hvd.engine.finite import Arrived, policy_of, refusal, too_large
-from gossip_hvd.engine.merging import Merging, is_plain
+from gossip_hvd.engine.merging import Arrived, Merging, is_plain, policy_of, refusal, too_large
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import VARIANCE
 

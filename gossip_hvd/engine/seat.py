@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import InitVar, dataclass, field, replace
 from typing import Any
 
@@ -41,7 +41,7 @@ class Seat:
         largest: bytes of the largest cell, as its weights travel.
         asking: limits what this rank requests at once.
         sending: limits what it sends at once of what others have requested.
-        nan_policy: one of ``finite.NAN_POLICIES``.
+        nan_policy: one of ``merging.NAN_POLICIES``.
         record: the last events.
         cell: bytes in memory of the largest cell, if a resumed job had smaller ones; else None.
         large: bytes from which a field has cells of its own in a mean.
@@ -144,13 +144,6 @@ class Seat:
                 for cell in self.cells(stage.grid, unit)
             ]
         return self._carried[key]
-
-    def share_cells(self) -> Iterator[Cell]:
-        """This rank's share, grain by grain."""
-        for start, stop, dtype in self.layout.grains:
-            a, b = max(start, self.share.start), min(stop, self.share.stop)
-            if a < b:
-                yield Cell(-1, -1, a, b, dtype)
 
     def on_wire(self, cell: Cell, rule: str, slot: str) -> ChunkFormat:
         """One slot of the cell as it travels; exact means are never rounded on the wire."""

@@ -14,7 +14,7 @@ from gossip_hvd.engine.progress import Steps
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.failures.waits import Facts, Subject
 from gossip_hvd.methods.contract import Method
-from gossip_hvd.methods.timing import of_method
+from gossip_hvd.methods.plan import of_method
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 
 if TYPE_CHECKING:

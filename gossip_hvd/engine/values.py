@@ -1,4 +1,4 @@
-"""What a method may read and change on one rank: payload slots, its own arrays, learning rates."""
+"""What a method reads and changes on one rank, and the calls in which it does so between rounds."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from gossip_hvd.buffer.layout import Cell, Layout, Span
 from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.buffer.mixing import Array, accumulator, dtype_of
 from gossip_hvd.engine.deferred import Deferred
-from gossip_hvd.methods.contract import RATE
+from gossip_hvd.methods.contract import RATE, Arrival, Context, Method, State
+from gossip_hvd.methods.plan import WEIGHTS, Stage
 
 
 class Views(dict[str, Array]):
@@ -109,6 +110,52 @@ class Values:
         yield parts
         for part in parts:
             self._scatter(part, writes)
+
+    def shard_chunks(self) -> Iterator[Cell]:
+        """This rank's shard, grain by grain."""
+        for start, stop, dtype in self._layout.grains:
+            a, b = max(start, self._share.start), min(stop, self._share.stop)
+            if a < b:
+                yield Cell(-1, -1, a, b, dtype)
+
+    # Calls of the method outside an exchange ---------------------------------------------------
+
+    def begin(self, method: Method, state: State, number: int, *, alone: bool) -> None:
+        """Give the method's own arrays their first values, before this round."""
+        for array in (*self.arrays.values(), *self.replicas.values()):
+            array[...] = 0
+        if "begin" in method.hooks and not alone:
+            self.memory.load((*method.writes, *method.reads))
+            for chunk in self.shard_chunks():
+                with self.opened(chunk) as slots:
+                    method.begin(state, number, slots)
+
+    def call(self, hook: str, method: Method, state: State, number: int) -> None:
+        """Call one hook of the method with whole slots."""
+        self.memory.load((*method.writes, *method.reads))
+        with self.whole(method.writes) as parts:
+            getattr(method, hook)(state, number, parts)
+        self.memory.save(method.writes)
+
+    def prune(self) -> None:
+        """Clear the method's arrays where a weight is zero, or they would bring it back."""
+        first, layout = self._share.start, self._layout
+        for i, start, stop in layout.pieces(first, self._share.stop):
+            weights = self.of(WEIGHTS, Cell(-1, -1, start, stop, layout.fields[i].dtype))
+            for array in self.arrays.values() if (zero := weights == 0).any() else ():
+                array[start - first : stop - first].view(weights.dtype)[zero] = 0
+
+    def overwritten(
+        self, old: Sequence[tuple[Cell, Array]], method: Method, state: State, number: int
+    ) -> None:
+        """Show the method a broadcast as an average's last stage; ``old`` has the old weights."""
+        note = np.asarray(method.note(state, number, Context()), np.float64)
+        stage = Stage((), (), "parts", "copy")
+        for chunk, sent in old:
+            with self.opened(chunk) as slots:
+                new, slots[WEIGHTS] = slots[WEIGHTS], sent
+                received = (0,), (1.0,), sent, [new], {0: note}, note
+                method.apply(state, Arrival(stage, WEIGHTS, 0, *received, number), slots)
 
     def _gathered(self, start: int, stop: int, dtype: str) -> Views:
         kind, views = dtype_of(dtype), Views(start, stop)

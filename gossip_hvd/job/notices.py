@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from gossip_hvd.failures.output import say
 from gossip_hvd.methods.contract import Method
-from gossip_hvd.methods.timing import plain_name
+from gossip_hvd.methods.plan import plain_name
 from gossip_hvd.topology.nodes import Cluster
 
 log = logging.getLogger("gossip_hvd")

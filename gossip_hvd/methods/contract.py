@@ -126,6 +126,28 @@ class Context:
     loss: float | None = None
     timing: str = "atc"
 
+    @classmethod
+    def of(
+        cls, method: Method, rates: float | Sequence[float] | None, loss: float | None, timing: str
+    ) -> Context:
+        """The reports that the method may read.
+
+        Raises:
+            ConfigError: if it needs one that has not been reported.
+        """
+        if method.needs_rate and rates is None:
+            raise ConfigError(
+                f"method {method.name!r} needs the learning rate, and nobody has reported it: call "
+                "engine.learn(rates) before each step (the optimizer wrappers do)."
+            )
+        if method.needs_loss and loss is None:
+            raise ConfigError(
+                f"method {method.name!r} needs the loss: call optimizer.gossip.report_loss(loss) "
+                "before backward (Keras's fit tells it itself)."
+            )
+        rate = rates if rates is None or isinstance(rates, float) else max(rates)
+        return cls(rate, loss, timing)
+
 
 @dataclass(frozen=True, slots=True)
 class Arrival:

@@ -1,4 +1,4 @@
-"""What one node sends and receives in one round, as plain data.
+"""What one node sends and receives in one round, and when, as plain data.
 
 A method plans for nodes and *units* (segments of the model, or equal parts of it). The engine turns
 each transfer into messages between ranks (see ``engine/chunks.py``). Nothing here does I/O.
@@ -23,6 +23,17 @@ VARIANCE = "variance"
 
 SHARED_SLOTS = (WEIGHTS, GRADIENTS, MOMENTUM, VARIANCE)
 """The slots that can be sent; every rank of a node has all of each."""
+
+BACKWARD = "backward"
+"""Adapt-then-combine whose messages leave during backward; see ``engine/backward.py``."""
+
+PAPERS = {"blocking": "atc", "delayed": "awc"}
+"""The papers' names of two timings: adapt-then-combine, and adapt-while-communicating."""
+
+TIMINGS = (BACKWARD, *PAPERS, *PAPERS.values())
+
+LONGEST = 6
+"""The largest ``staleness``, in rounds; message tags repeat after eight rounds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +108,33 @@ class Round:
         """The payload slots that it exchanges."""
         transfers = (t for s in self.stages for t in (*s.receives, *s.sends))
         return tuple(dict.fromkeys(t.slot for t in transfers))
+
+
+def of_method(timing: str) -> str:
+    """A timing as methods and stored states know it: ``"atc"`` or ``"awc"``."""
+    return "atc" if timing == BACKWARD else PAPERS.get(timing, timing)
+
+
+def plain_name(timing: str) -> str:
+    """A timing as users read it: ``"blocking"`` and ``"delayed"`` for the papers' names."""
+    return next((plain for plain, paper in PAPERS.items() if paper == timing), timing)
+
+
+def damping(staleness: int) -> float:
+    """f = 1 / (s + 1), rounded down to a power of two, so that products with it are exact.
+
+    With ``staleness``, a node whose peer is late posts the next round without waiting. What it
+    sends does not contain the late merges. So the distance y of the nodes, along an eigenvector of
+    W with eigenvalue 1 − a, follows
+
+        y_{k+1} = y_k − a y_{k−s} ,   which shrinks only for real a with 0 < a < 2 sin(π / (4s + 2))
+
+    (Levin and May, "A note on difference-delay equations", Theor. Popul. Biol. 9, 1976). With s = 1
+    that is a < 1: two nodes that average half and half never agree, and a ring diverges. So every
+    round mixes with (1 − f) I + f W. The factor f is small enough for every W in which each node
+    keeps a weight of a third or more.
+    """
+    return 0.5 ** staleness.bit_length()
 
 
 def damped(round_: Round, factor: float) -> Round:

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, cast
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.failures.events import Recorder
-from gossip_hvd.methods.timing import BACKWARD
+from gossip_hvd.methods.plan import BACKWARD
 from gossip_hvd.observe.account import Account, RoundTaken, StepTaken
 from gossip_hvd.observe.consensus import TAGS, Estimate, WeightSamples
 from gossip_hvd.transport import Wire

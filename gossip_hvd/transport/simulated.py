@@ -3,24 +3,82 @@
 The same engine runs over MPI and over this wire, so a simulation is not a second implementation.
 Each message is delivered after a random number of its receiver's tests, which depends on the seed.
 Messages of one (sender, receiver, tag) keep their order, as MPI guarantees; they are numbered, so
-that this also holds when faults (see ``faults.py``) duplicate or reorder them.
+that this also holds when ``Faults`` duplicate or reorder them. A message that is dropped never
+arrives, and a truncated one is an error. Faults depend only on their seed.
 """
 
 from __future__ import annotations
 
 import random
 from collections import Counter, deque
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.draws import word
 from gossip_hvd.errors import PeerLostError
-from gossip_hvd.transport.faults import NONE, Faults
 
 Key = tuple[int, int, int]
 """Sender, receiver and tag."""
 
 CHANNEL = 1 << 48
 """Larger than any tag; wires of different channels use different ones."""
+
+HARMLESS = ("delay", "duplicate", "reorder")
+HARMFUL = ("drop", "truncate")
+
+LATE = 40
+"""A delayed message arrives after at most so many tests of its receiver."""
+
+MESSAGES, LATENESS, TURNS = 0, 1, 2
+"""Streams of random numbers; that of the turns of rank r is ``TURNS + r``."""
+
+
+@dataclass(frozen=True)
+class Faults:
+    """The faults of messages and ranks.
+
+    Attributes:
+        seed: decides which messages and turns have faults.
+        rates: by kind (``HARMLESS`` or ``HARMFUL``), the probability that a message has this fault.
+        schedule: the fault of single messages, by their number among all that are sent.
+        slow: by rank, the probability that it does nothing in a turn.
+        stopped: by rank, the number of turns after which it does nothing any more.
+    """
+
+    seed: int = 0
+    rates: Mapping[str, float] = field(default_factory=dict)
+    schedule: Mapping[int, str] = field(default_factory=dict)
+    slow: Mapping[int, float] = field(default_factory=dict)
+    stopped: Mapping[int, int] = field(default_factory=dict)
+
+    def fate(self, number: int) -> str:
+        """The fault of the message with this number; empty for none."""
+        if number in self.schedule:
+            return self.schedule[number]
+        chance = self._chance(MESSAGES, number)
+        for kind, rate in self.rates.items():
+            if chance < rate:
+                return kind
+            chance -= rate
+        return ""
+
+    def lateness(self, number: int) -> int:
+        """The number of additional tests after which a delayed message arrives."""
+        return 1 + int(LATE * self._chance(LATENESS, number))
+
+    def loses_turn(self, rank: int, turn: int) -> bool:
+        """Whether this rank does nothing in its turn."""
+        if rank in self.stopped and turn >= self.stopped[rank]:
+            return True
+        return rank in self.slow and self._chance(TURNS + rank, turn) < self.slow[rank]
+
+    def _chance(self, about: int, number: int) -> float:
+        """A number of [0, 1)."""
+        return word(self.seed, about, 0, number) / 2**64
+
+
+NONE = Faults()
 
 
 @dataclass(slots=True, eq=False)

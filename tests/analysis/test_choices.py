@@ -14,12 +14,12 @@ from gossip_hvd.analysis.choices import CHOICES, NODE_LOSS, SPEEDS, Choice
 from gossip_hvd.cli import main
 from gossip_hvd.costs import Job
 from gossip_hvd.engine.chunks import NARROW
-from gossip_hvd.engine.finite import NAN_POLICIES
+from gossip_hvd.engine.merging import NAN_POLICIES
 from gossip_hvd.engine.state import checked, plain_state
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, GossipPGA, RoundedAllReduce, Schedule, method_of
+from gossip_hvd.methods.plan import TIMINGS
 from gossip_hvd.methods.recipes import RECIPES
-from gossip_hvd.methods.timing import TIMINGS
 from gossip_hvd.settings import setting
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster

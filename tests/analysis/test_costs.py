@@ -29,7 +29,7 @@ from gossip_hvd.costs import (
 )
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, Crossover, DecentLaM, Gossip, GossipPGA, method_of
-from gossip_hvd.methods.timing import TIMINGS
+from gossip_hvd.methods.plan import TIMINGS
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.units import bits_per_second, in_words, seconds

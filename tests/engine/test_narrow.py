@@ -16,7 +16,7 @@ from gossip_hvd.methods import Crossover, GossipGraD
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.transport.faults import Faults
+from gossip_hvd.transport.simulated import Faults
 
 NODES, ELEMENTS = 8, 5 * ROW + 16
 

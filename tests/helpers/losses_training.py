@@ -22,7 +22,7 @@ import numpy as np
 from losses import RESETS, Job, all_agree
 from rows import LAYOUT, OPTIMIZERS, ROWS, SEED, SLOTS, Quadratic, rate_at
 
-from gossip_hvd.analysis.simulation.backward import Backward
+from gossip_hvd.analysis.simulation.prediction import Backward
 from gossip_hvd.buffer.memory import Memory, PlainMemory
 from gossip_hvd.elastic.engine import ElasticNodes
 from gossip_hvd.elastic.view import View

@@ -22,7 +22,7 @@ from rows import ROWS, SLOTS, Quadratic, simulation, train
 from gossip_hvd.errors import PeerLostError, StallError
 from gossip_hvd.methods import METHODS
 from gossip_hvd.methods.plan import WEIGHTS
-from gossip_hvd.transport.faults import HARMFUL, HARMLESS, Faults
+from gossip_hvd.transport.simulated import HARMFUL, HARMLESS, Faults
 
 STEPS = 6
 SIZES = (2, 3, 4, 5)

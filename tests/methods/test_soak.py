@@ -9,7 +9,7 @@ import soak
 from repeats import endings
 
 from gossip_hvd.methods import METHODS
-from gossip_hvd.transport.faults import HARMFUL, HARMLESS, Faults
+from gossip_hvd.transport.simulated import HARMFUL, HARMLESS, Faults
 
 
 @pytest.mark.slow

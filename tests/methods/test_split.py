@@ -27,7 +27,7 @@ from gossip_hvd.methods import AllReduce, RoundedAllReduce, Schedule, SplitAllRe
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.methods.recipes import take_recipe
 from gossip_hvd.simulate import Simulation, VectorSimulation
-from gossip_hvd.transport.faults import HARMLESS, Faults
+from gossip_hvd.transport.simulated import HARMLESS, Faults
 
 SHAPES = ((48, 64), (32,), (64, 8, 3, 2), (4, 8))
 WIDE, CONVOLUTION = slice(0, 3072), slice(3104, 6176)

@@ -18,7 +18,7 @@ from gossip_hvd.analysis.costs.prediction import Prediction, Study
 from gossip_hvd.analysis.costs.speeds import Speeds
 from gossip_hvd.analysis.costs.wires import BITS
 from gossip_hvd.methods import method_of
-from gossip_hvd.methods.timing import of_method, plain_name
+from gossip_hvd.methods.plan import of_method, plain_name
 from gossip_hvd.quantities import figure
 from gossip_hvd.units import in_words
 

@@ -30,8 +30,7 @@ from gossip_hvd.engine.choice import pipelined
 from gossip_hvd.engine.chunks import largest_cell
 from gossip_hvd.errors import unknown
 from gossip_hvd.methods.contract import Method
-from gossip_hvd.methods.plan import Round
-from gossip_hvd.methods.timing import BACKWARD, TIMINGS, of_method
+from gossip_hvd.methods.plan import BACKWARD, TIMINGS, Round, of_method
 
 FORWARD = 1 / 3
 """The part of a step's computation that comes before backward."""

@@ -17,7 +17,7 @@ from gossip_hvd.analysis.measure.links import LinkSpeeds, findings, measure_link
 from gossip_hvd.analysis.measure.steps import measure_step
 from gossip_hvd.analysis.measure.team import Team
 from gossip_hvd.methods import method_of
-from gossip_hvd.methods.timing import BACKWARD, PAPERS
+from gossip_hvd.methods.plan import BACKWARD, PAPERS
 
 TRANSFER, LARGEST = 0.25, 100_000_000
 """Seconds that the transfer takes of a model that the user does not name, and its most bytes."""

@@ -15,8 +15,7 @@ from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import ThreadProgress, drive
 from gossip_hvd.engine.seat import Seat
 from gossip_hvd.methods import Method
-from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
-from gossip_hvd.methods.timing import BACKWARD
+from gossip_hvd.methods.plan import BACKWARD, GRADIENTS, WEIGHTS
 
 FIRST = 2
 """Steps that are not counted."""

@@ -26,7 +26,7 @@ from gossip_hvd.analysis.report.spending import (
     suggestion,
 )
 from gossip_hvd.analysis.report.times import STRAGGLER, RankTimes, rank_times
-from gossip_hvd.methods.timing import PAPERS
+from gossip_hvd.methods.plan import PAPERS
 
 AXES = {"steps": "steps", "seconds": "seconds", "megabytes": "MB sent by a node"}
 """What curves are drawn against: an attribute of ``Curve``, and its name with its unit."""

@@ -11,8 +11,8 @@ from gossip_hvd.analysis.report.times import RankTimes
 from gossip_hvd.engine.backward import why_it_blocks
 from gossip_hvd.engine.chunks import NARROW
 from gossip_hvd.methods.contract import Method
+from gossip_hvd.methods.plan import BACKWARD
 from gossip_hvd.methods.registry import METHODS, method_in, method_of
-from gossip_hvd.methods.timing import BACKWARD
 
 COMPUTING, GRADIENTS = "computing", "waiting for the node's gradients"
 MIXING, MESSAGES = "mixing", "waiting for messages"

@@ -18,15 +18,21 @@ from gossip_hvd.analysis.simulation.table import Table
 from gossip_hvd.analysis.simulation.together import Together
 from gossip_hvd.analysis.simulation.wire import Rounding
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine import hooks
-from gossip_hvd.engine.backward import fields_of, gossips_early, why_it_blocks
+from gossip_hvd.engine.backward import gossips_early, why_it_blocks
 from gossip_hvd.engine.calendar import Calendar, Event, Order
 from gossip_hvd.engine.edits import Edits
-from gossip_hvd.engine.hooks import reported
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.contract import Context, Method, State
-from gossip_hvd.methods.plan import WEIGHTS, Round, damped, exact_mean
-from gossip_hvd.methods.timing import BACKWARD, LONGEST, damping, of_method
+from gossip_hvd.methods.plan import (
+    BACKWARD,
+    LONGEST,
+    WEIGHTS,
+    Round,
+    damped,
+    damping,
+    exact_mean,
+    of_method,
+)
 from gossip_hvd.topology.nodes import Cluster
 
 T = TypeVar("T")
@@ -168,7 +174,7 @@ class VectorRounds:
         table[WEIGHTS][...] = old[root]
         for node in np.flatnonzero(~self._restarts).tolist() if self.method.arrays else ():
             cells, state = [(table.everything, old[node])], self.states[node]
-            hooks.copied(table.node(node), cells, self.method, state, self.calendar.posted)
+            table.node(node).overwritten(cells, self.method, state, self.calendar.posted)
         self._note_mixing()
 
     def _replace(self, nodes: Array) -> None:
@@ -202,7 +208,7 @@ class VectorRounds:
             self._edits.mixed(self._sample(), or_back=or_back)
 
     def _prune(self, plans: Sequence[Round]) -> None:
-        """Clear the method's arrays where a weight is zero; see ``hooks.prune``."""
+        """Clear the method's arrays where a weight is zero; see ``Values.prune``."""
         if self.calendar.stepping is None or not self._unpruned.any():
             return
         nodes = self._unpruned & [bool(plan.stages) for plan in plans]
@@ -249,7 +255,8 @@ class VectorRounds:
         predictor.learn(early)
         if predictor.weights is not None and early.any():
             for cell in self._segments.cells:  # What is not predicted is sent after the step.
-                accepted = predictor.accepted[:, fields_of(self.table.layout, cell)].all(axis=1)
+                fields = [i for i, _, _ in self.table.layout.pieces(cell.start, cell.stop)]
+                accepted = predictor.accepted[:, fields].all(axis=1)
                 exact = ~(early & accepted), self.table.columns(cell)
                 predictor.weights[exact] = self.table[WEIGHTS][exact]
             turn = replace(turn, predicted=predictor.weights)
@@ -318,8 +325,8 @@ class VectorRounds:
         """What each node reports to the method."""
         method, rates, timing = self.method, self.table.rates, self.calendar.timing
         if self.losses is None or not method.needs_loss:
-            return [reported(method, rates, None, timing)] * len(self.states)
-        return [reported(method, rates, loss, timing) for loss in self.losses]
+            return [Context.of(method, rates, None, timing)] * len(self.states)
+        return [Context.of(method, rates, loss, timing) for loss in self.losses]
 
     # Hooks -----------------------------------------------------------------------------------
 

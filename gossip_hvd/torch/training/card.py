@@ -7,7 +7,6 @@ computes the changes of late rounds.
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, reduce
 
@@ -212,11 +211,10 @@ class CardMemory(TorchMemory, Card):
 
     def _found(self, slot: str, start: int, stop: int, dtype: torch.dtype) -> Parts:
         offsets, size, parts = self.layout.offsets, compat.itemsize(dtype), []
-        for i in range(bisect_right(offsets, start) - 1, bisect_left(offsets, stop)):
-            a, b = max(start, offsets[i]), min(stop, offsets[i] + self.layout.fields[i].nbytes)
+        for i, a, b in self.layout.pieces(start, stop):
             tensor = self._staged[slot].get(i, self._tensor(slot, self._parameters[i]))
             # Only a slot that was loaded in an earlier step, and is not used now, may lack one.
-            if a < b and tensor is not None and self._forms[i].fits(tensor, self._device):
+            if tensor is not None and self._forms[i].fits(tensor, self._device):
                 part = flat(tensor.data).view(torch.uint8)[a - offsets[i] : b - offsets[i]]
                 parts.append((slice((a - start) // size, (b - start) // size), part.view(dtype)))
         return parts

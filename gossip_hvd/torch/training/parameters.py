@@ -25,7 +25,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.deadlock import RETRAINING
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Session
-from gossip_hvd.methods.timing import BACKWARD
+from gossip_hvd.methods.plan import BACKWARD
 from gossip_hvd.torch.operations import compat, dtensors
 from gossip_hvd.torch.training import cuda
 from gossip_hvd.torch.training.card import memory_for

@@ -27,7 +27,7 @@ import torch
 
 from gossip_hvd.buffer.layout import Cell
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.engine.trust import DECAY, SPIKE, rounded_scale
+from gossip_hvd.engine.backward import DECAY, SPIKE, rounded_scale
 from gossip_hvd.methods import Method
 from gossip_hvd.torch.training.ready import ReadyGradients
 from gossip_hvd.torch.training.tensor_memory import TorchMemory, flat

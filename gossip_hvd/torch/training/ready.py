@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 
 import torch
@@ -90,12 +89,9 @@ class ReadyGradients:
     def _pieces(self, chunk: Cell, out: Bytes) -> Iterator[Piece]:
         """What each field has in a chunk; clears the padding in ``out``."""
         layout, end = self._memory.layout, 0
-        offsets, dtype = layout.offsets, getattr(torch, chunk.dtype)
-        for i in range(bisect_right(offsets, chunk.start) - 1, bisect_left(offsets, chunk.stop)):
-            field, offset = layout.fields[i], offsets[i]
-            a, b = max(chunk.start, offset), min(chunk.stop, offset + field.nbytes)
-            if a < b:
-                out[end : a - chunk.start], end = 0, b - chunk.start
-                where = slice((a - offset) // field.itemsize, (b - offset) // field.itemsize)
-                yield i, where, torch.from_numpy(out[a - chunk.start : end]).view(dtype)
+        for i, a, b in layout.pieces(chunk.start, chunk.stop):
+            offset, size = layout.offsets[i], layout.fields[i].itemsize
+            out[end : a - chunk.start], end = 0, b - chunk.start
+            host = torch.from_numpy(out[a - chunk.start : end]).view(getattr(torch, chunk.dtype))
+            yield i, slice((a - offset) // size, (b - offset) // size), host
         out[end:] = 0

@@ -94,7 +94,6 @@ class _Form:
     shape: torch.Size
     stride: tuple[int, ...]
     dtype: torch.dtype
-    elements: int
 
     @classmethod
     def of(cls, tensor: torch.Tensor) -> _Form:
@@ -102,7 +101,7 @@ class _Form:
         stride = tensor.stride()
         if not _dense(tensor):
             stride = torch.empty(tensor.shape, device="meta").stride()
-        return cls(tensor.shape, stride, tensor.dtype, tensor.numel())
+        return cls(tensor.shape, stride, tensor.dtype)
 
     def fits(self, tensor: torch.Tensor, device: torch.device) -> bool:
         """Whether the tensor's own memory can be used as it is, on this device."""
