@@ -98,7 +98,7 @@ class Link:
     def __init__(self) -> None:
         self.rate = self.round_trip = 0.0
         self._assumed, self._best, self._risen = ASSUMED, 0.0, 0.0
-        self._since, self._moved = 0.0, 0
+        self._since, self._moved, self._from_idle = 0.0, 0, True
         self._slow_since, self._slow_rate = math.inf, 0.0
 
     @property
@@ -109,7 +109,7 @@ class Link:
     @property
     def bandwidth_delay(self) -> float:
         """Bytes that the link carries during one round trip."""
-        return max(self.rate, self._assumed) * self.latency
+        return max(self.rate * self.latency, self._assumed * self.round_trip)
 
     @property
     def credit(self) -> float:
@@ -125,9 +125,9 @@ class Link:
         """Bytes in flight if they wait in queues for so many seconds."""
         return round(TRIPS * self.bandwidth_delay + self.rate * queue)
 
-    def begin(self, now: float) -> None:
-        """Begin a sample."""
-        self._since, self._moved = now, 0
+    def begin(self, now: float, *, idle: bool = True) -> None:
+        """Begin a sample; ``idle`` if nothing is in flight."""
+        self._since, self._moved, self._from_idle = now, 0, idle
 
     def arrived(self, nbytes: int, asked: float, now: float, *, queued: int, last: bool) -> None:
         """Count a message.
@@ -140,13 +140,14 @@ class Link:
             last: whether no other message is awaited.
         """
         self._moved += nbytes
-        self._follow_latency(asked, now, queued)
+        self._follow_latency(nbytes, asked, now, queued)
         passed = now - self._since
         # A whole window may arrive at once, so a sample lasts for several.
         if passed >= 4 * (self.latency + QUEUE):
             self._sampled(self._moved / passed)
-            self.begin(now)
-        elif last:  # Slow links, too, let a short burst pass; and some data come unrequested.
+            self.begin(now, idle=False)
+        elif last and self._from_idle:
+            # Slow links, too, let a short burst pass; and some data come unrequested.
             sample = self._moved / max(passed, QUEUE / 4, self.latency)
             self.rate, self._best = max(sample, self.rate), max(sample, self._best)
 
@@ -158,20 +159,24 @@ class Link:
         self._risen *= FADING
         self._slow_rate = 0.0
 
-    def _follow_latency(self, asked: float, now: float, queued: int) -> None:
-        """Raise the latency after two windows of slow requests; a straggler delays only one."""
+    def _follow_latency(self, nbytes: int, asked: float, now: float, queued: int) -> None:
+        """Raise the latency after two windows of slow requests, and ``LONGEST_TRIP`` at least.
+
+        A straggler delays only one window, and a sender with two receivers is slow for a short
+        time. Any request that is answered sooner lowers the latency again.
+        """
         trip = now - asked
-        if not self.credit:  # Otherwise the data may have been on their way already.
-            self._risen = min(self._risen, trip)
+        if self.rate and not self.credit:  # With a credit the data may have been on their way.
+            self._risen = min(self._risen, max(0.0, trip - nbytes / self.rate))
         explained = max(queued / self._best, self.latency) if self._best else math.inf
         if trip <= max(UNEXPLAINED * explained, QUEUE / 4):
             self._slow_since = math.inf
-        elif asked < self._slow_since:
+        elif asked < self._slow_since or now < self._slow_since + LONGEST_TRIP:
             self._slow_since = min(self._slow_since, now)
         else:
             self._risen, self._slow_rate = min(trip, LONGEST_TRIP), queued / trip
             self._best, self._slow_since = 0.0, math.inf
-            self.begin(now)
+            self.begin(now, idle=False)
 
 
 class Traffic:

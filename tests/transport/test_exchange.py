@@ -366,6 +366,26 @@ def test_a_straggler_is_not_taken_for_latency() -> None:
     assert link.traffic.link.latency == 1e-4
 
 
+def test_a_sender_that_serves_another_receiver_for_a_while_is_not_taken_for_latency() -> None:
+    link = ModelledLink(1e-4)
+    for _ in range(5):
+        link.run(25e6, 2.0)
+        link.run(10e6, 0.4)
+        assert link.traffic.link.latency == 1e-4
+
+
+def test_a_request_that_is_answered_at_once_ends_a_rise_of_the_latency() -> None:
+    link = ModelledLink(1e-4)
+    link.run(25e6, 2.0)
+    link.latency = 0.2
+    link.run(25e6, 3.0)
+    estimate, size = link.traffic.link, 1 << 22
+    assert estimate.latency > 0.05
+    # The time of a large piece's own bytes is no latency.
+    estimate.arrived(size, link.now, link.now + size / estimate.rate, queued=size, last=False)
+    assert estimate.latency == 1e-4
+
+
 def test_a_message_travels_in_the_pieces_that_its_receiver_chooses() -> None:
     board, record, values = Switchboard(2, slowest=3), Recorder(), np.arange(100, dtype=np.uint8)
     comes = Message(0, 8, data(100))
