@@ -51,6 +51,10 @@ LATE = 0.05
 PIECES = 8
 """Messages that fill a link's window: while some travel, the next ones are requested."""
 
+SLOW, SMALLEST = 0.01, 96 << 10
+"""Where a piece would take longer than so many seconds, pieces and their limit shrink, down to so
+many bytes; Open MPI spreads smaller messages over its idle connections, which start slowly."""
+
 FEWEST, MOST = 2, 32
 """Messages in flight of each peer, and the most that this gives all peers."""
 
@@ -225,7 +229,14 @@ class Traffic:
     @property
     def whole(self) -> int:
         """Bytes of the largest fused message, which is never cut; 0 where no size is known."""
-        return self._piece or 0
+        return round((self._piece or 0) * self._shrunk)
+
+    @property
+    def _shrunk(self) -> float:
+        """The part of the given sizes that suits the measured bandwidth."""
+        if not (self._adapts and self._piece and self.link.rate):
+            return 1.0
+        return min(1.0, max(SMALLEST, SLOW * self.link.rate) / self._piece)
 
     def follow(self, receiving: Traffic) -> None:
         """Use the other direction's measurement: a send is complete before it has travelled."""
@@ -235,7 +246,7 @@ class Traffic:
         """How many of ``nbytes`` to request now from a peer that has this part of the link."""
         if self._piece is None:
             return nbytes
-        largest = self._piece
+        largest = self.whole
         if self._adapts:
             least = min(largest, EAGER) if sharing.uneven else largest
             largest = max(least, round(self.link.window * part / PIECES))
@@ -302,7 +313,7 @@ class Traffic:
         if not (mine or older):
             return True
         if self._adapts:
-            limit = self._adapted(limit, self._piece or nbytes, sharing)
+            limit = self._adapted(round(limit * self._shrunk), self.whole or nbytes, sharing)
         oldest = turn[0] == min(self._waiting)[0]
         return oldest and mine + nbytes <= round((limit - older) * part)
 

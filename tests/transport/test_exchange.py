@@ -30,7 +30,7 @@ from gossip_hvd.transport.exchange import (
 )
 from gossip_hvd.transport.flows import MOST_PARTS, REST, SMALL
 from gossip_hvd.transport.simulated import MemoryWire, Switchboard
-from gossip_hvd.transport.traffic import LATE, QUEUE, TRIPS, Traffic
+from gossip_hvd.transport.traffic import LATE, QUEUE, SMALLEST, TRIPS, Traffic
 
 
 def exchange_of(
@@ -355,6 +355,15 @@ def test_a_link_is_kept_busy_when_its_latency_changes(rate, before, after) -> No
     link.latency = after
     assert link.run(rate, 5.0)[0] > 0.8
     assert link.run(rate, 120.0)[0] > 0.9
+
+
+def test_a_slow_link_gets_smaller_pieces_and_a_shorter_queue() -> None:
+    link = ModelledLink(1e-4)
+    link.run(6e6, 10.0)
+    used, queued, size = link.run(6e6, 2.0)
+    assert used > 0.98
+    assert queued < 2 * QUEUE
+    assert EAGER < size <= link.traffic.whole == SMALLEST
 
 
 def test_a_straggler_is_not_taken_for_latency() -> None:
