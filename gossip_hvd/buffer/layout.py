@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import dataclasses
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
@@ -31,6 +31,9 @@ LARGE = 1 << 16
 
 LARGE_IF_ROUNDED = 1 << 20
 """The same for a rounded mean, which sends copies anyway."""
+
+BLOCKS = 1 << 10
+"""Bytes that hold whole blocks of every codec of a mean, in every dtype."""
 
 CLUSTER = 1 << 22
 """A grain of small fields holds about this many bytes at most."""
@@ -217,18 +220,38 @@ class Layout:
         """
         return self._grid(self.segments, range(len(self.segments)), node_sizes, largest, LARGE)
 
-    def part_grid(self, parts: int, node_sizes: Iterable[int], large: int = LARGE) -> CellGrid:
+    def part_grid(
+        self,
+        parts: int,
+        node_sizes: Iterable[int],
+        large: int = LARGE,
+        largest: int = LARGEST_MESSAGE,
+    ) -> CellGrid:
         """The cells of ``parts`` equal parts; part j is spread evenly over all shares.
 
         Each part has a piece in every share of the largest node, so that all ranks of the node
-        that reduces it take part. A field of ``large`` bytes shares no cell with another.
+        that reduces it take part. A field of ``large`` bytes shares no cell with another, and
+        its cells are cut to about ``largest`` bytes.
         """
         sizes = set(node_sizes)
         cuts = even_cuts(self.nbytes, parts * max(sizes, default=1))
         spans = [Span(a, b) for a, b in pairwise(cuts)]
         units = [i % parts for i in range(len(spans))]
         grid = self._grid(spans, units, sizes, LARGEST_MESSAGE, large)
-        return CellGrid(grid.cells, tuple(f"part {j}" for j in range(parts)))
+        cells = (
+            Cell(i, cell.unit, start, stop, cell.dtype)
+            for i, (cell, start, stop) in enumerate(self._cut(grid.cells, largest))
+        )
+        return CellGrid(tuple(cells), tuple(f"part {j}" for j in range(parts)))
+
+    def _cut(self, cells: Iterable[Cell], largest: int) -> Iterator[tuple[Cell, int, int]]:
+        """Equal ranges of each cell that lies in one field; no codec's block is cut."""
+        for cell in cells:
+            cuts = cell.nbytes > largest and len(self.pieces(cell.start, cell.stop)) == 1
+            count = -(-cell.nbytes // largest) if cuts else 1
+            size = -(-cell.nbytes // (count * BLOCKS)) * BLOCKS
+            for start in range(cell.start, cell.stop, size):
+                yield cell, start, min(start + size, cell.stop)
 
     def _grid(
         self,

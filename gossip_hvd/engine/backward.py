@@ -24,7 +24,7 @@ from typing import Protocol
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import Cell
+from gossip_hvd.buffer.layout import Cell, Layout
 from gossip_hvd.buffer.memory import Bytes, PlainMemory
 from gossip_hvd.engine.chunks import Arena, Key, Lane
 from gossip_hvd.engine.flight import Flight, notes_to_receive, notes_to_send, rooms_for_notes
@@ -76,6 +76,11 @@ def rounded_scale(scale: float) -> float:
 def gossips_early(method: Method, plan: Round) -> bool:
     """Whether this round of a method that does not block can send predictions."""
     return method.overlaps(plan) and [stage.rule for stage in plan.stages] == ["mix"]
+
+
+def pipelined_chunk(layout: Layout) -> int:
+    """Bytes of an all-reduce's largest chunk: its second stage lags behind the first by one."""
+    return max(1 << 20, layout.nbytes // 64)
 
 
 class Source(Protocol):

@@ -30,6 +30,7 @@ from gossip_hvd.engine.backward import (
     Source,
     Staging,
     gossips_early,
+    pipelined_chunk,
     why_it_blocks,
 )
 from gossip_hvd.engine.calendar import ROUNDS, Calendar, Order
@@ -161,6 +162,8 @@ class Engine:
         method, nodes = self.method, len(seat.cluster.nodes)
         if method.needs.quantized and method.needs.replicated:
             seat = seat.recut(large=LARGE_IF_ROUNDED)
+        if method.needs.replicated:
+            seat = seat.recut(largest_in_mean=pipelined_chunk(seat.layout))
         self.seat, self._values = seat, seat.values
         self.state = method.start(nodes, len(seat.layout.segments), self._seed)
         for names, size, arrays in (

@@ -45,6 +45,7 @@ class Seat:
         record: the last events.
         cell: bytes in memory of the largest cell, if a resumed job had smaller ones; else None.
         large: bytes from which a field has cells of its own in a mean.
+        largest_in_mean: bytes in memory to which the cells of such a field are cut.
         fp16: whether an exact mean of gradients travels as float16.
         sharded: for a sharded model, the nodes with all their ranks; ``cluster`` then has the one
             rank of each that holds the same shards as this one.
@@ -71,6 +72,7 @@ class Seat:
     record: Recorder = field(default_factory=Recorder)
     cell: int | None = None
     large: int = LARGE
+    largest_in_mean: int = LARGEST_MESSAGE
     fp16: bool = False
     sharded: Cluster | None = None
 
@@ -92,7 +94,7 @@ class Seat:
         )
         self._grids = {
             "segments": self.layout.segment_grid(sizes, min(cell, self.cell or cell)),
-            "parts": self.layout.part_grid(len(sizes), sizes, self.large),
+            "parts": self.layout.part_grid(len(sizes), sizes, self.large, self.largest_in_mean),
         }
         self._owners = {
             name: {

@@ -10,11 +10,12 @@ import pytest
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.analysis.costs.loads import load_of
 from gossip_hvd.buffer.layout import Field, Layout
+from gossip_hvd.buffer.mixing import dtype_of
 from gossip_hvd.compression.codec import CODECS, Codec
 from gossip_hvd.costs import Job, Speeds, predict
 from gossip_hvd.engine.state import checked, plain_state, set_state
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.methods import SGP, AllReduce, Crossover, GossipGraD
+from gossip_hvd.methods import SGP, AllReduce, Crossover, GossipGraD, method_of
 from gossip_hvd.simulate import Simulation, VectorSimulation
 from gossip_hvd.topology.nodes import Cluster
 
@@ -180,3 +181,26 @@ def test_a_codec_is_refused_where_it_cannot_work():
         Simulation(CLUSTER, Crossover(), LAYOUT, wire_dtype="scaled7")
     with pytest.raises(ConfigError, match="codec of a mean"):
         Simulation(CLUSTER, Mean("int8"), LAYOUT).train(lambda _, x: x, lambda _: None)
+
+
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float64"])
+@pytest.mark.parametrize("name", ["allreduce", "rounded_allreduce", "rotated_allreduce"])
+def test_cutting_large_tensors_for_the_pipeline_changes_no_bit(name, dtype, monkeypatch):
+    itemsize = dtype_of(dtype).itemsize
+    sizes = [1_100_003, 70, 200_001, 300_000, 900_001]
+    layout = Layout.blocks([Field(f"p{i}", dtype, n, itemsize) for i, n in enumerate(sizes)])
+    rows = np.random.default_rng(0).normal(size=(3, layout.nbytes // itemsize))
+    for field, start in zip(layout.fields, layout.offsets, strict=True):
+        end = start + field.nbytes
+        rows[:, end // itemsize : -(-end // 64) * 64 // itemsize] = 0
+
+    def mean(largest):
+        monkeypatch.setattr("gossip_hvd.engine.engine.pipelined_chunk", lambda _: largest)
+        simulation = Simulation(Cluster.grouped(3, 1), method_of(name), layout, timing="backward")
+        simulation.train(lambda node, _: rows[node], lambda arrays: None)
+        chunks = simulation.engines[0].seat.grid("parts").cells
+        return len(chunks), simulation.nodes("gradients").tobytes()
+
+    (few, whole), (many, cut) = mean(1 << 30), mean(150_000)
+    assert many > 3 * few
+    assert cut == whole
