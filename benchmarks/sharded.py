@@ -1,11 +1,13 @@
 """FSDP2 inside each node with gossip between nodes, against PyTorch's HSDP; needs root.
 
-    python -m benchmarks.sharded [--only time loss memory] [--json FILE]
+    python -m benchmarks.sharded [--only time loss memory] [--ranks 2] [--json FILE]
 
 Two simulated hosts of two ranks train a transformer on the bytes of Python's standard library, with
 AdamW. Seconds are measured at 200 Mbit/s, in three repeats in which the contenders take turns. Loss
 and memory do not depend on the link, so they are measured without a limit. Bytes are what the first
-host's interface has sent. Memory is the peak of what a larger model adds to a resident set.
+host's interface has sent. With ``--ranks 1`` each rank has a core even on a machine of two cores,
+and its one shard is the whole model. Memory is the peak of what a larger model adds to a resident
+set.
 """
 
 from __future__ import annotations
@@ -60,6 +62,12 @@ def resident(field: str) -> int:
     return 1024 * int(re.findall(rf"{field}:\s*(\d+)", Path("/proc/self/status").read_text())[0])
 
 
+def busy_seconds() -> float:
+    """For how long the machine's cores have worked, on average."""
+    ticks = [int(word) for word in Path("/proc/stat").read_text().split(maxsplit=9)[1:9]]
+    return (sum(ticks) - ticks[3] - ticks[4]) / os.sysconf("SC_CLK_TCK") / (os.cpu_count() or 1)
+
+
 def link_bytes() -> int:
     """What this host has sent so far."""
     return int(re.findall(rf"\b{LINK}:(.*)", Path("/proc/self/net/dev").read_text())[0].split()[8])
@@ -99,9 +107,9 @@ def train(name: str, size: tuple[int, int], steps: int, text: Any, hybrid: Any) 
         loss_of(text[torch.randint(128, len(text), (BATCH,), generator=random)]).backward()
         optimizer.step()
         schedule.step()
-        ends.append((time.monotonic(), link_bytes()))
+        ends.append((time.monotonic(), link_bytes(), busy_seconds()))
     peak = resident("VmHWM") - before
-    seconds, sent = (
+    seconds, sent, busy = (
         (b - a) / (steps - WARM) for a, b in zip(ends[WARM - 1], ends[-1], strict=True)
     )
     if name in GOSSIP:
@@ -109,8 +117,8 @@ def train(name: str, size: tuple[int, int], steps: int, text: Any, hybrid: Any) 
     with torch.no_grad():
         loss = loss_of(text[:128]).item() if size == SMALL and steps > 100 else None
     seconds, peak = map(max, zip(*hvd.allgather_object((seconds, peak)), strict=True))
-    found = {"seconds": seconds, "sent": sent, "loss": loss, "peak": peak, "shard": nbytes // 2}
-    return {"name": name, "steps": steps, **found}
+    found = {"seconds": seconds, "busy": busy, "sent": sent, "loss": loss, "peak": peak}
+    return {"name": name, "steps": steps, "shard": nbytes // hvd.local_size(), **found}
 
 
 def rank_main(part: str, file: Path) -> None:
@@ -122,7 +130,8 @@ def rank_main(part: str, file: Path) -> None:
 
     hvd.init()
     torch.distributed.init_process_group("gloo", rank=hvd.rank(), world_size=hvd.size())
-    hybrid = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
+    shape = 2, hvd.local_size()
+    hybrid = init_device_mesh("cpu", shape, mesh_dim_names=("replicate", "shard"))
     sources = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
     data = torch.frombuffer(bytearray(b"".join(map(Path.read_bytes, sources))), dtype=torch.uint8)
     text = data.unfold(0, CONTEXT + 1, CONTEXT + 1)
@@ -134,7 +143,7 @@ def rank_main(part: str, file: Path) -> None:
     torch.distributed.destroy_process_group()
 
 
-def launch(bed: Testbed, part: str) -> list[dict[str, Any]]:
+def launch(bed: Testbed, part: str, ranks: int) -> list[dict[str, Any]]:
     """The results of one part."""
     for host in bed.hosts:
         bed.rate(host, "200mbit" if part == "time" else None)
@@ -153,8 +162,8 @@ def launch(bed: Testbed, part: str) -> list[dict[str, Any]]:
     }
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "runs.json")
-        program = [sys.executable, "-m", "benchmarks.sharded", "--rank", part, "--json", f"{file}"]
-        bed.run([*bed.mpirun(2), *program], env=env, cwd=ROOT, timeout=1200, check=True)
+        program = [sys.executable, "-m", "benchmarks.sharded", "--part", part, "--json", f"{file}"]
+        bed.run([*bed.mpirun(ranks), *program], env=env, cwd=ROOT, timeout=1200, check=True)
         runs: list[dict[str, Any]] = json.loads(file.read_text())
     return runs
 
@@ -162,13 +171,14 @@ def launch(bed: Testbed, part: str) -> list[dict[str, Any]]:
 def report(part: str, runs: list[dict[str, Any]]) -> None:
     """Print one part as a table."""
     if part == "time":
-        print("| | seconds a step | times as fast as HSDP |\n|---|---|---|")
+        print("| | seconds a step | times as fast as HSDP | cores busy |\n|---|---|---|---|")
         names = (*COMPARED, ALONE)  # Nothing can be faster than nodes that exchange nothing.
         seconds = {name: [r["seconds"] for r in runs if r["name"] == name] for name in names}
         for name, own in seconds.items():
             ratios = [a / b for a, b in zip(seconds[HSDP], own, strict=True)]
             spread = f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-            print(f"| {name} | {', '.join(f'{one:.3f}' for one in own)} | {spread} |")
+            busy = sum(r["busy"] for r in runs if r["name"] == name) / sum(own)
+            print(f"| {name} | {', '.join(f'{one:.3f}' for one in own)} | {spread} | {busy:.0%} |")
     elif part == "loss":
         print("| | steps | test loss | MB that a host sends in a step |\n|---|---|---|---|")
         for run in runs:
@@ -186,17 +196,18 @@ def main() -> None:
     """Run the benchmark, or one of its ranks."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS))
+    parser.add_argument("--ranks", type=int, default=2, help="of each host")
     parser.add_argument("--json", type=Path, help="a file for the results of all runs")
-    parser.add_argument("--rank", choices=PARTS, help=argparse.SUPPRESS)
+    parser.add_argument("--part", choices=PARTS, help=argparse.SUPPRESS)
     args = parser.parse_args()
-    if args.rank:
-        rank_main(args.rank, args.json)
+    if args.part:
+        rank_main(args.part, args.json)
         return
     exit_on_sigterm()
     results = {}
     with Testbed(2, name="shard", network=50) as bed:
         for part in args.only:
-            results[part] = launch(bed, part)
+            results[part] = launch(bed, part, args.ranks)
             report(part, results[part])
     if args.json:
         args.json.write_text(json.dumps(results, indent=1) + "\n")
