@@ -66,6 +66,7 @@ class Exchange:
         purpose: number and kind of the round, which requests carry: if one rank averages and the
             other trains, both find out at once.
         gated: whether messages must be requested; not within a node.
+        windows: how many of the link's windows the messages of a single peer may fill.
         asking: limits what this rank requests, over all its exchanges; None for no limit.
         sending: likewise, limits what it sends.
         record: told of every event.
@@ -81,6 +82,7 @@ class Exchange:
         *,
         purpose: tuple[int, str] = (0, ""),
         gated: bool = True,
+        windows: int = 1,
         asking: Traffic | None = None,
         sending: Traffic | None = None,
         record: Recorder | None = None,
@@ -98,8 +100,8 @@ class Exchange:
         if gated:  # That of sockets changes when connections are made and nodes are lost.
             asking.link.round_trip = wire.round_trip
         self._fragment = wire.fragment if gated else 0
-        self._unrequested = Flows(turn, coming, asking, self._fragment)
-        self._unsent = Flows(turn, going, sending, self._fragment)
+        self._unrequested = Flows(turn, coming, asking, self._fragment, windows)
+        self._unsent = Flows(turn, going, sending, self._fragment, windows)
         self._expected = Counter(going)
         # A sender that uses its credit cannot know which messages its receiver would fuse.
         self._fused_bytes = asking.whole if gated and not self._fragment else 0

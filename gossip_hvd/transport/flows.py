@@ -144,14 +144,22 @@ class Flows:
         peers: of all messages that will come.
         traffic: of their direction.
         fragment: see ``Wire.fragment``.
+        windows: see ``Sharing``; if there is one peer.
 
     Attributes:
         left: messages that are not complete.
     """
 
     def __init__(
-        self, turn: Turn, peers: Sequence[int], traffic: Traffic, fragment: int = 0
+        self,
+        turn: Turn,
+        peers: Sequence[int],
+        traffic: Traffic,
+        fragment: int = 0,
+        windows: int = 1,
     ) -> None:
+        # Several peers get their parts of the link only while its queue is short.
+        self._windows = windows if len(set(peers)) == 1 else 1
         self._turn, self._traffic, self._unit = turn, traffic, max(1, fragment)
         self.left = self._unbegun = self._unweighed = len(peers)
         self._counts = Counter(peers)
@@ -204,7 +212,7 @@ class Flows:
         loads = self._loads
         traffic, total = self._traffic, loads.total()
         least = min(loads.values())
-        sharing = Sharing(least / total, max(loads.values()) > UNEVEN * least)
+        sharing = Sharing(least / total, max(loads.values()) > UNEVEN * least, self._windows)
         for peer, queue in self._queues.items():
             part = loads[peer] / total
             while queue:

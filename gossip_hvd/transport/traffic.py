@@ -70,10 +70,17 @@ later one waits for the earlier one of other ranks."""
 
 
 class Sharing(NamedTuple):
-    """The smallest part that a peer of a turn has of its bytes, and whether parts are uneven."""
+    """How the peers of a turn share the link.
+
+    Attributes:
+        smallest: the smallest part that a peer has of the turn's bytes.
+        uneven: whether parts are uneven.
+        windows: how many of the link's windows may be in flight.
+    """
 
     smallest: float
     uneven: bool
+    windows: int = 1
 
 
 ONE_PEER = Sharing(1.0, uneven=False)
@@ -322,4 +329,5 @@ class Traffic:
         if sharing.uneven:
             fair = min(1 / sharing.smallest, MOST / SHORTER) * min(piece, EAGER)
             return max(least // SHORTER, self.link.holds(QUEUE / SHORTER), round(fair))
-        return max(least, self.link.window, round(min(FEWEST / sharing.smallest, MOST) * piece))
+        fewest = min(FEWEST / sharing.smallest, MOST) * piece
+        return max(least, sharing.windows * self.link.window, round(fewest))

@@ -701,3 +701,13 @@ def test_ranks_in_different_stages_get_an_error() -> None:
     ):
         for _ in range(100):
             exchanges[0].poll()
+
+
+@pytest.mark.parametrize(("peers", "windows", "requests"), [(1, 1, 5), (1, 3, 16), (2, 3, 4)])
+def test_only_a_single_peer_may_fill_several_windows(peers, windows, requests) -> None:
+    traffic = Traffic(1 << 20, 1 << 18, adapts=True)
+    traffic.link.rate = 5.5 * (1 << 18) / QUEUE
+    messages = [Message(1 + tag % peers, tag, data(1 << 18)) for tag in range(40)]
+    wire, sources = Switchboard(3).wire(0), [message.peer for message in messages]
+    Exchange(wire, 0, 0, sources, windows=windows, asking=traffic).receive(messages)
+    assert traffic.in_flight >> 18 == requests
