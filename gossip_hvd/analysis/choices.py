@@ -15,12 +15,12 @@ from gossip_hvd.methods.plan import BACKWARD, of_method
 from gossip_hvd.methods.recipes import take_recipe
 
 SPEEDS = {
-    "allreduce": "1.11 times the step of tuned Horovod at 5 Gbit/s",
-    "default": "in float32, 1.07 times its step at 5 Gbit/s, 0.86 at 200 Mbit/s, 0.56 at 40 ms",
-    "accurate": "against fp16, 1.03 times its step at 1 Gbit/s, 0.83 at 200 Mbit/s",
-    "int8": "0.87 times PowerSGD's step at 200 Mbit/s, 1.9 at 50",
-    "accurate-4": "0.94 times PowerSGD's step at 200 Mbit/s, 1.9 at 50",
-    "delayed-int8": "0.47 times the step of DDP in fp16 at 40 ms, with half its bits",
+    "allreduce": "1.07 times the step of tuned Horovod at 5 Gbit/s",
+    "default": "in float32, 1.04 times its step at 5 Gbit/s, 0.79 at 200 Mbit/s, 0.58 at 40 ms",
+    "accurate": "against fp16, 0.97 times its step at 1 Gbit/s, 0.84 at 200 Mbit/s",
+    "int8": "0.82 times PowerSGD's step at 200 Mbit/s, 1.8 at 50",
+    "accurate-4": "0.88 times PowerSGD's step at 200 Mbit/s, 1.8 at 50",
+    "delayed-int8": "0.52 times the step of DDP in fp16 at 40 ms, with half its bits",
     "decentralized": "not measured",
     "node-loss": "while no node is lost, the time of a gossip step changes by −1.7 ±2.6 %",
 }
