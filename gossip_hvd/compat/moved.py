@@ -27,6 +27,7 @@ JOINED = {
     "adapter.variables": "constraints",
     "analysis.measure.busy": "processors",
     "analysis.measure.links": "pairs findings",
+    "analysis.simulation.prediction": "backward",
     "buffer.mixing": "loops",
     "collectives.named": "handle",
     "collectives.operations": "channel",
