@@ -16,7 +16,10 @@ from gossip_hvd.methods.recipes import take_recipe
 
 SPEEDS = {
     "allreduce": "1.07 times the step of tuned Horovod at 5 Gbit/s",
-    "default": "in float32, 1.04 times its step at 5 Gbit/s, 0.79 at 200 Mbit/s, 0.58 at 40 ms",
+    "default": (
+        "in float32, 0.99 to 1.2 times its step; with a longer transfer, 0.79 at 200 Mbit/s and "
+        "0.58 at 40 ms"
+    ),
     "accurate": "against fp16, 0.97 times its step at 1 Gbit/s, 0.84 at 200 Mbit/s",
     "int8": "0.82 times PowerSGD's step at 200 Mbit/s, 1.8 at 50",
     "accurate-4": "0.88 times PowerSGD's step at 200 Mbit/s, 1.8 at 50",
