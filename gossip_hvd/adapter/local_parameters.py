@@ -6,9 +6,12 @@ distributed one trains: an embedding table or an expert of which each rank has i
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Mapping, Sequence
 
 from gossip_hvd.job.context import Session
+
+log = logging.getLogger("gossip_hvd")
 
 NAMED = 3
 """The most parameters that a warning names."""

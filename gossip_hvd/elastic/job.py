@@ -5,6 +5,7 @@ Each node is an MPI job of its own, since MPI ends a whole job when one of its p
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections.abc import Sequence
@@ -36,6 +37,8 @@ from gossip_hvd.transport.world import SHUTDOWN, Part, World
 
 if TYPE_CHECKING:
     from mpi4py import MPI
+
+log = logging.getLogger("gossip_hvd")
 
 MEMBERSHIP, OPERATIONS, STATES, BEFORE_JOINING, ROUNDS = range(5)
 """Channels of the sockets; the first is ``streams.HEARTBEATS``.

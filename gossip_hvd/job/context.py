@@ -131,19 +131,27 @@ class Session:
         finally:
             self.watch.patience = before
 
-    def waits_for(self, ranks: Iterable[int], what: str, *, calls: Calls | None = None) -> Facts:
+    def waits_for(
+        self,
+        ranks: Iterable[int],
+        what: str,
+        *,
+        travels: bool = False,
+        calls: Calls | None = None,
+    ) -> Facts:
         """Describe a wait of this rank for other ranks in a common operation.
 
         Args:
             ranks: all ranks that take part.
             what: the operation, such as ``"start Horovod"``.
+            travels: see ``Facts``.
             calls: the series of calls whose last one is waited for, if there is one.
         """
         me = self.world.rank
         others = tuple(rank for rank in ranks if rank != me)
         text = f"rank {me} (node {self.node}) waits for ranks {list(others)} to {what}"
         key, sequence = (calls.key, calls.begun) if calls else ("", 0)
-        return Facts(text, others, key=key, sequence=sequence)
+        return Facts(text, others, travels=travels, key=key, sequence=sequence)
 
     @property
     def stays_alone(self) -> bool:
