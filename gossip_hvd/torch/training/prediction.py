@@ -2,9 +2,8 @@
 
     ŷ = step(x, c·g)
 
-``step`` is the optimizer's own code, run on copies of one chunk, so a prediction is right to the
-bit. Gradient clipping and loss scaling multiply all gradients by one number after backward; c is
-that of the last step.
+``step`` is the optimizer's, to the bit (see ``predicted_step``). Gradient clipping and loss scaling
+multiply all gradients by one number after backward; c is that of the last step.
 
 A wrong prediction moves the nodes apart, so a step is predicted only after a *regular* one, which
 did what a prediction would have said. A loop that edits weights, single gradients or the learning
@@ -14,14 +13,12 @@ does the rest of a gradient that is not finite, or far larger than the last ones
 
 from __future__ import annotations
 
-import inspect
 import logging
 import math
 import weakref
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 
@@ -29,6 +26,7 @@ from gossip_hvd.buffer.layout import Cell
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.backward import DECAY, SPIKE, rounded_scale
 from gossip_hvd.methods import Method
+from gossip_hvd.torch.training.predicted_step import Inputs, PredictedStep, cloned
 from gossip_hvd.torch.training.ready import ReadyGradients
 from gossip_hvd.torch.training.tensor_memory import TorchMemory, flat
 from gossip_hvd.torch.training.wrapped import WrappedOptimizer
@@ -87,15 +85,6 @@ class Trust:
         self.regular = min(self.regular, self.needed - 1)
 
 
-class Copy(NamedTuple):
-    """Some elements of a parameter and of all that its step reads."""
-
-    weights: torch.Tensor
-    gradient: torch.Tensor
-    state: dict[str, Any]
-    group: Mapping[str, Any]
-
-
 class Predictions(ReadyGradients):
     """The ``Source`` of gossip; see ``ReadyGradients`` for the arguments after ``optimizer``."""
 
@@ -104,9 +93,10 @@ class Predictions(ReadyGradients):
     ) -> None:
         super().__init__(memory, parameters)
         self.trust, self._optimizer = Trust(), optimizer
+        self._step = PredictedStep(optimizer.kind)
         self._groups: dict[int, Mapping[str, Any]] = {}
         self._norms: dict[int, float] = {}
-        self._probes: dict[int, Copy] = {}
+        self._probes: dict[int, Inputs] = {}
         self._scale: float | None = None
         self._versions: list[tuple[weakref.ref[torch.Tensor], int]] = []
         self._used: tuple[weakref.ref[torch.Tensor], int] | None = None
@@ -178,16 +168,8 @@ class Predictions(ReadyGradients):
 
     def read(self, chunk: Cell, out: Bytes) -> None:
         """Write ŷ."""
-        pieces = list(self._pieces(chunk, out))
-
-        def work() -> None:
-            copies = [self._copy(i, where, host) for i, where, host in pieces]
-            self._step(copies, self.trust.scale)
-            for (_, _, host), one in zip(pieces, copies, strict=True):
-                if one.weights is not host:
-                    host.copy_(one.weights, non_blocking=True)
-
-        self._memory.aside(work)
+        pieces = [(self._inputs(i, where), host) for i, where, host in self._pieces(chunk, out)]
+        self._memory.aside(lambda: self._step.write(pieces, self.trust.scale))
 
     def end(self) -> None:
         """Keep a few values, to see after the step whether it was regular."""
@@ -199,9 +181,8 @@ class Predictions(ReadyGradients):
             (weakref.ref(g), v) for _, g, v in map(self._gradients.__getitem__, measured)
         ]
         for i in self._in_turn(sorted({*spread, *firsts.values()})):
-            one = self._copy(i, slice(VALUES))
-            group = {name: _cloned(value) for name, value in one.group.items()}
-            self._probes[i] = one._replace(gradient=one.gradient.clone(), group=group)
+            one = self._inputs(i, slice(VALUES)).copied()
+            self._probes[i] = one._replace(gradient=one.gradient.clone(), group=cloned(one.group))
         self._awaits_step, self._scale = True, None
         super().end()
 
@@ -257,7 +238,7 @@ class Predictions(ReadyGradients):
         probes = list(self._probes.values())
         before = _joined([one.weights for one in probes])
         unchanged = abs(scale - 1) < 1e-6
-        self._step(probes, 1.0 if unchanged else scale)
+        self._step.in_place(probes, 1.0 if unchanged else scale)
         expected = _joined([one.weights for one in probes])
         found = _joined([flat(self._weights(i))[:VALUES] for i in self._probes])
         if unchanged:
@@ -274,35 +255,18 @@ class Predictions(ReadyGradients):
                 why,
             )
 
-    # The optimizer's arithmetic ----------------------------------------------------------------
+    # The program's tensors ---------------------------------------------------------------------
 
-    def _copy(self, field: int, where: slice, host: torch.Tensor | None = None) -> Copy:
-        """The weights are copied into ``host``, unless they are on a GPU."""
+    def _inputs(self, field: int, where: slice) -> Inputs:
+        """Views of the program's own tensors."""
         parameter = self._parameters[field]
-        state, weights = self._optimizer.state_of(parameter), flat(self._weights(field))[where]
         some = {name: flat(tensor)[where] for name, tensor in self._elementwise(parameter).items()}
-        in_place = host is not None and host.device == weights.device
-        return Copy(
-            host.copy_(weights) if host is not None and in_place else weights.clone(),
+        return Inputs(
+            flat(self._weights(field))[where],
             flat(self._gradients[field][0])[where],
-            {name: _cloned(value) for name, value in {**state, **some}.items()},
+            {**self._optimizer.state_of(parameter), **some},
             self._groups[id(parameter)],
         )
-
-    def _step(self, copies: Sequence[Copy], scale: float) -> None:
-        """Step the copies by the code of the optimizer's class, without any hook."""
-        kind, groups = self._optimizer.kind, dict[int, dict[str, Any]]()
-        twin = object.__new__(kind)
-        twin.state = defaultdict(dict)
-        for weights, gradient, state, group in copies:
-            # With foreach, Nesterov's step overwrites the gradient.
-            weights.grad = gradient * scale if scale != 1 or group.get("nesterov") else gradient
-            twin.state[weights] = state
-            groups.setdefault(id(group), {**group, "params": []})["params"].append(weights)
-        twin.param_groups = list(groups.values())
-        twin.defaults = {"differentiable": False, **twin.param_groups[0]}
-        with torch.no_grad():
-            inspect.unwrap(kind.step)(twin)
 
     def _norms_of(self, gradients: Sequence[torch.Tensor]) -> list[float]:
         found: list[torch.Tensor] = []
@@ -332,10 +296,6 @@ def _norm(gradient: torch.Tensor) -> torch.Tensor:
     wide = torch.promote_types(values.dtype, torch.float32)
     norm: torch.Tensor = torch.linalg.vector_norm(values, dtype=wide)
     return norm.double()
-
-
-def _cloned(value: Any) -> Any:
-    return value.detach().clone() if isinstance(value, torch.Tensor) else value
 
 
 def _joined(tensors: Sequence[torch.Tensor]) -> torch.Tensor:

@@ -1,0 +1,148 @@
+"""Computes ŷ = step(x, c·g) to the bit, and leaves the optimizer as it is.
+
+In general the optimizer's own code steps copies of the weights and of their state. On the CPU these
+copies and passes take time from backward. There the loops of ``buffer/steps.c`` compute ŷ straight
+from the originals, if a trial has shown that they give the bits of the installed PyTorch.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import inspect
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from functools import cache
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+
+from gossip_hvd.buffer import compiled
+
+TRIED = 1021
+"""Values of a trial: many vectors of the processor, and a remainder."""
+
+
+class Inputs(NamedTuple):
+    """Some elements of a parameter and of all that its step reads; each tensor is flat."""
+
+    weights: torch.Tensor
+    gradient: torch.Tensor
+    state: dict[str, Any]
+    group: Mapping[str, Any]
+
+    def copied(self, out: torch.Tensor | None = None) -> Inputs:
+        """With own weights and state; the weights go to ``out`` if that is on their device."""
+        in_place = out is not None and out.device == self.weights.device
+        weights = out.copy_(self.weights) if out is not None and in_place else self.weights.clone()
+        return self._replace(weights=weights, state=cloned(self.state))
+
+
+def cloned(values: Mapping[str, Any]) -> dict[str, Any]:
+    """A copy whose tensors are copies too."""
+    return {
+        name: value.detach().clone() if isinstance(value, torch.Tensor) else value
+        for name, value in values.items()
+    }
+
+
+class PredictedStep:
+    """The step of one class of optimizer: SGD, Adam or AdamW."""
+
+    def __init__(self, kind: type[torch.optim.Optimizer]) -> None:
+        self._kind, self._exact = kind, dict[Hashable, bool]()
+
+    def write(self, pieces: Sequence[tuple[Inputs, torch.Tensor]], scale: float) -> None:
+        """Write ŷ of each piece to its tensor on the host."""
+        copies = []
+        for inputs, out in pieces:
+            if self.is_compiled(inputs):
+                self._loop(inputs, scale, out)
+            else:
+                copies.append((inputs.copied(out), out))
+        if copies:
+            self.in_place([inputs for inputs, _ in copies], scale)
+        for inputs, out in copies:
+            if inputs.weights is not out:
+                out.copy_(inputs.weights, non_blocking=True)
+
+    def in_place(self, copies: Sequence[Inputs], scale: float) -> None:
+        """Step copies by the code of the optimizer's class, without any hook."""
+        twin, groups = object.__new__(self._kind), dict[int, dict[str, Any]]()
+        twin.state = defaultdict(dict)
+        for weights, gradient, state, group in copies:
+            # With foreach, Nesterov's step overwrites the gradient.
+            weights.grad = gradient * scale if scale != 1 or group.get("nesterov") else gradient
+            twin.state[weights] = state
+            groups.setdefault(id(group), {**group, "params": []})["params"].append(weights)
+        twin.param_groups = list(groups.values())
+        twin.defaults = {"differentiable": False, **twin.param_groups[0]}
+        with torch.no_grad():
+            inspect.unwrap(self._kind.step)(twin)
+
+    def is_compiled(self, inputs: Inputs) -> bool:
+        """Whether the C loops give the optimizer's bits for these inputs."""
+        weights, _, state, group = inputs
+        if not (weights.is_cpu and weights.dtype == torch.float32):
+            return False
+        options = [(name, value) for name, value in group.items() if name != "params"]
+        numbers = [value for _, value in options] + list(group.get("betas", ()))
+        if any(isinstance(value, torch.Tensor) for value in numbers):
+            return False
+        # Schedules change numbers; which operations run depends only on which are zero.
+        switches = (name for name, value in options if isinstance(value, int | float) and value)
+        key = *switches, *(name for name, value in state.items() if value is not None)
+        if key not in self._exact:
+            self._exact[key] = self._trial(inputs)
+        return self._exact[key]
+
+    def _trial(self, like: Inputs) -> bool:
+        """Compare both ways on random values, with steps that are as large as the weights."""
+        if _library() is None or not (like.state or self._kind is torch.optim.SGD):
+            return False
+        generator = torch.Generator().manual_seed(0)
+
+        def drawn() -> torch.Tensor:
+            return torch.rand(TRIED, generator=generator, dtype=torch.float32, device="cpu")
+
+        state = {
+            name: drawn() if name != "step" and isinstance(value, torch.Tensor) else value
+            for name, value in like.state.items()
+        }
+        group = {**like.group, "lr": 0.7}
+        group["weight_decay"] = 0.3 if group["weight_decay"] else 0
+        inputs, out = Inputs(drawn() - 0.5, drawn() - 0.5, state, group), drawn()
+        self._loop(inputs, 1.0, out)
+        self.in_place([copy := inputs.copied()], 1.0)
+        return torch.equal(copy.weights, out)
+
+    def _loop(self, inputs: Inputs, scale: float, out: torch.Tensor) -> None:
+        x, g, state, group = inputs
+        lr, decay = group["lr"], group["weight_decay"]
+        scale = -scale if group.get("maximize") else scale
+        if self._kind is torch.optim.SGD:
+            momentum = group["momentum"]
+            buffer = state.get("momentum_buffer") if momentum else None
+            how = momentum, 1 - group["dampening"], group["nesterov"], lr
+            _run("sgd", out, x, g, buffer)(scale, decay, *how)
+            return
+        kept, (beta1, beta2), step = 1.0, group["betas"], float(state["step"] + 1)
+        if group.get("decoupled_weight_decay", self._kind is torch.optim.AdamW):
+            kept, decay = 1 - lr * decay, 0
+        largest = state["max_exp_avg_sq"] if group["amsgrad"] else None
+        _run("variance", out, x, g, state["exp_avg_sq"], largest)(scale, decay, beta2, 1 - beta2)
+        how = 1 - beta1, (1 - beta2**step) ** 0.5, group["eps"], lr / (1 - beta1**step)
+        _run("adam", out.sqrt_(), x, g, state["exp_avg"])(scale, decay, kept, *how)
+
+
+def _run(name: str, out: torch.Tensor, *tensors: torch.Tensor | None) -> Callable[..., object]:
+    """The loop of that name on these tensors; call it with its numbers."""
+    loop, size = getattr(_library(), f"gossip_{name}"), ctypes.c_long(out.numel())
+    pointers = [None if one is None else ctypes.c_void_p(one.data_ptr()) for one in (out, *tensors)]
+    return lambda *numbers: loop(size, *pointers, *map(ctypes.c_float, numbers))
+
+
+@cache
+def _library() -> ctypes.CDLL | None:
+    library = compiled.load(Path(compiled.__file__).with_name("steps.c"))
+    return library if library is not None and library.gossip_usable() else None

@@ -1,0 +1,86 @@
+"""A prediction has the bits of the optimizer's step, by the C loops or by its own code."""
+
+import inspect
+
+import pytest
+import torch
+from torch.optim import SGD, Adam, AdamW
+
+from gossip_hvd.torch.training import predicted_step
+from gossip_hvd.torch.training.predicted_step import Inputs, PredictedStep, cloned
+
+PLAIN = [
+    (SGD, {}),
+    (SGD, {"momentum": 0.9}),
+    (SGD, {"momentum": 0.9, "dampening": 0.3, "weight_decay": 0.01, "maximize": True}),
+    (SGD, {"momentum": 0.8, "nesterov": True, "weight_decay": 0.01}),
+    (SGD, {"momentum": 0.8, "nesterov": True, "foreach": True}),
+    (Adam, {}),
+    (Adam, {"betas": (0.3, 0.9), "weight_decay": 0.1, "maximize": True}),
+    (Adam, {"amsgrad": True, "betas": (0.9, 0.5)}),
+    (AdamW, {"weight_decay": 0.1, "eps": 1e-3}),
+    (AdamW, {"foreach": True}),
+]
+OTHERS = [(Adam, {"lr": torch.tensor(0.01)}), (AdamW, {"fused": True}), (SGD, {"fused": True})]
+
+
+def predict_steps(kind, options, scale=1.0, dtype=torch.float32, size=2311):
+    """Compares five steps with their predictions; returns whether the last used the C loops."""
+    torch.manual_seed(0)
+    weights = torch.nn.Parameter(torch.randn(size, dtype=dtype))
+    optimizer, step = kind([weights], **{"lr": 0.05, **options}), PredictedStep(kind)
+    (group,) = optimizer.param_groups
+    for number in range(5):
+        gradient, out = torch.randn_like(weights) / 3**number, torch.empty(size, dtype=dtype)
+        inputs = Inputs(weights.detach(), gradient, dict(optimizer.state.get(weights, {})), group)
+        before = cloned({"x": inputs.weights, "g": gradient, **inputs.state})
+        step.write([(inputs, out)], scale)
+        after = {"x": inputs.weights, "g": gradient, **inputs.state}
+        torch.testing.assert_close(after, before, rtol=0, atol=0)
+        weights.grad = gradient * scale
+        optimizer.step()
+        assert torch.equal(out, weights), number
+        group["lr"] = group["lr"] * 0.7
+    return step.is_compiled(inputs)
+
+
+@pytest.mark.parametrize("scale", [1.0, 0.37109375])
+@pytest.mark.parametrize(("kind", "options"), PLAIN)
+def test_usual_optimizers_are_predicted_by_the_c_loops(kind, options, scale):
+    compiled = predict_steps(kind, options, scale)
+    assert compiled or torch.__version__ < "2.13"
+
+
+@pytest.mark.parametrize(("kind", "options"), OTHERS)
+def test_other_kernels_are_predicted_too(kind, options):
+    if torch.__version__ < "2.4":
+        pytest.skip("this PyTorch has no fused optimizers for the CPU")
+    predict_steps(kind, options)
+
+
+@pytest.mark.parametrize("size", [1, 255, 256, 257])
+def test_any_number_of_values(size):
+    predict_steps(AdamW, {}, size=size)
+    predict_steps(SGD, {"momentum": 0.9}, size=size)
+
+
+def test_other_dtypes_use_the_optimizers_code():
+    assert not predict_steps(Adam, {}, dtype=torch.float64)
+
+
+def test_without_a_compiler_the_optimizers_code_is_used(monkeypatch):
+    monkeypatch.setattr(predicted_step, "_library", lambda: None)
+    assert not predict_steps(SGD, {"momentum": 0.9})
+
+
+def test_a_pytorch_that_rounds_otherwise_is_noticed(monkeypatch):
+    own = inspect.unwrap(SGD.step)
+
+    def step(self):
+        for weights in self.param_groups[0]["params"]:
+            weights.grad = torch.nextafter(weights.grad, torch.ones(()))
+        with torch.no_grad():
+            own(self)
+
+    monkeypatch.setattr(SGD, "step", step)
+    assert not predict_steps(SGD, {"momentum": 0.9})
