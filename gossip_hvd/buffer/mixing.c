@@ -59,3 +59,16 @@ FAST int gossip_add_twice(long n, const float *change, float *x, float *copy) {
 FAST int gossip_finite(long n, const float *x) {
     RESULTS(x[i]);
 }
+
+/* Sums in double precision, block by block; `out` may be one of the values. */
+WIDE void gossip_mean(long n, long count, const float *const *values, float *out) {
+    enum { BLOCK = 256 };
+    double total[BLOCK];
+    for (long at = 0; at < n; at += BLOCK) {
+        long size = n - at < BLOCK ? n - at : BLOCK;
+        for (long i = 0; i < size; i++) total[i] = values[0][at + i];
+        for (long j = 1; j < count; j++)
+            for (long i = 0; i < size; i++) total[i] += values[j][at + i];
+        for (long i = 0; i < size; i++) out[at + i] = (float)(total[i] / (double)count);
+    }
+}

@@ -230,6 +230,11 @@ def mean(values: Sequence[Array], out: Array) -> None:
         values: 1-D arrays of one length.
         out: 1-D, same length; may be one of ``values``.
     """
+    if fit(*values, out) and (library := _library()) is not None:
+        starts = (ctypes.c_void_p * len(values))(*(one.ctypes.data for one in values))
+        sizes = map(ctypes.c_long, (out.size, len(values)))
+        library.gossip_mean(*sizes, starts, _POINTER.from_buffer(out))
+        return
     total = np.empty(min(BLOCK, out.size), np.float64)
     for part in cache_blocks(out.size):
         acc = total[: part.stop - part.start]

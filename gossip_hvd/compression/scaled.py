@@ -72,7 +72,7 @@ class Scaled(Codec):
         blocks = message.size // self.nbytes(self.block)
         if (library := _library()) is None:
             return self._read(message[:blocks, None], message[blocks:])
-        x = np.empty(blocks * self.block, np.float32)
+        x = np.empty(blocks * self.block, np.float32) if side.out is None else side.out
         library.gossip_unscale(*self._arguments(x, message))
         return x
 

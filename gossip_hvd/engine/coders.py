@@ -190,8 +190,13 @@ class MeanCoder(Coder):
         state.received = [(t, self._decoded(state, data)) for t, data in state.received]
 
     def _decoded(self, state: ChunkState, message: Bytes) -> Array:
+        """A result goes straight to its place if possible; NumPy copies no array onto itself."""
+        form, memory = state.format, self._outbox.seat.values.memory
+        direct = self._outbox.final and form.own == np.float32
+        lying = memory.stretch(state.slot, form.place.start, form.place.stop) if direct else None
+        side = Side(out=None if lying is None else lying.view(np.float32))
         with np.errstate(over="ignore"):  # What overflows does so on all nodes.
-            return state.format.codec.decode(message, Side()).astype(state.format.own, copy=False)
+            return form.codec.decode(message, side).astype(form.own, copy=False)
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
