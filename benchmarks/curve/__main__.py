@@ -2,10 +2,12 @@
 
     python -m benchmarks.curve                      # four links, three turns: eight minutes
     python -m benchmarks.curve --against ../before  # gossip_hvd of another checkout too
+    python -m benchmarks.curve --rates 5000 --paired 4 --seconds 0.5  # for small differences
 
 In each turn every runner is measured once at every point. A step's time is the mean of the slowest
-rank; under AWC one exchange is under way when the clock starts, and one when it stops. This needs
-root (see benchmarks/testbed).
+rank; under AWC one exchange is under way when the clock starts, and one when it stops. With
+--paired all runners are started at once and alternate every few steps, so that a drift of the
+machine's speed meets all alike. This needs root (see benchmarks/testbed).
 """
 
 from __future__ import annotations
@@ -17,12 +19,14 @@ from collections.abc import Iterator
 from dataclasses import astuple, replace
 from itertools import product
 from pathlib import Path
+from statistics import mean
 
 from benchmarks.curve.points import OURS, REAL_MODELS, RUNNERS, Point, tcp
 from benchmarks.curve.report import BEFORE, Curve, Row
 from benchmarks.race.__main__ import RESULTS, about
 from benchmarks.race.contenders import Contender
 from benchmarks.race.launch import Bench, ContenderError, launch
+from benchmarks.race.turns import in_turns
 from benchmarks.testbed import Testbed, TestbedError, exit_on_sigterm
 
 FIGURES = {
@@ -42,12 +46,16 @@ def main() -> None:
     jobs = product(asked.rates, asked.compute, sizes, asked.layers)
     points = [Point(megabits, *job, round_trip) for (megabits, round_trip), *job in jobs]
     rows: list[Row] = []
-    for turn in range(asked.turns):
-        print(f"turn {turn + 1} of {asked.turns}", flush=True)
-        rows += _turn(asked, points)
+    if asked.paired:
+        rows += _paired(asked, points)
+    else:
+        for turn in range(asked.turns):
+            print(f"turn {turn + 1} of {asked.turns}", flush=True)
+            rows += _turn(asked, points)
     curve = Curve(rows)
     for figure, heading in FIGURES.items():
         print("", heading, *curve.table(figure), sep="\n")
+    print("", "A step, as a multiple of the best baseline's", *curve.ratios(), sep="\n")
     if asked.save:
         saved = json.dumps({"about": about("curve"), "rows": rows})
         (RESULTS / f"{asked.save}.json").write_text(saved.replace("}, ", "},\n") + "\n")
@@ -63,9 +71,7 @@ def _turn(asked: argparse.Namespace, points: list[Point]) -> Iterator[Row]:
     jobs = dict.fromkeys(replace(point, megabits=0, round_trip=0.0) for point in points)
     yield from _measured(asked, [(job, "alone") for job in jobs] * asked.repeats)
     for round_trip in dict.fromkeys(point.round_trip for point in points):
-        ours = [RUNNERS[name] for name in asked.runners if RUNNERS[name].library in OURS]
-        bounds = [tcp(runner.bits) for runner in ours if not asked.model]
-        names = list(dict.fromkeys([*bounds, *asked.runners]))
+        names = _with_bounds(asked)
         every = list(product((p for p in points if p.round_trip == round_trip), names))
         for library in dict.fromkeys(RUNNERS[name].library for name in names):
             runs = [(point, name) for point, name in every if RUNNERS[name].library == library]
@@ -76,34 +82,71 @@ def _turn(asked: argparse.Namespace, points: list[Point]) -> Iterator[Row]:
                     yield {**row, "runner": row["runner"] + BEFORE}
 
 
+def _with_bounds(asked: argparse.Namespace) -> list[str]:
+    """The runners, after bare TCP with the bits of each of ours."""
+    ours = [RUNNERS[name] for name in asked.runners if RUNNERS[name].library in OURS]
+    bounds = [tcp(runner.bits) for runner in ours if not asked.model]
+    return list(dict.fromkeys([*bounds, *asked.runners]))
+
+
+def _paired(asked: argparse.Namespace, points: list[Point]) -> Iterator[Row]:
+    """One launch of each runner; a turn is ``asked.paired`` blocks of steps of each."""
+    if any(point.round_trip for point in points) or asked.against or asked.congestion:
+        sys.exit("curve: --paired takes no round trip, --congestion or --against.")
+    bench, blocks = Bench(asked.hosts, asked.ranks_per_host, None), asked.turns * asked.paired
+    jobs = list(dict.fromkeys(replace(point, megabits=0) for point in points))
+    every = [[(job, "alone") for job in jobs]]
+    every += [[(point, name) for point in points] for name in _with_bounds(asked)]
+    entries = [(bench, _contender(asked, runs, blocks)) for runs in every]
+    limit = sum(map(len, every)) * blocks * (60.0 + 10 * asked.seconds + 10 * asked.steps)
+    for runs, ranks in zip(every, in_turns(entries, limit), strict=True):
+        yield from _rows(asked, runs, ranks, asked.paired)
+
+
 def _measured(
     asked: argparse.Namespace, runs: list[tuple[Point, str]], *more: str
 ) -> Iterator[Row]:
-    """The figures of the slowest rank, for runs of one library with one round trip."""
+    """One launch, for runs of one library with one round trip."""
     library, round_trip = RUNNERS[runs[0][1]].library, runs[0][0].round_trip
     if library == "elastic" and len(runs) > 1:  # A fault-tolerant job has one optimizer.
         for run in runs:
             yield from _measured(asked, [run], *more)
         return
-    steps = asked.steps if library in OURS else asked.baseline_steps or asked.steps
-    plain = [point.run(RUNNERS[name], asked.seconds, steps) for point, name in runs]
-    arguments = ["--library", library, "--runs", json.dumps(plain), *more]
-    if asked.model:
-        arguments += ["--model", asked.model]
-    if asked.begin_with and round_trip:
-        arguments += ["--begin-with", json.dumps(asked.begin_with)]
-    contender = Contender(library, library, "curve", (*arguments,), survives=library == "elastic")
     limit = len(runs) * (120.0 + 10 * asked.seconds + 10 * asked.steps)
     first = asked.begin_with[1] if asked.begin_with else round_trip
     distant = {"round_trip": first, "loss": asked.loss} if round_trip else {}
     with Testbed(asked.hosts, congestion=asked.congestion, **distant) as bed:
         for host in bed.hosts if asked.one_far and round_trip else ():
             bed.latency(host, round_trip * (host == bed.hosts[-1]))
-        ranks = launch(bed, Bench(asked.hosts, asked.ranks_per_host), contender, timeout=limit)
+        bench = Bench(asked.hosts, asked.ranks_per_host)
+        ranks = launch(bed, bench, _contender(asked, runs), more, limit)
+    yield from _rows(asked, runs, ranks)
+
+
+def _contender(
+    asked: argparse.Namespace, runs: list[tuple[Point, str]], blocks: int = 1
+) -> Contender:
+    library = RUNNERS[runs[0][1]].library
+    steps = asked.steps if library in OURS else asked.baseline_steps or asked.steps
+    plain = [point.run(RUNNERS[name], asked.seconds, steps, blocks) for point, name in runs]
+    arguments = ["--library", library, "--runs", json.dumps(plain)]
+    if asked.model:
+        arguments += ["--model", asked.model]
+    if asked.begin_with and runs[0][0].round_trip:
+        arguments += ["--begin-with", json.dumps(asked.begin_with)]
+    return Contender(library, library, "curve", (*arguments,), survives=library == "elastic")
+
+
+def _rows(
+    asked: argparse.Namespace, runs: list[tuple[Point, str]], ranks: list[Row], blocks: int = 1
+) -> Iterator[Row]:
+    """The figures of the slowest rank, each the mean of so many blocks of steps."""
     for (point, name), *found in zip(runs, *(rank["results"] for rank in ranks), strict=True):
-        slowest = max(found, key=lambda figures: figures["step"])
-        rounded = {figure: round(seconds, 6) for figure, seconds in slowest.items()}
-        yield {"point": astuple(point), "runner": name, "hosts": asked.hosts, **rounded}
+        for first in range(0, len(found[0]), blocks):
+            parts = (one[first : first + blocks] for one in found)
+            slowest = max(parts, key=lambda part: sum(block["step"] for block in part))
+            means = {key: round(mean(block[key] for block in slowest), 6) for key in slowest[0]}
+            yield {"point": astuple(point), "runner": name, "hosts": asked.hosts, **means}
 
 
 def _link(text: str) -> tuple[int, float]:
@@ -137,6 +180,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--ranks-per-host", type=int, default=1)
     add("--turns", type=int, default=3)
     add("--repeats", type=int, default=1, help="of each measurement within a turn's launches")
+    add("--paired", type=int, metavar="N", help="the runners alternate N times in each turn")
     add("--seconds", type=float, default=2.0, help="of each measurement")
     add("--steps", type=int, default=2, help="of each measurement, at least")
     add("--baseline-steps", type=int, help="the same for other libraries; by default --steps")

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+from gossip_hvd.adapter.checks import rare_rows
+
 PAYLOAD = 1448 / 1514
 """The part of a full Ethernet frame that is TCP's data."""
 
@@ -17,9 +19,9 @@ REAL_MODELS = {"distilgpt2": 328.0, "resnet50": 102.0}
 STEADY = 4
 """Steps that are not counted on a link with latency, where TCP's slow start takes long."""
 
-CHECKED = 9
-"""Steps that are not counted if they are short: in the first eight, gossip_hvd looks for rarely
-used rows of an embedding, which takes one more pass over the gradients."""
+CHECKED = rare_rows.STEPS + 1
+"""Steps of gossip_hvd that are not counted: at first it looks for rarely used rows of an embedding,
+which takes one more pass over the gradients."""
 
 
 @dataclass(frozen=True)
@@ -64,6 +66,7 @@ def _narrow(timing: str, bits: int) -> Runner:
 
 RUNNERS = {
     "alone": Runner("one rank alone", "alone", bits=0),
+    "bare": Runner("backward timing over plain sockets", "bare"),
     "horovod": Runner("Horovod", "horovod"),
     "horovod-tuned": Runner("Horovod, MPI tuned", "horovod-tuned"),
     "horovod-fp16": Runner("Horovod, fp16", "horovod", {"compression": "fp16"}, 16),
@@ -130,17 +133,18 @@ class Point:
         """Seconds in which the link carries the model once."""
         return self.nbytes / 4 * bits / PAYLOAD / (self.megabits * 1e6) if self.megabits else 0.0
 
-    def run(self, runner: Runner, seconds: float, least: int) -> dict[str, Any]:
-        """What the ranks need to know, to measure for about so many seconds and ``least`` steps."""
+    def run(self, runner: Runner, seconds: float, least: int, blocks: int = 1) -> dict[str, Any]:
+        """What the ranks need to measure blocks of about so many seconds, and ``least`` steps."""
         step = max(self.compute + self.nbytes / 5e8, self.wire(runner.bits), 0.01)
         steps = max(least, round(seconds / step))
         # The first round of a narrow wire travels in full.
         warm_up = 3 if step < 0.5 or runner.bits < 16 else 2
         warm_up = STEADY if self.round_trip else warm_up
-        if runner.library in OURS and step < 0.5 and self.compute:
+        if runner.library in OURS:
             warm_up = CHECKED
         if runner.operation:
             steps, warm_up = 3, 1
         elif runner.library == "tcp":
             steps, warm_up = min(steps, 7), warm_up if self.round_trip else 1
-        return {**asdict(self), **asdict(runner), "steps": steps, "warm_up": warm_up}
+        counts = {"steps": steps, "warm_up": warm_up, "blocks": blocks}
+        return {**asdict(self), **asdict(runner), **counts}

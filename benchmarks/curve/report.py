@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from statistics import mean
 from typing import Any
 
-from benchmarks.curve.points import RUNNERS, Point, tcp
+from benchmarks.curve.points import OURS, RUNNERS, Point, tcp
 
 Row = dict[str, Any]
 """One turn of one runner at one point."""
@@ -16,8 +16,8 @@ Row = dict[str, Any]
 BEFORE = " before"
 """Ends the name of a runner of another checkout."""
 
-BOUNDS = ("alone", "tcp")
-"""The libraries from which limits are computed."""
+BOUNDS = ("alone", "tcp", "bare")
+"""The libraries that are lower bounds."""
 
 UNLIMITED = 25_000
 """Where a link without a limit is drawn, in Mbit/s."""
@@ -75,13 +75,38 @@ class Curve:
     def table(self, figure: str = "step") -> Iterator[str]:
         """Lines of Markdown: milliseconds ± half the range of the turns (× the limit)."""
         names = list(dict.fromkeys(name for found in self.turns.values() for name in found))
+        return self._lines(names, lambda point, name: self._cell(point, name, figure))
+
+    def ratios(self) -> Iterator[str]:
+        """The same for our steps over the best baseline's, turn by turn: float32, or else fp16."""
+        names = dict.fromkeys(name for found in self.turns.values() for name in found)
+        libraries = "bare", *OURS
+        ours = [name for name in names if RUNNERS[name.removesuffix(BEFORE)].library in libraries]
+        return self._lines(ours, self._ratio)
+
+    def _ratio(self, point: Point, name: str) -> str:
+        found, own = self.turns[point], RUNNERS[name.removesuffix(BEFORE)]
+        kind = 32 if own.bits == 32 else 16, own.operation
+        baselines = [
+            other
+            for other, runner in RUNNERS.items()
+            if other in found and runner.library not in (*OURS, *BOUNDS)
+            if (runner.bits, runner.operation) == kind
+        ]
+        if not (baselines and name in found):
+            return ""
+        best = min(baselines, key=lambda other: self.mean(point, other))
+        ratios = [a["step"] / b["step"] for a, b in zip(found[name], found[best], strict=True)]
+        return f"{mean(ratios):.3f} ±{(max(ratios) - min(ratios)) / 2:.3f} of {best}"
+
+    def _lines(self, names: list[str], cell: Callable[[Point, str], str]) -> Iterator[str]:
         yield f"| Mbit/s | round trip, ms | compute, s | MB / tensors | {' | '.join(names)} |"
         yield "|--:" * (4 + len(names)) + "|"
         order = sorted(self.turns, key=lambda p: (-(p.megabits or UNLIMITED), p.round_trip))
         for point in sorted(order, key=lambda point: point.compute):
             size = f"{point.nbytes / 1e6:g} / {point.layers}"
             job = f"{point.round_trip:g} | {point.compute:g} | {size}"
-            cells = " | ".join(self._cell(point, name, figure) for name in names)
+            cells = " | ".join(cell(point, name) for name in names)
             yield f"| {point.megabits or 'no limit'} | {job} | {cells} |"
 
     def _cell(self, point: Point, name: str, figure: str) -> str:

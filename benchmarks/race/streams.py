@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 PER_STREAM = 1.5e6
@@ -20,19 +20,25 @@ class Streams:
         world: an MPI communicator of all ranks, which share one clock.
         local: ranks of each host.
         run: the link and the model; see ``benchmarks.curve.points.Point.run``.
+        fewest: streams, also without latency.
     """
 
-    def __init__(self, world: Any, local: int, run: dict[str, Any]) -> None:
+    def __init__(self, world: Any, local: int, run: dict[str, Any], fewest: int = FEWEST) -> None:
         self._world, self._round_trip = world, run["round_trip"] / 1e3
         product = run["megabits"] / 8 * 1e6 * self._round_trip
-        count = min(max(FEWEST, round(product / PER_STREAM)), MOST)
+        count = min(max(fewest, round(product / PER_STREAM)), MOST)
         size = round(run["nbytes"] * run["bits"] / 32 / local / count)
-        self._data, self._rooms = bytes(size), [bytearray(size) for _ in range(count)]
-        self._pool = ThreadPoolExecutor(2 * count)
+        self._data, self._room = (
+            memoryview(bytes(size * count)),
+            memoryview(bytearray(size * count)),
+        )
+        # A thread for each end of a stream keeps its messages in order.
+        self._senders = [ThreadPoolExecutor(1) for _ in range(count)]
+        self._receivers = [ThreadPoolExecutor(1) for _ in range(count)]
         address = socket.gethostbyname(socket.gethostname())
         with socket.create_server((address, 0), backlog=count) as server:
             after = world.allgather(server.getsockname())[(world.rank + local) % world.size]
-            self._outgoing = list(self._pool.map(socket.create_connection, [after] * count))
+            self._outgoing = [socket.create_connection(after) for _ in range(count)]
             self._incoming = [server.accept()[0] for _ in range(count)]
         for stream in self._outgoing:
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -43,20 +49,28 @@ class Streams:
         known = self._round_trip / 2 * (self._world.size - 1).bit_length() + 0.005
         begin = max(self._world.allgather(time.monotonic())) + known
         time.sleep(max(0.0, begin - time.monotonic()))
-        sends = [self._pool.submit(stream.sendall, self._data) for stream in self._outgoing]
-        for _ in self._pool.map(_receive, self._incoming, self._rooms):
-            pass
-        for send in sends:
-            send.result()
+        for part in self.start(self._data, self._room):
+            part.result()
         return float(time.monotonic() - begin)
+
+    def start(self, data: memoryview, room: memoryview) -> list[Future[None]]:
+        """Begin to send these bytes, and to receive as many."""
+        parts, size = [], -(-len(data) // len(self._outgoing))
+        for i, at in enumerate(range(0, len(data), size)):
+            parts += [
+                self._senders[i].submit(self._outgoing[i].sendall, data[at : at + size]),
+                self._receivers[i].submit(_receive, self._incoming[i], room[at : at + size]),
+            ]
+        return parts
 
     def close(self) -> None:
         """Close all streams."""
-        self._pool.shutdown()
+        for thread in (*self._senders, *self._receivers):
+            thread.shutdown()
         for stream in (*self._outgoing, *self._incoming):
             stream.close()
 
 
-def _receive(stream: socket.socket, room: bytearray) -> None:
+def _receive(stream: socket.socket, room: memoryview) -> None:
     if stream.recv_into(room, len(room), socket.MSG_WAITALL) != len(room):
         raise ConnectionError("the peer has closed a stream")

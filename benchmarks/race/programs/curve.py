@@ -4,31 +4,37 @@ import argparse
 import gc
 import json
 import os
+import socket
+import string
 import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 
+from benchmarks.race.bare import BareGossip
 from benchmarks.race.contenders import TUNED
 from benchmarks.race.ddp_hooks import data_parallel
 from benchmarks.race.model import Rank, SleepingModel
 from benchmarks.race.real_models import RealModel
-from benchmarks.race.streams import Streams
+from benchmarks.race.streams import FEWEST, Streams
+from benchmarks.race.turns import await_turn
 from benchmarks.testbed import Testbed
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--library",
-        choices=["alone", "tcp", "gossip", "elastic", "horovod", "horovod-tuned", "ddp"],
+        choices=["alone", "tcp", "bare", "gossip", "elastic", "horovod", "horovod-tuned", "ddp"],
     )
     parser.add_argument("--runs", type=json.loads, help="see benchmarks.curve.points.Point.run")
     parser.add_argument("--begin-with", type=json.loads, help="Mbit/s and ms of the first steps")
     parser.add_argument("--model", help="see benchmarks.race.real_models")
     parser.add_argument("--checkout", help="take gossip_hvd from this folder")
+    parser.add_argument("--turns", type=Path, help="see benchmarks.race.turns")
 
 
 me = Rank.parse(add_options)
@@ -64,7 +70,7 @@ barrier = hvd.barrier if library == "elastic" else world.Barrier
 
 def change_links(megabits: int, round_trip: float | None = None) -> None:
     """Change all links on rank 0; 0 for no limit."""
-    bed = Testbed()
+    bed = Testbed(name=socket.gethostname().rstrip(string.digits))
     for host in () if me.rank else bed.hosts:
         bed.rate(host, f"{megabits}mbit" if megabits else None)
         if round_trip is not None:
@@ -77,9 +83,14 @@ def set_links(megabits: int, round_trip: float | None = None) -> None:
     barrier()
 
 
-def wrapped(model: torch.nn.Module, options: dict[str, Any]) -> tuple[Any, Any]:
+def wrapped(model: torch.nn.Module, run: dict[str, Any]) -> tuple[Any, Any]:
     """The model and its optimizer, as the library trains them."""
-    optimizer = torch.optim.SGD(model.parameters(), lr=1e-3, momentum=0.9)
+    optimizer, options = torch.optim.SGD(model.parameters(), lr=1e-3, momentum=0.9), run["options"]
+    if library == "bare":
+        fewest = FEWEST if run["round_trip"] else 1
+        return model, BareGossip(
+            optimizer, Streams(world, me.arguments.ranks_per_host, run, fewest)
+        )
     if library == "ddp":
         return data_parallel(model, **options), optimizer
     if library == "alone":
@@ -96,7 +107,7 @@ def one_step(run: dict[str, Any]) -> tuple[Callable[[], float], Callable[[], obj
         return streams.exchange, streams.close
     size, real = (run["nbytes"], run["compute"], run["layers"]), me.arguments.model
     plain = RealModel(real, me.rank) if real else SleepingModel(*size)
-    model, optimizer = wrapped(plain, run["options"])
+    model, optimizer = wrapped(plain, run)
 
     def train() -> float:
         model(torch.zeros(1)).backward()
@@ -123,24 +134,39 @@ def one_step(run: dict[str, Any]) -> tuple[Callable[[], float], Callable[[], obj
     return step, lambda: ours and optimizer.gossip.drain()
 
 
-def measured(run: dict[str, Any]) -> dict[str, float]:
-    """Mean seconds of a step, of its call of the optimizer and of the processor; the longest."""
+def wait_for_turn() -> None:
+    if me.arguments.turns:
+        await_turn(me.arguments.turns, me.rank)
+        barrier()
+
+
+def measured(run: dict[str, Any]) -> list[dict[str, float]]:
+    """For each block of steps: mean seconds of a step, of the optimizer and of the processor."""
     first = me.arguments.begin_with
+    wait_for_turn()
     set_links(*first or [run["megabits"]])
     step, finish = one_step(run)
-    times = []
-    for number in range(-run["warm_up"], run["steps"]):
-        if not number:
-            if first:
-                change_links(run["megabits"], run["round_trip"])
-            used = time.process_time()
+
+    def timed() -> tuple[float, float]:
         begin, part = time.monotonic(), step()
-        times.append((part if library == "tcp" else time.monotonic() - begin, part))
-    cpu = (time.process_time() - used) / run["steps"]
+        return part if library == "tcp" else time.monotonic() - begin, part
+
+    worst, blocks = max(timed() for _ in range(run["warm_up"]))[0], []
+    if first:
+        change_links(run["megabits"], run["round_trip"])
+    for _ in range(run["blocks"]):
+        wait_for_turn()
+        if me.arguments.turns and 0 < run["compute"] < 0.5:
+            step()  # Caches and TCP's windows are cold, which shows in short steps.
+        used = time.process_time()
+        times = [timed() for _ in range(run["steps"])]
+        cpu = (time.process_time() - used) / run["steps"]
+        whole, optimizer = np.mean(times, axis=0).tolist()
+        worst = max(worst, max(times)[0])
+        blocks.append({"step": whole, "optimizer": optimizer, "cpu": cpu, "worst": worst})
     set_links(0)
     finish()
-    whole, optimizer = np.mean(times[run["warm_up"] :], axis=0).tolist()
-    return {"step": whole, "optimizer": optimizer, "cpu": cpu, "worst": max(times)[0]}
+    return blocks
 
 
 def seconds_of(call: Callable[[], object]) -> float:
@@ -165,10 +191,11 @@ def least_work(nbytes: int) -> dict[str, float]:
 
 results = []
 for one in me.arguments.runs:
-    results.append(measured(one) | (least_work(one["nbytes"]) if library == "alone" else {}))
+    found, more = measured(one), least_work(one["nbytes"]) if library == "alone" else {}
+    results.append([block | more for block in found])
     gc.collect()
 me.save({"results": results})
 if library == "ddp":
     torch.distributed.destroy_process_group()
-elif library not in ("alone", "tcp"):
+elif library not in ("alone", "tcp", "bare"):
     hvd.shutdown()
