@@ -160,10 +160,9 @@ class Engine:
         if self._early:
             self._early.close()
         method, nodes = self.method, len(seat.cluster.nodes)
-        if method.needs.quantized and method.needs.replicated:
-            seat = seat.recut(large=LARGE_IF_ROUNDED)
         if method.needs.replicated:
-            seat = seat.recut(largest_in_mean=pipelined_chunk(seat.layout))
+            large = LARGE_IF_ROUNDED if method.needs.quantized else seat.large
+            seat = seat.recut(large=large, largest_in_mean=pipelined_chunk(seat.layout))
         self.seat, self._values = seat, seat.values
         self.state = method.start(nodes, len(seat.layout.segments), self._seed)
         for names, size, arrays in (

@@ -16,6 +16,14 @@ int gossip_difference(long, float, const float *, const float *, float *);
 int gossip_add_difference(long, float, const float *, const float *, const float *, float *);
 int gossip_add_twice(long, const float *, float *, float *);
 int gossip_finite(long, const float *);
+void gossip_mean(long, long, const float *const *, float *);
+int gossip_usable(void);
+void gossip_sgd(long, float *, const float *, const float *, const float *, float, float, float,
+                float, float, float);
+void gossip_variance(long, float *, const float *, const float *, const float *, const float *,
+                     float, float, float, float);
+void gossip_adam(long, float *, const float *, const float *, const float *, float, float, float,
+                 float, float, float, float);
 void gossip_write(const float *, long, int, float, const uint32_t *, const float *, float, void *,
                   uint8_t *, float *);
 void gossip_read(const void *, const uint8_t *, const float *, long, int, float, const uint32_t *,
@@ -58,6 +66,18 @@ static void mix(void) {
     floats("add_difference", gossip_add_difference(N, 0.3f, x, r, s, out), out, N);
     floats("add_twice", gossip_add_twice(N, r, out, copy), copy, N);
     floats("finite", gossip_finite(N, x), x, N);
+    gossip_mean(N, 3, (const float *[]){x, r, s}, out);
+    floats("mean", 3, out, N);
+}
+
+static void optimizers(void) {
+    if (!gossip_usable()) return;
+    gossip_sgd(N, out, x, r, s, 0.5f, 0.01f, 0.9f, 1, 1, 0.1f);
+    floats("sgd", 0, out, N);
+    gossip_variance(N, out, x, r, s, x, 0.5f, 0.01f, 0.99f, 0.01f);
+    floats("variance", 0, out, N);
+    gossip_adam(N, out, x, r, s, 0.5f, 0.01f, 0.999f, 0.1f, 0.3f, 1e-8f, 0.1f);
+    floats("adam", 0, out, N);
 }
 
 static void residues(int bits, float size) {
@@ -113,6 +133,7 @@ int main(void) {
         }
         for (int i = 0; k == 4 && i < 6; i++) x[150 * i] = r[150 * i] = s[300 * i] = special[i];
         mix();
+        optimizers();
         for (int bits = 4; bits <= 8; bits += 2) residues(bits, sizes[k]);
         for (int bits = 2; bits <= 8; bits++) blocks(bits);
     }
