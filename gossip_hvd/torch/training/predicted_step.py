@@ -22,6 +22,9 @@ from gossip_hvd.buffer import compiled
 TRIED = 1021
 """Values of a trial: many vectors of the processor, and a remainder."""
 
+NUMBERS, FACTORS = ("lr", "weight_decay", "momentum", "dampening", "eps"), (0.3, 0.7)
+"""With these values every rounding shows in the result; ``lerp`` has another form above 0.5."""
+
 
 class Inputs(NamedTuple):
     """Some elements of a parameter and of all that its step reads; each tensor is flat."""
@@ -44,6 +47,11 @@ def cloned(values: Mapping[str, Any]) -> dict[str, Any]:
         name: value.detach().clone() if isinstance(value, torch.Tensor) else value
         for name, value in values.items()
     }
+
+
+def is_elementwise(name: str, value: object) -> bool:
+    """Whether an entry of a parameter's state has a value for each weight."""
+    return name != "step" and isinstance(value, torch.Tensor)
 
 
 class PredictedStep:
@@ -82,8 +90,12 @@ class PredictedStep:
 
     def is_compiled(self, inputs: Inputs) -> bool:
         """Whether the C loops give the optimizer's bits for these inputs."""
-        weights, _, state, group = inputs
-        if not (weights.is_cpu and weights.dtype == torch.float32):
+        weights, gradient, state, group = inputs
+        moments = (one for name, one in state.items() if is_elementwise(name, one))
+        if not all(
+            one.is_cpu and one.dtype == torch.float32 and one.shape == weights.shape
+            for one in (weights, gradient, *moments)
+        ):
             return False
         options = [(name, value) for name, value in group.items() if name != "params"]
         numbers = [value for _, value in options] + list(group.get("betas", ()))
@@ -93,11 +105,11 @@ class PredictedStep:
         switches = (name for name, value in options if isinstance(value, int | float) and value)
         key = *switches, *(name for name, value in state.items() if value is not None)
         if key not in self._exact:
-            self._exact[key] = self._trial(inputs)
+            self._exact[key] = all(self._trial(inputs, factor) for factor in FACTORS)
         return self._exact[key]
 
-    def _trial(self, like: Inputs) -> bool:
-        """Compare both ways on random values, with steps that are as large as the weights."""
+    def _trial(self, like: Inputs, factor: float) -> bool:
+        """Compare both ways on random values, with ``factor`` for each number that is not zero."""
         if _library() is None or not (like.state or self._kind is torch.optim.SGD):
             return False
         generator = torch.Generator().manual_seed(0)
@@ -106,11 +118,11 @@ class PredictedStep:
             return torch.rand(TRIED, generator=generator, dtype=torch.float32, device="cpu")
 
         state = {
-            name: drawn() if name != "step" and isinstance(value, torch.Tensor) else value
+            name: drawn() if is_elementwise(name, value) else value
             for name, value in like.state.items()
         }
-        group = {**like.group, "lr": 0.7}
-        group["weight_decay"] = 0.3 if group["weight_decay"] else 0
+        numbers = (name for name in NUMBERS if like.group.get(name))
+        group = {**like.group, **dict.fromkeys(numbers, factor), "betas": (factor, factor)}
         inputs, out = Inputs(drawn() - 0.5, drawn() - 0.5, state, group), drawn()
         self._loop(inputs, 1.0, out)
         self.in_place([copy := inputs.copied()], 1.0)

@@ -26,7 +26,7 @@ from gossip_hvd.buffer.layout import Cell
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.backward import DECAY, SPIKE, rounded_scale
 from gossip_hvd.methods import Method
-from gossip_hvd.torch.training.predicted_step import Inputs, PredictedStep, cloned
+from gossip_hvd.torch.training.predicted_step import Inputs, PredictedStep, cloned, is_elementwise
 from gossip_hvd.torch.training.ready import ReadyGradients
 from gossip_hvd.torch.training.tensor_memory import TorchMemory, flat
 from gossip_hvd.torch.training.wrapped import WrappedOptimizer
@@ -163,7 +163,7 @@ class Predictions(ReadyGradients):
         return {
             name: self._memory.part(parameter, value)
             for name, value in self._optimizer.state_of(parameter).items()
-            if name != "step" and isinstance(value, torch.Tensor)
+            if is_elementwise(name, value)
         }
 
     def read(self, chunk: Cell, out: Bytes) -> None:
