@@ -61,7 +61,7 @@ FEWEST, MOST = 2, 32
 UNEVEN = 1.25
 """Parts are uneven if one is so many times as large as another."""
 
-SHORTER = 4
+SHORTER = 2
 """How many times less is in flight then; the smallest part has one message."""
 
 Turn = tuple[int, int]
