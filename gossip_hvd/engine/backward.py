@@ -124,6 +124,11 @@ class EarlyRound(ABC):
         """The gradients of these fields are final; the next ``poll`` sends their chunks."""
         self._ready.extend(fields)
 
+    @property
+    def idle(self) -> bool:
+        """Whether it waits for gradients only."""
+        return not self._ready and self.flight.idle
+
     def poll(self) -> bool:
         """Send the chunks that are complete, and move the messages."""
         batch: list[Cell] = []
@@ -277,6 +282,11 @@ class PipelinedMean(EarlyRound):
     def arrived(self) -> bool:
         """See ``EarlyRound``."""
         return self.flight.done and self._second.done
+
+    @property
+    def idle(self) -> bool:
+        """See ``EarlyRound``."""
+        return super().idle and self._second.idle
 
     def finish(self) -> Generator[Subject, None, bool]:
         """Backward is over: unless some rank's gradients have changed, copy the means back."""

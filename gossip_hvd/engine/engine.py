@@ -253,6 +253,7 @@ class Engine:
             self._progress.take(self._early)
         if self._early is not None and not self.owed:
             self._early.add(fields)
+            self._progress.wake()
             self.poll()
 
     def end_of_backward(self) -> None:

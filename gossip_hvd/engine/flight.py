@@ -107,6 +107,11 @@ class Flight:
         last = self.late and self._stage >= len(self.round.stages) - 1
         return self.done or (last and self._exchange is not None and self._exchange.done)
 
+    @property
+    def idle(self) -> bool:
+        """Whether nothing will happen until more chunks are admitted."""
+        return self._held and (self._exchange is None or self._exchange.idle)
+
     def poll(self) -> bool:
         """Poll messages and mix complete chunks; True once the flight is done."""
         if self.done:

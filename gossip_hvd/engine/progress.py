@@ -26,6 +26,9 @@ PRECISION = 1 / 64
 SHORTEST_PAUSE, LONGEST_PAUSE = 5e-5, 1e-3
 """Seconds between two polls: no sleep is shorter, and sockets hold what travels meanwhile."""
 
+IDLE_PAUSE = 0.05
+"""Seconds between two polls while nothing travels; each poll takes time from backward."""
+
 NOTHING = Facts("an exchange is being prepared")
 
 
@@ -35,6 +38,10 @@ class Polled(Protocol):
     @property
     def arrived(self) -> bool:
         """Whether there is nothing more to poll for."""
+
+    @property
+    def idle(self) -> bool:
+        """Whether it waits for the program, and not for messages."""
 
     def poll(self) -> bool:
         """Move its messages."""
@@ -51,6 +58,9 @@ class Progress(Protocol):
 
     def arrived(self, flight: Polled) -> bool:
         """True once ``flight`` may be landed; raises the error of its transfers."""
+
+    def wake(self) -> None:
+        """A flight that was idle has more to send."""
 
     def release(self, flight: Polled) -> None:
         """Release ``flight``, arrived or not: the caller polls it from now on."""
@@ -70,6 +80,9 @@ class CallerProgress:
         if not flight.arrived:
             flight.poll()
         return flight.arrived
+
+    def wake(self) -> None:
+        """Nobody sleeps."""
 
     def release(self, flight: Polled) -> None:
         """Nothing to release."""
@@ -92,7 +105,7 @@ class ThreadProgress:
 
     def __init__(self) -> None:
         self._flights: list[Polled] = []
-        self._work = threading.Event()
+        self._work, self._woken = threading.Event(), threading.Event()
         # Held while the thread polls, so that a flight leaves it between two polls.
         self._polling = threading.Lock()
         self._error: BaseException | None = None
@@ -108,6 +121,11 @@ class ThreadProgress:
             self._flights.append(flight)
             self._since = time.monotonic()
             self._work.set()
+            self.wake()
+
+    def wake(self) -> None:
+        """End the thread's long pause."""
+        self._woken.set()
 
     def arrived(self, flight: Polled) -> bool:
         """True once the thread has released the flight."""
@@ -127,6 +145,7 @@ class ThreadProgress:
         with self._polling:
             self._closed = True
             self._work.set()
+            self.wake()
         self._thread.join(timeout=10.0)
 
     def retire(self) -> None:
@@ -142,13 +161,17 @@ class ThreadProgress:
             self._work.wait()
             used = time.thread_time()
             with self._polling:
+                self._woken.clear()
                 self._poll()
+                idle = bool(self._flights) and all(flight.idle for flight in self._flights)
                 if self._retired:
                     self._flights = [flight for flight in self._flights if flight.retire()]
                     if not self._flights:
                         return
             # It always sleeps, so that the program gets the lock.
             time.sleep(max(_pause(self._since, used), SHORTEST_PAUSE))
+            if idle and not self._closed:
+                self._woken.wait(IDLE_PAUSE)
 
     def _poll(self) -> None:
         """Poll every flight once."""

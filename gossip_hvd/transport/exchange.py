@@ -145,6 +145,11 @@ class Exchange:
         """True once nothing is outstanding."""
         return not (self._handles or self._unrequested.left or self._unsent.left)
 
+    @property
+    def idle(self) -> bool:
+        """True while no message that has been added is under way."""
+        return not self._held and all(what == "request" for what, _ in self._pending)
+
     def poll(self) -> list[tuple[str, Message]]:
         """Move what can move; returns what has completed: "send", "receive" or "hear", and what.
 

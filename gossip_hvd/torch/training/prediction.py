@@ -273,11 +273,16 @@ class Predictions(ReadyGradients):
 
         def work() -> None:
             torch.get_num_threads()  # A new thread takes over this number, and so sums alike.
-            norms = torch.stack([_norm(gradient) for gradient in gradients])
-            found.append(norms.to("cpu", non_blocking=True))
+            squares = [_square(gradient) for gradient in gradients]
+            if all(square.is_cpu for square in squares):
+                found.extend(squares)
+            else:  # One copy for all.
+                found.extend(
+                    torch.stack([s.double() for s in squares]).to("cpu", non_blocking=True)
+                )
 
         self._memory.aside(work)
-        return [float(norm) for norm in found[0].tolist()]
+        return [math.sqrt(square.item()) for square in found]
 
 
 def _is_one_factor(before: list[float], now: list[float], scale: float, eps: float) -> bool:
@@ -289,13 +294,14 @@ def _is_one_factor(before: list[float], now: list[float], scale: float, eps: flo
     return all(abs(b - scale * a) <= rounding * (b + rounding * max(now)) for a, b in pairs)
 
 
-def _norm(gradient: torch.Tensor) -> torch.Tensor:
+def _square(gradient: torch.Tensor) -> torch.Tensor:
+    """Of its norm."""
     values = gradient.detach()
     if values.dtype == torch.float32 and values.is_contiguous():
-        return torch.dot(values.view(-1), values.view(-1)).double().sqrt()  # several times as fast
+        return torch.dot(line := values.view(-1), line)  # several times as fast
     wide = torch.promote_types(values.dtype, torch.float32)
     norm: torch.Tensor = torch.linalg.vector_norm(values, dtype=wide)
-    return norm.double()
+    return norm.double().square()
 
 
 def _joined(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
