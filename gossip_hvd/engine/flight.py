@@ -298,6 +298,7 @@ class Flight:
             [*(m.peer for m in notes_out), *self._ours.destinations],
             purpose=(self.round.number, stage.rule),
             windows=WINDOWS if self._predicted else 1,
+            ordered=self._predicted,
             asking=seat.asking,
             sending=seat.sending,
             record=seat.record,

@@ -12,7 +12,7 @@ receiver decides which ones, and its request names them all. No value depends on
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -126,6 +126,7 @@ class Piece:
         data: the bytes.
         since: when they were given to the wire.
         queued: bytes that were in flight then, these included.
+        queue: among whose bytes in flight it counts; usually its peer.
         later: the wire's handles of its fragments, but for the one that is being tested.
     """
 
@@ -133,6 +134,7 @@ class Piece:
     data: Bytes
     since: float = 0.0
     queued: int = 0
+    queue: int = 0
     later: Sequence[Any] = ()
 
 
@@ -177,7 +179,7 @@ class Flows:
 
     def add(self, message: Message, size: int | None = None) -> None:
         """Add one piece of that size; by default the whole message, to be cut as traffic says."""
-        self._queues.setdefault(message.peer, deque()).append((message, size))
+        self._queues.setdefault(self._queue_of(message), deque()).append((message, size))
 
     def allow(self, message: Message, stop: int) -> None:
         """Add what is new of a message's first ``stop`` bytes, as one piece."""
@@ -209,28 +211,38 @@ class Flows:
         """Start the pieces that traffic allows now."""
         if not any(self._queues.values()):
             return
-        loads = self._loads
-        traffic, total = self._traffic, loads.total()
-        least = min(loads.values())
-        sharing = Sharing(least / total, max(loads.values()) > UNEVEN * least, self._windows)
+        traffic, (sharing, parts) = self._traffic, self._shares()
         for peer, queue in self._queues.items():
-            part = loads[peer] / total
-            while queue:
+            while queue and not self._waits(queue[0][0]):
                 message, size = queue[0]
                 rest = message.data.nbytes - message.begun
-                wanted = traffic.piece(rest, part, sharing) if size is None else size
+                wanted = traffic.piece(rest, parts[peer], sharing) if size is None else size
                 nbytes = min(self._whole_fragments(wanted) or rest, rest)
-                if not traffic.take(self._turn, peer, part, nbytes, sharing):
+                if not traffic.take(self._turn, peer, parts[peer], nbytes, sharing):
                     break
                 if size is not None or nbytes == rest:
                     queue.popleft()
                 go(self._cut(message, nbytes))
 
+    def _shares(self) -> tuple[Sharing, Mapping[int, float]]:
+        """How the queues share the link, and the part of each."""
+        loads = self._loads
+        total, least = loads.total(), min(loads.values())
+        sharing = Sharing(least / total, max(loads.values()) > UNEVEN * least, self._windows)
+        return sharing, {peer: load / total for peer, load in loads.items()}
+
+    def _queue_of(self, message: Message) -> int:
+        return message.peer
+
+    def _waits(self, message: Message) -> bool:
+        """Whether it lets other messages go first."""
+        return False
+
     def over(self, piece: Piece) -> bool:
         """Note that a piece is complete; returns whether its whole message is."""
         message = piece.message
         peer, nbytes = message.peer, piece.data.nbytes
-        self._traffic.give_back(self._turn, peer, nbytes, piece.since, piece.queued)
+        self._traffic.give_back(self._turn, piece.queue, nbytes, piece.since, piece.queued)
         message.moved += nbytes
         if message.moved < message.data.nbytes:
             return False
@@ -250,7 +262,5 @@ class Flows:
             self._unbegun -= len(message.parts)
             if not self._unbegun:
                 self._traffic.all_begun(self._turn)
-        traffic = self._traffic
-        return Piece(
-            message, message.data[start : message.begun], traffic.clock(), traffic.in_flight
-        )
+        traffic, data = self._traffic, message.data[start : message.begun]
+        return Piece(message, data, traffic.clock(), traffic.in_flight, self._queue_of(message))
