@@ -15,15 +15,15 @@ from gossip_hvd.methods.plan import BACKWARD, of_method
 from gossip_hvd.methods.recipes import take_recipe
 
 SPEEDS = {
-    "allreduce": "1.07 times the step of tuned Horovod at 5 Gbit/s",
+    "allreduce": "1.06 to 1.19 times the step of tuned Horovod at 5 Gbit/s",
     "default": (
-        "in float32, 0.99 to 1.2 times its step; with a longer transfer, 0.79 at 200 Mbit/s and "
-        "0.58 at 40 ms"
+        "in float32, 0.98 to 1.14 times its step; with a longer transfer, 0.76 at 200 Mbit/s and "
+        "0.52 to 0.89 at 40 ms"
     ),
-    "accurate": "against fp16, 0.97 times its step at 1 Gbit/s, 0.84 at 200 Mbit/s",
-    "int8": "0.82 times PowerSGD's step at 200 Mbit/s, 1.8 at 50",
-    "accurate-4": "0.88 times PowerSGD's step at 200 Mbit/s, 1.8 at 50",
-    "delayed-int8": "0.52 times the step of DDP in fp16 at 40 ms, with half its bits",
+    "accurate": "against fp16, 0.98 times its step at 1 Gbit/s, 0.84 at 200 Mbit/s",
+    "int8": "0.87 times PowerSGD's step at 200 Mbit/s, 1.8 at 50",
+    "accurate-4": "0.94 times PowerSGD's step at 200 Mbit/s, 1.7 at 50",
+    "delayed-int8": "0.49 times the step of DDP in fp16 at 40 ms, with half its bits",
     "decentralized": "not measured",
     "node-loss": "while no node is lost, the time of a gossip step changes by −1.7 ±2.6 %",
 }
