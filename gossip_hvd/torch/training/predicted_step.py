@@ -121,6 +121,8 @@ class PredictedStep:
             name: drawn() if is_elementwise(name, value) else value
             for name, value in like.state.items()
         }
+        if "step" in state:  # Later the bias corrections are 1, which nothing rounds.
+            state["step"] = state["step"] * 0 + 1
         numbers = (name for name in NUMBERS if like.group.get(name))
         group = {**like.group, **dict.fromkeys(numbers, factor), "betas": (factor, factor)}
         inputs, out = Inputs(drawn() - 0.5, drawn() - 0.5, state, group), drawn()
