@@ -15,6 +15,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 
 from gossip_hvd.buffer import compiled
@@ -112,10 +113,10 @@ class PredictedStep:
         """Compare both ways on random values, with ``factor`` for each number that is not zero."""
         if _library() is None or not (like.state or self._kind is torch.optim.SGD):
             return False
-        generator = torch.Generator().manual_seed(0)
+        generator = np.random.default_rng(0)
 
         def drawn() -> torch.Tensor:
-            return torch.rand(TRIED, generator=generator, dtype=torch.float32, device="cpu")
+            return torch.from_numpy(generator.random(TRIED, np.float32))
 
         state = {
             name: drawn() if is_elementwise(name, value) else value
