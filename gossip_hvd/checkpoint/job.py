@@ -63,7 +63,7 @@ class Party:
     @property
     def place(self) -> int:
         """This rank's position in its node."""
-        return self.cluster.nodes[self.node].index(self.world.rank)
+        return self.cluster.node_rank(self.world.rank)
 
     @property
     def leads(self) -> bool:

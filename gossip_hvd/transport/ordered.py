@@ -17,16 +17,16 @@ from gossip_hvd.transport.traffic import ONE_PEER, QUEUE, Sharing, Traffic, Turn
 ALL = -1
 """The one queue of all peers."""
 
-STRAGGLER = 2.0
+RECEIVER_TIMEOUT = 2.0
 """Seconds after which a receiver turns to other peers. On slow links nodes drift apart by half a
 second without being late, and rounds out of order would keep them apart."""
 
-PATIENCE = 4 * QUEUE
+SENDER_TIMEOUT = 4 * QUEUE
 """Seconds for which a sender waits for the next request of a receiver that is behind."""
 
 
 class OrderedRequests(Flows):
-    """All peers have one queue and one window, until nothing has arrived for ``STRAGGLER``."""
+    """All peers have one queue and one window, until nothing arrives for ``RECEIVER_TIMEOUT``."""
 
     def __init__(self, turn: Turn, peers: Sequence[int], traffic: Traffic) -> None:
         super().__init__(turn, peers, traffic)
@@ -34,7 +34,7 @@ class OrderedRequests(Flows):
 
     def release(self, go: Callable[[Piece], None]) -> None:
         """See ``Flows``."""
-        if self._ordered and self._traffic.clock() > self._moved_at + STRAGGLER:
+        if self._ordered and self._traffic.clock() > self._moved_at + RECEIVER_TIMEOUT:
             self._ordered = False
             for message, size in self._queues.pop(ALL):
                 self.add(message, size)
@@ -71,7 +71,7 @@ class OrderedSends(Flows):
         self._places[message] = len(self._places)
 
     def _waits(self, message: Message) -> bool:
-        place, since = self._places[message.parts[0]], self._traffic.clock() - PATIENCE
+        place, since = self._places[message.parts[0]], self._traffic.clock() - SENDER_TIMEOUT
         return any(
             other.peer != message.peer and self._places[other] < place and moved > since
             for other, moved in self._partly_sent.items()

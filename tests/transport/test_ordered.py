@@ -3,7 +3,12 @@
 import numpy as np
 
 from gossip_hvd.transport.flows import Message, as_one
-from gossip_hvd.transport.ordered import PATIENCE, STRAGGLER, OrderedRequests, OrderedSends
+from gossip_hvd.transport.ordered import (
+    RECEIVER_TIMEOUT,
+    SENDER_TIMEOUT,
+    OrderedRequests,
+    OrderedSends,
+)
 from gossip_hvd.transport.traffic import Traffic
 
 
@@ -39,7 +44,7 @@ def test_requests_keep_their_order_and_share_one_window():
     tags, flying = [], released(flows)
     while flying:
         assert traffic.in_flight <= 20
-        clock.now += STRAGGLER / 2
+        clock.now += RECEIVER_TIMEOUT / 2
         flows.over(piece := flying.pop(0))
         tags.append(piece.message.tag)
         flying += released(flows)
@@ -51,7 +56,7 @@ def test_a_straggler_does_not_keep_a_receiver_from_its_other_peers():
     flows, traffic, clock = requests([1, 2, 3])
     late = released(flows)
     assert not released(flows)
-    clock.now += 1.1 * STRAGGLER
+    clock.now += 1.1 * RECEIVER_TIMEOUT
     while pieces := released(flows):
         for piece in pieces:
             late.append(piece) if piece.message.peer == 1 else flows.over(piece)
@@ -70,7 +75,7 @@ def test_a_sender_serves_the_receiver_first_that_is_behind():
     assert [piece.message for piece in released(flows)] == [older]
     flows.allow(newer, 20)
     assert not released(flows)
-    clock.now += 1.1 * PATIENCE
+    clock.now += 1.1 * SENDER_TIMEOUT
     assert [piece.message for piece in released(flows)] == [newer]
     flows.allow(fused := as_one(small), 60)
     assert not released(flows)
