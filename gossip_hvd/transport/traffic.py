@@ -42,7 +42,10 @@ ASSUMED = 125e6
 UNEXPLAINED = 1.5
 """A request is slow if it takes so many times as long as the bytes in flight need."""
 
-FADING = 0.95
+SLOW_WINDOWS = 16
+"""So many windows of slow requests in a row show that the latency has risen."""
+
+FADING = 0.98
 """The part of a rise in latency that is left after each sample."""
 
 LATE = 0.05
@@ -108,9 +111,9 @@ class Link:
 
     def __init__(self) -> None:
         self.rate = self.round_trip = 0.0
-        self._assumed, self._best, self._risen = ASSUMED, 0.0, 0.0
+        self._assumed, self._best, self._former, self._risen = ASSUMED, 0.0, 0.0, 0.0
         self._since, self._moved, self._from_idle = 0.0, 0, True
-        self._slow_since, self._slow_rate = math.inf, 0.0
+        self._slow_windows, self._slow_since, self._slow_rate = 0, -math.inf, 0.0
 
     @property
     def latency(self) -> float:
@@ -171,22 +174,23 @@ class Link:
         self._slow_rate = 0.0
 
     def _follow_latency(self, nbytes: int, asked: float, now: float, queued: int) -> None:
-        """Raise the latency after two windows of slow requests, and ``LONGEST_TRIP`` at least.
+        """Raise the latency after ``SLOW_WINDOWS`` windows of slow requests.
 
-        A straggler delays only one window, and a sender with two receivers is slow for a short
-        time. Any request that is answered sooner lowers the latency again.
+        A straggler delays only one window, and a sender with two receivers is slow for a few.
+        Any request that is answered sooner lowers the latency again.
         """
         trip = now - asked
         if self.rate and not self.credit:  # With a credit the data may have been on their way.
-            self._risen = min(self._risen, max(0.0, trip - nbytes / self.rate))
+            own = nbytes / max(self.rate, self._former)  # The rate has fallen with the window.
+            self._risen = min(self._risen, max(0.0, trip - own))
         explained = max(queued / self._best, self.latency) if self._best else math.inf
         if trip <= max(UNEXPLAINED * explained, QUEUE / 4):
-            self._slow_since = math.inf
-        elif asked < self._slow_since or now < self._slow_since + LONGEST_TRIP:
-            self._slow_since = min(self._slow_since, now)
-        else:
+            self._slow_windows, self._slow_since = 0, -math.inf
+        elif asked >= self._slow_since:  # It is the first of another window.
+            self._slow_windows, self._slow_since = self._slow_windows + 1, now
+        if self._slow_windows >= SLOW_WINDOWS:
             self._risen, self._slow_rate = min(trip, LONGEST_TRIP), queued / trip
-            self._best, self._slow_since = 0.0, math.inf
+            self._former, self._best, self._slow_windows = self._best, 0.0, 0
             self.begin(now, idle=False)
 
 
