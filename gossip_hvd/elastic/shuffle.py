@@ -40,6 +40,9 @@ class _RingWire:
         self.rank = self._ranks.index(me)
         self.round_trip, self.fragment = wire.round_trip, wire.fragment
 
+    def backlog(self) -> int:
+        return self._wire.backlog()
+
     def send(self, peer: int, tag: int, data: Bytes) -> Any:
         return self._wire.send(self._ranks[peer], tag, data)
 

@@ -28,10 +28,6 @@ from gossip_hvd.methods.contract import Context, Method, State
 from gossip_hvd.methods.plan import SHARED_SLOTS, Round, Stage
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 
-WINDOWS = 3
-"""Of the link, in flight in a round of predictions. The thread that polls it competes with backward
-for a core, and no other round is under way that a longer queue could delay."""
-
 VERBS = {
     "receive": "waits for data from",
     "hear": "waits for the answer of",
@@ -297,7 +293,6 @@ class Flight:
             [*(m.peer for m in notes_in), *self._ours.sources],
             [*(m.peer for m in notes_out), *self._ours.destinations],
             purpose=(self.round.number, stage.rule),
-            windows=WINDOWS if self._predicted else 1,
             ordered=self._predicted,
             asking=seat.asking,
             sending=seat.sending,

@@ -55,6 +55,9 @@ class Wire(Protocol):
         0 if the receiver chooses the sizes.
         """
 
+    def backlog(self) -> int:
+        """Bytes that this rank has sent and that still wait in its sockets; 0 if unknown."""
+
     def send(self, peer: int, tag: int, data: Bytes) -> Any:
         """Start to send ``data`` to world rank ``peer``; returns a handle."""
 

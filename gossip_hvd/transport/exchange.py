@@ -31,7 +31,7 @@ from gossip_hvd.failures.events import Recorder
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.flows import MOST_PARTS, REST, Flows, Piece, as_one, fused
 from gossip_hvd.transport.flows import Message as Message
-from gossip_hvd.transport.ordered import OrderedRequests, OrderedSends
+from gossip_hvd.transport.ordered import ordered_flows
 from gossip_hvd.transport.traffic import Traffic
 
 KINDS = {"data": 0, "request": 1, "note": 2, "gather": 3, "vote": 4, "answer": 5, "again": 6}
@@ -67,7 +67,6 @@ class Exchange:
         purpose: number and kind of the round, which requests carry: if one rank averages and the
             other trains, both find out at once.
         gated: whether messages must be requested; not within a node.
-        windows: how many of the link's windows the messages of a single peer may fill.
         ordered: whether all ranks add their messages in about the same order; see ``ordered``.
         asking: limits what this rank requests, over all its exchanges; None for no limit.
         sending: likewise, limits what it sends.
@@ -84,7 +83,6 @@ class Exchange:
         *,
         purpose: tuple[int, str] = (0, ""),
         gated: bool = True,
-        windows: int = 1,
         ordered: bool = False,
         asking: Traffic | None = None,
         sending: Traffic | None = None,
@@ -103,17 +101,11 @@ class Exchange:
         if gated:  # That of sockets changes when connections are made and nodes are lost.
             asking.link.round_trip = wire.round_trip
         self._fragment = wire.fragment if gated else 0
-        ordered = ordered and not self._fragment  # With latency a window holds many segments.
-        self._unrequested = (
-            OrderedRequests(turn, coming, asking)
-            if ordered and len(set(coming)) > 1
-            else Flows(turn, coming, asking, self._fragment, windows)
-        )
-        self._unsent = (
-            OrderedSends(turn, going, sending.clock)
-            if ordered and len(set(going)) > 1
-            else Flows(turn, going, sending, self._fragment, windows)
-        )
+        if ordered:
+            self._unrequested, self._unsent = ordered_flows(turn, coming, going, wire, asking)
+        else:
+            self._unrequested = Flows(turn, coming, asking, self._fragment)
+            self._unsent = Flows(turn, going, sending, self._fragment)
         self._expected = Counter(going)
         # A sender that uses its credit cannot know which messages its receiver would fuse.
         self._fused_bytes = asking.whole if gated and not self._fragment else 0
@@ -160,7 +152,8 @@ class Exchange:
     @property
     def idle(self) -> bool:
         """True while no message that has been added is under way."""
-        return not self._held and all(what == "request" for what, _ in self._pending)
+        waiting = self._held or self._unsent.queued
+        return not waiting and all(what == "request" for what, _ in self._pending)
 
     def poll(self) -> list[tuple[str, Message]]:
         """Move what can move; returns what has completed: "send", "receive" or "hear", and what.

@@ -146,22 +146,14 @@ class Flows:
         peers: of all messages that will come.
         traffic: of their direction.
         fragment: see ``Wire.fragment``.
-        windows: see ``Sharing``; if there is one peer.
 
     Attributes:
         left: messages that are not complete.
     """
 
     def __init__(
-        self,
-        turn: Turn,
-        peers: Sequence[int],
-        traffic: Traffic,
-        fragment: int = 0,
-        windows: int = 1,
+        self, turn: Turn, peers: Sequence[int], traffic: Traffic, fragment: int = 0
     ) -> None:
-        # Several peers get their parts of the link only while its queue is short.
-        self._windows = windows if len(set(peers)) == 1 else 1
         self._turn, self._traffic, self._unit = turn, traffic, max(1, fragment)
         self.left = self._unbegun = self._unweighed = len(peers)
         self._counts = Counter(peers)
@@ -207,9 +199,14 @@ class Flows:
     def _whole_fragments(self, nbytes: int) -> int:
         return -(-nbytes // self._unit) * self._unit
 
+    @property
+    def queued(self) -> bool:
+        """Whether some piece has not been started."""
+        return any(self._queues.values())
+
     def release(self, go: Callable[[Piece], None]) -> None:
         """Start the pieces that traffic allows now."""
-        if not any(self._queues.values()):
+        if not self.queued:
             return
         traffic, (sharing, parts) = self._traffic, self._shares()
         for peer, queue in self._queues.items():
@@ -228,7 +225,7 @@ class Flows:
         """How the queues share the link, and the part of each."""
         loads = self._loads
         total, least = loads.total(), min(loads.values())
-        sharing = Sharing(least / total, max(loads.values()) > UNEVEN * least, self._windows)
+        sharing = Sharing(least / total, max(loads.values()) > UNEVEN * least)
         return sharing, {peer: load / total for peer, load in loads.items()}
 
     def _queue_of(self, message: Message) -> int:

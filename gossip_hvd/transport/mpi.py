@@ -13,12 +13,14 @@ import logging
 import os
 import sys
 import weakref
+from collections.abc import Collection
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import ConfigError, PeerLostError
 from gossip_hvd.failures.children import in_child, refuse_in_child
 from gossip_hvd.transport import EAGER, FAR, tuning
+from gossip_hvd.transport.backlog import unsent_bytes
 from gossip_hvd.transport.implementations import SONAMES
 from gossip_hvd.transport.pump import Pump
 
@@ -120,12 +122,15 @@ class MpiWire:
     Args:
         comm: the communicator.
         round_trip: equal on all ranks.
+        sockets: the file descriptors of MPI's connections, as far as they are known.
     """
 
-    def __init__(self, comm: MPI.Comm, round_trip: float = 0.0) -> None:
+    def __init__(
+        self, comm: MPI.Comm, round_trip: float = 0.0, sockets: Collection[int] = ()
+    ) -> None:
         from mpi4py import MPI
 
-        self._comm, self._mpi = comm, MPI
+        self._comm, self._mpi, self._sockets = comm, MPI, sockets
         self.rank, self.round_trip = comm.Get_rank(), round_trip
         self.fragment = EAGER if round_trip >= FAR else 0
         largest: Any = MPI.COMM_WORLD.Get_attr(MPI.TAG_UB)
@@ -135,6 +140,10 @@ class MpiWire:
         self._pump = Pump(MPI)
         _release_completed()
         weakref.finalize(self, _abandon, self._due, self._sending).atexit = False
+
+    def backlog(self) -> int:
+        """See ``Wire.backlog``."""
+        return unsent_bytes(self._sockets)
 
     def send(self, peer: int, tag: int, data: Bytes) -> MPI.Request:
         """Start to send."""

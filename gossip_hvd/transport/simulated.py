@@ -210,6 +210,10 @@ class MemoryWire:
         self.rank = rank
         self._board, self._channel = board, channel
 
+    def backlog(self) -> int:
+        """It has no sockets."""
+        return 0
+
     def send(self, peer: int, tag: int, data: Bytes) -> _Message:
         """Put ``data`` on the way to ``peer``."""
         return self._board._post((self.rank, peer, self._channel * CHANNEL + tag), data)

@@ -19,6 +19,7 @@ from gossip_hvd.errors import OperationError
 from gossip_hvd.failures.children import refuse_in_child
 from gossip_hvd.failures.waits import Calls, Facts, Wait, waiting
 from gossip_hvd.transport import PAUSE, paths
+from gossip_hvd.transport.backlog import tcp_sockets
 from gossip_hvd.transport.mpi import MpiWire, Post
 
 if TYPE_CHECKING:
@@ -158,7 +159,9 @@ class World(Part):
         rank, size = comm.Get_rank(), comm.Get_size()
         others = tuple(other for other in range(size) if other != rank)
         with waiting(Facts(f"rank {rank} waits for all {size} ranks at: init", others)) as wait:
+            not_of_mpi = tcp_sockets()
             paths.open_connections(mpi, comm, wait)
+            self._sockets = tcp_sockets() - not_of_mpi
             super().__init__(mpi, comm.Dup(), range(size), rank, Calls("the job"))
             self._find_hosts(wait)
 
@@ -190,11 +193,11 @@ class World(Part):
         """
         refuse_in_child()
         if number is not None and number in self._numbered:
-            return MpiWire(self._numbered[number], self.round_trip)
+            return MpiWire(self._numbered[number], self.round_trip, self._sockets)
         self._wires.append(self.comm.Dup())
         if number is not None:
             self._numbered[number] = self._wires[-1]
-        return MpiWire(self._wires[-1], self.round_trip)
+        return MpiWire(self._wires[-1], self.round_trip, self._sockets)
 
     def post(self) -> Post:
         """Messages of any length, on a communicator of their own; collective."""

@@ -51,6 +51,9 @@ class TimedWire:
     def __init__(self, rank, network):
         self.rank, self.network, self.round_trip = rank, network, network.round_trip
 
+    def backlog(self):
+        return round(max(0, self.network.free[self.rank] - self.network.now) * self.network.rate)
+
     def send(self, peer, tag, data):
         network = self.network
         begin = network.now + network.round_trip * (data.size > EAGER)

@@ -30,7 +30,7 @@ from gossip_hvd.transport.exchange import (
 )
 from gossip_hvd.transport.flows import MOST_PARTS, REST, SMALL
 from gossip_hvd.transport.simulated import MemoryWire, Switchboard
-from gossip_hvd.transport.traffic import LATE, QUEUE, SMALLEST, TRIPS, Traffic
+from gossip_hvd.transport.traffic import LATE, QUEUE, SLOW_WINDOWS, SMALLEST, TRIPS, Traffic
 
 
 def exchange_of(
@@ -353,6 +353,7 @@ def test_a_link_is_kept_busy_when_its_latency_changes(rate, before, after) -> No
     link = ModelledLink(before)
     link.run(rate, 10.0)
     link.latency = after
+    link.run(rate, 1.0 + SLOW_WINDOWS * after)
     assert link.run(rate, 5.0)[0] > 0.8
     assert link.run(rate, 120.0)[0] > 0.9
 
@@ -383,11 +384,19 @@ def test_a_sender_that_serves_another_receiver_for_a_while_is_not_taken_for_late
         assert link.traffic.link.latency == 1e-4
 
 
+def test_nodes_that_have_drifted_apart_are_not_taken_for_latency() -> None:
+    link = ModelledLink(1e-4)
+    for _ in range(5):
+        link.run(6e6, 2.0)
+        link.run(3e6, 1.0)
+        assert link.traffic.link.latency == 1e-4
+
+
 def test_a_request_that_is_answered_at_once_ends_a_rise_of_the_latency() -> None:
     link = ModelledLink(1e-4)
     link.run(25e6, 2.0)
     link.latency = 0.2
-    link.run(25e6, 3.0)
+    link.run(25e6, 3.0 + SLOW_WINDOWS * link.latency)
     estimate, size = link.traffic.link, 1 << 22
     assert estimate.latency > 0.05
     # The time of a large piece's own bytes is no latency.
@@ -703,11 +712,11 @@ def test_ranks_in_different_stages_get_an_error() -> None:
             exchanges[0].poll()
 
 
-@pytest.mark.parametrize(("peers", "windows", "requests"), [(1, 1, 5), (1, 3, 16), (2, 3, 4)])
-def test_only_a_single_peer_may_fill_several_windows(peers, windows, requests) -> None:
+@pytest.mark.parametrize(("peers", "ordered", "requests"), [(1, 0, 5), (1, 1, 16), (2, 1, 5)])
+def test_only_a_single_peer_may_fill_several_windows(peers, ordered, requests) -> None:
     traffic = Traffic(1 << 20, 1 << 18, adapts=True)
     traffic.link.rate = 5.5 * (1 << 18) / QUEUE
     messages = [Message(1 + tag % peers, tag, data(1 << 18)) for tag in range(40)]
     wire, sources = Switchboard(3).wire(0), [message.peer for message in messages]
-    Exchange(wire, 0, 0, sources, windows=windows, asking=traffic).receive(messages)
+    Exchange(wire, 0, 0, sources, ordered=ordered, asking=traffic).receive(messages)
     assert traffic.in_flight >> 18 == requests

@@ -31,6 +31,7 @@ from gossip_hvd.elastic.transport.streams import HEADER as HEADER
 from gossip_hvd.elastic.transport.streams import SocketMessage as SocketMessage
 from gossip_hvd.errors import PeerLostError
 from gossip_hvd.failures.children import off_in_children
+from gossip_hvd.transport.backlog import unsent_bytes
 
 log = logging.getLogger("gossip_hvd")
 
@@ -214,6 +215,12 @@ class Links:
         with self._lock:
             return max(self._round_trips.values(), default=0.0)
 
+    def backlog(self) -> int:
+        """Bytes that wait in the sockets to the ranks that are not excluded."""
+        with self._lock:
+            peers = (peer for rank, peer in self._peers.items() if rank not in self._excluded)
+            return unsent_bytes(c.socket.fileno() for p in peers for c in p.connections.values())
+
     def streams(self, peer: int) -> frozenset[int]:
         """The streams to a rank that are connected."""
         with self._lock:
@@ -394,6 +401,10 @@ class SocketWire:
     def fragment(self) -> int:
         """See ``Wire.fragment``: on long links a frame, so that senders need not wait."""
         return FRAME if self._links.far else 0
+
+    def backlog(self) -> int:
+        """See ``Wire.backlog``."""
+        return self._links.backlog()
 
     def send(self, peer: int, tag: int, data: Bytes) -> SocketMessage:
         """Start to send."""

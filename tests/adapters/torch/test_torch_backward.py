@@ -6,8 +6,10 @@ import copy
 import gc
 import itertools
 import logging
+import math
 import time
 from functools import partial
+from unittest import mock
 
 import pytest
 import torch
@@ -18,6 +20,7 @@ from torch.optim import SGD, Adam, AdamW
 from torch.utils.checkpoint import checkpoint
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.transport.mpi import MpiWire
 
 TWO = [Job(2)]
 NODES = [Job(2), Job(3, "node", 2), Job(4)]
@@ -113,6 +116,34 @@ def test_several_threads_predict_the_same_bits(rank: Rank) -> None:
             assert all(both(rank, make=make).early[1:])
     finally:
         torch.set_num_threads(before)
+
+
+@on_ranks([Job(4)])
+def test_with_latency_the_order_keeps_the_bits_and_needs_no_timeout(rank: Rank) -> None:
+    def far(comm, round_trip, sockets):
+        wire = MpiWire(comm, 0.003, sockets)
+        wire.fragment = 4000
+        return wire
+
+    def small_window(self, least, piece, sharing):
+        return 12_000
+
+    with (
+        mock.patch("gossip_hvd.transport.world.MpiWire", far),
+        mock.patch("gossip_hvd.transport.ordered.ORDER_TIMEOUT", math.inf),
+        mock.patch("gossip_hvd.transport.traffic.ASSUMED", 3e6),
+        mock.patch("gossip_hvd.transport.traffic.Traffic._adapted", small_window),
+    ):
+        for options in (
+            {},
+            {"method": "gossip", "topology": "ring"},
+            {"wire_dtype": "int8"},
+            {"wire_dtype": "int4", "method": "gossip", "topology": "ring"},
+            {"progress": "hooks"},
+        ):
+            run = both(rank, **options)
+            assert any(run.early), options
+            assert run.optimizer.gossip.engine.seat.wire.fragment == 4000
 
 
 @on_ranks(NODES)
