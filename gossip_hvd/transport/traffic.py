@@ -167,7 +167,7 @@ class Link:
 
     def _sampled(self, rate: float) -> None:
         if rate < self._slow_rate / KEPT:
-            self.rate, self._risen = rate, 0.0
+            self.rate, self._former, self._risen = rate, 0.0, 0.0
         self.rate, self._best = max(rate, KEPT * self.rate), max(rate, self._best)
         self._assumed *= KEPT
         self._risen *= FADING
