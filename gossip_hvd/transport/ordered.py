@@ -26,6 +26,9 @@ WINDOWS = 3
 """Of the link, in flight unless requests must pace several senders. The thread that polls competes
 with backward for a core, and no other round is under way that a longer queue could delay."""
 
+PACING = 0.4
+"""The part of a window in flight if they must: two segments share the link for so long."""
+
 ORDER_TIMEOUT = 2.0
 """Seconds without progress after which a rank turns to other peers. On slow links nodes drift apart
 by half a second without being late, and rounds out of order would keep them apart."""
@@ -64,7 +67,7 @@ class OrderedRequests(Flows):
     def __init__(self, turn: Turn, peers: Sequence[int], traffic: Traffic, fragment: int) -> None:
         super().__init__(turn, peers, traffic, fragment)
         self._several = len(set(peers)) > 1
-        self._windows = 1 if self._several and not fragment else WINDOWS
+        self._windows = PACING if self._several and not fragment else WINDOWS
         self._ordered, self._moved_at = True, math.inf
         self.places: dict[int, int] = {}
 

@@ -83,7 +83,7 @@ class Sharing(NamedTuple):
 
     smallest: float
     uneven: bool
-    windows: int = 1
+    windows: float = 1
 
 
 ONE_PEER = Sharing(1.0, uneven=False)
@@ -334,4 +334,5 @@ class Traffic:
             fair = min(1 / sharing.smallest, MOST / SHORTER) * min(piece, EAGER)
             return max(least // SHORTER, self.link.holds(QUEUE / SHORTER), round(fair))
         fewest = min(FEWEST / sharing.smallest, MOST) * piece
-        return max(least, sharing.windows * self.link.window, round(fewest))
+        windows = sharing.windows
+        return round(max(min(1, windows) * least, windows * self.link.window, fewest))

@@ -712,7 +712,7 @@ def test_ranks_in_different_stages_get_an_error() -> None:
             exchanges[0].poll()
 
 
-@pytest.mark.parametrize(("peers", "ordered", "requests"), [(1, 0, 5), (1, 1, 16), (2, 1, 5)])
+@pytest.mark.parametrize(("peers", "ordered", "requests"), [(1, 0, 5), (1, 1, 16), (2, 1, 2)])
 def test_only_a_single_peer_may_fill_several_windows(peers, ordered, requests) -> None:
     traffic = Traffic(1 << 20, 1 << 18, adapts=True)
     traffic.link.rate = 5.5 * (1 << 18) / QUEUE
