@@ -17,8 +17,8 @@ from gossip_hvd.methods.recipes import take_recipe
 SPEEDS = {
     "allreduce": "1.06 to 1.19 times the step of tuned Horovod at 5 Gbit/s",
     "default": (
-        "in float32, 0.98 to 1.14 times its step; with a longer transfer, 1.01 on two hosts, 0.70 "
-        "to 0.97 on four, and 0.52 to 0.89 at 40 ms"
+        "in float32, 0.98 to 1.14 times its step; with a longer transfer, 1.01 to 1.08 on two "
+        "hosts, 0.70 to 0.97 on four, and 0.51 to 1.18 at 40 ms"
     ),
     "accurate": "against fp16, 0.98 times its step at 1 Gbit/s, 0.84 at 200 Mbit/s",
     "int8": "0.87 times PowerSGD's step at 200 Mbit/s, 1.8 at 50",
