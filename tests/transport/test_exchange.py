@@ -376,19 +376,14 @@ def test_a_straggler_is_not_taken_for_latency() -> None:
     assert link.traffic.link.latency == 1e-4
 
 
-def test_a_sender_that_serves_another_receiver_for_a_while_is_not_taken_for_latency() -> None:
+@pytest.mark.parametrize(("rate", "shared", "seconds"), [(25e6, 10e6, 0.4), (6e6, 3e6, 1.0)])
+def test_a_sender_that_serves_another_receiver_for_a_while_is_not_taken_for_latency(
+    rate, shared, seconds
+) -> None:
     link = ModelledLink(1e-4)
     for _ in range(5):
-        link.run(25e6, 2.0)
-        link.run(10e6, 0.4)
-        assert link.traffic.link.latency == 1e-4
-
-
-def test_nodes_that_have_drifted_apart_are_not_taken_for_latency() -> None:
-    link = ModelledLink(1e-4)
-    for _ in range(5):
-        link.run(6e6, 2.0)
-        link.run(3e6, 1.0)
+        link.run(rate, 2.0)
+        link.run(shared, seconds)
         assert link.traffic.link.latency == 1e-4
 
 
