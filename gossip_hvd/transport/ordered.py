@@ -17,7 +17,6 @@ from collections.abc import Callable, Mapping, Sequence
 from gossip_hvd.transport import EAGER, Wire
 from gossip_hvd.transport.flows import Flows, Message, Piece
 from gossip_hvd.transport.traffic import QUEUE, SLOW, Sharing, Traffic, Turn
-from gossip_hvd.transport.tuning import CONNECTIONS
 
 ALL = -1
 """The one queue of all peers."""
@@ -36,15 +35,16 @@ by half a second without being late, and rounds out of order would keep them apa
 REQUEST_TIMEOUT = 4 * QUEUE
 """Seconds for which a sender waits for the next request of a receiver that is behind."""
 
-DRAINED = 4 * EAGER
-"""Unsent bytes at which a sender turns to the next peer, or as many as take ``SLOW`` seconds."""
+BACKLOG = 3 * EAGER
+"""Unsent bytes up to which a sender goes on, or as many as take ``SLOW`` seconds. Open MPI uses its
+connections in turn, so a longer backlog gathers in the slowest one, and leaves the link idle."""
+
+TRIP_PART = 0.25
+"""The backlog may also last this part of a round trip while the peer stays the same, so that TCP
+can find a higher bandwidth."""
 
 READING = SLOW / 5
 """Seconds between two readings of the backlog, which take a system call for each socket."""
-
-FILLED = 2 * CONNECTIONS * EAGER
-"""Unsent bytes that keep all connections to a peer busy, or two bandwidth-delay products. With a
-few fragments BBR would never speed up; with many more, requests would wait behind them."""
 
 
 def ordered_flows(
@@ -153,7 +153,7 @@ class SocketPacedSends(Flows):
     ) -> None:
         super().__init__(turn, peers, Traffic(clock=asking.clock), wire.fragment)
         self._wire, self._link, self._places = wire, asking.link, places
-        self._credit, self._ordered = round(asking.credit), len(set(peers)) > 1
+        self._credit, self._ordered = round(asking.credit), True
         self._open: dict[Message, int] = {}
         self._peer: int | None = None
         self._backlog, self._read_at, self._stuck_since = 0, -math.inf, math.inf
@@ -185,9 +185,8 @@ class SocketPacedSends(Flows):
 
     def _enough(self, peer: int) -> float:
         """Unsent bytes up to which this peer gets more."""
-        if peer != self._peer:
-            return max(DRAINED, SLOW * self._link.rate)
-        return max(FILLED, 2 * self._link.bandwidth_delay)
+        growth = TRIP_PART * self._link.bandwidth_delay if peer == self._peer else 0
+        return max(BACKLOG, SLOW * self._link.rate, growth)
 
     def _cut(self, message: Message, nbytes: int) -> Piece:
         piece = super()._cut(message, nbytes)

@@ -9,15 +9,15 @@ import pytest
 from gossip_hvd.transport.backlog import tcp_sockets, unsent_bytes
 from gossip_hvd.transport.flows import Message, as_one
 from gossip_hvd.transport.ordered import (
-    DRAINED,
-    FILLED,
+    BACKLOG,
     ORDER_TIMEOUT,
     REQUEST_TIMEOUT,
+    TRIP_PART,
     OrderedRequests,
     RequestPacedSends,
     ordered_flows,
 )
-from gossip_hvd.transport.traffic import Link, Traffic
+from gossip_hvd.transport.traffic import ASSUMED, Link, Traffic
 
 
 class Clock:
@@ -92,9 +92,10 @@ def test_a_sender_serves_the_receiver_first_that_is_behind():
     assert {piece.message for piece in released(flows)} == {older, newer, fused}
 
 
-def far_sends(peers, requested_first=(), credit=0):
+def far_sends(peers, requested_first=(), credit=0, round_trip=0.0):
     wire = SimpleNamespace(fragment=10, unsent=0, backlog=lambda: wire.unsent)
     asking = SimpleNamespace(clock=Clock(), credit=credit, link=Link(), begin=lambda turn: None)
+    asking.link.round_trip = round_trip
     requests, sends = ordered_flows((0, 0), [9] * len(requested_first), peers, wire, asking)
     for tag in requested_first:
         requests.weigh(Message(9, tag, np.zeros(30, np.uint8)))
@@ -105,9 +106,17 @@ def sent_tags(flows):
     return [piece.message.tag for piece in released(flows) + released(flows)]
 
 
-@pytest.mark.parametrize(("peer", "enough"), [(1, FILLED), (2, DRAINED)])
-def test_with_latency_a_sender_lets_its_sockets_drain(peer, enough):
-    flows, (first, second, _), wire, clock = far_sends([1, peer, 3])
+@pytest.mark.parametrize(
+    ("peers", "round_trip", "enough"),
+    [
+        ([1, 2, 3], 0.04, BACKLOG),
+        ([1, 1, 3], 0.04, TRIP_PART * ASSUMED * 0.04),
+        ([1, 1, 1], 0.04, TRIP_PART * ASSUMED * 0.04),
+        ([1, 1, 1], 0.004, BACKLOG),
+    ],
+)
+def test_with_latency_a_sender_lets_its_sockets_drain(peers, round_trip, enough):
+    flows, (first, second, _), wire, clock = far_sends(peers, round_trip=round_trip)
     flows.allow(first, 30)
     assert sent_tags(flows) == [0]
     flows.allow(second, 30)
@@ -118,7 +127,7 @@ def test_with_latency_a_sender_lets_its_sockets_drain(peer, enough):
     assert sent_tags(flows) == [1]
 
 
-@pytest.mark.parametrize("unsent", [0, 2 * FILLED])
+@pytest.mark.parametrize("unsent", [0, 2 * BACKLOG])
 def test_with_latency_a_straggler_stops_a_sender_until_the_timeout(unsent):
     flows, (_, *others), wire, clock = far_sends([1, 2, 3])
     wire.unsent, clock.now = unsent, 100.0
