@@ -37,8 +37,9 @@ from gossip_hvd.transport.traffic import Traffic
 KINDS = {"data": 0, "request": 1, "note": 2, "gather": 3, "vote": 4, "answer": 5, "again": 6}
 SLOTS = 4
 SEQUENCES = 16
-REQUEST, UNUSED = 3 + MOST_PARTS, -1
-"""Numbers of a request: of the round, its kind, the end of the piece, tags or ``UNUSED``."""
+REQUEST, UNUSED = 4 + MOST_PARTS, -1
+"""Numbers of a request: of the round, its kind, ``Link.congested``, the end of the piece, and tags
+or ``UNUSED``."""
 
 OUTGOING, INCOMING = ("send", "tell", "told"), ("receive", "hear")
 """How data travel: on request, or without one."""
@@ -98,6 +99,7 @@ class Exchange:
         coming, going = list(sources), list(destinations if gated else ())
         turn = flight, stage
         asking, sending = asking or Traffic(), sending or Traffic()
+        self._link, self._clock = asking.link, asking.clock
         if gated:  # That of sockets changes when connections are made and nodes are lost.
             asking.link.round_trip = wire.round_trip
         self._fragment = wire.fragment if gated else 0
@@ -172,6 +174,8 @@ class Exchange:
             self._polling.release()
 
     def _poll(self) -> list[tuple[str, Message]]:
+        if self._unrequested.left:
+            self._link.polled(self._clock())
         # Not in ``send``: under delayed timing the background thread is to quantize the messages.
         for message in self._on_credit:
             self._unsent.allow_on_credit(message)
@@ -225,7 +229,8 @@ class Exchange:
         if self._gated:
             message = piece.message
             stop = REST if message.begun == message.data.nbytes else message.begun
-            said = [self._purpose[0], self._kind, stop, *(part.tag for part in message.parts)]
+            tags = [part.tag for part in message.parts]
+            said = [self._purpose[0], self._kind, self._link.congested, stop, *tags]
             words = np.array(said + [UNUSED] * (REQUEST - len(said)), np.int64)
             self._post_whole("ask", Message(message.peer, self._request_tag, words.view(np.uint8)))
 
@@ -244,7 +249,7 @@ class Exchange:
             self._post_whole("request", Message(peer, self._request_tag, room))
 
     def _request_came(self, request: Message) -> None:
-        number, kind, stop, *tags = request.data.view(np.int64).tolist()
+        number, kind, congested, stop, *tags = request.data.view(np.int64).tolist()
         if (number, kind) != (self._purpose[0], self._kind):
             raise PlanError(
                 f"rank {self._wire.rank} is in round {self._purpose[0]} ({self._purpose[1]}), and "
@@ -253,6 +258,7 @@ class Exchange:
                 f"the same operations in the same order. {OWN_DECISION} A backward pass that has "
                 "raised may have begun its round too, unless timing='blocking'."
             )
+        self._link.requested(self._clock(), congested=bool(congested))
         peer = request.peer
         named = [(peer, tag) for tag in tags[: len(tags) - tags.count(UNUSED)]]
         self._record("request", self.flight, self.stage, cell_of(tags[0]), peer)

@@ -24,7 +24,7 @@ from gossip_hvd.transport.traffic import UNEVEN, Sharing, Traffic, Turn
 SMALL = 1 << 17
 """Bytes up to which a message may be fused with others."""
 
-MOST_PARTS = 29
+MOST_PARTS = 28
 """As many as a request of 256 bytes can name."""
 
 REST = 0

@@ -9,7 +9,7 @@ its own part of the limit, so that a late peer does not delay the others, and th
 peers end together.
 
 If parts are *uneven*, the smallest must still be a few messages: then messages are smaller, and
-queues ``SHORTER``.
+queues ``SHORTER``. On a congested link both are as small as they can be; see ``Link.short_queue``.
 """
 
 from __future__ import annotations
@@ -39,8 +39,9 @@ KEPT = 0.75
 ASSUMED = 125e6
 """Bytes per second of a link with latency until it is measured: TCP's slow start is the limit."""
 
-UNEXPLAINED = 1.5
-"""A request is slow if it takes so many times as long as the bytes in flight need."""
+UNEXPLAINED, UNEXPLAINED_SHORT = 1.5, 1.2
+"""A request is slow if it takes so many times as long as the bytes in flight need. A short queue
+has less in reserve."""
 
 SLOW_WINDOWS = 16
 """So many windows of slow requests in a row show that the latency has risen."""
@@ -57,6 +58,15 @@ PIECES = 8
 SLOW, SMALLEST = 0.01, 96 << 10
 """Where a piece would take longer than so many seconds, pieces and their limit shrink, down to so
 many bytes; Open MPI spreads smaller messages over its idle connections, which start slowly."""
+
+LOW_RATE = 40e6
+"""Bytes per second up to which the processor keeps a link busy with messages of ``EAGER`` bytes."""
+
+CONGESTED_FOR = 2.0
+"""Seconds for which a link counts as congested after a whole sample below that rate."""
+
+PROMPT = SLOW / 4
+"""Seconds between two polls from which a short queue may run empty."""
 
 FEWEST, MOST = 2, 32
 """Messages in flight of each peer, and the most that this gives all peers."""
@@ -114,6 +124,34 @@ class Link:
         self._assumed, self._best, self._former, self._risen = ASSUMED, 0.0, 0.0, 0.0
         self._since, self._moved, self._from_idle = 0.0, 0, True
         self._slow_windows, self._slow_since, self._slow_rate = 0, -math.inf, 0.0
+        self._arrived_at = self._congested_until = self._long_queue_until = -math.inf
+        self._polled_at, self._unpolled = -math.inf, 0.0
+
+    @property
+    def congested(self) -> bool:
+        """Whether it is slow, has no latency, and has lately been busy without a pause."""
+        return self._arrived_at < self._congested_until and self.latency < FAR
+
+    @property
+    def short_queue(self) -> bool:
+        """Whether the window lasts only ``SLOW`` seconds, in messages that need no handshake.
+
+        A longer queue delays the acknowledgments of the other direction, which BBR then slows down.
+        But behind a peer's long queue a short window would starve, so both ends must be congested.
+        """
+        return self.congested and self._arrived_at > self._long_queue_until
+
+    def polled(self, now: float) -> None:
+        """Note a poll. If polls wait for a core, the processor may be the limit, not the link."""
+        pause, self._polled_at = now - max(self._polled_at, self._since), now
+        self._unpolled += pause if pause > PROMPT else 0.0
+        if self._unpolled > QUEUE:
+            self._congested_until = -math.inf
+
+    def requested(self, now: float, *, congested: bool) -> None:
+        """Note a peer's request, and what it says of that peer's link."""
+        if not congested:
+            self._long_queue_until = now + 4 * QUEUE
 
     @property
     def latency(self) -> float:
@@ -133,7 +171,7 @@ class Link:
     @property
     def window(self) -> int:
         """Bytes in flight that keep it busy."""
-        return self.holds(QUEUE)
+        return self.holds(SLOW if self.short_queue else QUEUE)
 
     def holds(self, queue: float) -> int:
         """Bytes in flight if they wait in queues for so many seconds."""
@@ -141,7 +179,10 @@ class Link:
 
     def begin(self, now: float, *, idle: bool = True) -> None:
         """Begin a sample; ``idle`` if nothing is in flight."""
+        if idle and self.short_queue and now < self._arrived_at + SLOW:
+            return  # So small a window often arrives in one poll; that is no pause.
         self._since, self._moved, self._from_idle = now, 0, idle
+        self._unpolled = 0.0
 
     def arrived(self, nbytes: int, asked: float, now: float, *, queued: int, last: bool) -> None:
         """Count a message.
@@ -153,14 +194,16 @@ class Link:
             queued: bytes that were in flight when it was requested, its own included.
             last: whether no other message is awaited.
         """
-        self._moved += nbytes
+        self._moved, self._arrived_at = self._moved + nbytes, now
         self._follow_latency(nbytes, asked, now, queued)
         passed = now - self._since
         # A whole window may arrive at once, so a sample lasts for several.
         if passed >= 4 * (self.latency + QUEUE):
             self._sampled(self._moved / passed)
+            congested = self.rate < LOW_RATE and self._unpolled <= QUEUE
+            self._congested_until = now + CONGESTED_FOR if congested else -math.inf
             self.begin(now, idle=False)
-        elif last and self._from_idle:
+        elif last and self._from_idle and not self.short_queue:
             # Slow links, too, let a short burst pass; and some data come unrequested.
             sample = self._moved / max(passed, QUEUE / 4, self.latency)
             self.rate, self._best = max(sample, self.rate), max(sample, self._best)
@@ -184,10 +227,12 @@ class Link:
             own = nbytes / max(self.rate, self._former)  # The rate has fallen with the window.
             self._risen = min(self._risen, max(0.0, trip - own))
         explained = max(queued / self._best, self.latency) if self._best else math.inf
-        if trip <= max(UNEXPLAINED * explained, QUEUE / 4):
+        factor = UNEXPLAINED_SHORT if self.short_queue else UNEXPLAINED
+        if trip <= max(factor * explained, QUEUE / 4):
             self._slow_windows, self._slow_since = 0, -math.inf
         elif asked >= self._slow_since:  # It is the first of another window.
-            self._slow_windows, self._slow_since = self._slow_windows + 1, now
+            self._slow_windows += 1
+            self._slow_since = max(now, asked + 2 * QUEUE)  # Short windows count no sooner.
         if self._slow_windows >= SLOW_WINDOWS:
             self._risen, self._slow_rate = min(trip, LONGEST_TRIP), queued / trip
             self._former, self._best, self._slow_windows = self._best, 0.0, 0
@@ -247,7 +292,8 @@ class Traffic:
         """The part of the given sizes that suits the measured bandwidth."""
         if not (self._adapts and self._piece and self.link.rate):
             return 1.0
-        return min(1.0, max(SMALLEST, SLOW * self.link.rate) / self._piece)
+        size = EAGER if self.link.short_queue else max(SMALLEST, SLOW * self.link.rate)
+        return min(1.0, size / self._piece)
 
     def follow(self, receiving: Traffic) -> None:
         """Use the other direction's measurement: a send is complete before it has travelled."""
@@ -258,7 +304,7 @@ class Traffic:
         if self._piece is None:
             return nbytes
         largest = self.whole
-        if self._adapts:
+        if self._adapts and not self.link.short_queue:
             least = min(largest, EAGER) if sharing.uneven else largest
             largest = max(least, round(self.link.window * part / PIECES))
         count = -(-nbytes // largest)
@@ -330,6 +376,8 @@ class Traffic:
 
     def _adapted(self, least: int, piece: int, sharing: Sharing) -> int:
         """Bytes in flight that keep the link busy, and give each peer its part."""
+        if self.link.short_queue:
+            return max(FEWEST * piece, self.link.window)
         if sharing.uneven:
             fair = min(1 / sharing.smallest, MOST / SHORTER) * min(piece, EAGER)
             return max(least // SHORTER, self.link.holds(QUEUE / SHORTER), round(fair))

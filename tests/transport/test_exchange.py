@@ -30,7 +30,15 @@ from gossip_hvd.transport.exchange import (
 )
 from gossip_hvd.transport.flows import MOST_PARTS, REST, SMALL
 from gossip_hvd.transport.simulated import MemoryWire, Switchboard
-from gossip_hvd.transport.traffic import LATE, QUEUE, SLOW_WINDOWS, SMALLEST, TRIPS, Traffic
+from gossip_hvd.transport.traffic import (
+    LATE,
+    QUEUE,
+    SLOW,
+    SLOW_WINDOWS,
+    SMALLEST,
+    TRIPS,
+    Traffic,
+)
 
 
 def exchange_of(
@@ -85,7 +93,7 @@ class ScriptedWire:
         request = tag_of("request", flight, 0)
         requests = [i for i, asked in enumerate(self.asked) if asked == ("receive", peer, request)]
         at = next(i for i in requests if i not in self.completed)
-        self.buffers[at].view(np.int64)[:] = (0, 0, REST, tag, *[UNUSED] * (MOST_PARTS - 1))
+        self.buffers[at].view(np.int64)[:] = (0, 0, False, REST, tag, *[UNUSED] * (MOST_PARTS - 1))
         self.completed.add(at)
 
     def data_sent(self) -> list[tuple[int, int]]:
@@ -127,7 +135,7 @@ def test_a_receive_is_posted_before_its_request_is_sent() -> None:
     assert wire.asked == [
         step for peer, tag in asked for step in (("receive", peer, tag), ("send", peer, REQUEST))
     ]
-    said = [int(b.view(np.int64)[3]) for b in wire.buffers if b.size == 256]
+    said = [int(b.view(np.int64)[4]) for b in wire.buffers if b.size == 256]
     assert said == [8, 7, 9]
 
 
@@ -348,7 +356,9 @@ def test_a_link_is_kept_busy_with_a_short_queue_also_when_its_rate_changes(laten
 
 
 @pytest.mark.parametrize("rate", [25e6, 125e6])
-@pytest.mark.parametrize(("before", "after"), [(1e-4, 0.07), (1e-4, 0.2), (0.01, 0.1), (0.2, 0.01)])
+@pytest.mark.parametrize(
+    ("before", "after"), [(1e-4, 0.02), (1e-4, 0.07), (1e-4, 0.2), (0.01, 0.1), (0.2, 0.01)]
+)
 def test_a_link_is_kept_busy_when_its_latency_changes(rate, before, after) -> None:
     link = ModelledLink(before)
     link.run(rate, 10.0)
@@ -358,13 +368,57 @@ def test_a_link_is_kept_busy_when_its_latency_changes(rate, before, after) -> No
     assert link.run(rate, 120.0)[0] > 0.9
 
 
-def test_a_slow_link_gets_smaller_pieces_and_a_shorter_queue() -> None:
+@pytest.mark.parametrize("rate", [6e6, 25e6])
+def test_a_congested_link_gets_eager_pieces_and_a_short_queue(rate) -> None:
+    link = ModelledLink(1e-4)
+    link.run(rate, 10.0)
+    used, queued, size = link.run(rate, 2.0)
+    assert used > 0.98
+    assert queued < 2.5 * SLOW
+    assert size <= EAGER
+
+
+@pytest.mark.parametrize("latency", [0.005, 0.01, 0.015, 0.02, 0.04])
+def test_a_short_queue_does_not_starve_a_link_whose_latency_rises_a_little(latency) -> None:
     link = ModelledLink(1e-4)
     link.run(6e6, 10.0)
-    used, queued, size = link.run(6e6, 2.0)
-    assert used > 0.98
-    assert queued < 2 * QUEUE
+    link.latency = latency
+    link.run(6e6, 3.0)
+    assert link.run(6e6, 120.0)[0] > 0.8
+
+
+@pytest.mark.parametrize("obstacle", ["a peer's long queue", "rare polls"])
+def test_a_congested_link_keeps_the_usual_queue_where_a_short_one_would_starve(obstacle) -> None:
+    link = ModelledLink(1e-4)
+    link.run(6e6, 10.0)
+    estimate = link.traffic.link
+    while link.now < 12.0:
+        if obstacle == "rare polls":
+            estimate.polled(link.now)
+        else:
+            estimate.requested(link.now, congested=False)
+        _, queued, size = link.run(6e6, 1e-9)
+    assert QUEUE / 2 < queued < 2 * QUEUE
     assert EAGER < size <= link.traffic.whole == SMALLEST
+    link.run(6e6, 1.0)
+    assert estimate.short_queue
+
+
+@pytest.mark.parametrize(("rates", "short"), [((6e6, 6e6), True), ((6e6, 125e6), False)])
+def test_requests_tell_a_peer_whether_the_link_is_congested(rates, short) -> None:
+    board, links = Switchboard(2), [ModelledLink(1e-4) for _ in rates]
+    exchanges = []
+    for rank, (link, rate) in enumerate(zip(links, rates, strict=True)):
+        link.run(rate, 10.0)
+        comes, goes = Message(1 - rank, 8, data(8)), Message(1 - rank, 8, data(8))
+        exchanges.append(exchange_of(board.wire(rank), 1, 0, [comes], [goes], asking=link.traffic))
+    for link in links:
+        link.now += 2 * LATE  # The endless flight before it is late.
+        link.traffic.link.begin(link.now, idle=False)
+    for exchange in 10 * exchanges:
+        exchange.poll()
+    assert all(exchange.done for exchange in exchanges)
+    assert [link.traffic.link.short_queue for link in links] == [short, short]
 
 
 def test_a_straggler_is_not_taken_for_latency() -> None:
