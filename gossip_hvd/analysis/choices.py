@@ -17,13 +17,13 @@ from gossip_hvd.methods.recipes import take_recipe
 SPEEDS = {
     "allreduce": "1.06 to 1.19 times the step of tuned Horovod at 5 Gbit/s",
     "default": (
-        "in float32, 0.98 to 1.14 times its step; with a longer transfer, 1.01 to 1.08 on two "
-        "hosts, 0.70 to 0.97 on four, and 0.51 to 1.18 at 40 ms"
+        "in float32, 0.99 to 1.14 times its step; with a longer transfer, 1.00 to 1.07 on two "
+        "hosts, 0.65 to 0.84 on four, and 0.44 to 1.02 at 40 ms"
     ),
-    "accurate": "against fp16, 0.98 times its step at 1 Gbit/s, 0.84 at 200 Mbit/s",
-    "int8": "0.87 times PowerSGD's step at 200 Mbit/s, 1.8 at 50",
-    "accurate-4": "0.94 times PowerSGD's step at 200 Mbit/s, 1.7 at 50",
-    "delayed-int8": "0.49 times the step of DDP in fp16 at 40 ms, with half its bits",
+    "accurate": "against fp16, 0.98 to 1.02 times its step at 1 Gbit/s, 0.80 at 200 Mbit/s",
+    "int8": "0.84 times PowerSGD's step at 200 Mbit/s, 1.6 at 50",
+    "accurate-4": "0.91 times PowerSGD's step at 200 Mbit/s, 1.6 at 50",
+    "delayed-int8": "0.50 times the step of DDP in fp16 at 40 ms, with half its bits",
     "decentralized": "not measured",
     "node-loss": "while no node is lost, the time of a gossip step changes by −1.7 ±2.6 %",
 }
