@@ -69,10 +69,12 @@ RUNNERS = {
     "bare": Runner("backward timing over plain sockets", "bare"),
     "horovod": Runner("Horovod", "horovod"),
     "horovod-tuned": Runner("Horovod, MPI tuned", "horovod-tuned"),
+    "horovod-parallel": Runner("… 9 connections", "horovod-parallel"),
     "horovod-fp16": Runner("Horovod, fp16", "horovod", {"compression": "fp16"}, 16),
     "horovod-fp16-tuned": Runner("… MPI tuned", "horovod-tuned", {"compression": "fp16"}, 16),
     "ddp": Runner("PyTorch DDP", "ddp"),
     "ddp-4": Runner("PyTorch DDP, 4 MB buckets", "ddp", {"bucket_cap_mb": 4}),
+    "ddp-parallel": Runner("… 9 connections", "ddp-parallel", {"bucket_cap_mb": 4}),
     "ddp-fp16": Runner("… fp16", "ddp", {"bucket_cap_mb": 4, "hook": "fp16"}, 16),
     # Over gloo, PowerSGD needs one bucket.
     "ddp-powersgd": Runner("… PowerSGD", "ddp", {"bucket_cap_mb": 1e4, "hook": "powersgd"}, 1),

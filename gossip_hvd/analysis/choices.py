@@ -17,12 +17,18 @@ from gossip_hvd.methods.recipes import take_recipe
 SPEEDS = {
     "allreduce": "1.06 to 1.19 times the step of tuned Horovod at 5 Gbit/s",
     "default": (
-        "in float32, 0.99 to 1.14 times its step; with a longer transfer, 1.00 to 1.07 on two "
-        "hosts, 0.65 to 0.84 on four, and 0.44 to 1.02 at 40 ms"
+        "0.99 to 1.14 times the step of Horovod or DDP, all in float32, and 0.44 to 0.86 at a "
+        "round trip of 40 ms; with a longer transfer 0.52 to 1.07"
     ),
-    "accurate": "against fp16, 0.98 to 1.02 times its step at 1 Gbit/s, 0.80 at 200 Mbit/s",
-    "int8": "0.84 times PowerSGD's step at 200 Mbit/s, 1.6 at 50",
-    "accurate-4": "0.91 times PowerSGD's step at 200 Mbit/s, 1.6 at 50",
+    "accurate": "0.86 to 1.16 times the step of Horovod or DDP in fp16, with half their bits",
+    "int8": (
+        "0.84 times the step of DDP with PowerSGD at 200 Mbit/s; at 50 Mbit/s it takes 1.6 times "
+        "as long"
+    ),
+    "accurate-4": (
+        "at 50 Mbit/s, 0.38 times the step of Horovod in fp16, but 1.6 times that of DDP with "
+        "PowerSGD"
+    ),
     "delayed-int8": "0.50 times the step of DDP in fp16 at 40 ms, with half its bits",
     "decentralized": "not measured",
     "node-loss": "while no node is lost, the time of a gossip step changes by −1.7 ±2.6 %",

@@ -24,11 +24,16 @@ from benchmarks.race.streams import FEWEST, Streams
 from benchmarks.race.turns import await_turn
 from benchmarks.testbed import Testbed
 
+BASELINES = ("horovod", "horovod-tuned", "horovod-parallel", "ddp", "ddp-parallel")
+
+CONNECTIONS = 9
+"""Between two ranks of a parallel baseline: as many as gossip_hvd has."""
+
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--library",
-        choices=["alone", "tcp", "bare", "gossip", "elastic", "horovod", "horovod-tuned", "ddp"],
+        choices=["alone", "tcp", "bare", "gossip", "elastic", *BASELINES],
     )
     parser.add_argument("--runs", type=json.loads, help="see benchmarks.curve.points.Point.run")
     parser.add_argument("--begin-with", type=json.loads, help="Mbit/s and ms of the first steps")
@@ -42,6 +47,13 @@ library = me.arguments.library
 torch.set_num_threads(1)
 if me.arguments.checkout:
     sys.path.insert(0, me.arguments.checkout)
+if library == "ddp-parallel":  # Gloo opens a connection for each name.
+    library, names = "ddp", [os.environ["GLOO_SOCKET_IFNAME"]] * CONNECTIONS
+    os.environ["GLOO_SOCKET_IFNAME"] = ",".join(names)
+if library == "horovod-parallel":
+    library = "horovod-tuned"
+    for name in ("btl_tcp_links", "pml_ob1_max_send_per_range"):
+        os.environ[f"OMPI_MCA_{name}"] = f"{CONNECTIONS}"
 if library == "horovod-tuned":
     library, far = "horovod", me.arguments.runs[0]["round_trip"]
     # A small send buffer helps only without latency.
