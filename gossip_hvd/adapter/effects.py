@@ -86,14 +86,14 @@ def _reasons(needs: Needs, options: EngineOptions) -> dict[str, str]:
     if needs.replicated and options.timing == AUTO:
         timing = ""
     elif needs.replicated and not needs.late:
-        timing += "; recipe='accurate' with timing='awc' overlaps an all-reduce"
+        timing += "; recipe='accurate' with timing='delayed' overlaps an all-reduce"
     unchecked = silent or "gradients are never checked" * (needs.writes == (GRADIENTS,))
     return {
         "timing": timing,
         "staleness": waits,
         "progress": ""
         if options.timing == BACKWARD
-        else waits or "it needs timing='awc'" * (options.timing == "atc"),
+        else waits or "it needs timing='delayed'" * (options.timing == "atc"),
         "nan_policy": unchecked * (options.nan_policy == "skip"),
         "chunk_bytes": silent,
         "asks": silent,

@@ -74,7 +74,7 @@ class FirstRounds:
         """The end of the sentence: how much of the exchange the computation hides, or could."""
         if engine.timing == "atc" and not engine.backward:
             could = "awc" in engine.method.timings
-            return "; on a slow link, timing='awc' sends while the next step computes" * could
+            return "; on a slow link, timing='delayed' sends while the next step computes" * could
         events = [e for e in list(engine.seat.record.events) if e.time >= self._waits[0][0]]
         part = hidden(events, engine.seat.siblings, self._waits)
         return "" if part is None else f", and computation hides {part:.0%} of the exchange"

@@ -18,7 +18,7 @@ SPEEDS = {
     "allreduce": "1.06 to 1.19 times the step of tuned Horovod at 5 Gbit/s",
     "default": (
         "0.99 to 1.14 times the step of Horovod or DDP, all in float32, and 0.44 to 0.86 at a "
-        "round trip of 40 ms; with a longer transfer 0.52 to 1.07"
+        "round trip of 40 ms if they have one TCP connection; with a longer transfer 0.52 to 1.07"
     ),
     "accurate": "0.86 to 1.16 times the step of Horovod or DDP in fp16, with half their bits",
     "int8": (
@@ -29,7 +29,9 @@ SPEEDS = {
         "at 50 Mbit/s, 0.38 times the step of Horovod in fp16, but 1.6 times that of DDP with "
         "PowerSGD"
     ),
-    "delayed-int8": "0.50 times the step of DDP in fp16 at 40 ms, with half its bits",
+    "delayed-int8": (
+        "0.50 times the step of DDP in fp16 at 40 ms, with half its bits and more TCP connections"
+    ),
     "decentralized": "not measured",
     "node-loss": "while no node is lost, the time of a gossip step changes by −1.7 ±2.6 %",
 }

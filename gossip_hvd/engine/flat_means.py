@@ -94,7 +94,7 @@ class FlatMeans:
         if self._blocked > self.reducer.warm_up + BLOCKED and not (self._rank or self._warned):
             self._warned = True
             log.warning(
-                "gossip_hvd: most rounds of method %r wait for the whole mean, so timing='awc' "
+                "gossip_hvd: most rounds of method %r wait for the whole mean, so delayed timing "
                 "saves little time. It overlaps only while each backward pass has one step, and "
                 "finite gradients of the same parameters. To accumulate gradients, pass "
                 "backward_passes_per_step.",

@@ -35,9 +35,9 @@ class Start(NamedTuple):
         timing: the one in use.
         reason: why that is not ``"backward"``; empty if it is, or the user has chosen another.
         chosen: whether the user has chosen a method.
-        loud: whether the line is a warning, which Python shows even if logging is not configured:
-            the author of a script for Horovod does not expect that nodes have different weights.
-        note: a sentence that follows, and makes the line visible without configured logging.
+        loud: whether the line is a warning: the author of a script for Horovod does not expect
+            that nodes have different weights.
+        note: a sentence that follows.
     """
 
     method: str
@@ -78,10 +78,10 @@ class Notices:
                 " This is the default method: each node keeps weights of its own and mixes them "
                 "with other nodes' after every step. method='allreduce' is what Horovod does."
             )
-        if start.note and not start.loud:
-            self.tells(line)
+        if start.loud:
+            log.warning("gossip_hvd: %s", line)
         else:
-            log.log(logging.WARNING if start.loud else logging.INFO, "gossip_hvd: %s", line)
+            self.tells(line)
 
     def describes(self, sentence: str) -> None:
         """Tell how the first rounds of the first model went."""

@@ -20,9 +20,9 @@ def why_no_tape(method: Method, timing: str) -> str:
         )
     if method.reduces_late(timing):
         return (
-            f"method {method.name!r} with timing='awc' gives most of a gradient to the next step, "
-            "and a tape does not see which gradients get a step: use DistributedOptimizer, or "
-            "timing='atc'."
+            f"method {method.name!r} with timing='delayed' gives most of a gradient to the next "
+            "step, and a tape does not see which gradients get a step: use DistributedOptimizer, "
+            "or timing='blocking'."
         )
     return ""
 

@@ -68,6 +68,11 @@ if ours:
 # Only now, since gossip_hvd makes its settings before MPI starts.
 from mpi4py import MPI  # noqa: E402
 
+if me.arguments.library == "horovod-parallel":  # Open MPI hangs if both ends open them at once.
+    from gossip_hvd.failures.waits import Facts, Wait
+    from gossip_hvd.transport.paths import open_connections
+
+    open_connections(MPI, MPI.COMM_WORLD, Wait(Facts("the connections", ())))
 world = MPI.COMM_WORLD.Dup()
 if library == "horovod":
     import horovod.torch as hvd

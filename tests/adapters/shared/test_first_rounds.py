@@ -64,7 +64,7 @@ def test_the_line_comes_after_the_first_rounds_with_an_exchange(
     assert lines[:-1] == [None] * (rounds - 1)
     assert f"on 4 nodes: each node sends {sent} in a step" in str(lines[-1])
     assert "hides" not in str(lines[-1])
-    assert ("timing='awc'" in str(lines[-1])) == ("awc" in method.timings)
+    assert ("timing='delayed'" in str(lines[-1])) == ("awc" in method.timings)
 
 
 @pytest.mark.parametrize(("timing", "start"), [("atc", 0), ("awc", 0), ("atc", 500)])

@@ -178,3 +178,15 @@ def test_who_changed_nothing_but_the_import_reads_three_lines() -> None:
     assert done.code == 0, done.text
     for sentence in (DECIDES, NEVER, "each node sends 128 bytes in a step"):
         assert done.err.count(sentence) == 1, done.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("level", ["", "warning"])
+def test_the_first_line_names_a_fallback_also_if_a_method_is_chosen(level) -> None:
+    program = UNCHANGED.replace("optim.SGD", "optim.RMSprop")
+    environ = {"GOSSIP_HVD_NODE_SIZE": "1", "GOSSIP_HVD_METHOD": "crossover"}
+    done = launch(program, 2, environ=environ | ({"GOSSIP_HVD_LOG": level} if level else {}))
+    assert done.code == 0, done.text
+    lines = [line for line in done.err.splitlines() if DECIDES in line]
+    assert len(lines) == (0 if level else 1), done.text
+    assert all("timing 'blocking', since" in line and "RMSprop" in line for line in lines)
