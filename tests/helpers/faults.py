@@ -31,7 +31,10 @@ from faults_signals import PAUSE, SIGNALS
 
 AWC = "options={'timing': 'awc'}"
 
-UNSAID = r"^fault at [0-9.]+\s*(gossip_hvd: .* (the result|of the exchange)\.\s*){0,2}$"
+UNSAID = (
+    r"^fault at [0-9.]+\s*gossip_hvd: 2 nodes train by method .* decides the result\.\s*"
+    r"(gossip_hvd: method .* of the exchange\.\s*)?$"
+)
 """The output if the launcher itself receives the signal: no process prints a reason."""
 
 FAULTS: tuple[Fault, ...] = (

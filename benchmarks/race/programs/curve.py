@@ -26,9 +26,6 @@ from benchmarks.testbed import Testbed
 
 BASELINES = ("horovod", "horovod-tuned", "horovod-parallel", "ddp", "ddp-parallel")
 
-CONNECTIONS = 9
-"""Between two ranks of a parallel baseline: as many as gossip_hvd has."""
-
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
@@ -47,6 +44,8 @@ library = me.arguments.library
 torch.set_num_threads(1)
 if me.arguments.checkout:
     sys.path.insert(0, me.arguments.checkout)
+if library.endswith("-parallel"):  # Not at the top, since --checkout may name another gossip_hvd.
+    from gossip_hvd.transport.tuning import CONNECTIONS
 if library == "ddp-parallel":  # Gloo opens a connection for each name.
     library, names = "ddp", [os.environ["GLOO_SOCKET_IFNAME"]] * CONNECTIONS
     os.environ["GLOO_SOCKET_IFNAME"] = ",".join(names)
