@@ -3,7 +3,10 @@
     with Testbed(4, rate="200mbit") as hosts:
         hosts.run([*hosts.mpirun(2), "python", "train.py"], check=True)
 
-A host is a network namespace. Its link to a common bridge has a limited rate. A replacement of ssh
+    with Testbed(sites=Sites((3, 5), "200mbit", round_trip=20)) as hosts: ...
+
+A host is a network namespace. Its link to a common bridge has a limited rate. With sites, the hosts
+of a site have a bridge of their own, and share one uplink to the common one. A replacement of ssh
 lets `mpirun -H` and `horovodrun -H` start ranks on all hosts. This needs root, iproute2, and a
 kernel with network namespaces, veth, bridge and tbf; `refusal` returns what is missing. Latency and
 packet loss also need a C compiler and /dev/net/tun (see cable.c).
@@ -11,6 +14,7 @@ packet loss also need a C compiler and /dev/net/tun (see cable.c).
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
@@ -20,6 +24,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -35,7 +40,7 @@ NAME, NETWORK = "gh", 1
 """The default prefix of the hosts' names, and the default third number of their addresses."""
 
 CABLES = Path("/run/gossip-testbed")
-"""Has a file for each host with latency, from which its cable reads delay and loss."""
+"""Has a file for each link with latency, from which its cable reads delay and loss."""
 
 FIRST_ADDRESS = 10
 MAX_HOSTS = 200
@@ -45,6 +50,43 @@ class TestbedError(RuntimeError):
     """An operation on the hosts is not possible; the message gives the reason."""
 
     __test__ = False  # not a test, although its name begins with Test
+
+
+@dataclass(frozen=True)
+class Sites:
+    """Groups of hosts, each behind one uplink.
+
+    Attributes:
+        sizes: the number of hosts of each site.
+        rate: of each uplink in each direction, such as ``"200mbit"``; None for no limit.
+        round_trip: milliseconds that two uplinks add to a round trip; None for none.
+        interleaved: whether consecutive hosts belong to different sites.
+    """
+
+    sizes: tuple[int, ...]
+    rate: str | None = None
+    round_trip: float | None = None
+    interleaved: bool = False
+
+    def __post_init__(self) -> None:
+        if len(self.sizes) < 2 or min(self.sizes) < 1 or (self.round_trip or 0) < 0:
+            raise TestbedError(
+                "expected two or more sites of at least one host, and a round trip of 0 ms or more."
+            )
+
+    @property
+    def of_hosts(self) -> list[int]:
+        """The site of each host."""
+        places = [(site, nth) for site, size in enumerate(self.sizes) for nth in range(size)]
+        if self.interleaved:
+            places.sort(key=lambda place: place[1])
+        return [site for site, _ in places]
+
+
+def site_sizes(text: str) -> tuple[int, ...]:
+    """Read ``3+5`` or ``3,5``; ``3x4`` is three sites of four hosts."""
+    count, times, size = text.partition("x")
+    return (int(size),) * int(count) if times else tuple(map(int, re.split("[+,]", text)))
 
 
 def refusal() -> str | None:
@@ -75,13 +117,15 @@ class Testbed:
     """The hosts `gh0`, `gh1`, … and the bridge between them.
 
     Args:
-        hosts: how many hosts `up` makes; None to use those that exist.
+        hosts: how many hosts `up` makes; None for those of ``sites``, or to use those that exist.
         rate: the rate of every link, such as ``"200mbit"``; None for no limit.
         name: prefix of the hosts' names; at most 8 letters.
         network: third number of the addresses 10.77.network.x.
         round_trip: milliseconds between any two hosts; None for the kernel's microseconds.
         loss: the part of the packets of each host that are lost; needs a ``round_trip``.
-        congestion: TCP's congestion control, such as ``"cubic"``; None for the system's.
+        congestion: TCP's congestion control, such as ``"bbr"``; None for the system's, or with
+            sites for CUBIC, which most machines have.
+        sites: None for a flat network.
     """
 
     __test__ = False
@@ -96,7 +140,13 @@ class Testbed:
         round_trip: float | None = None,
         loss: float = 0.0,
         congestion: str | None = None,
+        sites: Sites | None = None,
     ) -> None:
+        if sites:
+            if hosts not in (None, sum(sites.sizes)):
+                raise TestbedError(f"{hosts} hosts, but the sites have {sum(sites.sizes)}.")
+            hosts, congestion = sum(sites.sizes), congestion or "cubic"
+        self._sites = sites
         if not 0 <= loss < 1 or (round_trip or 0) < 0 or (loss and round_trip is None):
             raise TestbedError("expected a round trip of 0 ms or more, and a loss from 0 to 1.")
         self._round_trip, self._loss, self._congestion = round_trip, loss, congestion
@@ -119,15 +169,15 @@ class Testbed:
         self.down()
         count = self._wanted or 0
         _ip("netns", "add", self._switch)
-        _ip("-n", self._switch, "link", "add", "br0", "type", "bridge")
-        _ip("-n", self._switch, "link", "set", "br0", "up")
+        self._add_bridge("br0")
+        bridges = self._add_sites(self._sites) if self._sites else ["br0"] * count
         names = [f"{self.name}{i}" for i in range(count)]
         table = "".join(f"{self.address(h)} {h}\n" for h in names)
-        for host in names:
+        for host, bridge in zip(names, bridges, strict=True):
             etc = Path("/etc/netns") / host
             etc.mkdir(parents=True, exist_ok=True)
             (etc / "hosts").write_text(f"127.0.0.1 localhost\n{table}")
-            self._add(host)
+            self._add(host, bridge)
         return self
 
     def down(self) -> None:
@@ -140,6 +190,8 @@ class Testbed:
                 _ip("netns", "del", space)
             shutil.rmtree(Path("/etc/netns") / space, ignore_errors=True)
             (CABLES / space).unlink(missing_ok=True)  # This ends its cable.
+        for cable in CABLES.glob(f"{self.name}-site*"):
+            cable.unlink()
 
     def __enter__(self) -> Testbed:
         return self.up()
@@ -160,9 +212,34 @@ class Testbed:
         found = [s for s in _spaces() if re.fullmatch(rf"{self.name}\d+", s)]
         return sorted(found, key=self._index)
 
-    def slots(self, ranks: int) -> str:
+    @property
+    def sites(self) -> list[list[str]]:
+        """The names of the hosts of each existing site; empty on a flat network."""
+        hosts, links = self.hosts, self._switch_links()
+        return [
+            [host for host in hosts if links[self._port(host)]["master"] == f"site{site}"]
+            for site in range(sum(name.startswith("site") for name in links))
+        ]
+
+    @property
+    def declaration(self) -> str:
+        """The value of GOSSIP_HVD_SITES for these hosts."""
+        return ";".join(",".join(site) for site in self.sites) or "none"
+
+    def uplink_bytes(self) -> list[tuple[int, int]]:
+        """The bytes that have left and entered each site so far, by the counters of its uplink.
+
+        They include acknowledgements, and one set of headers for each burst of up to 64 KiB.
+        """
+        links = self._switch_links()
+        sent = {name: link["stats64"]["tx"]["bytes"] for name, link in links.items()}
+        count = sum(name.startswith("site") for name in links)
+        return [(sent[f"out{site}"], sent[f"in{site}"]) for site in range(count)]
+
+    def slots(self, ranks: int, *, by_site: bool = False) -> str:
         """The argument of `-H` for this number of ranks on every host."""
-        return ",".join(f"{host}:{ranks}" for host in self.hosts)
+        ordered = [host for site in self.sites for host in site] if by_site else []
+        return ",".join(f"{host}:{ranks}" for host in ordered or self.hosts)
 
     def address(self, host: str) -> str:
         """The IP address of a host."""
@@ -178,8 +255,9 @@ class Testbed:
         return [int(pid) for pid in _ip("netns", "pids", host).split()]
 
     def status(self) -> list[dict[str, Any]]:
-        """Name, address, state and rate of the link, and number of processes of each host."""
+        """Name, address, state and rate of the link, number of processes and site of each host."""
         rows = []
+        sites = {host: {"site": n} for n, site in enumerate(self.sites) for host in site}
         for host in self.hosts:
             link = _ip("-n", host, "-o", "link", "show", LINK)
             shaped = re.search(r"\brate (\S+)", _tc(host, "qdisc", "show", "dev", LINK))
@@ -187,9 +265,10 @@ class Testbed:
                 {
                     "host": host,
                     "address": self.address(host),
-                    "link": "up" if "state UP" in link else "cut",
+                    "link": "up" if "LOWER_UP" in link else "cut",
                     "rate": shaped[1] if shaped else None,
                     "processes": len(self.pids(host)),
+                    **sites.get(host, {}),
                 }
             )
         return rows
@@ -213,12 +292,13 @@ class Testbed:
             "GLOO_SOCKET_IFNAME": LINK,
         }
 
-    def mpirun(self, ranks: int) -> list[str]:
+    def mpirun(self, ranks: int, *, by_site: bool = False) -> list[str]:
         """The start of a command for so many ranks on every host, with Open MPI or MPICH.
 
         The ranks get all variables of mpirun, since our ssh keeps them.
         """
-        where = ["-np", f"{len(self.hosts) * ranks}", "--host", self.slots(ranks)]
+        slots = self.slots(ranks, by_site=by_site)
+        where = ["-np", f"{len(self.hosts) * ranks}", "--host", slots]
         return ["mpirun", *where, "--map-by", "slot", "--bind-to", "none"]
 
     def command(self, argv: Sequence[str], host: str | None = None) -> list[str]:
@@ -274,6 +354,19 @@ class Testbed:
             )
         _set_cable(settings, milliseconds, float(settings.read_text().split()[1]))
 
+    def uplink_rate(self, site: int, rate: str | None) -> None:
+        """Set the rate of a site's uplink, in both directions; None for no limit."""
+        for end in self._uplink(site):
+            _shape(self._switch, end, rate)
+
+    def cut_uplink(self, site: int) -> None:
+        """Switch off the uplink of a site; its hosts still reach each other."""
+        _ip("-n", self._switch, "link", "set", self._uplink(site)[0], "down")
+
+    def mend_uplink(self, site: int) -> None:
+        """Switch on the uplink of a site again."""
+        _ip("-n", self._switch, "link", "set", self._uplink(site)[0], "up")
+
     # Implementation --------------------------------------------------------------------------
 
     @property
@@ -296,7 +389,37 @@ class Testbed:
             raise TestbedError(f"there is no host {host!r}: the hosts are {', '.join(hosts)}.")
         return host or hosts[0]
 
-    def _add(self, host: str) -> None:
+    def _switch_links(self) -> dict[str, dict[str, Any]]:
+        if self._switch not in _spaces():
+            return {}
+        found = json.loads(_ip("-n", self._switch, "-json", "-stats", "link", "show"))
+        return {link["ifname"]: link for link in found}
+
+    def _uplink(self, site: int) -> tuple[str, str]:
+        """The devices that send out of a site, and into it."""
+        if f"site{site}" not in self._switch_links():
+            raise TestbedError(f"there is no site {site}: the hosts have {len(self.sites)} sites.")
+        return f"out{site}", f"in{site}"
+
+    def _add_bridge(self, name: str) -> None:
+        _ip("-n", self._switch, "link", "add", name, "type", "bridge")
+        _ip("-n", self._switch, "link", "set", name, "up")
+
+    def _add_sites(self, sites: Sites) -> list[str]:
+        """Make their bridges and uplinks; returns the bridge of each host."""
+        for site in range(len(sites.sizes)):
+            self._add_bridge(f"site{site}")
+            out, into = self._uplink(site)
+            if sites.round_trip:
+                self._lay_cable(f"{self.name}-site{site}", out, into, sites.round_trip / 2, 0.0)
+            else:
+                _ip("-n", self._switch, "link", "add", out, "type", "veth", "peer", "name", into)
+            for end, bridge in ((out, f"site{site}"), (into, "br0")):
+                _ip("-n", self._switch, "link", "set", end, "master", bridge, "up")
+            self.uplink_rate(site, sites.rate)
+        return [f"site{site}" for site in sites.of_hosts]
+
+    def _add(self, host: str, bridge: str) -> None:
         switch, port = self._switch, self._port(host)
         _ip("netns", "add", host)
         if self._round_trip is None:
@@ -305,11 +428,12 @@ class Testbed:
                 *("peer", "name", port, "netns", switch),
             )
         else:
-            self._lay_cable(host, self._round_trip / 2)
+            self._lay_cable(host, LINK, port, self._round_trip / 2, self._loss)
+            _ip("-n", switch, "link", "set", LINK, "netns", host)
         _ip("-n", host, "addr", "add", f"{self.address(host)}/24", "dev", LINK)
         for space, link in ((host, "lo"), (host, LINK), (switch, port)):
             _ip("-n", space, "link", "set", link, "up")
-        _ip("-n", switch, "link", "set", port, "master", "br0")
+        _ip("-n", switch, "link", "set", port, "master", bridge)
         if self._rate:
             _shape(host, LINK, self._rate)
             _shape(switch, port, self._rate)
@@ -318,17 +442,15 @@ class Testbed:
                 "-n", host, "route", "change", self.subnet, "dev", LINK, "congctl", self._congestion
             )
 
-    def _lay_cable(self, host: str, milliseconds: float) -> None:
-        switch, port = self._switch, self._port(host)
+    def _lay_cable(self, name: str, near: str, far: str, milliseconds: float, loss: float) -> None:
         CABLES.mkdir(exist_ok=True)
-        _set_cable(CABLES / host, milliseconds, self._loss)
+        _set_cable(CABLES / name, milliseconds, loss)
         with tempfile.TemporaryDirectory() as folder:
             program, source = f"{folder}/cable", Path(__file__).with_name("cable.c")
             _said("cc", "-O2", "-fno-strict-aliasing", "-o", program, f"{source}")
-            _ip("netns", "exec", switch, program, LINK, port, f"{CABLES / host}")
-        _ip("-n", switch, "link", "set", LINK, "netns", host)
-        for space, link in ((host, LINK), (switch, port)):
-            _ip("-n", space, "link", "set", link, "txqueuelen", "20000")
+            _ip("netns", "exec", self._switch, program, near, far, f"{CABLES / name}")
+        for end in (near, far):
+            _ip("-n", self._switch, "link", "set", end, "txqueuelen", "20000")
 
 
 def _set_cable(settings: Path, milliseconds: float, loss: float) -> None:
