@@ -12,6 +12,7 @@ from typing import Any
 from gossip_hvd.errors import ConfigError, nearest, unknown
 from gossip_hvd.methods.registry import ALIASES, METHODS
 from gossip_hvd.quantities import read_time
+from gossip_hvd.topology import sites
 
 PREFIX = "GOSSIP_HVD_"
 
@@ -102,6 +103,12 @@ VARIABLES: dict[str, Variable] = {
         _name_of(SCOPES), "node", " or ".join(SCOPES), "ranks that share one Horovod", SCOPES
     ),
     "NODE_SIZE": Variable(_positive, None, "a number of ranks", "ranks of a virtual node"),
+    "SITES": Variable(
+        sites.read,
+        sites.AUTO,
+        f"auto, none, or {sites.EXPECTED}",
+        "which machines share an uplink, and so form one node",
+    ),
     "METHOD": Variable(
         _name_of(METHODS, **ALIASES),
         "crossover",
@@ -180,10 +187,12 @@ def setting(name: str, argument: Any = None, environ: Mapping[str, str] | None =
         return variable.default
     try:
         return variable.parse(text)
-    except ValueError:
+    except ValueError as error:
+        cause = f" In {error}" if isinstance(error, ConfigError) else ""
         raise ConfigError(
             f"{PREFIX}{name}={text!r:.100}: expected {variable.expected}"
-            f"{nearest(text[:100], variable.names)} Correct or unset the environment variable."
+            f"{nearest(text[:100], variable.names)}{cause} Correct or unset the environment "
+            "variable."
         ) from None
 
 

@@ -279,6 +279,8 @@ def start_lasting(comm: MPI.Intracomm, arguments: dict[str, Any]) -> LastingJob:
             "on_node_loss='continue' needs horovod_scope='node', and does not work with node_size "
             "or comm."
         )
+    if not isinstance(arguments["sites"], str):
+        raise ConfigError("on_node_loss='continue' does not work with sites (GOSSIP_HVD_SITES).")
     size, patience, job = comm.Get_size(), min(stall_limits()[1], 3600.0), setting("JOB")
     addresses = [(host, port + i) for host, port in hosts for i in range(size)]
     if running is not None:

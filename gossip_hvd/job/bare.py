@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.environment import refuse_other_launchers, several_ranks, warn_if_bound
 from gossip_hvd.job.guard import guarded
+from gossip_hvd.job.sites import find_nodes
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import mpi
@@ -38,9 +39,8 @@ def bare_job() -> Iterator[tuple[World, Cluster]]:
     world = World(MPI, MPI.COMM_WORLD)
     post = world.post()
     watch.connect(post)
-    size = setting("NODE_SIZE")
     try:
-        yield world, Cluster.grouped(world.size, size) if size else Cluster.by_host(world.hosts)
+        yield world, find_nodes(world, setting("NODE_SIZE"), setting("SITES"))
     except ConfigError:
         watch.close()  # The command ends all ranks, and MPI with them.
         raise

@@ -87,7 +87,7 @@ def cross_size() -> int:
 def node() -> int:
     """This rank's node; the ranks of a node average their gradients and have equal weights.
 
-    Nodes are machines, or groups of ``node_size`` ranks if ``init`` was given one.
+    Nodes are machines, sites, or groups of ``node_size`` ranks if ``init`` was given one.
 
     Returns:
         From 0 to ``nodes() - 1``.

@@ -24,6 +24,7 @@ from gossip_hvd.job.environment import refuse_other_launchers, warn_if_bound
 from gossip_hvd.job.guard import end_if_uncaught, guarded
 from gossip_hvd.job.horovod import start_horovod
 from gossip_hvd.job.notices import Notices, one_node
+from gossip_hvd.job.sites import find_nodes
 from gossip_hvd.job.workers import hand_down, inherited, refuse_in_worker
 from gossip_hvd.observe.observation import Wanted
 from gossip_hvd.settings import (
@@ -36,7 +37,7 @@ from gossip_hvd.settings import (
     setting,
     stall_limits,
 )
-from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.topology.sites import Sites, read
 from gossip_hvd.transport import mpi
 from gossip_hvd.transport.implementations import launcher_rank
 from gossip_hvd.transport.world import World
@@ -97,6 +98,7 @@ def init(
     *,
     horovod_scope: str | None = None,
     node_size: int | None = None,
+    sites: Sites | None = None,
     on_node_loss: str | None = None,
     packages: Sequence[str] = (),
     facts: Mapping[str, object] | None = None,
@@ -112,6 +114,7 @@ def init(
         horovod_scope: ``"node"`` or ``"world"``; by default ``GOSSIP_HVD_SCOPE``, else ``"node"``.
         node_size: ranks of a virtual node; by default ``GOSSIP_HVD_NODE_SIZE``, else nodes are
             physical machines.
+        sites: the hosts or ranks of each site; by default ``GOSSIP_HVD_SITES``, else ``"auto"``.
         on_node_loss: ``"abort"`` or ``"continue"``; by default ``GOSSIP_HVD_ON_NODE_LOSS``, else
             ``"abort"``.
         packages: further packages that must have the same version on all ranks.
@@ -129,6 +132,7 @@ def init(
         "process_sets": process_sets,
         "horovod_scope": setting("SCOPE", horovod_scope),
         "node_size": setting("NODE_SIZE", node_size),
+        "sites": setting("SITES", None if sites is None else read(sites)),
         "on_node_loss": setting("ON_NODE_LOSS", on_node_loss),
     }
     if _session is None:
@@ -314,15 +318,12 @@ def _connected(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]) -> 
             "the version of MPI": MPI.Get_library_version(),
             "horovod_scope": scope,
             "node_size": node_size,
+            "sites": arguments["sites"],
             "the limits of waits": stall_limits(),
             **{PREFIX + name: compared(name) for name in VARIABLES},
         },
     )
-    cluster = (
-        Cluster.by_host(world.hosts)
-        if node_size is None
-        else Cluster.grouped(world.size, node_size)
-    )
+    cluster = find_nodes(world, node_size, arguments["sites"])
     node_comm = world.split(cluster.node_of(world.rank))
     if len(cluster.nodes) == 1 and world.rank == 0:
         log.warning("gossip_hvd: %s", one_node(world.size))

@@ -14,6 +14,7 @@ import tensorflow as tf
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import ranks, session
 from gossip_hvd.tensorflow.operations.dispatch import as_tensor
+from gossip_hvd.topology.sites import Sites
 
 WORLD = 0
 """The number of the process set of all ranks."""
@@ -25,6 +26,7 @@ def init(
     *,
     horovod_scope: str | None = None,
     node_size: int | None = None,
+    sites: Sites | None = None,
     on_node_loss: str | None = None,
 ) -> None:
     """Start MPI and Horovod on all ranks; call it before anything else of this module.
@@ -38,6 +40,9 @@ def init(
             all. By default ``GOSSIP_HVD_SCOPE``, else ``"node"``.
         node_size: how many consecutive ranks make a node. By default ``GOSSIP_HVD_NODE_SIZE``, else
             the ranks of a machine make a node.
+        sites: the machines behind each uplink, which form one node: ``[["a1", "a2"], ["b1"]]`` or
+            ``"a1,a2;b1"``, by host names, IP addresses or ranks. ``"auto"`` finds them by their
+            round trips, and ``"none"`` does not. By default ``GOSSIP_HVD_SITES``, else ``"auto"``.
         on_node_loss: what becomes of the job if a node is lost. ``"abort"``: it ends.
             ``"continue"``: the others train on; start the nodes with ``python -m gossip_hvd
             launch``. By default ``GOSSIP_HVD_ON_NODE_LOSS``, which that command sets, else
@@ -58,6 +63,7 @@ def init(
         process_sets,
         horovod_scope=horovod_scope,
         node_size=node_size,
+        sites=sites,
         on_node_loss=on_node_loss,
     )
     if keras.backend.backend() == "tensorflow":

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -15,9 +15,12 @@ class Cluster:
 
     Attributes:
         nodes: the world ranks of each node, in order; together they are all ranks.
+        machines: if the nodes are sites, the ranks of each machine of each node; empty on a flat
+            network. The ranks of a node need not be consecutive, nor those of a machine.
     """
 
     nodes: tuple[tuple[int, ...], ...]
+    machines: tuple[tuple[tuple[int, ...], ...], ...] = ()
 
     @classmethod
     def grouped(cls, size: int, node_size: int) -> Cluster:
@@ -41,6 +44,29 @@ class Cluster:
         for rank, host in enumerate(hosts):
             found.setdefault(host, []).append(rank)
         return cls(tuple(tuple(ranks) for ranks in found.values()))
+
+    def in_sites(self, sites: Iterable[Iterable[int]]) -> Cluster:
+        """The cluster whose nodes are these groups of ranks, and whose machines are our nodes.
+
+        Sites are numbered by their first ranks, so their order does not matter. If each site is
+        one machine, the network is flat.
+        """
+        nodes = tuple(sorted(tuple(sorted(ranks)) for ranks in sites))
+        if nodes == self.nodes:
+            return self
+        machines = []
+        for ranks in nodes:
+            found: dict[int, list[int]] = {}
+            for rank in ranks:
+                found.setdefault(self.node_of(rank), []).append(rank)
+            machines.append(tuple(map(tuple, found.values())))
+        return Cluster(nodes, tuple(machines))
+
+    def machine_of(self, rank: int) -> tuple[int, ...]:
+        """The ranks that share a node and a machine with this one; on a flat network, its node."""
+        node = self.node_of(rank)
+        groups = self.machines[node] if self.machines else (self.nodes[node],)
+        return next(ranks for ranks in groups if rank in ranks)
 
     @property
     def size(self) -> int:

@@ -7,6 +7,7 @@ from typing import Any
 import horovod.torch as horovod
 
 from gossip_hvd.job import session
+from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch.operations.process_sets import global_process_set, register
 
 
@@ -16,6 +17,7 @@ def init(
     *,
     horovod_scope: str | None = None,
     node_size: int | None = None,
+    sites: Sites | None = None,
     on_node_loss: str | None = None,
 ) -> None:
     """Start MPI and Horovod; call it once on every rank, before the other functions.
@@ -30,6 +32,9 @@ def init(
             ``horovod.torch`` themselves. By default ``GOSSIP_HVD_SCOPE``, else ``"node"``.
         node_size: the number of consecutive ranks that form a virtual node. By default
             ``GOSSIP_HVD_NODE_SIZE``, else a node is a physical machine.
+        sites: the machines behind each uplink, which form one node: ``[["a1", "a2"], ["b1"]]`` or
+            ``"a1,a2;b1"``, by host names, IP addresses or ranks. ``"auto"`` finds them by their
+            round trips, and ``"none"`` does not. By default ``GOSSIP_HVD_SITES``, else ``"auto"``.
         on_node_loss: what becomes of the job if a node is lost. ``"abort"``: it ends.
             ``"continue"``: the others train on; start the nodes with ``python -m gossip_hvd
             launch``. By default ``GOSSIP_HVD_ON_NODE_LOSS``, which that command sets, else
@@ -53,6 +58,7 @@ def init(
         process_sets,
         horovod_scope=horovod_scope,
         node_size=node_size,
+        sites=sites,
         on_node_loss=on_node_loss,
     )
     current = session.current()

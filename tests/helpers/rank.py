@@ -123,7 +123,7 @@ def run(entry: dict[str, Any], comm: Any) -> str:
     try:
         if not test.bare:
             importlib.import_module(ADAPTERS[job.adapter][0]).init(
-                horovod_scope=job.scope, node_size=job.node_size
+                horovod_scope=job.scope, node_size=job.node_size, sites=job.sites
             )
         twin = replace(job, scope="world" if job.scope == "node" else "node")
         test.body(Rank(job, comm, twin in test.jobs))
@@ -141,7 +141,7 @@ def cycle(job: Job, bare: bool) -> str:
 
     It has no work in a node of one rank. Small jobs of PyTorch keep Horovod's default.
     """
-    if job.scope == "node" and job.node_size == 1 and not bare:
+    if job.scope == "node" and job.node_size == 1 and not (bare or job.sites):
         return "20"
     return "5" if job.adapter != "torch" else "3" if job.ranks > 2 else "1"
 

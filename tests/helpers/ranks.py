@@ -47,20 +47,25 @@ class Job:
         scope: the argument ``horovod_scope`` of ``init``.
         node_size: the argument ``node_size`` of ``init``.
         adapter: a key of ``ADAPTERS``.
+        sites: the argument ``sites`` of ``init``, by single ranks, such as ``"0,2;1"``.
     """
 
     ranks: int
     scope: str = "node"
     node_size: int | None = 1
     adapter: str = "torch"
+    sites: str | None = None
 
     def __str__(self) -> str:
         suffix = "" if self.adapter == "torch" else f"-{self.adapter}"
+        suffix += f"-sites-{self.sites}" if self.sites else ""
         return f"{self.ranks}x{self.node_size or 'host'}-{self.scope}{suffix}"
 
     @property
     def nodes(self) -> list[list[int]]:
         """World ranks of every node."""
+        if self.sites:
+            return sorted(sorted(map(int, site.split(","))) for site in self.sites.split(";"))
         size = self.node_size or self.ranks
         return [list(range(a, min(a + size, self.ranks))) for a in range(0, self.ranks, size)]
 

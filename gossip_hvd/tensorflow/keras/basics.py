@@ -9,6 +9,7 @@ import keras
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.watching import watch
+from gossip_hvd.topology.sites import Sites
 
 
 def init(
@@ -17,6 +18,7 @@ def init(
     *,
     horovod_scope: str | None = None,
     node_size: int | None = None,
+    sites: Sites | None = None,
     on_node_loss: str | None = None,
 ) -> None:
     """Start MPI and Horovod on all ranks; call it before anything else of this module.
@@ -30,6 +32,9 @@ def init(
             all. By default ``GOSSIP_HVD_SCOPE``, else ``"node"``.
         node_size: how many consecutive ranks make a node. By default ``GOSSIP_HVD_NODE_SIZE``, else
             the ranks of a machine make a node.
+        sites: the machines behind each uplink, which form one node: ``[["a1", "a2"], ["b1"]]`` or
+            ``"a1,a2;b1"``, by host names, IP addresses or ranks. ``"auto"`` finds them by their
+            round trips, and ``"none"`` does not. By default ``GOSSIP_HVD_SITES``, else ``"auto"``.
         on_node_loss: what becomes of the job if a node is lost. ``"abort"``: it ends.
             ``"continue"``: the others train on; start the nodes with ``python -m gossip_hvd
             launch``. By default ``GOSSIP_HVD_ON_NODE_LOSS``, which that command sets, else
@@ -52,6 +57,7 @@ def init(
         process_sets,
         horovod_scope=horovod_scope,
         node_size=node_size,
+        sites=sites,
         on_node_loss=on_node_loss,
         packages=("keras",),
         facts=_settings(),
