@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import tempfile
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 from unittest.mock import patch
@@ -19,6 +20,10 @@ from gossip_hvd.torch.operations import compat, dtensors
 
 NAME = "hvd.node_mesh"
 
+BACKENDS = {"cpu": "gloo", "cuda": "cpu:gloo,cuda:nccl"}
+"""By the mesh's devices. With CPU offload a GPU's shards are on the host, where ``clip_grad_norm_``
+and ``full_tensor`` reduce and gather them; NCCL cannot."""
+
 dist: Any = torch.distributed  # Its names and signatures differ between versions.
 
 _meshes: dict[tuple[str, Any], Any] = {}
@@ -30,8 +35,8 @@ def node_mesh(device_type: str | None = None) -> Any:
 
     Give it to ``fully_shard`` or ``parallelize_module``, and the optimizer to
     ``DistributedOptimizer`` as usual. If ``torch.distributed`` has not been initialized, it gets a
-    default group of all ranks over MPI, and the node a group with NCCL or gloo. Neither needs an
-    address or a port.
+    default group of all ranks over MPI, and the node a group with gloo, and NCCL for GPUs.
+    Neither needs an address or a port.
 
     Args:
         device_type: ``"cuda"`` or ``"cpu"``; by default ``"cuda"`` if there is a GPU. Choose this
@@ -61,12 +66,14 @@ def node_mesh(device_type: str | None = None) -> Any:
     if (device_type, dist.group.WORLD) not in _meshes:
         dtensors.require_node_meshes(NAME, ())
         init_process_group()
-        backend = "nccl" if device_type == "cuda" else "gloo"
+        backend = BACKENDS[device_type]
         if isinstance(dist.group.WORLD, JobGroup):
             group = _node_group(current, backend)
         else:
             nodes = [list(ranks) for ranks in current.cluster.nodes]
-            group, _ = dist.new_subgroups_by_enumeration(nodes, backend=backend)
+            on_one_host = all(len({current.world.hosts[r] for r in node}) == 1 for node in nodes)
+            with _on_loopback() if on_one_host else nullcontext():
+                group, _ = dist.new_subgroups_by_enumeration(nodes, backend=backend)
         mesh = dist.DeviceMesh.from_group(group, device_type, mesh_dim_names=("node",))
         _meshes[device_type, dist.group.WORLD] = mesh
         current.closers[NAME] = _meshes.clear
@@ -83,8 +90,7 @@ def _node_group(current: Session, backend: str) -> Any:
         current.closers[folder] = partial(shutil.rmtree, folder, ignore_errors=True)
     path = os.path.join(siblings.allgather(folder.encode(), NAME)[0].decode(), "store")
     store, c10d = dist.FileStore(path, len(ranks)), dist.distributed_c10d
-    # gloo would listen on the address of the host's name, which need not have one.
-    with patch.dict(os.environ, GLOO_SOCKET_IFNAME="lo"):
+    with _on_loopback():
         # Not new_group: it would take the default group's store, and ours has none.
         group, _ = c10d._new_process_group_helper(
             *(len(ranks), siblings.rank, ranks, dist.Backend(backend), store, f"node-{backend}"),
@@ -92,3 +98,8 @@ def _node_group(current: Session, backend: str) -> Any:
         )
     c10d._world.pg_group_ranks[group] = {rank: i for i, rank in enumerate(ranks)}
     return group
+
+
+def _on_loopback() -> AbstractContextManager[object]:
+    """Without this, gloo listens on the address of the host's name, which need not have one."""
+    return patch.dict(os.environ, GLOO_SOCKET_IFNAME="lo")

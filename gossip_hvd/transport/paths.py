@@ -29,9 +29,10 @@ def open_connections(mpi: Any, comm: MPI.Intracomm, wait: Wait) -> None:
     connection but one, and says how many follow; a synchronous one takes the very next.
     """
     rank, size = comm.Get_rank(), comm.Get_size()
-    if size > tuning.SOCKETS // 3:  # Such a job has one connection for each pair.
+    connections = tuning.connections()
+    if size > tuning.SOCKETS // 3 and connections == 1:  # unless the user has asked for more
         return
-    counts = np.arange(2 * tuning.connections())[::-1].copy()
+    counts = np.arange(2 * connections)[::-1].copy()
     sends = []
     for peer in range(rank + 1, size):
         for i in range(counts.size):

@@ -6,18 +6,22 @@ limits the bytes in flight itself.
 
 from __future__ import annotations
 
+import logging
 import os
 import re
+import resource
 import shutil
-import socket
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
+from gossip_hvd.transport import interfaces
 from gossip_hvd.transport.implementations import MPICH_YIELDS
+
+log = logging.getLogger("gossip_hvd")
 
 PREFIX = "OMPI_MCA_"
 
@@ -34,7 +38,11 @@ buffers, so these fill 1 Gbit/s at 200 ms. Their number is odd, since Open MPI m
 every message."""
 
 SOCKETS = 256
-"""Connections of one rank to all others, at most; a process may often have only 1,024 files."""
+"""Connections of one rank to all others on one interface, at most. Open MPI opens as many on every
+interface. Both ends must have the same number, so it cannot depend on what a host has."""
+
+SPARE_FILES = 768
+"""For all else that a rank opens; a process may often have only 1,024 files."""
 
 FILE_VARIABLES = (
     "mca_base_param_files",
@@ -44,7 +52,9 @@ FILE_VARIABLES = (
 )
 """The settings that name further files of settings, among them those of ``-am`` and ``-tune``."""
 
-SETTING = re.compile(r"^\s*(?:--?mca\s+(\S+)\s+(\S+)|(\w[^\s=]*)\s*=\s*(.*?))\s*$", re.MULTILINE)
+SETTING = re.compile(
+    r"^\s*(?:--?mca\s+(\S+)\s+(\S+)|(\w[^\s=]*)[ \t]*=[ \t]*(.*?))\s*$", re.MULTILINE
+)
 
 OURS = "gossip_hvd"
 
@@ -63,8 +73,9 @@ def settings(environ: Mapping[str, str] = os.environ) -> dict[str, Setting]:
 
 def connections(environ: Mapping[str, str] = os.environ) -> int:
     """How many TCP connections Open MPI may open between two ranks, over all interfaces."""
-    links = _effective_links(environ, _given(environ))
-    return links * len(_interfaces()) if links > 1 else 1
+    given = _given(environ)
+    links = _effective_links(environ, given)
+    return links * len(_interfaces(given)) if links > 1 else 1
 
 
 @contextmanager
@@ -77,6 +88,8 @@ def applied() -> Iterator[None]:
     temporary = _use_of_links(links, given, striped=name not in ours) if links > 1 else {}
     if name in ours:
         temporary[name] = ours.pop(name)
+    if links > 1:
+        _allow_files(os.environ, links, _interfaces(given))
     os.environ.update(ours | temporary)
     for name, value in MPICH_YIELDS.items():
         os.environ.setdefault(name, value)
@@ -96,10 +109,32 @@ def _settings(environ: Mapping[str, str], given: Mapping[str, Setting]) -> dict[
 
 def _links(environ: Mapping[str, str]) -> int:
     """Connections for each interface, by what the launcher says of the job; equal on all ranks."""
-    size = _number(environ, "OMPI_COMM_WORLD_SIZE") or _number(environ, "SLURM_STEP_NUM_TASKS")
+    size = _size(environ)
     if size < 2 or size == _number(environ, "OMPI_COMM_WORLD_LOCAL_SIZE"):
         return 1
     return next(n for n in range(CONNECTIONS, 0, -2) if n == 1 or n * size <= SOCKETS)
+
+
+def _size(environ: Mapping[str, str]) -> int:
+    return _number(environ, "OMPI_COMM_WORLD_SIZE") or _number(environ, "SLURM_STEP_NUM_TASKS")
+
+
+def _allow_files(environ: Mapping[str, str], links: int, used: Sequence[str]) -> None:
+    """Raise the soft limit of open files, so that the connections leave the program enough."""
+    peers = _size(environ) - max(1, _number(environ, "OMPI_COMM_WORLD_LOCAL_SIZE"))
+    sockets = links * len(used) * peers
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if not 0 <= soft < sockets + SPARE_FILES:
+        return
+    allowed = soft + sockets if hard < 0 else min(soft + sockets, hard)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
+    if sockets > allowed * 3 // 4 and not _number(environ, "OMPI_COMM_WORLD_LOCAL_RANK"):
+        log.warning(
+            f"Over TCP, Open MPI opens up to {sockets} connections: {links} to each of {peers} "
+            f"ranks on each of the interfaces {', '.join(used)}. A rank may open only {allowed} "
+            "files. Raise `ulimit -n`, or give mpirun `--mca btl_tcp_if_include` with one "
+            "interface, or `--mca btl_tcp_links 1`."
+        )
 
 
 def _effective_links(environ: Mapping[str, str], given: Mapping[str, Setting]) -> int:
@@ -114,7 +149,9 @@ def _use_of_links(links: int, given: Mapping[str, Setting], *, striped: bool) ->
     other links one connection is faster: under BBR the slowest of several delays every message.
     A user who has asked for the connections keeps large messages ``striped`` over them.
     """
-    every = list(product(_interfaces(), range(links)))
+    every = list(
+        product(dict.fromkeys([*interfaces.addresses(), *_interfaces(given)]), range(links))
+    )
     wanted = {f"btl_tcp_latency_{name}:{i}": 100 for name, i in every}
     if not striped:
         wanted |= {f"btl_tcp_bandwidth_{name}:{i}": 1 if i else _weight(name) for name, i in every}
@@ -134,10 +171,11 @@ def _weight(interface: str) -> int:
     return 10_000 * min(max(megabits, 1_000), 400_000)
 
 
-def _interfaces() -> list[str]:
-    """The network interfaces, without the many that lead to containers and have no address."""
-    names = (name for _, name in socket.if_nameindex())
-    return [name for name in names if not name.startswith(("veth", "cali", "lxc"))]
+def _interfaces(given: Mapping[str, Setting]) -> list[str]:
+    """The network interfaces on which Open MPI opens connections."""
+    include = given.get("btl_tcp_if_include", Setting("", OURS))
+    exclude = given.get("btl_tcp_if_exclude", Setting(interfaces.EXCLUDED, OURS))
+    return interfaces.used(interfaces.addresses(), include.value, exclude.value) or ["lo"]
 
 
 def _number(environ: Mapping[str, str], name: str) -> int:
@@ -146,18 +184,24 @@ def _number(environ: Mapping[str, str], name: str) -> int:
 
 
 def _given(environ: Mapping[str, str]) -> dict[str, Setting]:
-    """All that the user or the administrator has set; the environment beats the files."""
-    found: dict[str, Setting] = {}
-    for path in _files(environ):
-        with suppress(OSError):
-            for match in SETTING.finditer(path.read_text(errors="replace")):
-                name, value = match[1] or match[3], match[2] or match[4]
-                found.setdefault(name, Setting(value, f"{path}"))
-    return found | {
+    """All that the user or the administrator has set; the environment beats the usual files."""
+    exported = {
         name.removeprefix(PREFIX): Setting(value, "environment")
         for name, value in environ.items()
         if name.startswith(PREFIX)
     }
+    overrides = [folder / "openmpi-mca-params-override.conf" for folder in _folders(environ)]
+    return _read(list(_files(environ))) | exported | _read(overrides)
+
+
+def _read(paths: Sequence[Path]) -> dict[str, Setting]:
+    """The first file that has a setting counts, and in it the last line."""
+    found: dict[str, Setting] = {}
+    for path in reversed(paths):
+        with suppress(OSError):
+            for match in SETTING.finditer(path.read_text(errors="replace")):
+                found[match[1] or match[3]] = Setting(match[2] or match[4], f"{path}")
+    return found
 
 
 def _files(environ: Mapping[str, str]) -> Iterator[Path]:
@@ -166,13 +210,16 @@ def _files(environ: Mapping[str, str]) -> Iterator[Path]:
         yield from map(Path, filter(None, re.split("[:,]", environ.get(PREFIX + name, ""))))
     if home := environ.get("HOME"):
         yield Path(home, ".openmpi", "mca-params.conf")
+    yield from (folder / "openmpi-mca-params.conf" for folder in _folders(environ))
+
+
+def _folders(environ: Mapping[str, str]) -> list[Path]:
+    """Where the administrator's settings may be."""
     if folder := environ.get("OPAL_SYSCONFDIR"):
-        folders = [Path(folder)]
-    else:
-        launcher = shutil.which("mpirun", path=environ.get("PATH"))
-        installed = Path(launcher).resolve().parents[1] if launcher else sys.prefix
-        prefix = Path(environ.get("OPAL_PREFIX") or installed)
-        # Distributions install under /usr, and keep their settings under /etc.
-        packaged = prefix == Path("/usr") or prefix.parent == Path("/usr/lib64")
-        folders = [prefix / "etc", *(Path("/etc").glob("openmpi*") if packaged else ())]
-    yield from (folder / "openmpi-mca-params.conf" for folder in folders)
+        return [Path(folder)]
+    launcher = shutil.which("mpirun", path=environ.get("PATH"))
+    installed = Path(launcher).resolve().parents[1] if launcher else sys.prefix
+    prefix = Path(environ.get("OPAL_PREFIX") or installed)
+    # Distributions install under /usr, and keep their settings under /etc.
+    packaged = prefix == Path("/usr") or prefix.parent == Path("/usr/lib64")
+    return [prefix / "etc", *(Path("/etc").glob("openmpi*") if packaged else ())]

@@ -1,11 +1,13 @@
 """Open MPI gets our settings only where the user has made none."""
 
 import os
+import resource
+from ipaddress import IPv4Address
 
 import pytest
 from launch import launch
 
-from gossip_hvd.transport import tuning
+from gossip_hvd.transport import interfaces, tuning
 from gossip_hvd.transport.tuning import OURS, PREFIX, Setting
 
 TWO_HOSTS = {"OMPI_COMM_WORLD_SIZE": "4", "OMPI_COMM_WORLD_LOCAL_SIZE": "2"}
@@ -47,6 +49,52 @@ def test_files_win_and_the_environment_wins_over_them(environ, tmp_path, name, t
 def test_a_comment_is_no_setting(environ, tmp_path):
     (tmp_path / "openmpi-mca-params.conf").write_text("#btl_tcp_links = 2\n# btl_tcp_links = 2\n")
     assert tuning.settings(environ)[LINKS].source == OURS
+
+
+def test_the_last_line_counts_and_the_administrators_override_beats_all(environ, tmp_path):
+    lines = "btl_tcp_links = 5\nbtl_tcp_if_include =\nbtl_tcp_links = 3\n"
+    (tmp_path / "openmpi-mca-params.conf").write_text(lines)
+    assert tuning.settings(environ)[LINKS].value == "3"
+    (tmp_path / "openmpi-mca-params-override.conf").write_text("btl_tcp_links = 1\n")
+    assert tuning.settings(environ | {LINKS: "7"})[LINKS].value == "1"
+
+
+@pytest.fixture
+def five_interfaces(monkeypatch):
+    names = ("eth0", "eth1", "ib0", "ib1", "veth0")
+    there = {name: IPv4Address(f"10.{i}.0.1") for i, name in enumerate(names)}
+    monkeypatch.setattr(interfaces, "addresses", lambda: {"lo": IPv4Address("127.0.0.1"), **there})
+
+
+def test_the_interfaces_of_this_host_are_found():
+    assert interfaces.addresses()["lo"] == IPv4Address("127.0.0.1")
+
+
+@pytest.mark.parametrize(
+    ("setting", "value", "count"),
+    [
+        ("include", "", 5),
+        ("include", "eth1", 1),
+        ("include", "10.2.0.0/15,ib0", 2),
+        ("exclude", "lo,ib", 3),
+        ("exclude", "10.0.0.0/16", 5),
+    ],
+)
+def test_each_used_interface_has_all_links(environ, five_interfaces, setting, value, count):
+    assert tuning.connections(environ | {f"{PREFIX}btl_tcp_if_{setting}": value}) == 9 * count
+
+
+@pytest.mark.parametrize(("hard", "soft"), [(4096, 1024 + 1080), (1024, 1024)])
+def test_a_rank_may_open_its_connections(environ, five_interfaces, monkeypatch, caplog, hard, soft):
+    environ |= {"OMPI_COMM_WORLD_SIZE": "28", "OMPI_COMM_WORLD_LOCAL_SIZE": "4"}
+    limits = [(1024, hard)]
+    monkeypatch.setattr(os, "environ", environ)
+    monkeypatch.setattr(resource, "getrlimit", lambda _: limits[-1])
+    monkeypatch.setattr(resource, "setrlimit", lambda _, new: limits.append(new))
+    with tuning.applied():
+        assert limits[-1] == (soft, hard)
+        assert environ[LINKS] == "9"  # as on hosts with other interfaces
+    assert ("up to 1080 connections" in caplog.text) == (hard == 1024)
 
 
 def test_programs_that_a_rank_starts_do_not_inherit_the_connections(environ, monkeypatch):

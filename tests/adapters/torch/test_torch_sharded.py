@@ -21,6 +21,7 @@ from torch.utils.checkpoint import checkpoint
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.errors import CheckpointError, ConfigError
+from gossip_hvd.torch.mesh import BACKENDS
 
 if has("torch", "2.6"):
     from torch.distributed import checkpoint as dcp
@@ -397,6 +398,22 @@ def test_the_programs_own_process_group(me: Rank):
             Run(on(meshes["a", "b"]))
         with pytest.raises(ConfigError, match="no device mesh has all ranks of the node"):
             Run(on(meshes["c"]))
+        dist.destroy_process_group()
+
+
+@fsdp2
+def test_a_mesh_of_gpus_can_reduce_offloaded_shards():
+    backends = dist.distributed_c10d.BackendConfig(dist.Backend(BACKENDS["cuda"]))
+    assert backends.get_device_backend_map() == {"cpu": "gloo", "cuda": "nccl"}
+
+
+@fsdp2
+@on_ranks(NODES)
+def test_a_mesh_with_a_backend_for_each_device(me: Rank):
+    with mock.patch.dict(BACKENDS, cpu="cpu:gloo,cuda:gloo"):
+        if dist.is_initialized():
+            dist.destroy_process_group()
+        compare(me, fully)
         dist.destroy_process_group()
 
 

@@ -1,0 +1,48 @@
+"""The network interfaces of this host, and those of them that Open MPI's TCP transport uses."""
+
+from __future__ import annotations
+
+import fcntl
+import socket
+from collections.abc import Mapping
+from contextlib import suppress
+from ipaddress import IPv4Address, IPv4Network
+
+SIOCGIFADDR = 0x8915
+
+EXCLUDED = "127.0.0.1/8,sppp"
+"""The default of ``btl_tcp_if_exclude``."""
+
+
+def addresses() -> dict[str, IPv4Address]:
+    """The interfaces that have an IPv4 address, by name."""
+    found = {}
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
+        for _, name in socket.if_nameindex():
+            with suppress(OSError):
+                answer = fcntl.ioctl(asked, SIOCGIFADDR, name.encode().ljust(40, b"\0"))
+                found[name] = IPv4Address(answer[20:24])
+    return found
+
+
+def used(there: Mapping[str, IPv4Address], include: str, exclude: str) -> list[str]:
+    """What Open MPI chooses with ``btl_tcp_if_include`` and ``btl_tcp_if_exclude``.
+
+    Both list names or networks. An excluded name stands for all names that begin with it.
+    """
+    if included := _named(there, include):
+        return list(dict.fromkeys(included))
+    excluded = tuple(_named(there, exclude))
+    return [name for name in there if not name.startswith(excluded)]
+
+
+def _named(there: Mapping[str, IPv4Address], text: str) -> list[str]:
+    names = []
+    for entry in filter(None, text.split(",")):
+        if entry[0].isalpha():
+            names.append(entry)
+            continue
+        with suppress(ValueError):  # Open MPI reports it.
+            network = IPv4Network(entry, strict=False)
+            names += [name for name, address in there.items() if address in network]
+    return names
