@@ -30,12 +30,19 @@ PREFIXES = {
 
 BYTES = {f"{prefix}b(ytes?)?": f"{size}" for prefix, size in PREFIXES.items()}
 
+PARAMETERS = re.compile(r"\s*\+?(\d{0,4}(\.\d*)?\s*b|[\d.]+\s*([kmgt]|bn))\s*", re.IGNORECASE)
+"""How people count a model's parameters: 7B, 350M."""
+
 BITS_PER_SECOND = {
     **{f"{p}(bits?|(?-i:b))(/s|/sec|ps)?": f"{size}" for p, size in PREFIXES.items()},
     **{f"{p}(bytes?|(?-i:B))(/s|/sec|(?-i:ps))": f"{8 * size}" for p, size in PREFIXES.items()},
     "g|gbe|gige": "1e9",
 }
 """Only here the case of a letter counts: b is a bit, B a byte."""
+
+
+class AmbiguousError(ValueError):
+    """A text has two meanings; the message names both."""
 
 
 def figure(value: float, digits: int = 4) -> str:
@@ -49,8 +56,20 @@ def read_time(text: str, unit: str = "") -> float:
     return _read(text, SECONDS, unit)
 
 
+def read_short_time(text: str, unit: str = "") -> float:
+    """As ``read_time``, for what usually takes milliseconds, so that m need not mean minutes."""
+    if re.fullmatch(r".*[\d.]\s*m\s*", text[:100], re.IGNORECASE):
+        raise AmbiguousError(f"{text!r:.50} is ambiguous: expected ms or min.")
+    return read_time(text, unit)
+
+
 def read_size(text: str, unit: str = "") -> float:
     """A size in ``unit``, which a bare number has too; without one, in bytes."""
+    if PARAMETERS.fullmatch(text[:100]):
+        raise AmbiguousError(
+            f"{text!r:.50} is ambiguous: bytes or parameters? A parameter has 4 bytes; expected "
+            "a size such as 350MB, or 28GB for 7 billion parameters."
+        )
     return _read(text, BYTES, unit)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.quantities import figure, read_rate, read_time
+from gossip_hvd.quantities import figure, read_rate, read_short_time
 
 
 def bits_per_second(text: str) -> float:
@@ -30,7 +30,7 @@ def seconds(text: str) -> float:
     Raises:
         ConfigError: if it is not a number with the unit of a time.
     """
-    return _above_zero(read_time, text, "30us, 1.5ms or 2s")
+    return _above_zero(read_short_time, text, "30us, 1.5ms or 2s")
 
 
 def chance_and_time(text: str) -> tuple[float, float]:

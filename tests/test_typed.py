@@ -54,7 +54,7 @@ def test_an_empty_variable_is_not_set(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         (bits_per_second, "25Gbps|25 Gb/s|25GBIT|25GbE|25G|25000Mbit/s|3.125GB/s", 25e9),
         (seconds, "30us|30 µs|0.03MS|3e-5s|30000ns", 3e-5),
-        (megabytes, "350|350MB|350 mb|0.35GB|3.5e2", 350),
+        (megabytes, "350|350MB|350 mb|0.35GB|3.5e2|350000000B", 350),
         (megabytes, "1GiB|1024MiB", 1073.741824),
         (milliseconds, "120|120ms|0.12 s", 120),
         (chance_and_time, "5%, 100ms|0.05,0.1s", (0.05, 0.1)),
@@ -127,3 +127,21 @@ def test_the_manual_lists_every_variable_with_its_default() -> None:
     assert listed.keys() == VARIABLES.keys()
     for name, text in listed.items():
         assert VARIABLES[name].default == (None if text == "–" else VARIABLES[name].parse(text))
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        *(f"--model-mb {size}" for size in ("7B", "1.5b", "405B", "350M", "7bn", "1T")),
+        "--compute-ms 120m",
+    ],
+)
+def test_an_ambiguous_argument_is_named(words: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["plan", "--model-mb", "35", "--compute-ms", "100", *words.split()]) == 2
+    assert "is ambiguous" in capsys.readouterr().err
+
+
+def test_m_means_minutes_only_in_a_timeout() -> None:
+    assert setting("STALL_TIMEOUT", environ={f"{PREFIX}STALL_TIMEOUT": "5m"}) == 300
+    with pytest.raises(ConfigError, match="with its unit"):
+        seconds("50m")

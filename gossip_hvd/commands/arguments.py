@@ -5,17 +5,16 @@ from __future__ import annotations
 import argparse
 import os
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.quantities import read_size, read_time
+from gossip_hvd.quantities import AmbiguousError, read_short_time, read_size
 
 MOST = 10**6
 """Of anything that is counted, unless its command has a lower limit."""
 
 SEGMENTS = 10_000
-"""The most segments; a plan for more would take minutes."""
+"""The most segments that a command takes."""
 
 PROCESSES = 1024
 """The most ranks that a command starts on one machine."""
@@ -77,18 +76,25 @@ def amount(least: float = 0.0, most: float = 1e9) -> Callable[[str], float]:
 
 def megabytes(text: str) -> float:
     """Reads a number of megabytes, or a size with its unit."""
-    with suppress(ValueError):
-        if (value := read_size(text, "MB")) <= 1e9:
-            return value
-    raise _wrong(text, "a number of megabytes, or a size such as 350MB or 1.5GiB")
+    expected = "a number of megabytes, or a size such as 350MB or 1.5GiB"
+    return _quantity(read_size, text, "MB", expected)
 
 
 def milliseconds(text: str) -> float:
     """Reads a number of milliseconds, or a time with its unit."""
-    with suppress(ValueError):
-        if (value := read_time(text, "ms")) <= 1e9:
+    expected = "a number of milliseconds, or a time such as 120ms or 1.5s"
+    return _quantity(read_short_time, text, "ms", expected)
+
+
+def _quantity(read: Callable[[str, str], float], text: str, unit: str, expected: str) -> float:
+    try:
+        if (value := read(text, unit)) <= 1e9:
             return value
-    raise _wrong(text, "a number of milliseconds, or a time such as 120ms or 1.5s")
+    except AmbiguousError as error:
+        raise argparse.ArgumentTypeError(f"{error}") from None
+    except ValueError:
+        pass
+    raise _wrong(text, expected)
 
 
 def home_path(text: str) -> Path:

@@ -15,7 +15,7 @@ from gossip_hvd.analysis.choices import NODE_LOSS
 from gossip_hvd.analysis.costs import Advice, Job, Measured, Prediction, Speeds, Study, recommend
 from gossip_hvd.analysis.costs.advice import METHODS as BASELINES
 from gossip_hvd.analysis.costs.advice import passed_over
-from gossip_hvd.analysis.costs.job import NODES, RANKS
+from gossip_hvd.analysis.costs.job import NODES, RANKS, SAMPLE
 from gossip_hvd.analysis.costs.wires import BITS
 from gossip_hvd.commands import peers
 from gossip_hvd.commands.arguments import (
@@ -256,6 +256,8 @@ def _print(
             f"With copies from and to GPUs at {job.pcie / 1e9:.3g} GB/s, which were counted, not "
             "measured. Memory is that of the host, pinned in powers of two."
         )
+    if len(job.layout.segments) > SAMPLE and job.nodes > 2:
+        out.print(f"A node waits for the peers of {SAMPLE} segments here; with more, for longer.")
     if len(shown) < len(ranked):
         out.print(f"--all shows {counted(len(ranked) - len(shown), 'more row')}.")
     out.print(f"\nRecommended: {advice.arguments} (the row with *)", style="bold")

@@ -13,6 +13,7 @@ import pytest
 
 from benchmarks.predictions import recorded
 from gossip_hvd.analysis.costs.agreement import agreement
+from gossip_hvd.analysis.costs.job import SAMPLE
 from gossip_hvd.analysis.costs.pace import Beat, pace
 from gossip_hvd.analysis.costs.rounds import LATE, Course
 from gossip_hvd.analysis.costs.wires import BITS, wire_bytes
@@ -102,6 +103,15 @@ def test_predicted_bytes_messages_and_memory_equal_the_engines(name: str) -> Non
         # The vectors of a split mean exist only for matrices, and this model has none.
         absent = 9 * sim.layout.nbytes / 4 * ((name, timing) == ("split_allreduce", "awc"))
         assert found.memory - absent == pytest.approx(max(held), rel=0.1 + keys)
+
+
+@pytest.mark.parametrize("stream", [1, 5])
+def test_a_sample_of_many_segments_has_all_bytes_and_messages(stream: int) -> None:
+    study = Study(Crossover(stream=stream), Job.of(2, 1, 40_960_000, 0.1, segments=10_000))
+    found = study.predict(LINK)
+    assert found.sent == pytest.approx(40_960_000 / stream)
+    assert found.messages == pytest.approx(10_000 / stream)
+    assert max(len(plan.stages[0].sends) for plan in study._plans) <= SAMPLE
 
 
 def test_narrow_values_take_fewer_bytes_and_8_more_for_each_row() -> None:

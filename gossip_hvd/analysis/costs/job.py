@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, lru_cache
 
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.errors import ConfigError
 
 NODES, RANKS = 100_000, 1024
 """The most nodes, and ranks of a node, that commands and files may name."""
+
+SAMPLE = 48
+"""The most segments whose rounds are planned for a prediction."""
 
 
 @dataclass(frozen=True)
@@ -83,3 +86,19 @@ class Job:
         uncut = self.layout.segment_grid({self.ranks}, max(1, self.layout.nbytes)).by_unit
         sizes = [[cell.nbytes for cell in unit] for unit in uncut]
         return tuple((sum(some), sum(-(-n // self.largest) for n in some)) for some in sizes)
+
+
+class _Sampled(Job):
+    """A job in which segment j also stands for j + SAMPLE, j + 2 SAMPLE, and so on."""
+
+    @cached_property
+    def segments(self) -> tuple[tuple[int, int], ...]:
+        every = super().segments
+        groups = (every[first::SAMPLE] for first in range(min(SAMPLE, len(every))))
+        return tuple((sum(n for n, _ in some), sum(n for _, n in some)) for some in groups)
+
+
+@lru_cache(maxsize=16)
+def sampled(job: Job, largest: int) -> Job:
+    """The job for plans of at most ``SAMPLE`` segments, with all its bytes and messages."""
+    return _Sampled(job.nodes, job.ranks, job.layout, job.compute, largest, job.late, job.pcie)

@@ -13,7 +13,7 @@ import numpy as np
 from gossip_hvd.analysis.costs.agreement import Agreement, agreement
 from gossip_hvd.analysis.costs.cards import on_card, with_copies
 from gossip_hvd.analysis.costs.footprint import memory
-from gossip_hvd.analysis.costs.job import Job
+from gossip_hvd.analysis.costs.job import SAMPLE, Job, sampled
 from gossip_hvd.analysis.costs.loads import Load, loads_of
 from gossip_hvd.analysis.costs.pace import Beat, Times, pace
 from gossip_hvd.analysis.costs.rounds import Course
@@ -87,6 +87,8 @@ class Prediction:
 class Study:
     """A method in a job: its rounds are planned once for all timings and wire dtypes.
 
+    Of a model with more than 48 segments all bytes and messages count, but only the peers of 48.
+
     Args:
         method: the method.
         job: the job.
@@ -101,7 +103,7 @@ class Study:
 
     def __init__(self, method: Method, job: Job) -> None:
         self.method, self.job = method, job
-        self._course = Course(method, job.nodes, len(job.layout.segments))
+        self._course = Course(method, job.nodes, min(SAMPLE, len(job.layout.segments)))
         self._known: dict[tuple[Beat, ...], float] = {}
         self._counted: dict[int, list[list[Load]]] = {}
 
@@ -184,7 +186,7 @@ class Study:
         """What is exchanged in each stage of each of these rounds, cut into cells for this wire."""
         cell = largest_cell(self.job.largest, self.job.dtype, wire_dtype)
         if cell not in self._counted:
-            job = replace(self.job, largest=cell)
+            job = sampled(self.job, cell)
             self._counted[cell] = [[load(job) for load in stages] for stages in self._stages]
         return self._counted[cell]
 
@@ -212,7 +214,7 @@ class Study:
         """The nodes from which node 0 receives, and to which it sends; empty for an exact mean."""
         count = len(self._plans) * 2 * math.ceil(STEPS / 2 / len(self._plans))
         nodes = min(self.job.nodes, DRAWS)
-        course = Course(self.method, nodes, len(self.job.layout.segments))
+        course = Course(self.method, nodes, self._course.segments)
         stages = [() if p.blocking else p.stages for _, p in course.first(count)]
         return [
             (
