@@ -365,7 +365,8 @@ class VariablesTraining:
     def _named(self, places: Sequence[int], variables: Sequence[Any]) -> NodeAverage:
         """How to average the gradients of these variables, with groups as their positions."""
         names = tuple(self._labels[place] for place in places)
-        how = replace(self.how, names=names, in_order=self._in_order)
+        weight = self.model.session.sample_weight.constant(traced=self.framework.tracing())
+        how = replace(self.how, names=names, in_order=self._in_order, weight=weight)
         if isinstance(self.how.groups, int):
             return how
         place = {self.framework.key(v): i for i, v in enumerate(variables)}

@@ -9,6 +9,7 @@ A wait costs about a microsecond. Its subject is asked for a description only wh
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -101,6 +102,7 @@ class Wait:
         refuse_in_child()
         self.since = time.monotonic()
         _current[id(self)] = self
+        _waited.enter(self.since)
         return self
 
     def __exit__(
@@ -110,6 +112,7 @@ class Wait:
         trace: TracebackType | None,
     ) -> None:
         del _current[id(self)]
+        _waited.leave()
 
     def check(self) -> None:
         """Return unless the wait must end; for loops that poll.
@@ -138,6 +141,32 @@ def while_waiting(errand: Callable[[], None]) -> Iterator[None]:
         errands.reset(token)
 
 
+class _Waited(threading.local):
+    """Adds up the outermost waits of the program's threads; the library's own are not counted."""
+
+    seconds = 0.0  # of all threads
+
+    def __init__(self) -> None:
+        self._depth, self._since = 0, 0.0
+        self._counts = not threading.current_thread().name.startswith("gossip-")
+
+    def enter(self, now: float) -> None:
+        if not self._depth:
+            self._since = now
+        self._depth += 1
+
+    def leave(self) -> None:
+        self._depth -= 1
+        if self._counts and not self._depth:
+            _Waited.seconds += time.monotonic() - self._since
+
+
+def seconds_waited() -> float:
+    """How long the program has waited for other ranks, in all waits that are over."""
+    return _Waited.seconds
+
+
+_waited = _Waited()
 _current: dict[int, Wait] = {}
 
 waiting = Wait

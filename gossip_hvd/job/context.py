@@ -25,6 +25,7 @@ from gossip_hvd.job.agreement import (
 )
 from gossip_hvd.job.notices import Notices
 from gossip_hvd.job.reports import Reports
+from gossip_hvd.job.sample_weight import SampleWeight
 from gossip_hvd.job.shuffle import RingShuffle
 from gossip_hvd.methods import Method
 from gossip_hvd.observe.observation import Observation, Wanted
@@ -82,6 +83,7 @@ class Session:
         compared: packages that have the same version on all ranks.
         observation: what ``hvd.observe`` has made; None if nobody observes.
         reports: by which ranks compare their training; None until the first model is made.
+        sample_weight: the factor for this rank's gradients, if batches differ in size.
     """
 
     world: World
@@ -104,6 +106,7 @@ class Session:
     compared: set[str] = field(default_factory=set)
     observation: Observation | None = None
     reports: Reports | None = None
+    sample_weight: SampleWeight = field(default_factory=SampleWeight)
 
     @property
     def node(self) -> int:

@@ -25,6 +25,8 @@ def average_gradients(gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
     """
     if how.sparse_as_dense:
         gradients = [tf.convert_to_tensor(g) for g in gradients]
+    if how.weight != 1.0:
+        gradients = [_scaled(gradient, how.weight) for gradient in gradients]
     result = list(gradients)
     if how.process_set is not None:
         dense = [i for i, g in enumerate(gradients) if not isinstance(g, tf.IndexedSlices)]
