@@ -14,7 +14,7 @@ import torch._prims.rng_prims  # torch.Generator needs it.
 
 import gossip_hvd.torch as hvd
 
-STEPS = 400
+STEPS = 4000
 """A limit: the job ends five steps after the node has joined again."""
 
 KILLED_AT = 5
@@ -60,6 +60,7 @@ def train(state) -> None:
         sampler.record_batch(state.step, 8)
         state.step += 1
         # Step, round, learning rate and numbers of ranks and samples must be equal on all ranks.
+        hvd.barrier()  # Before it, a step that needed no lost peer may not have shown the loss.
         positions = hvd.allgather_object(
             (state.step, optimizer.gossip.round, schedule.get_last_lr(), hvd.size(), len(sampler))
         )
