@@ -192,7 +192,7 @@ class Profile:
         if not self._begun:
             self._begun = True
             for name in self._spent:
-                self._time(self._gossip.engine.seat.values.memory, name)
+                self._time(self._gossip.engine.ctx.values.memory, name)
         packing, unpacking = self._spent.values()
         return [packing, self._gossip.seconds - packing, unpacking]
 

@@ -8,13 +8,13 @@ from typing import Any
 
 def keep_all_events(gossip: Any) -> None:
     """Keep all events from now on, instead of the last few thousand."""
-    gossip.engine.seat.record.events = deque()
+    gossip.engine.ctx.record.events = deque()
 
 
 def recorded_events(gossip: Any) -> dict[str, Any]:
     """The events, and the positions of the cells that they name."""
-    seat = gossip.engine.seat
+    ctx = gossip.engine.ctx
     return {
-        "events": [tuple(event) for event in seat.record.events],
-        "cells": [[cell.start, cell.stop, cell.unit] for cell in seat.grid("segments").cells],
+        "events": [tuple(event) for event in ctx.record.events],
+        "cells": [[cell.start, cell.stop, cell.unit] for cell in ctx.grid("segments").cells],
     }

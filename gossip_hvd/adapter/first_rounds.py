@@ -32,7 +32,7 @@ class FirstRounds:
 
     def stepping(self, engine: Engine) -> None:
         """Note a step, since a loop may make several rounds for one."""
-        self._steps.append(engine.calendar.reductions)
+        self._steps.append(engine.scheduler.reductions)
 
     def waited(self, engine: Engine, since: float) -> str | None:
         """Note that the program has waited since then.
@@ -47,7 +47,7 @@ class FirstRounds:
         if engine.means and engine.number <= engine.means.reducer.warm_up:
             return None
         self._waits.append((since, time.monotonic()))
-        seat, sent = engine.seat, engine.seat.record.bytes_sent
+        ctx, sent = engine.ctx, engine.ctx.record.bytes_sent
         if sent == max(self._sent.values(), default=0):
             return None
         if self._first is None:
@@ -63,10 +63,10 @@ class FirstRounds:
             return None
         # The fewest, since a loss scaler skips some of the first steps.
         rounds = min((b - a for a, b in pairwise(self._steps) if b > a), default=1)
-        ranks = len(seat.nodes[seat.node])
+        ranks = len(ctx.nodes[ctx.node])
         each = rounds * (sent - self._sent[begin]) * ranks / (complete - begin)
         return (
-            f"method {engine.method.name!r} on {len(seat.cluster.nodes)} nodes: each node sends "
+            f"method {engine.method.name!r} on {len(ctx.cluster.nodes)} nodes: each node sends "
             f"{amount(each)} in a step{self._overlap(engine)}."
         )
 
@@ -75,8 +75,8 @@ class FirstRounds:
         if engine.timing == "atc" and not engine.backward:
             could = "awc" in engine.method.timings
             return "; on a slow link, timing='delayed' sends while the next step computes" * could
-        events = [e for e in list(engine.seat.record.events) if e.time >= self._waits[0][0]]
-        part = hidden(events, engine.seat.siblings, self._waits)
+        events = [e for e in list(engine.ctx.record.events) if e.time >= self._waits[0][0]]
+        part = hidden(events, engine.ctx.siblings, self._waits)
         return "" if part is None else f", and computation hides {part:.0%} of the exchange"
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.adapter.registry import run_all_owed
+from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.compat.old_members import Rounds
 from gossip_hvd.engine.consensus import copy_of_weights, mean_over_nodes, squared_distance
@@ -49,17 +49,17 @@ class Gossip(Rounds):
     @property
     def bytes_sent(self) -> int:
         """Bytes that this rank has sent to other nodes."""
-        return self._model.engine.seat.record.bytes_sent
+        return self._model.engine.ctx.record.bytes_sent
 
     @property
     def bytes_shared(self) -> int:
         """Bytes that this rank has sent to other ranks of its node, not counting gradients."""
-        return self._model.engine.seat.record.bytes_shared
+        return self._model.engine.ctx.record.bytes_shared
 
     @property
     def layout(self) -> Layout:
         """The model's tensors in the order in which they are sent, and its segments."""
-        return self._model.engine.seat.layout
+        return self._model.engine.ctx.layout
 
     def drain(self) -> None:
         """Run all rounds that are due, and merge the exchange in flight; all ranks must call.
@@ -160,7 +160,7 @@ class Gossip(Rounds):
 
     def _resuming(self) -> Model:
         """The model, ready to go on from another round: no peer waits for this rank."""
-        run_all_owed()
+        run_all_pending()
         return self._model
 
     def average_parameters(self) -> None:
@@ -188,7 +188,7 @@ class Gossip(Rounds):
             ...     if hvd.rank() == 0:
             ...         print(f"consensus distance {distance:.3g}")
         """
-        run_all_owed()
+        run_all_pending()
         model, mean = self._model, {}
 
         def measure() -> Steps:

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import numpy as np
 
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.registry import run_all_owed, running
+from gossip_hvd.adapter.registry import run_all_pending, running
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.failures.loop_tracer import LoopTracer
 from gossip_hvd.failures.waits import waiting
@@ -86,7 +86,7 @@ class _Search:
         self._tracer.mark(event, self._session.terminator.thread)
 
     def _stop(self, doubt: str = "") -> None:
-        run_all_owed()
+        run_all_pending()
         self._session.operations.step(STOP)
         self._session.terminator.leave(doubt)
 

@@ -24,7 +24,7 @@ from gossip_hvd.engine.backward import Source
 from gossip_hvd.engine.choice import AUTO, Choice
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import Operation, Steps, ThreadProgress, drive
-from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.tuner import AutoTuner
 from gossip_hvd.errors import BrokenOffError, ConfigError
 from gossip_hvd.failures.children import in_child
@@ -172,9 +172,9 @@ class Model:
     def _engine(self, layout: Layout, memory: Memory, progress: ThreadProgress | None) -> Engine:
         chosen = self.options
 
-        def seat(cluster: Cluster, rank: int, wire: Wire, memory: Memory) -> Seat:
+        def make_context(cluster: Cluster, rank: int, wire: Wire, memory: Memory) -> RankContext:
             index = cluster.node_rank(rank)
-            return Seat(
+            return RankContext(
                 Cluster(tuple((n[index],) for n in cluster.nodes)) if self.sharded else cluster,
                 rank,
                 layout,
@@ -194,7 +194,7 @@ class Model:
         if AUTO in asked and not self.method.reduces_late(asked.timing):
             tuner = AutoTuner(self.method, asked, self.session.notices.tells)
         how = {"timing": chosen.timing, "staleness": chosen.staleness, "tuner": tuner}
-        return self._new_engine(seat, memory, seed=chosen.seed, progress=progress, **how)
+        return self._new_engine(make_context, memory, seed=chosen.seed, progress=progress, **how)
 
     # The events of a step, in their order ------------------------------------------------------
 
@@ -218,7 +218,7 @@ class Model:
                 raise
 
     def reduced(self) -> None:
-        """The node has averaged its gradients: one more round is owed."""
+        """The node has averaged its gradients: one more round is pending."""
         self._record.mark("reduced")
         if self.delegated or self.engine.alone:
             self.engine.membership.reduced_alone()
@@ -226,7 +226,7 @@ class Model:
         if self.run_overdue():
             self.count_step()
         if (steps := self.engine.reduced()) is not None:
-            if self.engine.owes_weights:
+            if self.engine.weights_pending:
                 self._keep_weights()
             self.run(steps)
 
@@ -275,7 +275,7 @@ class Model:
         """Run the round of a step that a loss scaler has skipped, say; returns whether one ran."""
         if self._aside:
             self.run(iter(()))
-        if not ((surely_skipped or self.adapter.step_is_over()) and self.engine.calendar.overdue):
+        if not ((surely_skipped or self.adapter.step_is_over()) and self.engine.scheduler.overdue):
             return False
         self._keep_weights()
         self.skipped += 1
@@ -296,7 +296,7 @@ class Model:
 
         A rank in ``join`` cannot know whether others run it before their next reduction or after.
         """
-        if self.broken or self._unfinished or not self.engine.calendar.overdue:
+        if self.broken or self._unfinished or not self.engine.scheduler.overdue:
             return nullcontext()
         self.count_step()
         self._keep_weights()
@@ -309,14 +309,14 @@ class Model:
             self._drive(operation, polls=1)
             self._aside = operation
 
-    def run_owed(self) -> None:
+    def run_pending(self) -> None:
         """Run all due rounds before this rank waits for all ranks, since some may wait for them."""
-        if not self.broken and self.engine.owed:
+        if not self.broken and self.engine.pending:
             self._keep_weights()
-            self.run(self.engine.run_owed())
+            self.run(self.engine.run_pending())
 
     def drain(self) -> None:
-        """Run all rounds that are owed, and merge those in flight; all ranks must call."""
+        """Run all rounds that are pending, and merge those in flight; all ranks must call."""
         if not self.ended:
             self.run(self.engine.drain())
 

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-from gossip_hvd.adapter.registry import run_all_owed
+from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.session import current
@@ -54,7 +54,7 @@ def observe(
     place = None if folder is None else Path(folder).expanduser()
     wanted = Wanted(place, every, callback, tensorboard, segments)
     session = current()
-    run_all_owed()
+    run_all_pending()
     lacks = missing() if tensorboard else ""
     facts = {"folder": folder, "every": every, "what it lacks": lacks}
     require_agreement(session.world, "observe", facts)

@@ -45,10 +45,10 @@ def running() -> list[Adapter]:
     return [adapter for _, adapter in sorted(_running.items())]
 
 
-def run_all_owed() -> None:
+def run_all_pending() -> None:
     """Run the due rounds of all models, before this rank waits for all ranks."""
     for adapter in running():
-        adapter.model.run_owed()
+        adapter.model.run_pending()
 
 
 def everywhere(ranks: Gatherer, what: str, *, but_broken: bool = False) -> list[Adapter]:
@@ -60,7 +60,7 @@ def everywhere(ranks: Gatherer, what: str, *, but_broken: bool = False) -> list[
         but_broken: leave out models of which a round has failed on any rank: the program has seen
             the error, and their rounds cannot be finished.
     """
-    run_all_owed()
+    run_all_pending()
     mine = {n: one for n, one in _running.items() if not (but_broken and one.model.broken)}
     common = set(mine).intersection(*gather_values(ranks, sorted(mine), what))
     return [mine[number] for number in sorted(common)]
@@ -99,7 +99,7 @@ def broadcasting(
 
 def _close_all(current: Session) -> None:
     """Finish the rounds of all models and stop them; all ranks must call."""
-    run_all_owed()
+    run_all_pending()
     current.watch.activity.left = True  # This rank begins nothing until all ranks are here.
     together = everywhere(current.world, SHUTDOWN, but_broken=True)
     current.watch.activity.left = False

@@ -20,7 +20,7 @@ from gossip_hvd.adapter.effects import Arguments
 from gossip_hvd.adapter.framework import ABSENT, Framework, NodeAverage
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.adapter.registry import Adapter, everywhere, register, run_all_owed
+from gossip_hvd.adapter.registry import Adapter, everywhere, register, run_all_pending
 from gossip_hvd.adapter.same_variables import agreed_layout, comparable
 from gossip_hvd.buffer.blocks import BlockFinder, Segments, layout_of
 from gossip_hvd.buffer.memory import Memory
@@ -84,7 +84,7 @@ class VariablesTraining:
             "segments": segments if not callable(segments) else "a function",
             "framework": framework.name,
         }
-        run_all_owed()
+        run_all_pending()
         require_agreement(current.world, "DistributedOptimizer", facts)
         given = Arguments.of(
             framework.hvd, how.compression, how.op, how.predivide, groups, segments

@@ -16,7 +16,7 @@ from gossip_hvd.buffer.memory import PlainMemory
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import Steps
-from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.errors import StallError
 from gossip_hvd.failures.waits import Subject
 from gossip_hvd.methods import Method
@@ -107,7 +107,7 @@ class Simulation:
                 (slot, np.zeros(layout.nbytes, np.uint8)) for slot in (WEIGHTS, *slots)
             )
             self._memories.append(memory)
-            seat = Seat(
+            ctx = RankContext(
                 cluster,
                 rank,
                 layout,
@@ -117,7 +117,7 @@ class Simulation:
                 largest=largest,
                 nan_policy=nan_policy,
             )
-            engine = Engine(seat, method, seed=seed, timing=timing, staleness=staleness)
+            engine = Engine(ctx, method, seed=seed, timing=timing, staleness=staleness)
             self.engines.append(engine)
             self._backwards.append(Backward(engine, self._slots(rank), clip))
 
@@ -266,7 +266,7 @@ class Simulation:
         for rank, engine in enumerate(self.engines):
             self._backwards[rank].clip()
             engine.before_step()
-            local_step({name: self.values(rank, name) for name in engine.seat.values.memory.slots})
+            local_step({name: self.values(rank, name) for name in engine.ctx.values.memory.slots})
         self.run([engine.after_step() for engine in self.engines])
 
     def _slots(self, rank: int) -> dict[str, Array]:
@@ -355,7 +355,7 @@ class Simulation:
                 else:
                     waits[rank] = flight
             if turn % size == 0:
-                moved = sum(engine.seat.record.count for engine in self.engines)
+                moved = sum(engine.ctx.record.count for engine in self.engines)
                 idle, last = (idle + 1 if moved == last else 0), moved
         if going:
             found = [

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from gossip_hvd.buffer.layout import Cell
+from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 
@@ -29,7 +29,7 @@ class Card(ABC):
         """Memory of the host that the card reads and writes by itself."""
 
     @abstractmethod
-    def fetch(self, slot: str, cell: Cell, out: Array, *, late: bool) -> Peak:
+    def fetch(self, slot: str, cell: Chunk, out: Array, *, late: bool) -> Peak:
         """``out ← x``, rounded to its dtype; only if ``late`` may x change meanwhile.
 
         The peak is that of x if ``out`` is float16, which may be too narrow for it; otherwise 0.
@@ -37,7 +37,7 @@ class Card(ABC):
 
     @abstractmethod
     def mix(
-        self, slot: str, cell: Cell, sent: Array | None, terms: Terms, *, predicted: bool = False
+        self, slot: str, cell: Chunk, sent: Array | None, terms: Terms, *, predicted: bool = False
     ) -> Peak:
         """``x ← x + Σⱼ wⱼ (rⱼ − sent)`` in one more cell of memory; None stands for x itself.
 
@@ -45,11 +45,11 @@ class Card(ABC):
         """
 
     @abstractmethod
-    def change(self, cell: Cell, sent: Array, terms: Terms) -> tuple[Any, Peak]:
+    def change(self, cell: Chunk, sent: Array, terms: Terms) -> tuple[Any, Peak]:
         """``Σⱼ wⱼ (rⱼ − sent)``, which stays on the card; from any thread."""
 
     @abstractmethod
-    def add(self, slot: str, cell: Cell, change: Any) -> Peak:
+    def add(self, slot: str, cell: Chunk, change: Any) -> Peak:
         """``x ← x + change``, for a change that is complete."""
 
     @abstractmethod

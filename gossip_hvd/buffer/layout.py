@@ -95,7 +95,7 @@ class Span:
 
 
 @dataclass(frozen=True, slots=True)
-class Cell:
+class Chunk:
     """The part of the address space that is sent as one message and mixed as a whole.
 
     Attributes:
@@ -119,16 +119,16 @@ class Cell:
 
 
 @dataclass(frozen=True)
-class CellGrid:
+class ChunkGrid:
     """The cells of one way to cut the buffer into units."""
 
-    cells: tuple[Cell, ...]
+    cells: tuple[Chunk, ...]
     units: tuple[str, ...]
 
     @cached_property
-    def by_unit(self) -> tuple[tuple[Cell, ...], ...]:
+    def by_unit(self) -> tuple[tuple[Chunk, ...], ...]:
         """The cells of each unit, in order."""
-        found: list[list[Cell]] = [[] for _ in self.units]
+        found: list[list[Chunk]] = [[] for _ in self.units]
         for cell in self.cells:
             found[cell.unit].append(cell)
         return tuple(tuple(cells) for cells in found)
@@ -211,7 +211,7 @@ class Layout:
         cuts = even_cuts(self.nbytes, ranks)
         return Span(cuts[index], cuts[index + 1])
 
-    def segment_grid(self, node_sizes: Iterable[int], largest: int = LARGEST_MESSAGE) -> CellGrid:
+    def segment_grid(self, node_sizes: Iterable[int], largest: int = LARGEST_MESSAGE) -> ChunkGrid:
         """The cells of the segments.
 
         Args:
@@ -226,7 +226,7 @@ class Layout:
         node_sizes: Iterable[int],
         large: int = LARGE,
         largest: int = LARGEST_MESSAGE,
-    ) -> CellGrid:
+    ) -> ChunkGrid:
         """The cells of ``parts`` equal parts; part j is spread evenly over all shares.
 
         Each part has a piece in every share of the largest node, so that all ranks of the node
@@ -239,12 +239,12 @@ class Layout:
         units = [i % parts for i in range(len(spans))]
         grid = self._grid(spans, units, sizes, LARGEST_MESSAGE, large)
         cells = (
-            Cell(i, cell.unit, start, stop, cell.dtype)
+            Chunk(i, cell.unit, start, stop, cell.dtype)
             for i, (cell, start, stop) in enumerate(self._cut(grid.cells, largest))
         )
-        return CellGrid(tuple(cells), tuple(f"part {j}" for j in range(parts)))
+        return ChunkGrid(tuple(cells), tuple(f"part {j}" for j in range(parts)))
 
-    def _cut(self, cells: Iterable[Cell], largest: int) -> Iterator[tuple[Cell, int, int]]:
+    def _cut(self, cells: Iterable[Chunk], largest: int) -> Iterator[tuple[Chunk, int, int]]:
         """Equal ranges of each cell that lies in one field; no codec's block is cut."""
         for cell in cells:
             cuts = cell.nbytes > largest and len(self.pieces(cell.start, cell.stop)) == 1
@@ -260,13 +260,13 @@ class Layout:
         node_sizes: Iterable[int],
         largest: int,
         large: int,
-    ) -> CellGrid:
+    ) -> ChunkGrid:
         grains = self._grains(large)
         grain_starts = [start for start, _, _ in grains]
         cuts = {0, self.nbytes, *grain_starts}
         for ranks in set(node_sizes):
             cuts.update(even_cuts(self.nbytes, ranks))
-        cells: list[Cell] = []
+        cells: list[Chunk] = []
         inner = sorted(cuts)
         for span, unit in zip(spans, units, strict=True):
             own = {span.start, span.stop}
@@ -275,8 +275,8 @@ class Layout:
             for a, b in pairwise(edges):
                 dtype = grains[bisect_right(grain_starts, a) - 1][2]
                 for start in range(a, b, largest):
-                    cells.append(Cell(len(cells), unit, start, min(b, start + largest), dtype))
-        return CellGrid(tuple(cells), tuple(span.name for span in spans))
+                    cells.append(Chunk(len(cells), unit, start, min(b, start + largest), dtype))
+        return ChunkGrid(tuple(cells), tuple(span.name for span in spans))
 
 
 def even_cuts(nbytes: int, count: int) -> tuple[int, ...]:
@@ -287,7 +287,7 @@ def even_cuts(nbytes: int, count: int) -> tuple[int, ...]:
     return (*(i * nbytes // count // ALIGN * ALIGN for i in range(count)), nbytes)
 
 
-def owner(cell: Cell, nbytes: int, ranks: int) -> int:
+def owner(cell: Chunk, nbytes: int, ranks: int) -> int:
     """The local rank, of ``ranks``, whose share holds ``cell`` of a buffer of ``nbytes``."""
     return bisect_right(even_cuts(nbytes, ranks), cell.start, hi=ranks) - 1
 

@@ -151,7 +151,7 @@ class Split:
             late: the mean of the round before; it is overwritten.
         """
         stepped, finite = not timely[UNUSED], bool(np.isfinite(timely).all())
-        owed = self.calm.overlaps and stepped
+        pending = self.calm.overlaps and stepped
         for matrix in self.matrices if timely[REPLACED] else ():
             matrix.free[...] = False
         trained = [bool(timely[matrix.timely].any()) for matrix in self.matrices]
@@ -161,7 +161,7 @@ class Split:
                 tensor.write(memory, self._slot, timely[tensor.timely])
             for matrix in self.matrices:
                 gradient, sketch = matrix.of(late), timely[matrix.timely]
-                if owed:
+                if pending:
                     given = matrix.timely_part()
                     matrix.notice(gradient)
                     gradient -= given

@@ -72,6 +72,8 @@ MOVED = {
     "buffer.residues": "compression.modulo",
     "buffer.rotated": "compression.rotated",
     "buffer.scaled": "compression.scaled",
+    "engine.calendar": "engine.scheduler",
+    "engine.seat": "engine.rank_context",
     "costs.units": "units",
     "costs.": "analysis.costs.",
     "measure": "analysis.measure",

@@ -24,7 +24,9 @@ class Rounds:
 
 
 forward(Rounds, "_model.", "session", "engine", "key", "merging", "broken", "delegated", "slots")
-forward(Rounds, "_model.", "build", "reduced", "run_owed", "break_off", meet="meet_new_nodes")
+forward(Rounds, "_model.", "build", "reduced", "break_off", meet="meet_new_nodes")
 forward(Rounds, "_model.", stepping="before_step", stepped="after_step", completed="count_step")
-forward(Rounds, "_model.", "replaced", pay="run_overdue", payments="skipped")
+forward(
+    Rounds, "_model.", "replaced", run_owed="run_pending", pay="run_overdue", payments="skipped"
+)
 forward(Rounds, "_model.engine.", "learn", "poll", stop="close")

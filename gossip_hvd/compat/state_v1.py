@@ -21,11 +21,11 @@ from typing import Any
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import CellGrid, Layout, owner, require_aligned
+from gossip_hvd.buffer.layout import ChunkGrid, Layout, owner, require_aligned
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.compression.modulo import WIDTHS
 from gossip_hvd.engine.chunks import ChunkState, Posted, cut, largest_cell
-from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.methods.plan import Round
 from gossip_hvd.methods.quasi_global import START, QuasiGlobalState
@@ -66,14 +66,14 @@ def holds_momentum(plain: Mapping[str, Any]) -> bool:
 
 
 def posted_of(
-    entry: Mapping[str, Any], note: Array, seat: Seat, round_: Round, *, first: bool
+    entry: Mapping[str, Any], note: Array, ctx: RankContext, round_: Round, *, first: bool
 ) -> Posted:
     """An exchange that was in flight.
 
     Args:
         entry: the state's ``in_flight``.
         note: the node's note.
-        seat: the rank's.
+        ctx: the rank's.
         round_: what was in flight.
         first: whether the state has the first meaning.
 
@@ -81,8 +81,8 @@ def posted_of(
         CheckpointError: if the values are not those of this round.
     """
     values, found = entry.get("values"), {}
-    for cell, grid in _grids(seat, entry.get("chunk_bytes"), first=first).items():
-        states = _states(seat, round_, grid)
+    for cell, grid in _grids(ctx, entry.get("chunk_bytes"), first=first).items():
+        states = _states(ctx, round_, grid)
         sizes = [state.format.copied for state in states]
         if isinstance(values, np.ndarray) and (values.dtype, values.shape) == (BYTE, (sum(sizes),)):
             for state, part in zip(states, cut(values, sizes), strict=True):
@@ -90,13 +90,13 @@ def posted_of(
             found[cell] = states
     if not found:
         raise CheckpointError("the saved in_flight['values'] do not fit the model.")
-    cell = min(found, key=lambda cell: _distance(seat, found[cell]))
-    return replace(Posted.of(note, found[cell]), cell=cell if seat.wire_dtype in WIDTHS else None)
+    cell = min(found, key=lambda cell: _distance(ctx, found[cell]))
+    return replace(Posted.of(note, found[cell]), cell=cell if ctx.wire_dtype in WIDTHS else None)
 
 
-def _grids(seat: Seat, largest: Any, *, first: bool) -> dict[int, CellGrid]:
+def _grids(ctx: RankContext, largest: Any, *, first: bool) -> dict[int, ChunkGrid]:
     """The cells that a state may have had, by their limit, if its messages had this one."""
-    layout, sizes, wire = seat.layout, seat.cluster.node_sizes, seat.wire_dtype
+    layout, sizes, wire = ctx.layout, ctx.cluster.node_sizes, ctx.wire_dtype
     try:
         require_aligned("chunk_bytes", largest)
     except (ConfigError, TypeError) as error:
@@ -119,29 +119,29 @@ def _with_runs(layout: Layout) -> Layout:
     return replace(layout, fields=tuple(fields), offsets=tuple(offsets))
 
 
-def _states(seat: Seat, round_: Round, grid: CellGrid) -> list[ChunkState]:
+def _states(ctx: RankContext, round_: Round, grid: ChunkGrid) -> list[ChunkState]:
     """This rank's cells of a round, in the order in which they were saved."""
     cells: dict[int, dict[str, ChunkState]] = {}
     for stage in round_.stages:
         for transfer in (*stage.receives, *stage.sends):
             for cell in grid.by_unit[transfer.unit]:
-                if owner(cell, seat.layout.nbytes, seat.ranks) == seat.index:
-                    state = ChunkState(transfer.slot, seat.on_wire(cell, stage.rule, transfer.slot))
+                if owner(cell, ctx.layout.nbytes, ctx.ranks) == ctx.index:
+                    state = ChunkState(transfer.slot, ctx.on_wire(cell, stage.rule, transfer.slot))
                     cells.setdefault(cell.index, {}).setdefault(transfer.slot, state)
     return [state for slots in cells.values() for state in slots.values()]
 
 
-def _distance(seat: Seat, states: list[ChunkState]) -> float:
+def _distance(ctx: RankContext, states: list[ChunkState]) -> float:
     """How far what was sent is from the values that the model has now.
 
     A value counts 1 at most, so that one that is infinite does not hide all others.
     """
-    seat.values.memory.load({state.slot for state in states})
+    ctx.values.memory.load({state.slot for state in states})
     total = 0.0
     for state in states:
         assert state.outgoing is not None
         copy, _ = state.format.parts(state.outgoing)
-        with seat.values.opened(state.format.place) as views, np.errstate(all="ignore"):
+        with ctx.values.opened(state.format.place) as views, np.errstate(all="ignore"):
             now = views[state.slot].astype(state.format.wide)
             total += float(np.fmin(np.abs(copy.astype(now.dtype) - now), 1).sum())
     return total

@@ -14,7 +14,7 @@ from typing import Any, ClassVar, NamedTuple
 import numpy as np
 
 from gossip_hvd import draws
-from gossip_hvd.buffer.layout import Cell, Layout
+from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.buffer.numpy_compat import cast_into
@@ -69,7 +69,7 @@ class Codec(ABC):
     gossips: ClassVar[bool] = True
     relative: ClassVar[bool] = False
 
-    def fitted(self, chunks: Sequence[Cell], layout: Layout | None = None) -> Codec:
+    def fitted(self, chunks: Sequence[Chunk], layout: Layout | None = None) -> Codec:
         """The codec for one message with these neighbouring chunks, which have one dtype."""
         return self
 

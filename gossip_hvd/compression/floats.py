@@ -7,7 +7,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import Cell, Layout
+from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.compression.codec import CODECS, Codec, Plain, Side
@@ -16,7 +16,7 @@ from gossip_hvd.compression.codec import CODECS, Codec, Plain, Side
 class Floats(Plain):
     """Rounds float32 and float64; a model that has 16 bits already is sent as it is."""
 
-    def fitted(self, chunks: Sequence[Cell], layout: Layout | None = None) -> Codec:
+    def fitted(self, chunks: Sequence[Chunk], layout: Layout | None = None) -> Codec:
         """See ``Codec``."""
         own = chunks[0].dtype
         return self if own in ("float32", "float64") else Plain(own)
@@ -27,7 +27,7 @@ class Halves(Plain):
 
     gossips: ClassVar[bool] = False
 
-    def fitted(self, chunks: Sequence[Cell], layout: Layout | None = None) -> Codec:
+    def fitted(self, chunks: Sequence[Chunk], layout: Layout | None = None) -> Codec:
         """Gradients in bfloat16 stay so."""
         return Halves("bfloat16") if chunks[0].dtype == "bfloat16" else self
 

@@ -27,7 +27,7 @@ from typing import ClassVar
 import numpy as np
 
 from gossip_hvd.buffer.compiled import load
-from gossip_hvd.buffer.layout import Cell, Layout
+from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.compression.codec import CODECS, Codec, Side
@@ -64,7 +64,7 @@ class RotatedBlocks(Codec):
     gossips: ClassVar[bool] = False
 
     def __init__(
-        self, bits: int, layout: Layout | None = None, chunks: Sequence[Cell] = ()
+        self, bits: int, layout: Layout | None = None, chunks: Sequence[Chunk] = ()
     ) -> None:
         self.bits, self._block_bytes = bits, 2 + bits * BLOCK // 8
         start, stop = (chunks[0].start, chunks[-1].stop) if chunks else (0, 0)
@@ -77,7 +77,7 @@ class RotatedBlocks(Codec):
         self._nbytes = 4 * len(spans) + self._block_bytes * int(self._blocks.sum())
         self._cut = ctypes.c_void_p(self._pieces.ctypes.data), ctypes.c_long(len(spans))
 
-    def fitted(self, chunks: Sequence[Cell], layout: Layout | None = None) -> Codec:
+    def fitted(self, chunks: Sequence[Chunk], layout: Layout | None = None) -> Codec:
         """With blocks that end where their tensors do."""
         return RotatedBlocks(self.bits, layout, chunks)
 
@@ -132,7 +132,7 @@ class RotatedBlocks(Codec):
         return places * inside, inside, 1 - 2 * flips
 
 
-def _pieces(layout: Layout | None, chunk: Cell) -> Iterator[tuple[int, int]]:
+def _pieces(layout: Layout | None, chunk: Chunk) -> Iterator[tuple[int, int]]:
     """The bytes of each tensor that lie in a chunk."""
     if layout is None:
         yield chunk.start, chunk.stop

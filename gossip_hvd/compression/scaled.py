@@ -21,7 +21,7 @@ from typing import ClassVar
 import numpy as np
 
 from gossip_hvd.buffer.compiled import load
-from gossip_hvd.buffer.layout import ALIGN, Cell, Layout
+from gossip_hvd.buffer.layout import ALIGN, Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.compression.codec import CODECS, Codec, Side
@@ -44,7 +44,7 @@ class Scaled(Codec):
     bits: int
     itemsize: int = 4
 
-    def fitted(self, chunks: Sequence[Cell], layout: Layout | None = None) -> Codec:
+    def fitted(self, chunks: Sequence[Chunk], layout: Layout | None = None) -> Codec:
         """With blocks that fit their dtype."""
         return Scaled(self.bits, dtype_of(chunks[0].dtype).itemsize)
 

@@ -33,10 +33,10 @@ from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.buffer.mixing import mean
 from gossip_hvd.elastic.service import Membership
 from gossip_hvd.elastic.view import Position, View
-from gossip_hvd.engine.calendar import Order
 from gossip_hvd.engine.engine import Engine, FixedNodes
 from gossip_hvd.engine.progress import Steps
-from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.engine.scheduler import Order
 from gossip_hvd.errors import ConfigError, NodeLostError
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.methods import Method
@@ -44,8 +44,8 @@ from gossip_hvd.methods.contract import Arrival, Context, Slots, State
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.topology.nodes import Cluster
 
-TakeSeat = Callable[[View, Memory], Seat]
-"""Makes this rank's seat in a view, with a wire that no other view uses."""
+ContextInView = Callable[[View, Memory], RankContext]
+"""Makes this rank's context in a view, with a wire that no other view uses."""
 
 
 @dataclass(frozen=True)
@@ -79,7 +79,7 @@ class ElasticNodes(FixedNodes):
 
     Args:
         membership: this rank's; it reads from here how far this rank is.
-        take: see ``TakeSeat``.
+        take: see ``ContextInView``.
 
     Attributes:
         engine: whose part this is.
@@ -88,14 +88,14 @@ class ElasticNodes(FixedNodes):
 
     engine: Engine
 
-    def __init__(self, membership: Membership, take: TakeSeat) -> None:
+    def __init__(self, membership: Membership, take: ContextInView) -> None:
         self._membership, self._take, self._view = membership, take, membership.view
         self.averages = self._rounds_begun = 0
         self._trained = not membership.joining
         self._uncommitted: int | None = None  # the round of gradients that is under way
 
-    def first_seat(self, memory: Memory) -> Seat:
-        """The seat with which the engine is to be made."""
+    def first_context(self, memory: Memory) -> RankContext:
+        """The context with which the engine is to be made."""
         return self._take(self._view, memory)
 
     def attach(self, engine: Engine) -> None:
@@ -110,10 +110,10 @@ class ElasticNodes(FixedNodes):
         return Position(max(rounds, self._rounds_begun), self.averages)
 
     def _count_among(self, view: View, *, together: bool) -> None:
-        calendar = self.engine.calendar.among(view.start.rounds, together=together)
+        scheduler = self.engine.scheduler.among(view.start.rounds, together=together)
         # Under all-reduce, nodes have never differed.
-        self.engine.calendar = (
-            calendar.levelled() if self.engine.method.needs.replicated else calendar
+        self.engine.scheduler = (
+            scheduler.levelled() if self.engine.method.needs.replicated else scheduler
         )
 
     @property
@@ -140,12 +140,12 @@ class ElasticNodes(FixedNodes):
     def guard(self, steps: Steps, rest: Callable[[], Steps] | None = None) -> Steps:
         """Run an operation of this engine, also if the view changes in the meantime.
 
-        After a change, the exchange in flight is dropped, and the rounds that are still owed run in
-        the new view.
+        After a change, the exchange in flight is dropped, and the pending rounds run in the new
+        view.
 
         Args:
             steps: the operation.
-            rest: what to run after a change; by default all rounds that are owed.
+            rest: what to run after a change; by default all rounds that are pending.
 
         Raises:
             NodeLostError: if the others continue without this rank.
@@ -157,7 +157,7 @@ class ElasticNodes(FixedNodes):
                 subject = next(steps, None)
                 changed = self._enter_newest_view()
             if changed:
-                rest = rest or self.engine.run_owed
+                rest = rest or self.engine.run_pending
                 yield from self.guard(rest(), rest)
                 return
             if subject is None:
@@ -190,7 +190,7 @@ class ElasticNodes(FixedNodes):
         while membership.agreeing or not membership.all_averaged(count):
             membership.poll()  # Its thread would let a step wait for milliseconds.
             yield Facts(
-                f"rank {self.engine.seat.rank} waits until all ranks have completed an average"
+                f"rank {self.engine.ctx.rank} waits until all ranks have completed an average"
             )
 
     # Commits: where nodes join ------------------------------------------------------------------
@@ -198,12 +198,12 @@ class ElasticNodes(FixedNodes):
     @property
     def reductions(self) -> int:
         """Gradient reductions so far; all ranks have the same number at the same commit."""
-        return self.engine.calendar.reductions
+        return self.engine.scheduler.reductions
 
     def join_at(self, reductions: int, averages: int) -> None:
         """Take over the counters of the other nodes, before this node joins."""
         with self._membership.lock:
-            self.engine.calendar = self.engine.calendar.at(reductions)
+            self.engine.scheduler = self.engine.scheduler.at(reductions)
             self.averages = averages
 
     def reduced_alone(self) -> None:
@@ -219,7 +219,7 @@ class ElasticNodes(FixedNodes):
                 "state.check_host_updates() after each step."
             )
         with self._membership.lock:
-            self.engine.calendar = self.engine.calendar.at(self.engine.number + 1)
+            self.engine.scheduler = self.engine.scheduler.at(self.engine.number + 1)
 
     def average_with_new_nodes(self) -> Steps:
         """If nodes have joined at this commit, take the exact mean of all nodes."""
@@ -227,7 +227,7 @@ class ElasticNodes(FixedNodes):
             self._enter_newest_view()
         # If a node is lost meanwhile, the others may still be at this commit, and repeat the mean.
         # Otherwise the next round takes it.
-        while not self.engine.calendar.level and self._begins_here:
+        while not self.engine.scheduler.level and self._begins_here:
             self.engine.commit()
             yield from self.guard(self.level())
 
@@ -245,14 +245,14 @@ class ElasticNodes(FixedNodes):
             raise NodeLostError(membership.failure)
         if membership.view is self._view:
             return False
-        before, view = self.engine.seat.values, membership.view
+        before, view = self.engine.ctx.values, membership.view
         joined, self._view = view.joined != self._view.joined, view
         together = joined or self._begins_here
         if together:
             self._rounds_begun = self.reductions
         self._count_among(view, together=together)
-        self.engine.sit(self._take(view, before.memory))
-        self.engine.seat.values.rates = before.rates
+        self.engine.set_context(self._take(view, before.memory))
+        self.engine.ctx.values.rates = before.rates
         return True
 
     def run(self, order: Order, round_: Callable[[], Steps]) -> Steps:
@@ -270,23 +270,23 @@ class ElasticNodes(FixedNodes):
             return
         if order.action == "level":
             yield from self.level()
-        engine.calendar = engine.calendar.done(order)
+        engine.scheduler = engine.scheduler.done(order)
 
     def _agreed(self) -> Steps:
-        membership, rank = self._membership, self.engine.seat.rank
+        membership, rank = self._membership, self.engine.ctx.rank
         while membership.agreeing or membership.view is not self._view:
             yield Facts(f"rank {rank} waits until all ranks agree on the remaining nodes")
 
     def _committed(self, number: int, round_: Callable[[], Steps]) -> Steps:
         """Run a round of gradients until all nodes of one view have its result."""
-        engine, wanted, owed = self.engine, self.averages + 1, self.engine.owed
-        nbytes = engine.seat.layout.nbytes
-        engine.seat.values.memory.load([GRADIENTS])
-        engine.seat.values.memory.read(GRADIENTS, 0, nbytes, own := np.empty(nbytes, np.uint8))
+        engine, wanted, pending = self.engine, self.averages + 1, self.engine.pending
+        nbytes = engine.ctx.layout.nbytes
+        engine.ctx.values.memory.load([GRADIENTS])
+        engine.ctx.values.memory.read(GRADIENTS, 0, nbytes, own := np.empty(nbytes, np.uint8))
 
         def attempt() -> Steps:
             yield from self._agreed()
-            if not engine.calendar.level:
+            if not engine.scheduler.level:
                 yield from self.level()
             yield from round_()
 
@@ -303,9 +303,9 @@ class ElasticNodes(FixedNodes):
             if self._view is view:
                 break
             if self._view.start.averages < wanted:
-                engine.seat.values.memory.write(GRADIENTS, 0, nbytes, own)
-                engine.seat.values.memory.save([GRADIENTS])
-                engine.calendar = replace(engine.calendar, posted=number, owed=owed)
+                engine.ctx.values.memory.write(GRADIENTS, 0, nbytes, own)
+                engine.ctx.values.memory.save([GRADIENTS])
+                engine.scheduler = replace(engine.scheduler, posted=number, pending=pending)
         self.averages, self._uncommitted = wanted, None
 
     def level(self) -> Steps:
@@ -313,28 +313,28 @@ class ElasticNodes(FixedNodes):
 
         Beside the weights this may be the optimizer's momentum.
         """
-        memory, seat = self.engine.seat.values.memory, self._seat_for_mean()
+        memory, ctx = self.engine.ctx.values.memory, self._context_for_mean()
         slots = tuple(dict.fromkeys((WEIGHTS, *self.engine.method.writes)))
         slots = tuple(slot for slot in slots if slot != GRADIENTS)
         memory.load(slots)
         for slot in slots:
-            yield from self.engine.mean_of(seat, slot, MeanOfTrained(trained=self._trained))
+            yield from self.engine.mean_of(ctx, slot, MeanOfTrained(trained=self._trained))
         memory.save(slots)
         self._trained = True
-        self.engine.calendar = self.engine.calendar.levelled()
+        self.engine.scheduler = self.engine.scheduler.levelled()
         if not self.engine.alone:
             self.engine.do(Order("begin", self.engine.number))
 
-    def _seat_for_mean(self) -> Seat:
-        """This rank's seat. If only one node is left, each of its ranks counts as a node.
+    def _context_for_mean(self) -> RankContext:
+        """This rank's context. If only one node is left, each of its ranks counts as a node.
 
         The loss may have interrupted the gather inside the node, so the weights of its ranks may
         differ.
         """
-        seat = self.engine.seat
-        if len(seat.cluster.nodes) > 1 or not seat.siblings:
-            return seat
-        ranks = Cluster(tuple((rank,) for rank in seat.cluster.nodes[0]))
-        return Seat(
-            ranks, seat.rank, seat.layout, seat.wire, seat.values.memory, record=seat.record
+        ctx = self.engine.ctx
+        if len(ctx.cluster.nodes) > 1 or not ctx.siblings:
+            return ctx
+        ranks = Cluster(tuple((rank,) for rank in ctx.cluster.nodes[0]))
+        return RankContext(
+            ranks, ctx.rank, ctx.layout, ctx.wire, ctx.values.memory, record=ctx.record
         )

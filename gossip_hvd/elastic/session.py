@@ -16,13 +16,13 @@ from gossip_hvd.elastic.shuffle import LastingShuffle
 from gossip_hvd.elastic.transport.sockets import SocketPost
 from gossip_hvd.elastic.view import View
 from gossip_hvd.engine.engine import Engine
-from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.state import Saved
 from gossip_hvd.errors import ConfigError, NodeLostError
 from gossip_hvd.failures.sigterm import Terminator
 from gossip_hvd.failures.watch import Watch
 from gossip_hvd.job.agreement import BENEATH, Gatherer, require_agreement, versions
-from gossip_hvd.job.context import Commits, ProgramState, Seating, Session, T
+from gossip_hvd.job.context import Commits, MakeContext, ProgramState, Session, T
 from gossip_hvd.job.notices import Notices
 from gossip_hvd.job.reports import Reports
 from gossip_hvd.job.shuffle import RingShuffle
@@ -54,19 +54,19 @@ class LastingSession(Session):
         return math.inf
 
     def add_model(self, method: Method, nan_policy: str) -> Callable[..., Engine]:
-        """Its engine takes a new seat in every view."""
+        """Its engine takes a new context in every view."""
         job = self.job
         job.add_model(method, nan_policy)
         post = SocketPost(job.links, REPORTS)
         self.reports = Reports(post, post.rank, lambda: job.operations.program_view.order)
 
-        def make(seat: Seating, memory: Memory, **options: Any) -> Engine:
-            def take(view: View, memory: Memory) -> Seat:
+        def make(make_context: MakeContext, memory: Memory, **options: Any) -> Engine:
+            def take(view: View, memory: Memory) -> RankContext:
                 job.operations.show(view)
-                return seat(view.cluster, job.links.rank, job.new_wire(view), memory)
+                return make_context(view.cluster, job.links.rank, job.new_wire(view), memory)
 
             self.nodes = nodes = ElasticNodes(job.membership, take)
-            return Engine(nodes.first_seat(memory), method, membership=nodes, **options)
+            return Engine(nodes.first_context(memory), method, membership=nodes, **options)
 
         return make
 
@@ -123,9 +123,9 @@ class LastingSession(Session):
         """Refused."""
         _refuse(what)
 
-    def count_alike(self, what: str, run_owed: Callable[[], None]) -> None:
+    def count_alike(self, what: str, run_pending: Callable[[], None]) -> None:
         """Ranks notice a loss at different steps, but not after a common operation."""
-        run_owed()
+        run_pending()
         self.world.barrier(what)
 
     def count_in_graph(self, once: Callable[[], T], in_every_run: Callable[[], T]) -> T:

@@ -24,13 +24,13 @@ from typing import Protocol
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import Cell, Layout
+from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes, PlainMemory
 from gossip_hvd.engine.chunks import Arena, Key, Lane
 from gossip_hvd.engine.flight import Flight, notes_to_receive, notes_to_send, rooms_for_notes
 from gossip_hvd.engine.gather import Gather
 from gossip_hvd.engine.merging import is_plain
-from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.values import Values
 from gossip_hvd.engine.vote import Vote
 from gossip_hvd.failures.waits import Subject
@@ -93,7 +93,7 @@ class Source(Protocol):
     def accepts(self, field: int) -> bool:
         """Whether a field that is ready may be sent now."""
 
-    def read(self, chunk: Cell, out: Bytes) -> None:
+    def read(self, chunk: Chunk, out: Bytes) -> None:
         """Write the predicted weights of a chunk, or its gradients; padding is zero."""
 
 
@@ -108,17 +108,17 @@ class EarlyRound(ABC):
         self.flight, self._source = flight, source
         self._ready: deque[int] = deque()
         self._unsent = {chunk.index: chunk for chunk in flight.held}
-        self._chunks_of: dict[int, list[Cell]] = defaultdict(list)
+        self._chunks_of: dict[int, list[Chunk]] = defaultdict(list)
         self._missing: dict[int, int] = {}
-        limited = flight.seat.sharded and flight.late
-        self._budget = SHARDED * flight.seat.layout.nbytes if limited else math.inf
+        limited = flight.ctx.sharded and flight.late
+        self._budget = SHARDED * flight.ctx.layout.nbytes if limited else math.inf
         for chunk in self._unsent.values():
-            pieces = flight.seat.layout.pieces(chunk.start, chunk.stop)
+            pieces = flight.ctx.layout.pieces(chunk.start, chunk.stop)
             self._missing[chunk.index] = len(pieces)
             for field, _, _ in pieces:
                 self._chunks_of[field].append(chunk)
-        _unfinished[id(flight)] = flight.seat.wire
-        flight.seat.record.early = flight.sequence
+        _unfinished[id(flight)] = flight.ctx.wire
+        flight.ctx.record.early = flight.sequence
 
     def add(self, fields: Iterable[int]) -> None:
         """The gradients of these fields are final; the next ``poll`` sends their chunks."""
@@ -131,7 +131,7 @@ class EarlyRound(ABC):
 
     def poll(self) -> bool:
         """Send the chunks that are complete, and move the messages."""
-        batch: list[Cell] = []
+        batch: list[Chunk] = []
         room = BATCH
         while self._ready:
             for chunk in self._completed_by(self._ready.popleft()):
@@ -142,11 +142,11 @@ class EarlyRound(ABC):
         self._send(batch, self._source)
         return False
 
-    def _completed_by(self, field: int) -> list[Cell]:
+    def _completed_by(self, field: int) -> list[Chunk]:
         chunks = self._chunks_of.pop(field, [])
         if not (chunks and self._source and self._source.accepts(field)):
             return []
-        self._budget -= self.flight.seat.layout.fields[field].nbytes
+        self._budget -= self.flight.ctx.layout.fields[field].nbytes
         if self._budget < 0:
             return []
         for chunk in chunks:
@@ -161,19 +161,19 @@ class EarlyRound(ABC):
         """Send the other chunks as they are in memory now."""
         self.poll()
         self._chunks_of.clear()
-        self.flight.seat.record.early = None
+        self.flight.ctx.record.early = None
         rest, self._unsent = list(self._unsent.values()), {}
         self._send(rest, None)
 
     def close(self) -> None:
         """Its messages are complete, or its wire is closed."""
         _unfinished.pop(id(self.flight), None)
-        self.flight.seat.record.early = None
+        self.flight.ctx.record.early = None
 
-    def _note_ready(self, chunks: Sequence[Cell], stage: int = 0) -> None:
+    def _note_ready(self, chunks: Sequence[Chunk], stage: int = 0) -> None:
         """Tell observers from when on these chunks travel; until then the link may be idle."""
         for chunk in chunks:
-            self.flight.seat.record("ready", self.flight.sequence, stage, chunk.index)
+            self.flight.ctx.record("ready", self.flight.sequence, stage, chunk.index)
 
     @property
     @abstractmethod
@@ -189,15 +189,15 @@ class EarlyRound(ABC):
         """Complete its messages and change nothing, after a backward that has raised."""
 
     @abstractmethod
-    def _send(self, chunks: Sequence[Cell], source: Source | None) -> None:
+    def _send(self, chunks: Sequence[Chunk], source: Source | None) -> None:
         """Send these chunks from the source, or else from memory, and poll."""
 
 
 class PredictedGossip(EarlyRound):
     """x ← W ŷ + (y − ŷ): a delayed flight whose snapshot is the prediction."""
 
-    def __init__(self, start: Callable[..., Flight], seat: Seat, source: Source) -> None:
-        super().__init__(start(seat, late=True, predicted=True, held=True), source)
+    def __init__(self, start: Callable[..., Flight], ctx: RankContext, source: Source) -> None:
+        super().__init__(start(ctx, late=True, predicted=True, held=True), source)
 
     @property
     def arrived(self) -> bool:
@@ -207,12 +207,12 @@ class PredictedGossip(EarlyRound):
     def finish(self) -> Generator[Subject, None, bool]:
         """The optimizer has stepped: merge each chunk as it arrives."""
         flight = self.flight
-        flight.seat.values.memory.load([WEIGHTS])
+        flight.ctx.values.memory.load([WEIGHTS])
         self.send_rest()
         flight.land()
         while not flight.poll():
             yield flight
-        flight.seat.values.memory.save([WEIGHTS])
+        flight.ctx.values.memory.save([WEIGHTS])
         return True
 
     def abandon(self) -> Generator[Subject, None, None]:
@@ -220,7 +220,7 @@ class PredictedGossip(EarlyRound):
         self.flight.ignored = self.flight.apart = True
         yield from self.finish()
 
-    def _send(self, chunks: Sequence[Cell], source: Source | None) -> None:
+    def _send(self, chunks: Sequence[Chunk], source: Source | None) -> None:
         self._note_ready(chunks)
         self.flight.admit(chunks, source.read if source else None)
         self.flight.poll()
@@ -229,10 +229,10 @@ class PredictedGossip(EarlyRound):
 class Staging(PlainMemory):
     """A copy of one rank's shard of the gradients, and the buffers of its mean's second stage."""
 
-    def __init__(self, seat: Seat) -> None:
-        super().__init__({GRADIENTS: np.zeros(seat.share.nbytes, np.uint8)})
-        self.seat, self.lane, self._start = copy(seat), Lane(), seat.share.start
-        self.seat.values = Values(self, seat.layout, seat.share)
+    def __init__(self, ctx: RankContext) -> None:
+        super().__init__({GRADIENTS: np.zeros(ctx.share.nbytes, np.uint8)})
+        self.ctx, self.lane, self._start = copy(ctx), Lane(), ctx.share.start
+        self.ctx.values = Values(self, ctx.layout, ctx.share)
 
     def stretch(self, slot: str, start: int, stop: int) -> Bytes:
         """The bytes of these addresses, which lie in the shard."""
@@ -246,7 +246,7 @@ class Staging(PlainMemory):
         """Copy into the shard."""
         self.stretch(slot, start, stop)[...] = values
 
-    def of(self, chunk: Cell) -> Bytes:
+    def of(self, chunk: Chunk) -> Bytes:
         """The bytes of a chunk."""
         return self.stretch(GRADIENTS, chunk.start, chunk.stop)
 
@@ -256,7 +256,7 @@ class _InPlace(Arena):
 
     def __init__(self, staging: Staging) -> None:
         super().__init__()
-        self._staging, self._chunks = staging, staging.seat.grid("parts").cells
+        self._staging, self._chunks = staging, staging.ctx.grid("parts").cells
 
     def __getitem__(self, key: Key) -> Bytes:
         return self._staging.of(self._chunks[key[1]])
@@ -266,17 +266,21 @@ class PipelinedMean(EarlyRound):
     """An all-reduce whose chunks enter the second stage as soon as they have left the first."""
 
     def __init__(
-        self, start: Callable[..., Flight], seat: Seat, source: Source | None, staging: Staging
+        self,
+        start: Callable[..., Flight],
+        ctx: RankContext,
+        source: Source | None,
+        staging: Staging,
     ) -> None:
-        stage = partial(start, staging.seat, held=True)
+        stage = partial(start, staging.ctx, held=True)
         super().__init__(stage(only=0), source)
-        self._seat, self._staging, lane = seat, staging, staging.lane
+        self._ctx, self._staging, lane = ctx, staging, staging.lane
         if not self.flight.round.stages[1].codec_name:
             lane = Lane()
             lane.incoming = _InPlace(staging)
         self._second = stage(only=1, lane=lane)
-        self._summing: list[Cell] = []
-        self._gathering: list[Cell] = []
+        self._summing: list[Chunk] = []
+        self._gathering: list[Chunk] = []
 
     @property
     def arrived(self) -> bool:
@@ -290,13 +294,13 @@ class PipelinedMean(EarlyRound):
 
     def finish(self) -> Generator[Subject, None, bool]:
         """Backward is over: unless some rank's gradients have changed, copy the means back."""
-        seat, memory = self._seat, self._seat.values.memory
+        ctx, memory = self._ctx, self._ctx.values.memory
         memory.load([GRADIENTS])
         self.send_rest()
         if not (yield from self._intact_everywhere()):
             yield from self.abandon()
             return False
-        gather = Gather(seat, self.flight.round, self.flight.sequence) if seat.siblings else None
+        gather = Gather(ctx, self.flight.round, self.flight.sequence) if ctx.siblings else None
         while self._gathering or not self.arrived or (gather and not gather.done):
             self._send((), None)
             for chunk in self._settled(self._second, self._gathering):
@@ -324,17 +328,17 @@ class PipelinedMean(EarlyRound):
 
     def _intact_everywhere(self) -> Generator[Subject, None, bool]:
         """The ranks of a node vote, and each tells its counterparts in all other nodes."""
-        seat, sequence, stage = self._seat, self.flight.sequence, self.flight.round.stages[0]
-        vote = Vote(seat, sequence, [self._source is None or self._source.intact])
+        ctx, sequence, stage = self._ctx, self.flight.sequence, self.flight.round.stages[0]
+        vote = Vote(ctx, sequence, [self._source is None or self._source.intact])
         while not vote.poll():
             self._send((), None)
             yield vote
         mine, tag = np.array(vote.unanimous, np.float64), tag_of("note", sequence, 1)
         theirs = rooms_for_notes(stage, mine)
-        exchange = Exchange(seat.wire, sequence, 1, gated=False)
-        for note in notes_to_receive(seat, theirs, tag):
+        exchange = Exchange(ctx.wire, sequence, 1, gated=False)
+        for note in notes_to_receive(ctx, theirs, tag):
             exchange.hear(note)
-        for message in notes_to_send(seat, stage, mine, tag):
+        for message in notes_to_send(ctx, stage, mine, tag):
             exchange.tell(message)
         while not exchange.done:
             self._send((), None)
@@ -342,12 +346,12 @@ class PipelinedMean(EarlyRound):
             yield self._awaited
         return bool(np.all([mine, *theirs.values()]))
 
-    def _send(self, chunks: Sequence[Cell], source: Source | None) -> None:
+    def _send(self, chunks: Sequence[Chunk], source: Source | None) -> None:
         for chunk in chunks:
             if source:
                 source.read(chunk, self._staging.of(chunk))
             else:
-                memory = self._seat.values.memory
+                memory = self._ctx.values.memory
                 memory.read(GRADIENTS, chunk.start, chunk.stop, self._staging.of(chunk))
         self._admit(chunks)
         self.flight.poll()
@@ -356,13 +360,13 @@ class PipelinedMean(EarlyRound):
         self._second.admit(summed)
         self._second.poll()
 
-    def _admit(self, chunks: Sequence[Cell]) -> None:
+    def _admit(self, chunks: Sequence[Chunk]) -> None:
         """Request other nodes' means at once: later a request would queue behind bulk data.
 
         No mean can arrive before this rank's values of its chunk have left.
         """
-        theirs = [chunk for chunk in chunks if chunk.unit != self._seat.node]
-        self._summing += [chunk for chunk in chunks if chunk.unit == self._seat.node]
+        theirs = [chunk for chunk in chunks if chunk.unit != self._ctx.node]
+        self._summing += [chunk for chunk in chunks if chunk.unit == self._ctx.node]
         self._gathering += theirs
         self._note_ready(chunks)
         self._note_ready(theirs, stage=1)
@@ -370,10 +374,10 @@ class PipelinedMean(EarlyRound):
         self.flight.admit(chunks)
 
     @staticmethod
-    def _settled(flight: Flight, chunks: list[Cell]) -> list[Cell]:
+    def _settled(flight: Flight, chunks: list[Chunk]) -> list[Chunk]:
         """Take those out of the list with which the flight is done."""
-        found: list[Cell] = []
-        others: list[Cell] = []
+        found: list[Chunk] = []
+        others: list[Chunk] = []
         for chunk in chunks:
             (found if flight.is_done_with(chunk) else others).append(chunk)
         chunks[:] = others

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import ALIGN, LARGEST_MESSAGE, Cell, Layout
+from gossip_hvd.buffer.layout import ALIGN, LARGEST_MESSAGE, Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, accumulator, dtype_of
 from gossip_hvd.compression.codec import CODECS, Codec, Plain
@@ -26,7 +26,7 @@ from gossip_hvd.methods.plan import MOMENTUM, VARIANCE, WEIGHTS, Stage, Transfer
 from gossip_hvd.transport.exchange import Message
 
 if TYPE_CHECKING:
-    from gossip_hvd.engine.seat import Seat
+    from gossip_hvd.engine.rank_context import RankContext
 
 Key = tuple[str, int]
 """A payload slot and the index of a chunk in the stage's grid."""
@@ -53,7 +53,7 @@ def wire_dtypes() -> list[str]:
     return list(dict.fromkeys([*(name for name, c in CODECS.items() if c.gossips), *NARROW]))
 
 
-def codec_of(wire_dtype: str | None, slot: str, chunk: Cell) -> Codec:
+def codec_of(wire_dtype: str | None, slot: str, chunk: Chunk) -> Codec:
     """The codec of one slot of a chunk in gossip.
 
     Raises:
@@ -70,7 +70,7 @@ def codec_of(wire_dtype: str | None, slot: str, chunk: Cell) -> Codec:
     return codec.fitted([chunk])
 
 
-def mean_codec(name: str | None, chunks: Sequence[Cell], layout: Layout | None) -> Codec | None:
+def mean_codec(name: str | None, chunks: Sequence[Chunk], layout: Layout | None) -> Codec | None:
     """The codec of one message with neighbouring chunks in a stage; None if it names none.
 
     Raises:
@@ -105,7 +105,7 @@ class ChunkFormat:
         wide: the dtype in which they are mixed.
     """
 
-    place: Cell
+    place: Chunk
     codec: Codec
     in_mean: bool = False
     kind: Kind = field(init=False)
@@ -144,7 +144,7 @@ class ChunkFormat:
         return values, copy[self.copied - self.nbytes : self.copied]
 
 
-def on_wire(place: Cell, slot: str, wire_dtype: str | None) -> ChunkFormat:
+def on_wire(place: Chunk, slot: str, wire_dtype: str | None) -> ChunkFormat:
     """One slot of the chunk as it travels in gossip."""
     return ChunkFormat(place, codec_of(wire_dtype, slot, place))
 
@@ -165,7 +165,7 @@ def largest_cell(message: int, dtype: str, wire_dtype: str | None) -> int:
         >>> largest_cell(1024, "float32", None), largest_cell(1024, "float32", "int8")
         (1024, 4096)
     """
-    bits = codec_of(wire_dtype, WEIGHTS, Cell(0, 0, 0, ALIGN, dtype)).bits
+    bits = codec_of(wire_dtype, WEIGHTS, Chunk(0, 0, 0, ALIGN, dtype)).bits
     held = message * 8 * dtype_of(dtype).itemsize // bits
     return min(held // ALIGN * ALIGN, LARGEST_MESSAGE)
 
@@ -237,7 +237,7 @@ class Lowered:
     """One rank's part of a stage.
 
     Args:
-        seat: the rank's.
+        ctx: the rank's.
         stage: what its node sends and receives.
         late: whether it is merged later, from a snapshot.
         early: whether the change of a chunk is computed before it is merged.
@@ -249,12 +249,12 @@ class Lowered:
         outgoing: bytes of memory for copies of what is sent, by slot and chunk.
     """
 
-    def __init__(self, seat: Seat, stage: Stage, *, late: bool, early: bool) -> None:
+    def __init__(self, ctx: RankContext, stage: Stage, *, late: bool, early: bool) -> None:
         self._grid = stage.grid
         self.cells: dict[int, list[ChunkState]] = {}
-        for transfer, state, peer in self._ends(seat, stage, stage.receives):
+        for transfer, state, peer in self._ends(ctx, stage, stage.receives):
             state.sources.append((transfer, peer))
-        for _, state, peer in self._ends(seat, stage, stage.sends):
+        for _, state, peer in self._ends(ctx, stage, stage.sends):
             state.destinations.append(peer)
         self.slots = [state for states in self.cells.values() for state in states]
         # Bytes to receive into, and for a copy of each chunk that cannot be sent in place.
@@ -267,7 +267,7 @@ class Lowered:
                 self.incoming[state.key] = len(state.sources) * cell.room + change
             if late or (
                 state.destinations
-                and (cell.rounded or not seat.values.lies_in_place(state.slot, cell.place))
+                and (cell.rounded or not ctx.values.lies_in_place(state.slot, cell.place))
             ):
                 self.outgoing[state.key] = aligned(cell.copied)
 
@@ -290,13 +290,13 @@ class Lowered:
         )
 
     def _ends(
-        self, seat: Seat, stage: Stage, transfers: Iterable[Transfer]
+        self, ctx: RankContext, stage: Stage, transfers: Iterable[Transfer]
     ) -> Iterator[tuple[Transfer, ChunkState, int]]:
         """Each chunk of each transfer, and the world rank at the other end."""
         for transfer in transfers:
-            for cell in seat.carried(stage, transfer.unit, transfer.slot):
+            for cell in ctx.carried(stage, transfer.unit, transfer.slot):
                 state = self._state(cell, transfer.slot)
-                yield transfer, state, seat.holder(stage.grid, cell.place, transfer.peer)
+                yield transfer, state, ctx.holder(stage.grid, cell.place, transfer.peer)
 
     def _state(self, cell: ChunkFormat, slot: str) -> ChunkState:
         """The record of a slot and chunk, made when it is first asked for."""

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import Cell
+from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.buffer.numpy_compat import cast_into
@@ -32,7 +32,7 @@ from gossip_hvd.methods.plan import SHARED_SLOTS, VARIANCE
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 
 if TYPE_CHECKING:
-    from gossip_hvd.engine.seat import Seat
+    from gossip_hvd.engine.rank_context import RankContext
 
 FORGETS = 0.9
 """How much of an earlier distance is still expected after each round."""
@@ -43,7 +43,7 @@ class Outbox:
     """What the coders of one stage share.
 
     Attributes:
-        seat: this rank's.
+        ctx: this rank's.
         exchange: carries the messages.
         arena: memory for copies.
         seed: of the job.
@@ -56,7 +56,7 @@ class Outbox:
         merging: whether chunks are merged as they arrive.
     """
 
-    seat: Seat
+    ctx: RankContext
     exchange: Exchange
     arena: Arena
     seed: int
@@ -65,13 +65,13 @@ class Outbox:
     instead: Callable[[str, int, Slots], Array | None] | None
     before: Mapping[Key, tuple[Bytes, Bytes | None]]
     final: bool
-    read: Callable[[Cell, Bytes], None] | None = None
+    read: Callable[[Chunk, Bytes], None] | None = None
     merging: bool = True
 
     @cached_property
     def key(self) -> int:
         """Of the random numbers with which this node quantizes."""
-        return key_of(self.seed, self.number, self.seat.node)
+        return key_of(self.seed, self.number, self.ctx.node)
 
 
 class Coder:
@@ -90,7 +90,7 @@ class Coder:
             FloatingPointError: if the wire would round a finite value to infinity.
         """
         box, form, place = self._outbox, state.format, state.format.place
-        memory, other = box.seat.values.memory, self._other(state)
+        memory, other = box.ctx.values.memory, self._other(state)
         lying = None if copied or box.late else memory.stretch(state.slot, place.start, place.stop)
         # From where the values lie; then their merge must wait until they are sent.
         unchanged = other is None and not box.late and not form.rounded
@@ -108,7 +108,7 @@ class Coder:
         if other is not None:
             cast_into(other, out=copy)
         elif form.dtype != form.own:
-            cast_into(box.seat.values.of(state.slot, place), out=copy)
+            cast_into(box.ctx.values.of(state.slot, place), out=copy)
         elif form.encoded and lying is not None and box.instead is None:
             source = lying.view(form.own)  # They stay until they have been encoded.
         elif not copied:
@@ -148,8 +148,8 @@ class Coder:
     def land(self) -> None:
         """From now on chunks are merged as they arrive."""
 
-    def _read(self, slot: str, place: Cell, out: Bytes) -> None:
-        self._outbox.seat.values.memory.read(slot, place.start, place.stop, out)
+    def _read(self, slot: str, place: Chunk, out: Bytes) -> None:
+        self._outbox.ctx.values.memory.read(slot, place.start, place.stop, out)
 
     def _other(self, state: ChunkState) -> Array | None:
         box, form = self._outbox, state.format
@@ -158,7 +158,7 @@ class Coder:
             return values.view(form.own)
         if box.instead is None or box.before or box.read:
             return None
-        with box.seat.values.opened(form.place) as views:
+        with box.ctx.values.opened(form.place) as views:
             return box.instead(state.slot, form.place.unit, views)
 
     def _as_before(self, state: ChunkState, copy: Array, message: Bytes) -> Bytes:
@@ -178,7 +178,7 @@ class MeanCoder(Coder):
     def put(self, state: ChunkState, *, copied: bool) -> Bytes:
         """See ``Coder``."""
         box, form, place = self._outbox, state.format, state.format.place
-        message, values = box.arena[state.key][: form.nbytes], box.seat.values
+        message, values = box.arena[state.key][: form.nbytes], box.ctx.values
         form.codec.encode(values.of(state.slot, place), message, Side(box.key, place.start))
         if box.final:
             result = self._decoded(state, message).view(np.uint8)
@@ -191,7 +191,7 @@ class MeanCoder(Coder):
 
     def _decoded(self, state: ChunkState, message: Bytes) -> Array:
         """A result goes straight to its place if possible; NumPy copies no array onto itself."""
-        form, memory = state.format, self._outbox.seat.values.memory
+        form, memory = state.format, self._outbox.ctx.values.memory
         direct = self._outbox.final and form.own == np.float32
         lying = memory.stretch(state.slot, form.place.start, form.place.stop) if direct else None
         side = Side(out=None if lying is None else lying.view(np.float32))
@@ -276,7 +276,7 @@ class RelativeCoder(EncodingCoder):
 
     def __init__(self, outbox: Outbox) -> None:
         super().__init__(outbox)
-        self._distances, self._exchange = outbox.seat.distances, outbox.exchange
+        self._distances, self._exchange = outbox.ctx.distances, outbox.exchange
         self._turn = outbox.exchange.flight, outbox.exchange.stage
         self._again: dict[tuple[ChunkState, int], Again] = {}
         self._last: dict[tuple[ChunkState, int], tuple[Array, Array]] = {}
@@ -364,7 +364,7 @@ class RelativeCoder(EncodingCoder):
         values, distances = self._decoded(state, data)
         self._last = {(state, peer): (values, distances)}  # Usually it is mixed next.
         unread = np.isinf(distances)
-        if unread.all() and self._outbox.seat.sharded and not self._outbox.merging:
+        if unread.all() and self._outbox.ctx.sharded and not self._outbox.merging:
             # In the first round this is every chunk: until the merge it would take another shard.
             self._unanswered.append((state, peer, unread))
         else:
@@ -388,7 +388,7 @@ class RelativeCoder(EncodingCoder):
         """Send the rows in full whose bits are 1."""
         unread = np.unpackbits(bits, count=rows_of(state.format.size)).view(np.bool_)
         if unread.any():
-            self._outbox.seat.record("fallback", *self._turn, state.key[1], peer)
+            self._outbox.ctx.record("fallback", *self._turn, state.key[1], peer)
             where = _where(unread, state.format.size)
             about = self._about("again", state, self._own(state)[where].view(np.uint8))
             state.pending += 1  # All rows are sent from where they lie.
@@ -431,7 +431,7 @@ class Distances:
         rows: float32 distances of all rows; infinite where nothing has been received yet.
     """
 
-    def __init__(self, cells: Iterable[Cell], slots: Iterable[str]) -> None:
+    def __init__(self, cells: Iterable[Chunk], slots: Iterable[str]) -> None:
         self._places: dict[tuple[str, int], slice] = {}
         count = 0
         for slot, cell in product(slots, cells):
@@ -440,11 +440,11 @@ class Distances:
             count += rows
         self.rows = np.full(count, np.inf, np.float32)
 
-    def of(self, slot: str, cell: Cell) -> Array:
+    def of(self, slot: str, cell: Chunk) -> Array:
         """Those of one chunk; changes are kept."""
         return self.rows[self._places[slot, cell.index]]
 
-    def learn(self, slot: str, cell: Cell, found: Sequence[Array], margin: float) -> None:
+    def learn(self, slot: str, cell: Chunk, found: Sequence[Array], margin: float) -> None:
         """Expect at most ``margin`` times the distances that were found in this round."""
         known = self.of(slot, cell)
         with np.errstate(over="ignore"):

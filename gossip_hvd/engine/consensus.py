@@ -17,7 +17,7 @@ from gossip_hvd.methods.plan import WEIGHTS
 
 def copy_of_weights(engine: Engine) -> PlainMemory:
     """This node's weights, apart from the model; drain first."""
-    memory, nbytes = engine.seat.values.memory, engine.seat.layout.nbytes
+    memory, nbytes = engine.ctx.values.memory, engine.ctx.layout.nbytes
     memory.load([WEIGHTS])
     copied = PlainMemory({WEIGHTS: np.empty(nbytes, np.uint8)})
     memory.read(WEIGHTS, 0, nbytes, copied[WEIGHTS])
@@ -27,17 +27,17 @@ def copy_of_weights(engine: Engine) -> PlainMemory:
 def mean_over_nodes(engine: Engine, memory: Memory) -> Steps:
     """Replace the weights in ``memory``, a copy of this node's, by their mean over nodes."""
     assert not engine.in_flight, "drain first: its memory is in use"
-    assert not engine.owed, "drain first: peers wait for a round"
-    seat = copy(engine.seat)
-    seat.values = Values(memory, seat.layout, seat.share)
-    yield from engine.mean_of(seat, WEIGHTS, Method())
+    assert not engine.pending, "drain first: peers wait for a round"
+    ctx = copy(engine.ctx)
+    ctx.values = Values(memory, ctx.layout, ctx.share)
+    yield from engine.mean_of(ctx, WEIGHTS, Method())
 
 
 def squared_distance(engine: Engine, mean: Bytes) -> float:
     """This rank's share of ‖x − mean‖², in float64."""
-    total, seat = 0.0, engine.seat
-    for cell in seat.values.shard_chunks():
-        with seat.values.opened(cell) as slots:
+    total, ctx = 0.0, engine.ctx
+    for cell in ctx.values.shard_chunks():
+        with ctx.values.opened(cell) as slots:
             common = mean[cell.start : cell.stop].view(dtype_of(cell.dtype))
             apart = minus(slots[WEIGHTS], common, np.float64)
         total += float(apart @ apart)

@@ -21,7 +21,7 @@ from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.engine.chunks import narrow_slots
 from gossip_hvd.engine.deferred import Deferred
-from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import WEIGHTS
 
@@ -185,11 +185,11 @@ class RestartNotice:
         self._rounds: deque[int] = deque(maxlen=RESTARTS)
         self._told = False
 
-    def restarted(self, seat: Seat, method: Method, number: int) -> None:
+    def restarted(self, ctx: RankContext, method: Method, number: int) -> None:
         """An edit before this round has made the method start again."""
         self._rounds.append(number)
         span = number - self._rounds[0]
-        if len(self._rounds) == RESTARTS and span <= WITHIN and not (self._told or seat.rank):
+        if len(self._rounds) == RESTARTS and span <= WITHIN and not (self._told or ctx.rank):
             self._told = True
             log.warning(
                 "gossip_hvd: the program has changed the weights outside optimizer.step() %d times "
@@ -211,19 +211,19 @@ class PruningNotice:
         self._dense: Array | None = None
         self._told = False
 
-    def levelled(self, seat: Seat, method: Method) -> None:
+    def levelled(self, ctx: RankContext, method: Method) -> None:
         """All nodes have equal weights now."""
-        quantized = WEIGHTS in narrow_slots(seat.wire_dtype) and WEIGHTS in method.needs.gossiped
-        if quantized and len(seat.cluster.nodes) > 1 and not (self._told or seat.rank):
-            self._dense = self._sample(seat)
+        quantized = WEIGHTS in narrow_slots(ctx.wire_dtype) and WEIGHTS in method.needs.gossiped
+        if quantized and len(ctx.cluster.nodes) > 1 and not (self._told or ctx.rank):
+            self._dense = self._sample(ctx)
 
-    def reduced(self, seat: Seat) -> None:
+    def reduced(self, ctx: RankContext) -> None:
         """Training goes on."""
         dense, self._dense = self._dense, None
-        if dense is None or (now := self._sample(seat)) is None:
+        if dense is None or (now := self._sample(ctx)) is None:
             return
         zeroed, kept = (dense != 0) & (now == 0), (dense != 0) & (now != 0)
-        ends = np.cumsum([min(field.size, VALUES) for field in seat.layout.fields])[:-1]
+        ends = np.cumsum([min(field.size, VALUES) for field in ctx.layout.fields])[:-1]
         pairs = zip(np.split(zeroed, ends), np.split(kept, ends), strict=True)
         self._told = any(some.sum() > FEW and others.any() for some, others in pairs)
         if self._told:
@@ -231,12 +231,12 @@ class PruningNotice:
                 "gossip_hvd: weights have been pruned, and wire_dtype %r moves zeros by its "
                 "rounding. Apply the mask again after every step and average, as in "
                 "optimizer.gossip.after_mixing, or use wire_dtype='bfloat16', which keeps zeros.",
-                seat.wire_dtype,
+                ctx.wire_dtype,
             )
 
-    def _sample(self, seat: Seat) -> Array | None:
-        places = [places_in(field.size) for field in seat.layout.fields]
-        return sample_of(seat.values.memory, seat.layout, places)
+    def _sample(self, ctx: RankContext) -> Array | None:
+        places = [places_in(field.size) for field in ctx.layout.fields]
+        return sample_of(ctx.values.memory, ctx.layout, places)
 
 
 def _largest(now: Array, then: Array, rounding: float = 0.0) -> Array:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import LARGE_IF_ROUNDED, Cell
+from gossip_hvd.buffer.layout import LARGE_IF_ROUNDED, Chunk
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.backward import (
     EarlyRound,
@@ -33,14 +33,14 @@ from gossip_hvd.engine.backward import (
     pipelined_chunk,
     why_it_blocks,
 )
-from gossip_hvd.engine.calendar import ROUNDS, Calendar, Order
 from gossip_hvd.engine.chunks import Lane, Posted
 from gossip_hvd.engine.deferred import Deferred
 from gossip_hvd.engine.edits import Edits, PruningNotice, RestartNotice, sample_of
 from gossip_hvd.engine.flat_means import FlatMeans
 from gossip_hvd.engine.flight import Flight
 from gossip_hvd.engine.progress import CallerProgress, Progress, Steps
-from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.engine.scheduler import ROUNDS, Order, Scheduler
 from gossip_hvd.engine.vote import Vote
 from gossip_hvd.failures.waits import Subject
 from gossip_hvd.methods.contract import Context, Method, State
@@ -104,20 +104,20 @@ class Engine:
     """Runs one method's rounds for one model on one rank.
 
     Args:
-        seat: this rank's place, wire and values.
+        ctx: this rank's place, wire and values.
         method: plans the rounds and mixes what arrives.
         seed: of every random choice; equal on all ranks.
         timing: ``"blocking"`` (``"atc"``): exchange after the local step, x ← Σ W (x − γd);
             ``"backward"``: the same, but chunks leave when they are ``ready``, if the method allows
             it; ``"delayed"`` (``"awc"``): exchange during the next step, x ← Σ W x − γ d(x).
         staleness: under AWC, how many steps an exchange may be late before a step waits for it. If
-            the method is ``linear``, the next round is sent meanwhile; otherwise it stays owed.
+            the method is ``linear``, the next round is sent meanwhile; otherwise it stays pending.
         progress: polls exchanges while the program computes; by default the caller does.
         tuner: chooses timing and wire after some rounds; None if they are given.
         membership: says which nodes take part; by default they never change.
 
     Attributes:
-        calendar: the scheduler: which rounds have run, and what follows from an event.
+        scheduler: the scheduler: which rounds have run, and what follows from an event.
         sequence: the number of the last flight, equal on all ranks.
         means: runs the rounds of a method that has a ``Reducer``; otherwise None.
         loss: of this node, equal on all its ranks; for methods with ``needs_loss``.
@@ -125,12 +125,12 @@ class Engine:
             but differences between nodes.
     """
 
-    seat: Seat
+    ctx: RankContext
     state: State
 
     def __init__(
         self,
-        seat: Seat,
+        ctx: RankContext,
         method: Method,
         *,
         seed: int = 0,
@@ -141,7 +141,7 @@ class Engine:
         membership: FixedNodes | None = None,
     ) -> None:
         self.method, self.staleness, self._seed = method, staleness, seed
-        self.calendar = Calendar.of(method, of_method(timing), staleness)
+        self.scheduler = Scheduler.of(method, of_method(timing), staleness)
         self.tuner, self.membership = tuner, membership or FixedNodes()
         self.loss: float | None = None
         self.means: FlatMeans | None = None
@@ -149,33 +149,33 @@ class Engine:
         self._progress: Progress = progress or CallerProgress()
         self._flying: list[Flight] = []
         self._early: EarlyRound | None = None
-        self.sit(seat)
+        self.set_context(ctx)
         self.method.require_timing(self.timing)
         self.membership.attach(self)
 
-    def sit(self, seat: Seat) -> None:
+    def set_context(self, ctx: RankContext) -> None:
         """Take a place among nodes, where the method starts; exchanges under way are dropped."""
         for one in self._polled:
             self._progress.release(one)
         if self._early:
             self._early.close()
-        method, nodes = self.method, len(seat.cluster.nodes)
+        method, nodes = self.method, len(ctx.cluster.nodes)
         if method.needs.replicated:
-            large = LARGE_IF_ROUNDED if method.needs.quantized else seat.large
-            seat = seat.recut(large=large, largest_in_mean=pipelined_chunk(seat.layout))
-        self.seat, self._values = seat, seat.values
-        self.state = method.start(nodes, len(seat.layout.segments), self._seed)
+            large = LARGE_IF_ROUNDED if method.needs.quantized else ctx.large
+            ctx = ctx.recut(large=large, largest_in_mean=pipelined_chunk(ctx.layout))
+        self.ctx, self._values = ctx, ctx.values
+        self.state = method.start(nodes, len(ctx.layout.segments), self._seed)
         for names, size, arrays in (
-            (method.arrays, seat.share.nbytes, self._values.arrays),
-            (method.replicas, seat.layout.nbytes, self._values.replicas),
+            (method.arrays, ctx.share.nbytes, self._values.arrays),
+            (method.replicas, ctx.layout.nbytes, self._values.replicas),
         ):
             for name in names:
                 arrays.setdefault(name, np.zeros(size, np.uint8))
-        seat.lanes += [Lane() for _ in range(self.calendar.beside + 1 - len(seat.lanes))]
+        ctx.lanes += [Lane() for _ in range(self.scheduler.beside + 1 - len(ctx.lanes))]
         self._flying.clear()
         self.sequence, self._early, self._blocks, self._unpruned = 0, None, False, False
         self._staging: Staging | None = None
-        self._overwritten: list[tuple[Cell, Array]] | None = None
+        self._overwritten: list[tuple[Chunk, Array]] | None = None
         self._make_reducer()
         if self.tuner:  # Other nodes may have other links.
             self.tuner.use(self, None)
@@ -183,24 +183,24 @@ class Engine:
     def retime(self, method: Method, timing: str, wire_dtype: str | None) -> None:
         """Go on with another timing and wire; all ranks must call, with nothing in flight."""
         reduced_late = self.method.reduces_late(self.timing)
-        self.method, self.calendar = method, self.calendar.timed(of_method(timing))
+        self.method, self.scheduler = method, self.scheduler.timed(of_method(timing))
         self._timing = timing
-        self.seat, self._staging = self.seat.recut(wire_dtype=wire_dtype), None
+        self.ctx, self._staging = self.ctx.recut(wire_dtype=wire_dtype), None
         if self.method.reduces_late(timing) != reduced_late:
             self._make_reducer()
 
     def _make_reducer(self) -> None:
-        seat, method, reducer = self.seat, self.method, None
+        ctx, method, reducer = self.ctx, self.method, None
         if method.reduces_late(self.timing):
-            reducer = method.reducer(seat.layout, len(seat.cluster.nodes), self.staleness)
-        self.means = FlatMeans(seat, reducer, self._progress, method.name) if reducer else None
+            reducer = method.reducer(ctx.layout, len(ctx.cluster.nodes), self.staleness)
+        self.means = FlatMeans(ctx, reducer, self._progress, method.name) if reducer else None
         watched = method.anchored or reducer is not None
-        self.edits = Edits(seat.layout, masks=reducer is not None) if watched else None
+        self.edits = Edits(ctx.layout, masks=reducer is not None) if watched else None
 
     @property
     def timing(self) -> str:
         """As the method sees it now: ``"atc"``, also during backward, or ``"awc"``."""
-        return self.calendar.timing
+        return self.scheduler.timing
 
     @property
     def backward(self) -> bool:
@@ -210,17 +210,17 @@ class Engine:
     @property
     def number(self) -> int:
         """Rounds posted so far; the next one has this number."""
-        return self.calendar.posted
+        return self.scheduler.posted
 
     @property
-    def owed(self) -> int:
+    def pending(self) -> int:
         """Completed gradient reductions whose round has not been posted."""
-        return self.calendar.owed
+        return self.scheduler.pending
 
     @property
     def alone(self) -> bool:
         """True with one node whose ranks have equal weights: nothing is exchanged."""
-        return len(self.seat.cluster.nodes) == 1 and self.calendar.level
+        return len(self.ctx.cluster.nodes) == 1 and self.scheduler.level
 
     @property
     def in_flight(self) -> bool:
@@ -237,21 +237,21 @@ class Engine:
         """Report the learning rate of the next step: one for all fields, or one for each."""
         self._values.learn(rates)
 
-    # The life of a step: what follows from each event is in ``Calendar.orders`` ----------------
+    # The life of a step: what follows from each event is in ``Scheduler.orders`` ----------------
 
     def ready(self, fields: Iterable[int], source: Source) -> None:
         """Backward has finished the gradients of these fields: send their chunks, if possible."""
         if self._early is None and not self._blocks:
             if self.tuner:
                 self.tuner.backward_begins()
-            idle = not (self.owed or self.deferred or self.alone) and self.calendar.level
+            idle = not (self.pending or self.deferred or self.alone) and self.scheduler.level
             if self.backward and idle and self.membership.may_start(self.number):
                 self._early = self._start_early(source)
             if self._early is None:
                 self._blocks = True
                 return
             self._progress.take(self._early)
-        if self._early is not None and not self.owed:
+        if self._early is not None and not self.pending:
             self._early.add(fields)
             self._progress.wake()
             self.poll()
@@ -265,16 +265,16 @@ class Engine:
             self._progress.take(self._early)
 
     def reduced(self) -> Steps | None:
-        """The node has averaged its gradients: one more round is owed.
+        """The node has averaged its gradients: one more round is pending.
 
         Returns:
             The operation that runs it, if the local step needs its result; otherwise None.
         """
         with self.membership.newest():
             self._notice_edit()
-            if self.seat.wire_dtype:
-                self._pruning.reduced(self.seat)
-            orders = list(self.calendar.orders("reduced"))
+            if self.ctx.wire_dtype:
+                self._pruning.reduced(self.ctx)
+            orders = list(self.scheduler.orders("reduced"))
             while orders and orders[0].action not in ROUNDS:
                 self.do(orders.pop(0))
         return self.membership.guard(self._carry_out(orders), self._after_step) if orders else None
@@ -282,7 +282,7 @@ class Engine:
     def before_step(self) -> None:
         """The optimizer is about to step."""
         self._unpruned = bool(self.method.arrays)
-        for order in self.calendar.orders("before_step"):
+        for order in self.scheduler.orders("before_step"):
             self.do(order)
 
     def after_step(self) -> Steps:
@@ -290,9 +290,9 @@ class Engine:
         return self.membership.guard(self._after_step(), self._after_step)
 
     def _after_step(self) -> Steps:
-        if self.means and self.calendar.stepping is not None:
+        if self.means and self.scheduler.stepping is not None:
             self.means.reducer.stepped()
-        orders = list(self.calendar.orders("after_step"))
+        orders = list(self.scheduler.orders("after_step"))
         if orders and orders[0].action == "after_step":  # The method's hook completes the step.
             self.do(orders.pop(0))
         # Rounds on a copy change nothing: the next reduction looks for an edit.
@@ -305,20 +305,20 @@ class Engine:
 
     def step_failed(self) -> bool:
         """The local step has raised; returns whether the method had changed the weights for it."""
-        stepping, self.calendar = self.calendar.stepping, self.calendar.between_steps()
+        stepping, self.scheduler = self.scheduler.stepping, self.scheduler.between_steps()
         return stepping is not None and bool({*self.method.hooks} - {"begin"}) and not self.alone
 
-    def run_owed(self) -> Steps:
-        """Run every round that is owed, even if staleness allows to wait: peers may need it."""
-        if changes := bool(self.owed) and self.deferred is None:
+    def run_pending(self) -> Steps:
+        """Run every round that is pending, even if staleness allows to wait: peers may need it."""
+        if changes := bool(self.pending) and self.deferred is None:
             self._notice_edit()
-        yield from self._carry_out(self.calendar.due(awaited=True))
+        yield from self._carry_out(self.scheduler.due(awaited=True))
         if changes:
             self._note_mixing()
 
     def replaced(self) -> None:
         """The program has replaced the weights: forget what belongs to the old ones."""
-        for order in self.calendar.orders("replaced"):
+        for order in self.scheduler.orders("replaced"):
             self.do(order)
         if self.means:
             self.means.reducer.replaced()
@@ -328,7 +328,7 @@ class Engine:
     @property
     def edited(self) -> bool:
         """Whether the method's state may belong to other weights than this rank has now."""
-        if self.edits is None or not self.calendar.begun:
+        if self.edits is None or not self.scheduler.begun:
             return True
         now = self._sample()
         if now is None or not self.edits.known:
@@ -353,7 +353,7 @@ class Engine:
         for flight in self._unmerged:
             flight.apart = flight.ignored
         yield from self._drain()
-        if whole and not edited and self.calendar.begun:
+        if whole and not edited and self.scheduler.begun:
             cells = list(self._values.shard_chunks()) if self.method.arrays else []
             self._values.memory.load([WEIGHTS] if cells else [])
             self._overwritten = [(cell, self._values.of(WEIGHTS, cell).copy()) for cell in cells]
@@ -365,7 +365,7 @@ class Engine:
             self._values.memory.load([WEIGHTS])
             self._values.overwritten(cells, self.method, self.state, self.number)
         self._note_mixing()
-        self._pruning.levelled(self.seat, self.method)
+        self._pruning.levelled(self.ctx, self.method)
 
     @cached_property
     def _pruning(self) -> PruningNotice:
@@ -387,7 +387,7 @@ class Engine:
         """Of the program's weights, as one row; None if no edits are looked for now."""
         if self.edits is None or self.alone:
             return None
-        if (found := sample_of(self._values.memory, self.seat.layout, self.edits.places)) is None:
+        if (found := sample_of(self._values.memory, self.ctx.layout, self.edits.places)) is None:
             self.edits.restore({})
             return None
         return found[None]
@@ -397,9 +397,9 @@ class Engine:
             log.info(
                 "gossip_hvd: rank %d: the program has changed the weights before round %d, so "
                 "method %r starts again from them.",
-                *(self.seat.rank, self.calendar.reductions, self.method.name),
+                *(self.ctx.rank, self.scheduler.reductions, self.method.name),
             )
-            self._restarts.restarted(self.seat, self.method, self.calendar.reductions)
+            self._restarts.restarted(self.ctx, self.method, self.scheduler.reductions)
             self.replaced()
 
     def _note_mixing(self, *, or_back: bool = False) -> None:
@@ -408,7 +408,7 @@ class Engine:
 
     def _prune(self, plan: Round) -> None:
         """Before the first exchange or merge of a step; the weights are loaded."""
-        if self._unpruned and plan.stages and self.calendar.stepping is not None:
+        if self._unpruned and plan.stages and self.scheduler.stepping is not None:
             self._unpruned = False
             self._values.prune()
 
@@ -426,9 +426,9 @@ class Engine:
 
     def do(self, order: Order) -> None:
         """Carry out an order that concerns this rank only."""
-        self.calendar = self.calendar.done(order)
+        self.scheduler = self.scheduler.done(order)
         if order.action == "begin":
-            alone = len(self.seat.cluster.nodes) == 1
+            alone = len(self.ctx.cluster.nodes) == 1
             self._values.begin(self.method, self.state, order.number, alone=alone)
             if self.edits and (now := self._sample()) is not None:
                 self.edits.begins(now)
@@ -462,7 +462,7 @@ class Engine:
         """From now on rounds change a copy of the weights; ``commit`` copies it back."""
         if self.deferred is None:
             kept = [slot for slot in self.method.writes if slot != GRADIENTS]
-            self._values.memory = Deferred(self._values.memory, self.seat.layout, kept)
+            self._values.memory = Deferred(self._values.memory, self.ctx.layout, kept)
 
     def commit(self) -> None:
         """Copy back the changes of the rounds since ``defer``."""
@@ -477,18 +477,20 @@ class Engine:
         return memory if isinstance(memory, Deferred) else None
 
     @property
-    def owes_weights(self) -> bool:
-        """Whether a round that is owed or under way changes more than gradients."""
-        owed = range(self.number, self.calendar.reductions)
+    def weights_pending(self) -> bool:
+        """Whether a round that is pending or under way changes more than gradients."""
+        pending = range(self.number, self.scheduler.reductions)
         return (
-            not self.calendar.level
+            not self.scheduler.level
             or any({*flight.round.slots} - {GRADIENTS} for flight in self._flying)
-            or any(self.method.when(number) == "step" for number in owed)
+            or any(self.method.when(number) == "step" for number in pending)
         )
 
     def drain(self) -> Steps:
-        """Run every round that is owed, and merge those in flight."""
-        if changes := self.edits is not None and (self.owes_weights or self.deferred is not None):
+        """Run every round that is pending, and merge those in flight."""
+        if changes := self.edits is not None and (
+            self.weights_pending or self.deferred is not None
+        ):
             self._notice_edit()
         yield from self._drain()
         if changes:
@@ -496,7 +498,7 @@ class Engine:
 
     def _drain(self) -> Steps:
         self.commit()
-        yield from self._carry_out(self.calendar.due(awaited=True))
+        yield from self._carry_out(self.scheduler.due(awaited=True))
         yield from self.merge_all()
 
     def merge_all(self) -> Steps:
@@ -510,9 +512,9 @@ class Engine:
 
     def discard(self) -> Steps:
         """Finish all rounds, since peers wait for them, and change no weights."""
-        if self.owed:
+        if self.pending:
             self.defer()
-        yield from self.run_owed()
+        yield from self.run_pending()
         self.replaced()
         yield from self.merge_all()
 
@@ -521,7 +523,7 @@ class Engine:
 
         def drained_first() -> Steps:
             yield from self.drain()
-            if not self.calendar.level:
+            if not self.scheduler.level:
                 yield from self.membership.level()
             yield from operation()
 
@@ -536,16 +538,16 @@ class Engine:
         self._values.memory.load([slot])
         # The method knows how much each node counts in the mean of the weights.
         method = self.method if slot == WEIGHTS else Method()
-        yield from self.mean_of(self.seat, slot, method)
+        yield from self.mean_of(self.ctx, slot, method)
         self.state = method.levelled(self.state)
         self._values.memory.save([slot])
         self._note_mixing(or_back=True)
-        self._pruning.levelled(self.seat, self.method)
+        self._pruning.levelled(self.ctx, self.method)
 
-    def mean_of(self, seat: Seat, slot: str, method: Method) -> Steps:
-        """Replace a slot of the seat's memory by its mean over nodes; drain first."""
-        plan = exact_mean(self.number, seat.node, len(seat.cluster.nodes), slot)
-        flight = Flight(seat, method, self.state, plan, self.next_sequence())
+    def mean_of(self, ctx: RankContext, slot: str, method: Method) -> Steps:
+        """Replace a slot of the context's memory by its mean over nodes; drain first."""
+        plan = exact_mean(self.number, ctx.node, len(ctx.cluster.nodes), slot)
+        flight = Flight(ctx, method, self.state, plan, self.next_sequence())
         while not flight.poll():
             yield flight
 
@@ -555,7 +557,7 @@ class Engine:
         The method's state continues too, unless the number of segments has changed. Its arrays
         start again, since their size was that of the old model.
         """
-        self.calendar = self.calendar.at(before.number)
+        self.scheduler = self.scheduler.at(before.number)
         self.loss, self.sequence = before.loss, before.sequence
         if self.tuner:
             self.tuner.use(self, before.tuner.chosen if before.tuner else None)
@@ -568,7 +570,7 @@ class Engine:
         plan = self.plan(self.number - 1)
         self._values.memory.load((*self.method.writes, *self.method.reads))
         sequence = self.next_sequence()
-        flight = Flight(self.seat, self.method, self.state, plan, sequence, late=True, again=posted)
+        flight = Flight(self.ctx, self.method, self.state, plan, sequence, late=True, again=posted)
         self._leave(flight)
 
     def close(self) -> None:
@@ -588,14 +590,14 @@ class Engine:
 
     def _round(self, order: Order) -> Steps:
         if self.means:
-            self.calendar = self.calendar.done(order)
-            yield from self.means.run(self.seat, self.state, order.number, self.next_sequence)
+            self.scheduler = self.scheduler.done(order)
+            yield from self.means.run(self.ctx, self.state, order.number, self.next_sequence)
             return
         early = self._take_early()
         if early is None and self.backward and self.method.needs.replicated:
             early = self._start_early(None)  # Other ranks may have started it during backward.
         if early is not None:
-            self.calendar = self.calendar.done(order)
+            self.scheduler = self.scheduler.done(order)
             self.state = early.flight.state
             complete = yield from early.finish()
             early.close()
@@ -608,7 +610,7 @@ class Engine:
 
     def _start_early(self, source: Source | None) -> EarlyRound | None:
         """Start the next round without a chunk; None if it cannot travel during backward."""
-        seat, method, number, context = self.seat, self.method, self.number, self._context()
+        ctx, method, number, context = self.ctx, self.method, self.number, self._context()
         state = method.observe(self.state, number, context)
         plan = self.plan(number, state)
         averages = method.needs.replicated and [s.rule for s in plan.stages] == ["mean", "copy"]
@@ -620,9 +622,9 @@ class Engine:
             Flight, method=method, state=state, round_=plan, sequence=sequence, context=context
         )
         if source and gossips:
-            return PredictedGossip(start, seat, source)
-        self._staging = self._staging or Staging(seat)
-        return PipelinedMean(start, seat, source, self._staging)
+            return PredictedGossip(start, ctx, source)
+        self._staging = self._staging or Staging(ctx)
+        return PipelinedMean(start, ctx, source, self._staging)
 
     def _take_early(self) -> EarlyRound | None:
         """The round that has started during backward, which the caller polls from now on."""
@@ -642,8 +644,8 @@ class Engine:
         """
         # What is under way lands: all that has arrived or is too old, or the only flight.
         ahead: Flight | None = None
-        if self.calendar.beside:
-            arrived, must_merge = (yield from self._arrived()), self.calendar.must_merge
+        if self.scheduler.beside:
+            arrived, must_merge = (yield from self._arrived()), self.scheduler.must_merge
             due = [f for f in self._flying if f in arrived or must_merge(f.round.number)]
             yield from self._bring_in(due)
         elif self._flying:
@@ -654,12 +656,12 @@ class Engine:
         context = self._context()
         self.state = self.method.observe(self.state, order.number, context)
         plan = self.plan(order.number)
-        self.calendar = self.calendar.done(order)
+        self.scheduler = self.scheduler.done(order)
         yield from self._post(plan, context, ahead)
 
     def _post(self, plan: Round, context: Context, ahead: Flight | None) -> Steps:
         """Send a round; ``ahead`` is a delayed flight that is being merged."""
-        late = self.calendar.flies_late(plan)
+        late = self.scheduler.flies_late(plan)
         if not late:
             yield from self._bring_in(self._flying)
             if ahead is not None:
@@ -671,7 +673,7 @@ class Engine:
         self._values.memory.load((*written, *self.method.reads))
         self._prune(plan)
         following = Flight(
-            self.seat,
+            self.ctx,
             self.method,
             self.state,
             plan,
@@ -696,8 +698,8 @@ class Engine:
 
     def plan(self, number: int, state: State | None = None) -> Round:
         """What this node sends and receives in a round; by default from the present state."""
-        plan = self.method.plan(state or self.state, number, self.seat.node)
-        return damped(halved(plan) if self.seat.fp16 else plan, damping(self.calendar.beside))
+        plan = self.method.plan(state or self.state, number, self.ctx.node)
+        return damped(halved(plan) if self.ctx.fp16 else plan, damping(self.scheduler.beside))
 
     def _leave(self, flight: Flight) -> None:
         """Leave a flight under way during the next computation."""
@@ -724,8 +726,8 @@ class Engine:
     def _arrived(self) -> Generator[Subject, None, list[Flight]]:
         """The flights that have arrived on all ranks of the node."""
         found = [self._progress.arrived(flight) for flight in self._flying]
-        if self.seat.siblings and self._flying:
-            vote = Vote(self.seat, self.sequence + 1, found)
+        if self.ctx.siblings and self._flying:
+            vote = Vote(self.ctx, self.sequence + 1, found)
             while not vote.poll():
                 self.poll()
                 yield vote
@@ -734,7 +736,7 @@ class Engine:
 
     def _free_lane(self) -> Lane:
         taken = {flight.lane for flight in self._flying}
-        return next(lane for lane in self.seat.lanes if lane not in taken)
+        return next(lane for lane in self.ctx.lanes if lane not in taken)
 
     def _merge(self, flight: Flight, following: Flight | None = None) -> Steps:
         """Wait until this rank's share is merged; the next flight sends each cell that is final."""

@@ -13,7 +13,7 @@ from gossip_hvd.buffer.memory import Bytes, PlainMemory
 from gossip_hvd.buffer.split import flat_layout
 from gossip_hvd.engine.flight import Flight
 from gossip_hvd.engine.progress import Progress, Steps
-from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.methods.contract import Reducer, State, Vector
 from gossip_hvd.methods.plan import GRADIENTS
 
@@ -27,7 +27,7 @@ class FlatMeans:
     """The vectors of a reducer, and their averages under way.
 
     Args:
-        seat: this rank's.
+        ctx: this rank's.
         reducer: says what is averaged, and when a round waits.
         progress: polls the averages that travel during the next step.
         name: of the method, for a warning.
@@ -36,22 +36,24 @@ class FlatMeans:
         flying: the averages that are not complete.
     """
 
-    def __init__(self, seat: Seat, reducer: Reducer, progress: Progress, name: str) -> None:
-        self.reducer, self._progress, self._name, self._rank = reducer, progress, name, seat.rank
+    def __init__(self, ctx: RankContext, reducer: Reducer, progress: Progress, name: str) -> None:
+        self.reducer, self._progress, self._name, self._rank = reducer, progress, name, ctx.rank
         self.flying: list[Flight] = []
         self._vectors: dict[str, Vector] = {}
-        self._seats: dict[str, Seat] = {}
+        self._contexts: dict[str, RankContext] = {}
         self._blocked, self._warned = 0, False
         for key, (_, size) in reducer.vectors.items():
             values = np.zeros((1, size), np.float32)
             memory = PlainMemory({GRADIENTS: values[0].view(np.uint8)})
-            own = replace(seat, layout=flat_layout(size), memory=memory, wire_dtype=None)
-            self._seats[key] = own
+            own = replace(ctx, layout=flat_layout(size), memory=memory, wire_dtype=None)
+            self._contexts[key] = own
             self._vectors[key] = Vector(values, slice(own.share.start // 4, own.share.stop // 4))
 
-    def run(self, seat: Seat, state: State, number: int, sequence: Callable[[], int]) -> Steps:
-        """Replace the gradients in the seat's memory; ``sequence`` numbers each flight."""
-        memory = seat.values.memory
+    def run(
+        self, ctx: RankContext, state: State, number: int, sequence: Callable[[], int]
+    ) -> Steps:
+        """Replace the gradients in the context's memory; ``sequence`` numbers each flight."""
+        memory = ctx.values.memory
         memory.load([GRADIENTS])
         for key in self.reducer.round(number, [memory], self._vectors):
             if key is None:
@@ -84,9 +86,9 @@ class FlatMeans:
                 self._progress.take(self._start(key, state, number - 1, sequence()))
 
     def _start(self, key: str, state: State, number: int, sequence: int) -> Flight:
-        seat, (method, _) = self._seats[key], self.reducer.vectors[key]
-        plan = method.plan(state, number, seat.node)
-        self.flying.append(Flight(seat, method, state, plan, sequence))
+        ctx, (method, _) = self._contexts[key], self.reducer.vectors[key]
+        plan = method.plan(state, number, ctx.node)
+        self.flying.append(Flight(ctx, method, state, plan, sequence))
         return self.flying[-1]
 
     def _count_blocking(self) -> None:

@@ -14,7 +14,7 @@ from functools import partial
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import Cell
+from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes, PlainMemory
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.chunks import ChunkMessage, ChunkState, Key, Lane, Lowered, Posted
@@ -22,7 +22,7 @@ from gossip_hvd.engine.coders import Outbox, coders_of
 from gossip_hvd.engine.gather import Gather
 from gossip_hvd.engine.merging import Merging, is_plain, too_large
 from gossip_hvd.engine.on_card import OnCard
-from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.methods.contract import Context, Method, State
 from gossip_hvd.methods.plan import SHARED_SLOTS, Round, Stage
@@ -42,7 +42,7 @@ class Flight:
     """One round of one method on one rank.
 
     Args:
-        seat: this rank's.
+        ctx: this rank's.
         method: mixes what arrives.
         state: the method's, before the round.
         round_: what to exchange.
@@ -65,7 +65,7 @@ class Flight:
 
     def __init__(
         self,
-        seat: Seat,
+        ctx: RankContext,
         method: Method,
         state: State,
         round_: Round,
@@ -80,8 +80,8 @@ class Flight:
         predicted: bool = False,
         only: int | None = None,
     ) -> None:
-        self.seat, self.method, self.state, self.round = seat, method, state, round_
-        self.sequence, self.late, self.lane = sequence, late, lane or seat.lanes[0]
+        self.ctx, self.method, self.state, self.round = ctx, method, state, round_
+        self.sequence, self.late, self.lane = sequence, late, lane or ctx.lanes[0]
         self.done = self.finished = self.ignored = self.apart = self._landing = False
         self.notes: dict[int, Array] = {}
         note = again.note if again else method.note(state, round_.number, context or Context())
@@ -92,7 +92,7 @@ class Flight:
         self._gather: Gather | None = None
         self._copied: set[Key] = set()  # by the merge of the flight ahead
         if not only:
-            seat.record.mark("round", sequence, round_.number, round_)
+            ctx.record.mark("round", sequence, round_.number, round_)
         self._next_stage()
         if behind is not None:
             self.follow()
@@ -124,16 +124,16 @@ class Flight:
         if self._exchange is None and (self._gather is None or self._gather.done):
             self.done = True
             if self._only != 0:
-                self.seat.record("done", self.sequence, self._stage)
+                self.ctx.record("done", self.sequence, self._stage)
         return self.done
 
     @property
-    def held(self) -> list[Cell]:
+    def held(self) -> list[Chunk]:
         """The chunks that have not been admitted."""
         return [states[0].format.place for states in self._waiting.values()]
 
     def admit(
-        self, cells: Iterable[Cell], read: Callable[[Cell, Bytes], None] | None = None
+        self, cells: Iterable[Chunk], read: Callable[[Chunk, Bytes], None] | None = None
     ) -> None:
         """Exchange these held chunks from now on; ``read`` gives their values, if not memory."""
         if indices := [cell.index for cell in cells]:
@@ -142,14 +142,14 @@ class Flight:
             self._outbox.late = self.late and read is not None
             self._admit(indices)
 
-    def is_done_with(self, cell: Cell) -> bool:
+    def is_done_with(self, cell: Chunk) -> bool:
         """Whether a chunk that was admitted has been sent and mixed."""
         return not any(state.pending for state in self._ours.cells[cell.index])
 
     def retire(self) -> bool:
         """Its engine has been deleted; returns whether to poll it to its end, since peers wait."""
         if self.late:  # It sends copies, so the tensors may be freed.
-            self.seat.values.memory = PlainMemory()
+            self.ctx.values.memory = PlainMemory()
         return True
 
     def follow(self) -> None:
@@ -202,24 +202,24 @@ class Flight:
 
     def moved(self) -> int:
         """A number that changes with every event."""
-        return self.seat.record.count
+        return self.ctx.record.count
 
     def facts(self) -> Facts:
         """Who waits for whom."""
-        seat, waiting = self.seat, self.outstanding()
+        ctx, waiting = self.ctx, self.outstanding()
         if not waiting:
             return Facts(f"{self._where}: nothing outstanding", round=self.round.number)
         # Name a message that has a segment, if there is one: notes have none.
         what, message = next((e for e in waiting if e[1].cell >= 0), waiting[0])
         stage = self.round.stages[min(self._stage, len(self.round.stages) - 1)]
-        grid = seat.grid(stage.grid)
+        grid = ctx.grid(stage.grid)
         unit = grid.units[grid.cells[message.cell].unit] if message.cell >= 0 else "-"
         verb = VERBS[what]
         nbytes = sum(m.data.nbytes for _, m in waiting)
-        record = seat.record
+        record = ctx.record
         return Facts(
             f"{self._where}, stage {self._stage} ({stage.rule}), segment {unit!r}: {verb} rank "
-            f"{message.peer} (node {seat.cluster.node_of(message.peer)}); "
+            f"{message.peer} (node {ctx.cluster.node_of(message.peer)}); "
             f"{len(waiting)} messages outstanding ({nbytes} bytes), so far "
             f"{record.bytes_received} bytes received and {record.bytes_sent} sent",
             tuple(dict.fromkeys(m.peer for _, m in waiting)),
@@ -231,7 +231,7 @@ class Flight:
 
     @property
     def _where(self) -> str:
-        return f"rank {self.seat.rank} (node {self.seat.node}), round {self.round.number}"
+        return f"rank {self.ctx.rank} (node {self.ctx.node}), round {self.round.number}"
 
     @property
     def _mixes(self) -> bool:
@@ -243,8 +243,8 @@ class Flight:
 
     def _open_gather(self) -> None:
         """Start to receive the siblings' chunks, and to send them the chunks that are final."""
-        if self.seat.siblings:
-            self._gather = Gather(self.seat, self.round, self.sequence, discards=self.apart)
+        if self.ctx.siblings:
+            self._gather = Gather(self.ctx, self.round, self.sequence, discards=self.apart)
             self._gather.release_all(self.round.stages[-1].grid, but=self._open.keys())
 
     # One stage -------------------------------------------------------------------------------
@@ -261,7 +261,7 @@ class Flight:
         self._prepare(self.round.stages[self._stage])
         if self._held:
             self.lane.lay(self._ours.incoming, self._ours.outgoing)
-            if self._predicted and self.seat.wire.fragment and self.seat.wire_dtype is None:
+            if self._predicted and self.ctx.wire.fragment and self.ctx.wire_dtype is None:
                 # With latency a later request would queue behind bulk data, and the link pause.
                 self._request(sorted(self._ours.slots, key=lambda s: -s.format.place.start))
         elif self._behind is None:
@@ -271,32 +271,32 @@ class Flight:
 
     def _prepare(self, stage: Stage) -> None:
         """Lower the stage to chunks and peers, and exchange the notes."""
-        seat = self.seat
+        ctx = self.ctx
         self._early = self.late and self.method.linear and stage.rule == "mix"
-        if self._predicted and seat.wire_dtype is None:  # Its merge needs ŷ and r apart.
+        if self._predicted and ctx.wire_dtype is None:  # Its merge needs ŷ and r apart.
             self._early = False
-        if seat.sharded and seat.wire_dtype is not None:  # The changes would take another shard.
+        if ctx.sharded and ctx.wire_dtype is not None:  # The changes would take another shard.
             self._early = False
-        self._ours = Lowered(seat, stage, late=self.late, early=self._early)
+        self._ours = Lowered(ctx, stage, late=self.late, early=self._early)
         self._waiting = dict(self._ours.cells)
         # Notes travel first: the merge of a chunk needs those of its senders.
         rooms = rooms_for_notes(stage, self.own_note)
         tag = tag_of("note", self.sequence, self._stage)
         self.notes |= rooms
         self._missing_notes = set(rooms)
-        notes_in = notes_to_receive(seat, rooms, tag)
-        notes_out = notes_to_send(seat, stage, self.own_note, tag)
+        notes_in = notes_to_receive(ctx, rooms, tag)
+        notes_out = notes_to_send(ctx, stage, self.own_note, tag)
         self._exchange = Exchange(
-            seat.wire,
+            ctx.wire,
             self.sequence,
             self._stage,
             [*(m.peer for m in notes_in), *self._ours.sources],
             [*(m.peer for m in notes_out), *self._ours.destinations],
             purpose=(self.round.number, stage.rule),
             ordered=self._predicted,
-            asking=seat.asking,
-            sending=seat.sending,
-            record=seat.record,
+            asking=ctx.asking,
+            sending=ctx.sending,
+            record=ctx.record,
         )
         self._exchange.receive(notes_in)
         self._exchange.send(notes_out)
@@ -304,7 +304,7 @@ class Flight:
         plain = self._predicted or is_plain(self.method)
         instead = partial(self.method.message, self.state, self.round.number)
         self._outbox = Outbox(
-            *(seat, self._exchange, self.lane.outgoing, self.state.seed, self.round.number),
+            *(ctx, self._exchange, self.lane.outgoing, self.state.seed, self.round.number),
             late=self.late,
             instead=instead if stage.rule == "mix" and not plain else None,
             before=self._again.by_cell(self._ours.slots) if self._again is not None else {},
@@ -312,10 +312,10 @@ class Flight:
             merging=self._mixes,
         )
         self._coders = coders_of(self._outbox, self._ours.slots)
-        if (card := seat.values.card) is not None:
+        if (card := ctx.values.card) is not None:
             self.lane.incoming.allocate = self.lane.outgoing.allocate = card.pinned
         self._merging = (Merging if card is None else OnCard)(
-            *(seat, self.method, self.state, self.round, stage),
+            *(ctx, self.method, self.state, self.round, stage),
             coders=self._coders,
             notes=self.notes,
             own_note=self.own_note,
@@ -378,7 +378,7 @@ class Flight:
         try:
             return self._coders[state.format.kind].put(state, copied=state.key in self._copied)
         except FloatingPointError:
-            raise too_large(self._merging.about(state), self.seat.wire_dtype) from None
+            raise too_large(self._merging.about(state), self.ctx.wire_dtype) from None
 
     def _tag(self, state: ChunkState) -> int:
         slot, index = state.key
@@ -415,7 +415,7 @@ class Flight:
         place = state.format.place
         if not self.ignored:
             self._merging.merge(state)
-        self.seat.record("mixed", self.sequence, self._stage, place.index)
+        self.ctx.record("mixed", self.sequence, self._stage, place.index)
         if self._last and self._gather is not None:
             grid = self.round.stages[self._stage].grid
             self._gather.release(grid, state.slot, place.index)
@@ -434,22 +434,22 @@ def rooms_for_notes(stage: Stage, like: Array) -> dict[int, Array]:
     return {node: np.empty_like(like) for node in nodes}
 
 
-def notes_to_receive(seat: Seat, notes: dict[int, Array], tag: int) -> list[NoteMessage]:
+def notes_to_receive(ctx: RankContext, notes: dict[int, Array], tag: int) -> list[NoteMessage]:
     """A message from one rank of each of these nodes."""
-    nodes = seat.cluster.nodes
+    nodes = ctx.cluster.nodes
     return [
-        NoteMessage(nodes[node][seat.index % len(nodes[node])], tag, note.view(np.uint8), node=node)
+        NoteMessage(nodes[node][ctx.index % len(nodes[node])], tag, note.view(np.uint8), node=node)
         for node, note in notes.items()
     ]
 
 
-def notes_to_send(seat: Seat, stage: Stage, note: Array, tag: int) -> list[Message]:
+def notes_to_send(ctx: RankContext, stage: Stage, note: Array, tag: int) -> list[Message]:
     """This node's note, unless it is empty, to the ranks that are paired with this one."""
     if not note.size:
         return []
     return [
         Message(peer, tag, note.view(np.uint8))
         for node in dict.fromkeys(t.peer for t in stage.sends)
-        for place, peer in enumerate(seat.cluster.nodes[node])
-        if place % seat.ranks == seat.index
+        for place, peer in enumerate(ctx.cluster.nodes[node])
+        if place % ctx.ranks == ctx.index
     ]

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import Cell
+from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.chunks import Key
 from gossip_hvd.methods.plan import SHARED_SLOTS, Round
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 
 if TYPE_CHECKING:
-    from gossip_hvd.engine.seat import Seat
+    from gossip_hvd.engine.rank_context import RankContext
 
 
 NOTHING: Bytes = np.empty(0, np.uint8)
@@ -30,50 +30,52 @@ WINDOW = 1 << 23
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
-class ScatteredCell(Message):
+class ScatteredChunk(Message):
     """A cell in several pieces of memory: it is received apart and then scattered."""
 
     slot: str
-    place: Cell
+    place: Chunk
 
 
 class Gather:
     """Receives cells into place; sends each of this rank's cells once it is released.
 
     Args:
-        seat: this rank's.
+        ctx: this rank's.
         round_: its transfers tell which units change.
         sequence: of the flight.
         discards: whether this rank keeps its own values, and only lets the siblings' arrive.
     """
 
-    def __init__(self, seat: Seat, round_: Round, sequence: int, *, discards: bool = False) -> None:
-        self._seat, self._sequence, self._discards = seat, sequence, discards
+    def __init__(
+        self, ctx: RankContext, round_: Round, sequence: int, *, discards: bool = False
+    ) -> None:
+        self._ctx, self._sequence, self._discards = ctx, sequence, discards
         touched = dict.fromkeys(
             (stage.grid, t.slot, t.unit)
             for stage in round_.stages
             for t in (*stage.receives, *stage.sends)
             if t.slot in SHARED_SLOTS
         )
-        self._mine: dict[tuple[str, str, int], Cell] = {}
-        self._pieces: deque[ScatteredCell] = deque()
+        self._mine: dict[tuple[str, str, int], Chunk] = {}
+        self._pieces: deque[ScatteredChunk] = deque()
         self._window = WINDOW
         in_place: list[Message] = []
         for grid, slot, unit in touched:
-            for cell in seat.grid(grid).by_unit[unit]:
-                holder = seat.holder(grid, cell, seat.node)
-                if holder == seat.rank:
+            for cell in ctx.grid(grid).by_unit[unit]:
+                holder = ctx.holder(grid, cell, ctx.node)
+                if holder == ctx.rank:
                     self._mine[grid, slot, cell.index] = cell
                     continue
                 tag = self._tag(grid, slot, cell)
-                data = seat.values.memory.stretch(slot, cell.start, cell.stop)
+                data = ctx.values.memory.stretch(slot, cell.start, cell.stop)
                 if data is None or discards:  # its memory comes with the receive
-                    piece = ScatteredCell(holder, tag, NOTHING, cell.index, slot=slot, place=cell)
+                    piece = ScatteredChunk(holder, tag, NOTHING, cell.index, slot=slot, place=cell)
                     self._pieces.append(piece)
                 else:
                     in_place.append(Message(holder, tag, data, cell.index))
         holders = [message.peer for message in (*in_place, *self._pieces)]
-        self._exchange = Exchange(seat.wire, sequence, 0, holders, gated=False, record=seat.record)
+        self._exchange = Exchange(ctx.wire, sequence, 0, holders, gated=False, record=ctx.record)
         self._exchange.receive(in_place)
         self._receive_pieces()
 
@@ -85,8 +87,8 @@ class Gather:
     def poll(self) -> None:
         """Poll the messages."""
         for _, message in self._exchange.poll():
-            if isinstance(message, ScatteredCell):
-                cell, memory = message.place, self._seat.values.memory
+            if isinstance(message, ScatteredChunk):
+                cell, memory = message.place, self._ctx.values.memory
                 if not self._discards:
                     memory.write(message.slot, cell.start, cell.stop, message.data)
                 self._window += cell.nbytes
@@ -97,12 +99,12 @@ class Gather:
         cell = self._mine.pop((grid, slot, index), None)
         if cell is None:
             return
-        memory = self._seat.values.memory
+        memory = self._ctx.values.memory
         data = memory.stretch(slot, cell.start, cell.stop)
         if data is None:
             data = np.empty(cell.nbytes, np.uint8)
             memory.read(slot, cell.start, cell.stop, data)
-        tag, siblings = self._tag(grid, slot, cell), self._seat.siblings
+        tag, siblings = self._tag(grid, slot, cell), self._ctx.siblings
         self._exchange.send(Message(rank, tag, data, index) for rank in siblings)
 
     def release_all(self, grid: str | None = None, *, but: Set[Key]) -> None:
@@ -123,7 +125,7 @@ class Gather:
             self._window -= piece.data.nbytes
             self._exchange.receive([piece])
 
-    def _tag(self, grid: str, slot: str, cell: Cell) -> int:
+    def _tag(self, grid: str, slot: str, cell: Chunk) -> int:
         # A round may change one slot in both grids, whose cells have the same numbers.
         part = int(grid == "parts")
         return tag_of("gather", self._sequence, part, cell.index, SHARED_SLOTS.index(slot))

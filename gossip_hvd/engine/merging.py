@@ -42,7 +42,7 @@ from gossip_hvd.buffer.mixing import (
 )
 from gossip_hvd.engine.chunks import ChunkState, Kind
 from gossip_hvd.engine.coders import Coder
-from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.errors import ConfigError, NotFiniteError, PlanError
 from gossip_hvd.methods.contract import Arrival, Method, Slots, State
 from gossip_hvd.methods.over import Over
@@ -70,7 +70,7 @@ class Merging:
     """The arithmetic of a stage.
 
     Args:
-        seat: this rank's.
+        ctx: this rank's.
         method: mixes what has arrived.
         state: the method's.
         round_: the round.
@@ -87,7 +87,7 @@ class Merging:
 
     def __init__(
         self,
-        seat: Seat,
+        ctx: RankContext,
         method: Method,
         state: State,
         round_: Round,
@@ -99,7 +99,7 @@ class Merging:
         where: str,
         predicted: bool = False,
     ) -> None:
-        self._seat, self._method, self._state = seat, method, state
+        self._ctx, self._method, self._state = ctx, method, state
         self._round, self._stage, self._coders = round_, stage, coders
         self._notes, self._own_note, self._where = notes, own_note, where
         self._predicted = predicted
@@ -113,7 +113,7 @@ class Merging:
         arrived = self._arrived(chunk, chunk.copy)
         values = [found for _, found in arrived]
         # If a value is not finite, the merge must still see which node has sent it.
-        raises = policy_of(self._seat.nan_policy, chunk.slot) == "raise"
+        raises = policy_of(self._ctx.nan_policy, chunk.slot) == "raise"
         if values and not (raises and not all(map(finite, values))):
             with np.errstate(invalid="ignore", over="ignore"):
                 difference(chunk.copy, values, [t.weight for t, _ in arrived], out=chunk.room)
@@ -121,7 +121,7 @@ class Merging:
 
     def merge(self, chunk: ChunkState) -> None:
         """Mix a chunk whose messages are complete into the present values."""
-        place, values = chunk.format.place, self._seat.values
+        place, values = chunk.format.place, self._ctx.values
         if self.plain:
             now, gathered = values.unpadded(chunk.slot, place)
             self._merge(chunk, now, None, gathered)
@@ -153,14 +153,14 @@ class Merging:
             arrived, passes = self._arrived(chunk, sent), False
             with np.errstate(invalid="ignore"):  # the policy decides about what is not finite
                 self._method.apply(self._state, self._arrival(chunk, sent, arrived), slots)
-        raises = policy_of(self._seat.nan_policy, chunk.slot) == "raise"
+        raises = policy_of(self._ctx.nan_policy, chunk.slot) == "raise"
         if raises and not (passes or finite(now)):
-            raise refusal(self.about(chunk), self._seat.node, sent, arrived)
+            raise refusal(self.about(chunk), self._ctx.node, sent, arrived)
         self._coders[chunk.format.kind].mixed(chunk, now)
 
     def about(self, chunk: ChunkState) -> str:
         """Rank, node, round and segment, for errors."""
-        unit = self._seat.grid(self._stage.grid).units[chunk.format.place.unit]
+        unit = self._ctx.grid(self._stage.grid).units[chunk.format.place.unit]
         return f"{self._where}, segment {unit!r}"
 
     @cached_property
@@ -175,7 +175,7 @@ class Merging:
     def _arrived(self, chunk: ChunkState, sent: Array) -> Arrived:
         """The values that may be mixed."""
         arrived = self._read(chunk)
-        if policy_of(self._seat.nan_policy, chunk.slot) == "skip":
+        if policy_of(self._ctx.nan_policy, chunk.slot) == "skip":
             return healthy(self._where, self._stage, sent, arrived)
         return arrived
 

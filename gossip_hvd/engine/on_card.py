@@ -70,7 +70,7 @@ class OnCard(Merging):
         place = chunk.format.place
         if self._stage.rule == "copy" and is_plain(self._method):
             ((_, mean),) = self._read(chunk)
-            self._seat.values.memory.write(chunk.slot, place.start, place.stop, mean.view(np.uint8))
+            self._ctx.values.memory.write(chunk.slot, place.start, place.stop, mean.view(np.uint8))
         elif not self._mixes(chunk):
             super().merge(chunk)
         else:
@@ -97,12 +97,12 @@ class OnCard(Merging):
 
     def _mixes(self, chunk: ChunkState) -> bool:
         """Whether the card mixes this chunk. A variance must be kept from falling below zero."""
-        simple = chunk.slot != VARIANCE and policy_of(self._seat.nan_policy, chunk.slot) != "skip"
+        simple = chunk.slot != VARIANCE and policy_of(self._ctx.nan_policy, chunk.slot) != "skip"
         return self._linear and simple and bool(chunk.received) and not self._deferred
 
     def _check(self, chunk: ChunkState, peak: Peak, arrived: Arrived) -> partial[None]:
-        raises = policy_of(self._seat.nan_policy, chunk.slot) == "raise"
-        return partial(_require_finite, peak, raises, self.about(chunk), self._seat.node, arrived)
+        raises = policy_of(self._ctx.nan_policy, chunk.slot) == "raise"
+        return partial(_require_finite, peak, raises, self.about(chunk), self._ctx.node, arrived)
 
     @cached_property
     def _linear(self) -> bool:
@@ -116,13 +116,13 @@ class OnCard(Merging):
 
     @property
     def _card(self) -> Card:
-        assert self._seat.values.card is not None
-        return self._seat.values.card
+        assert self._ctx.values.card is not None
+        return self._ctx.values.card
 
     @property
     def _deferred(self) -> bool:
         """Whether rounds change a copy on the host at present."""
-        return not isinstance(self._seat.values.memory, Card)
+        return not isinstance(self._ctx.values.memory, Card)
 
 
 def _terms(arrived: Arrived) -> Terms:

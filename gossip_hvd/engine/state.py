@@ -34,7 +34,7 @@ from gossip_hvd.engine.checking import (
 from gossip_hvd.engine.choice import Choice
 from gossip_hvd.engine.chunks import Lowered, Posted
 from gossip_hvd.engine.engine import Engine
-from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.methods.contract import Context, State, restored
 from gossip_hvd.methods.plan import Round
@@ -64,7 +64,7 @@ class Saved:
         deferred: by slot, the values before and after the rounds that ran outside of a step; the
             next step takes them over.
         chosen: what ``"auto"`` had chosen; None if nothing.
-        cell: see ``Seat``; a narrow wire rounds cell by cell, so a job goes on with its own.
+        cell: see ``RankContext``; a narrow wire rounds cell by cell, so a job goes on with its own.
         split: what ``Reducer.saved`` returned, as far as it is of use here.
         edits: what ``Edits.saved`` returned; empty if that is not known.
     """
@@ -88,31 +88,31 @@ class Saved:
 def plain_state(engine: Engine) -> dict[str, Any]:
     """The state from which an engine can continue, as plain values and copies of arrays.
 
-    Call it where no round is owed.
+    Call it where no round is pending.
     """
-    assert not engine.owed, "run the owed rounds first: peers wait for a round"
-    seat, values, posted = engine.seat, engine.seat.values, engine.posted
+    assert not engine.pending, "run the pending rounds first: peers wait for a round"
+    ctx, values, posted = engine.ctx, engine.ctx.values, engine.posted
     return {
         "version": VERSION,
         "method": engine.method.name,
         "options": engine.method.options(),
         "seed": engine.state.seed,
-        "nodes": [list(ranks) for ranks in seat.cluster.nodes],
-        "rank": seat.rank,
-        "layout": fingerprint(seat.layout),
+        "nodes": [list(ranks) for ranks in ctx.cluster.nodes],
+        "rank": ctx.rank,
+        "layout": fingerprint(ctx.layout),
         "round": engine.number,
-        **({"cell": seat.cell} if seat.cell else {}),
+        **({"cell": ctx.cell} if ctx.cell else {}),
         **({"chosen": chosen._asdict()} if (chosen := _choice(engine)) else {}),
         **({"split": engine.means.saved()} if engine.means else {}),
         **({"edits": engine.edits.saved()} if engine.edits else {}),
         "state": asdict(engine.state),
         "mass": engine.method.mass(engine.state, engine.number),
-        "begun": engine.calendar.begun,
+        "begun": engine.scheduler.begun,
         "loss": engine.loss,
         "rates": list(values.rates) if isinstance(values.rates, Sequence) else values.rates,
         "arrays": {name: array.copy() for name, array in values.arrays.items()},
         "replicas": {name: array.copy() for name, array in values.replicas.items()},
-        "distances": seat.distances.rows.copy().view(np.uint8),
+        "distances": ctx.distances.rows.copy().view(np.uint8),
         "deferred": {
             slot: {"then": deferred.then[slot].copy(), "now": deferred.now[slot].copy()}
             for slot in deferred.now
@@ -135,16 +135,16 @@ def set_state(engine: Engine, saved: Saved) -> None:
     """Continue a drained engine from a saved state; all ranks must call."""
     if engine.tuner:
         engine.tuner.use(engine, saved.chosen)
-    engine.seat = engine.seat.recut(cell=saved.cell)
-    values = engine.seat.values
-    engine.calendar = engine.calendar.at(saved.round, begun=saved.begun)
+    engine.ctx = engine.ctx.recut(cell=saved.cell)
+    values = engine.ctx.values
+    engine.scheduler = engine.scheduler.at(saved.round, begun=saved.begun)
     engine.state = saved.state
     engine.loss, values.rates = saved.loss, saved.rates
     for mine, theirs in ((values.arrays, saved.arrays), (values.replicas, saved.replicas)):
         for name, array in theirs.items():
             np.copyto(mine[name], array)
     # With another wire or other cells the distances are unknown again, as in the first round.
-    rows, known = engine.seat.distances.rows, saved.distances
+    rows, known = engine.ctx.distances.rows, saved.distances
     rows[...] = known.view(np.float32) if known.nbytes == rows.nbytes else np.inf
     if engine.edits:
         engine.edits.restore(saved.edits)
@@ -166,7 +166,7 @@ def begin_at(engine: Engine, number: int) -> None:
     if type(number) is not int or not 0 <= number < LARGEST:
         raise CheckpointError(f"the saved state's round is {number!r:.40}.")
     state = engine.state
-    engine.calendar = engine.calendar.at(number)
+    engine.scheduler = engine.scheduler.at(number)
     engine.state = engine.method.start(state.nodes, state.segments, state.seed)
 
 
@@ -190,11 +190,11 @@ def _choice(engine: Engine) -> Choice | None:
 
 def _wire(engine: Engine) -> dict[str, Any]:
     """What the bytes of an exchange in flight depend on."""
-    seat = engine.seat
+    ctx = engine.ctx
     return {
         "timing": engine.timing,
-        "wire_dtype": seat.wire_dtype,
-        "nodes": [list(ranks) for ranks in seat.cluster.nodes],
+        "wire_dtype": ctx.wire_dtype,
+        "nodes": [list(ranks) for ranks in ctx.cluster.nodes],
     }
 
 
@@ -223,12 +223,12 @@ def checked(plain: Any, engine: Engine) -> Saved:
         engine = copy.copy(engine)
         engine.tuner = tuner
         tuner.use(engine, tuner.saved_in(plain))
-    seat, method = engine.seat, engine.method
-    nodes = [list(ranks) for ranks in seat.cluster.nodes]
+    ctx, method = engine.ctx, engine.method
+    nodes = [list(ranks) for ranks in ctx.cluster.nodes]
     expected = {
         "method": method.name,
         "options": method.options(),
-        "layout": fingerprint(seat.layout),
+        "layout": fingerprint(ctx.layout),
         "nodes": nodes,
         "seed": engine.state.seed,
     }
@@ -237,19 +237,19 @@ def checked(plain: Any, engine: Engine) -> Saved:
     number = take(plain, "round", int)
     if not 0 <= number < LARGEST:
         raise CheckpointError(f"the saved state's round is {number}.")
-    own = _own(plain, seat.rank)
+    own = _own(plain, ctx.rank)
     state = completed(engine.state, take(plain, "state", Mapping), first=is_first(plain))
     _require_state(engine.state, state, "state")
     begun = take(plain, "begun", bool)
-    replicas = _arrays(plain, "replicas", seat.values.replicas) if own else {}
+    replicas = _arrays(plain, "replicas", ctx.values.replicas) if own else {}
     posted = _posted(plain, engine, number, state)
     return Saved(
         number,
         restored(engine.state, state),
         begun and own,
         number_or_none(plain, "loss"),
-        _rates(plain, len(seat.layout.fields)),
-        _arrays(plain, "arrays", seat.values.arrays) if own else {},
+        _rates(plain, len(ctx.layout.fields)),
+        _arrays(plain, "arrays", ctx.values.arrays) if own else {},
         replicas,
         _distances(plain if own else {}),
         posted,
@@ -358,22 +358,22 @@ def _posted(
     require_same(entry, _wire(engine), differs)
     note = take(entry, "note", list)
     after, method = restored(engine.state, state), engine.method
-    plan = method.plan(after, max(0, number - 1), engine.seat.node)
+    plan = method.plan(after, max(0, number - 1), engine.ctx.node)
     numbers = len(note) == len(method.note(after, plan.number, Context()))
     numbers = numbers and all(map(is_number, note))
-    if number < 1 or not engine.calendar.flies_late(plan) or not numbers:
+    if number < 1 or not engine.scheduler.flies_late(plan) or not numbers:
         raise CheckpointError(f"the saved in_flight does not fit round {number - 1}.")
     sent = np.asarray(note, np.float64)
     if plain["version"] == 1:
-        return posted_of(entry, sent, engine.seat, plan, first=is_first(plain))
-    return Posted(sent, _sent(entry, engine.seat, plan), *_written(entry))
+        return posted_of(entry, sent, engine.ctx, plan, first=is_first(plain))
+    return Posted(sent, _sent(entry, engine.ctx, plan), *_written(entry))
 
 
-def _sent(entry: Mapping[str, Any], seat: Seat, plan: Round) -> dict[str, Bytes]:
+def _sent(entry: Mapping[str, Any], ctx: RankContext, plan: Round) -> dict[str, Bytes]:
     """By slot, the values that were in flight."""
     sizes: dict[str, int] = {}
     for stage in plan.stages:
-        for state in Lowered(seat, stage, late=True, early=False).slots:
+        for state in Lowered(ctx, stage, late=True, early=False).slots:
             sizes[state.slot] = sizes.get(state.slot, 0) + state.format.seen
     theirs = take(entry, "values", Mapping)
     if set(theirs) != set(sizes):
@@ -396,7 +396,7 @@ def _deferred(plain: Mapping[str, Any], engine: Engine) -> dict[str, tuple[Bytes
     entry = plain.get("deferred")
     if entry is None:
         return {}
-    known, nbytes = engine.method.writes, engine.seat.layout.nbytes
+    known, nbytes = engine.method.writes, engine.ctx.layout.nbytes
     if not isinstance(entry, Mapping) or not set(entry) <= set(known):
         raise CheckpointError(f"the saved deferred is not one of the slots {', '.join(known)}.")
     found = {}

@@ -86,7 +86,7 @@ class AutoTuner:
             yield from round_
             return
         nbytes = _mixed_bytes(engine, number)
-        if nbytes and (card := engine.seat.values.card) is not None:
+        if nbytes and (card := engine.ctx.values.card) is not None:
             card.finish()  # The host is ahead of the GPU, and would take its work for a slow link.
         begin, began, self._began = self._clock(), self._began, None
         self._hidden.append(0.0 if began is None else begin - began)
@@ -97,7 +97,7 @@ class AutoTuner:
             self._exchanges.append((self._ended - begin, nbytes))
 
     def _measured(self, engine: Engine) -> Times:
-        compute, fields = median(self._computed), engine.seat.layout.fields
+        compute, fields = median(self._computed), engine.ctx.layout.fields
         if not self._exchanges:
             return Times(compute, 0.0, 0.0, 0.0, 0.0)
         waited, nbytes = map(median, zip(*self._exchanges, strict=True))
@@ -106,7 +106,7 @@ class AutoTuner:
         coming = sum(_mixed_bytes(engine, engine.number + i) > 0 for i in range(rounds))
         part = max(len(self._exchanges), coming) / rounds
         # A wait for a straggler is not the link's fault, and under AWC a wait shows a part only.
-        link, blocks = engine.seat.asking.link, engine.timing == "atc"
+        link, blocks = engine.ctx.asking.link, engine.timing == "atc"
         exchange = waited if blocks else waited + compute
         latency = link.round_trip / 2 if link.credit else 0.0
         if not (latency and blocks):  # Data that come unrequested seem too fast.
@@ -134,28 +134,28 @@ class AutoTuner:
 
 
 def _bits_of(method: Method, engine: Engine) -> int:
-    return method.plan(engine.state, 0, engine.seat.node).stages[0].bits or 32
+    return method.plan(engine.state, 0, engine.ctx.node).stages[0].bits or 32
 
 
 def _mixed_bytes(engine: Engine, number: int) -> int:
     """What this rank will receive in a round; exact means of weights always block."""
     if engine.method.needs.replicated:
         pairs = ((stage, t) for stage in engine.plan(number).stages for t in stage.receives)
-        return sum(c.nbytes for s, t in pairs for c in engine.seat.carried(s, t.unit, t.slot))
+        return sum(c.nbytes for s, t in pairs for c in engine.ctx.carried(s, t.unit, t.slot))
     stages = [stage for stage in engine.plan(number).stages if stage.rule == "mix"]
-    cells = (c for s in stages for t in s.receives for c in engine.seat.cells(s.grid, t.unit))
+    cells = (c for s in stages for t in s.receives for c in engine.ctx.cells(s.grid, t.unit))
     return sum(cell.nbytes for cell in cells)
 
 
 def _largest(engine: Engine, mine: Times) -> Generator[Subject, None, Times]:
     """The largest of each number over all ranks: the lowest collects them, and answers."""
-    seat, tag = engine.seat, tag_of("vote", engine.sequence, 1)
-    root, *others = sorted(rank for node in seat.nodes for rank in node)
-    peers = tuple(others) if seat.rank == root else (root,)
+    ctx, tag = engine.ctx, tag_of("vote", engine.sequence, 1)
+    root, *others = sorted(rank for node in ctx.nodes for rank in node)
+    peers = tuple(others) if ctx.rank == root else (root,)
     rows = np.tile(np.array(mine, np.float64), (1 + len(peers), 1))
-    exchange = Exchange(seat.wire, engine.sequence, 1, gated=False)
-    waits = Facts(f"rank {seat.rank} waits until all ranks choose timing and wire", peers)
-    for sends in (seat.rank != root, seat.rank == root):
+    exchange = Exchange(ctx.wire, engine.sequence, 1, gated=False)
+    waits = Facts(f"rank {ctx.rank} waits until all ranks choose timing and wire", peers)
+    for sends in (ctx.rank != root, ctx.rank == root):
         for peer, row in zip(peers, rows[1:], strict=True):
             message = Message(peer, tag, (rows[0] if sends else row).view(np.uint8))
             (exchange.tell if sends else exchange.hear)(message)

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from gossip_hvd.buffer.card import Card
-from gossip_hvd.buffer.layout import Cell, Layout, Span
+from gossip_hvd.buffer.layout import Chunk, Layout, Span
 from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.buffer.mixing import Array, accumulator, dtype_of
 from gossip_hvd.engine.deferred import Deferred
@@ -60,18 +60,18 @@ class Values:
         several = [rates] if isinstance(rates, int | float) else rates
         self.rates = float(several[0]) if len(set(several)) == 1 else several
 
-    def lies_in_place(self, slot: str, cell: Cell) -> bool:
+    def lies_in_place(self, slot: str, cell: Chunk) -> bool:
         """Whether a cell is one piece of memory, which can be sent and mixed where it lies."""
         return self.memory.stretch(slot, cell.start, cell.stop) is not None
 
-    def of(self, slot: str, cell: Cell) -> Array:
+    def of(self, slot: str, cell: Chunk) -> Array:
         """One slot of a cell, to be read: a copy if it lies in several pieces of memory."""
         found = self.memory.stretch(slot, cell.start, cell.stop)
         if found is None:
             found = self._copy(slot, cell.start, cell.stop)
         return found.view(dtype_of(cell.dtype))
 
-    def unpadded(self, slot: str, cell: Cell) -> tuple[Array, bool]:
+    def unpadded(self, slot: str, cell: Chunk) -> tuple[Array, bool]:
         """As ``of``, and whether it is a copy. Padding is left out if only it would need one."""
         start, stop, layout = cell.start, cell.stop, self._layout
         found = self.memory.stretch(slot, start, stop)
@@ -84,7 +84,7 @@ class Values:
         return values.view(dtype_of(cell.dtype)), found is None
 
     @contextmanager
-    def opened(self, cell: Cell, writes: Iterable[str] = ()) -> Iterator[Views]:
+    def opened(self, cell: Chunk, writes: Iterable[str] = ()) -> Iterator[Views]:
         """The cell's part of every slot and array.
 
         Args:
@@ -111,12 +111,12 @@ class Values:
         for part in parts:
             self._scatter(part, writes)
 
-    def shard_chunks(self) -> Iterator[Cell]:
+    def shard_chunks(self) -> Iterator[Chunk]:
         """This rank's shard, grain by grain."""
         for start, stop, dtype in self._layout.grains:
             a, b = max(start, self._share.start), min(stop, self._share.stop)
             if a < b:
-                yield Cell(-1, -1, a, b, dtype)
+                yield Chunk(-1, -1, a, b, dtype)
 
     # Calls of the method outside an exchange ---------------------------------------------------
 
@@ -141,12 +141,12 @@ class Values:
         """Clear the method's arrays where a weight is zero, or they would bring it back."""
         first, layout = self._share.start, self._layout
         for i, start, stop in layout.pieces(first, self._share.stop):
-            weights = self.of(WEIGHTS, Cell(-1, -1, start, stop, layout.fields[i].dtype))
+            weights = self.of(WEIGHTS, Chunk(-1, -1, start, stop, layout.fields[i].dtype))
             for array in self.arrays.values() if (zero := weights == 0).any() else ():
                 array[start - first : stop - first].view(weights.dtype)[zero] = 0
 
     def overwritten(
-        self, old: Sequence[tuple[Cell, Array]], method: Method, state: State, number: int
+        self, old: Sequence[tuple[Chunk, Array]], method: Method, state: State, number: int
     ) -> None:
         """Show the method a broadcast as an average's last stage; ``old`` has the old weights."""
         note = np.asarray(method.note(state, number, Context()), np.float64)

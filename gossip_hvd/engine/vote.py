@@ -11,24 +11,24 @@ from gossip_hvd.failures.waits import Facts
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 
 if TYPE_CHECKING:
-    from gossip_hvd.engine.seat import Seat
+    from gossip_hvd.engine.rank_context import RankContext
 
 
 class Vote:
     """Every rank answers some questions with yes or no, and sends its answers to its siblings.
 
     Args:
-        seat: this rank's.
+        ctx: this rank's.
         sequence: of the flight to come, equal on all ranks.
         answers: this rank's; their number is equal on all ranks.
     """
 
-    def __init__(self, seat: Seat, sequence: int, answers: Sequence[bool]) -> None:
-        self._seat = seat
-        self._rows = np.tile(np.array(answers, np.uint8), (seat.ranks, 1))
-        tag, siblings = tag_of("vote", sequence, 0), seat.siblings
+    def __init__(self, ctx: RankContext, sequence: int, answers: Sequence[bool]) -> None:
+        self._ctx = ctx
+        self._rows = np.tile(np.array(answers, np.uint8), (ctx.ranks, 1))
+        tag, siblings = tag_of("vote", sequence, 0), ctx.siblings
         mine, *theirs = self._rows
-        self._exchange = Exchange(seat.wire, sequence, 0, siblings, gated=False, record=seat.record)
+        self._exchange = Exchange(ctx.wire, sequence, 0, siblings, gated=False, record=ctx.record)
         pairs = zip(siblings, theirs, strict=True)
         self._exchange.receive(Message(rank, tag, row) for rank, row in pairs)
         self._exchange.send(Message(rank, tag, mine) for rank in siblings)
@@ -45,15 +45,15 @@ class Vote:
 
     def moved(self) -> int:
         """A number that changes with every event."""
-        return self._seat.record.count
+        return self._ctx.record.count
 
     def facts(self) -> Facts:
         """Who waits for whom."""
-        seat = self._seat
+        ctx = self._ctx
         peers = tuple(dict.fromkeys(m.peer for _, m in self._exchange.outstanding()))
         return Facts(
-            f"rank {seat.rank} (node {seat.node}) waits for ranks {list(peers)} of its node to say "
+            f"rank {ctx.rank} (node {ctx.node}) waits for ranks {list(peers)} of its node to say "
             "which exchanges have arrived",
             peers,
-            key=seat.record.key,
+            key=ctx.record.key,
         )

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.collectives.named import NamedOperations
 from gossip_hvd.engine.engine import Engine
-from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.state import Saved, checked
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.failures.sigterm import Terminator
@@ -36,8 +36,8 @@ from gossip_hvd.transport.mpi import MpiWire
 from gossip_hvd.transport.world import SHUTDOWN, Part, World
 
 T = TypeVar("T")
-Seating = Callable[[Cluster, int, Wire, Memory], Seat]
-"""Makes the seat of a rank among these nodes."""
+MakeContext = Callable[[Cluster, int, Wire, Memory], RankContext]
+"""Makes the context of a rank among these nodes."""
 
 
 class Horovod(Protocol):
@@ -169,7 +169,7 @@ class Session:
         return len(self.cluster.nodes)
 
     def add_model(self, method: Method, nan_policy: str) -> Callable[..., Engine]:
-        """Returns what makes a model's engines of seating, memory and options; all call."""
+        """Returns what makes a model's engines of a context, memory and options; all call."""
         # The communicator of a model that all ranks have deleted is used again.
         taken = set[int]().union(*gather_values(self.world, sorted(self.wires), "wire"))
         place = next(number for number in range(len(taken) + 1) if number not in taken)
@@ -178,8 +178,10 @@ class Session:
             post, ranks = self.world.post(), range(self.world.size)
             self.reports = Reports(post, self.world.rank, lambda: ranks)
 
-        def make(seating: Seating, memory: Memory, **options: Any) -> Engine:
-            return Engine(seating(self.cluster, self.world.rank, wire, memory), method, **options)
+        def make(make_context: MakeContext, memory: Memory, **options: Any) -> Engine:
+            return Engine(
+                make_context(self.cluster, self.world.rank, wire, memory), method, **options
+            )
 
         return make
 
@@ -241,7 +243,7 @@ class Session:
     def keep_nodes(self, what: str) -> None:
         """Keep these nodes until the job ends, since ``what`` relies on them."""
 
-    def count_alike(self, what: str, run_owed: Callable[[], None]) -> None:
+    def count_alike(self, what: str, run_pending: Callable[[], None]) -> None:
         """Afterwards all ranks count the same ranks; all must call."""
 
     def count_in_graph(self, once: Callable[[], T], in_every_run: Callable[[], T]) -> T:

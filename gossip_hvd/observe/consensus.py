@@ -24,7 +24,7 @@ from gossip_hvd.buffer.layout import ALIGN, Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.buffer.mixing import Array, dtype_of, minus
 from gossip_hvd.draws import uniform_integers
-from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.transport import PAUSE, Wire
 
@@ -76,13 +76,13 @@ class WeightSamples:
 
     Args:
         wire: nobody else uses its tags from ``tag`` to ``tag + TAGS - 1``.
-        seat: this rank's.
+        ctx: this rank's.
         tag: equal on all ranks.
     """
 
-    def __init__(self, wire: Wire, seat: Seat, tag: int) -> None:
-        self._wire, self._seat, self._tag = wire, seat, tag
-        self._first = seat.cluster.nodes[0][0]
+    def __init__(self, wire: Wire, ctx: RankContext, tag: int) -> None:
+        self._wire, self._ctx, self._tag = wire, ctx, tag
+        self._first = ctx.cluster.nodes[0][0]
         self._under_way: deque[_Sample] = deque()
 
     def take(self, count: int, number: int) -> None:
@@ -92,12 +92,12 @@ class WeightSamples:
             count: of the sample; equal on all ranks.
             number: of the round that it belongs to; equal on all ranks.
         """
-        seat, nodes = self._seat, self._seat.cluster.nodes
-        if seat.index:
+        ctx, nodes = self._ctx, self._ctx.cluster.nodes
+        if ctx.index:
             return
         tag = self._tag + count % TAGS
-        own, parts = drawn(seat.layout, seat.values.memory, number)
-        collects = seat.rank == self._first
+        own, parts = drawn(ctx.layout, ctx.values.memory, number)
+        collects = ctx.rank == self._first
         values = np.empty((len(nodes) if collects else 1, own.size), np.float32)
         values[0] = own
         sample = _Sample(number, parts, values)
@@ -122,7 +122,7 @@ class WeightSamples:
             if sample.handles:
                 break
             self._under_way.popleft()
-            if self._seat.rank == self._first:
+            if self._ctx.rank == self._first:
                 found.append(self._estimate(sample))
         return found
 
@@ -139,7 +139,7 @@ class WeightSamples:
         values = sample.values.astype(np.float64)
         spread = np.square(minus(values, values.mean(axis=0), np.float64)).mean(axis=0)
         squares, start = {}, 0
-        for segment, (size, one_in) in zip(self._seat.layout.segments, sample.parts, strict=True):
+        for segment, (size, one_in) in zip(self._ctx.layout.segments, sample.parts, strict=True):
             squares[segment.name] = one_in * float(spread[start : start + size].sum())
             start += size
         segments = {name: square**0.5 for name, square in squares.items()}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple, cast
 
 from gossip_hvd.engine.engine import Engine
-from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.failures.events import Recorder
 from gossip_hvd.methods.plan import BACKWARD
 from gossip_hvd.observe.account import Account, RoundTaken, StepTaken
@@ -32,7 +32,7 @@ class ObservedModel:
 
     Args:
         record: the model's.
-        wire: for the samples; None if the wire of each seat makes one.
+        wire: for the samples; None if the wire of each ctx makes one.
         every: rounds between two samples.
 
     Attributes:
@@ -44,18 +44,18 @@ class ObservedModel:
         self._account, self._wire, self._every = Account(record), wire, every
         # Models have the same key on all ranks, which ends in a number.
         self._tag = 1 + TAGS * int("0" + record.key.rpartition(".")[2])
-        self._seat: Seat | None = None
+        self._ctx: RankContext | None = None
         self._samples: WeightSamples | None = None
         self._taken = self.number = 0
         self.facts: dict[str, Any] = {}
 
     def news(self, engine: Engine) -> News:
         """What has ended; call it when the program's thread has run rounds."""
-        if self._seat is None or self._seat.values is not engine.seat.values:
+        if self._ctx is None or self._ctx.values is not engine.ctx.values:
             self._meet(engine)
         # "auto" changes these two.
         timing = BACKWARD if engine.backward else engine.timing
-        self.facts |= {"timing": timing, "wire_dtype": engine.seat.wire_dtype}
+        self.facts |= {"timing": timing, "wire_dtype": engine.ctx.wire_dtype}
         self.number = engine.number
         estimates: list[Estimate] = []
         if self._samples is not None:
@@ -74,18 +74,18 @@ class ObservedModel:
         return News(steps, rounds, estimates)
 
     def _meet(self, engine: Engine) -> None:
-        seat = self._seat = engine.seat
+        ctx = self._ctx = engine.ctx
         # After a loss, nodes are at different rounds until the first common one.
-        self._taken = max(engine.number, engine.calendar.start) // self._every
+        self._taken = max(engine.number, engine.scheduler.start) // self._every
         if self._samples is not None:
             self._samples.finish(0.0)  # Nodes have come or gone.
             self._samples = None
-        if not (engine.alone or seat.sharded):  # One rank's shards are no sample of the model.
-            self._samples = WeightSamples(self._wire or _second(seat.wire), seat, self._tag)
+        if not (engine.alone or ctx.sharded):  # One rank's shards are no sample of the model.
+            self._samples = WeightSamples(self._wire or _second(ctx.wire), ctx, self._tag)
         self.facts = {
             "method": str(engine.method),
             "staleness": engine.staleness,
-            "segments": {segment.name: segment.nbytes for segment in seat.layout.segments},
+            "segments": {segment.name: segment.nbytes for segment in ctx.layout.segments},
         }
 
 

@@ -192,11 +192,11 @@ class Observation:
 
     def ran(self, engine: Engine) -> None:
         """The program's thread has run rounds of a model."""
-        key = engine.seat.record.key
+        key = engine.ctx.record.key
         if (model := self._models.get(key)) is None:
             return
-        if engine.seat.nodes != self._nodes:
-            self._nodes = engine.seat.nodes
+        if engine.ctx.nodes != self._nodes:
+            self._nodes = engine.ctx.nodes
             self._latest[NODES] = len(self._nodes)
             self._write("nodes", number=engine.number, nodes=self._nodes)
         known = dict(model.facts)

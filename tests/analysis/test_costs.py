@@ -60,7 +60,7 @@ def simulated(name: str, timing: str, wire: str | None, steps: int) -> Simulatio
         largest=planned.largest,
     )
     for engine in sim.engines:
-        engine.calendar = engine.calendar.at(LATE)
+        engine.scheduler = engine.scheduler.at(LATE)
 
     def change_nothing(slots: Mapping[str, Any]) -> None:
         pass
@@ -79,7 +79,7 @@ def test_predicted_bytes_messages_and_memory_equal_the_engines(name: str) -> Non
     steps = period * math.ceil(8 / period)
     for timing, wire in zip(study.timings, (None, "bfloat16"), strict=False):
         found, sim = study.predict(LINK, timing, wire), simulated(name, timing, wire, steps)
-        records = [engine.seat.record for engine in sim.engines]
+        records = [engine.ctx.record for engine in sim.engines]
         notes = 8 * steps * NODES if name == "sgp" else 0
         sent = (sum(record.bytes_sent for record in records) - notes) / NODES / steps
         keys = 0.02 if name == "rotated_allreduce" else 0  # Predictions leave out 4 bytes a piece.
@@ -88,16 +88,16 @@ def test_predicted_bytes_messages_and_memory_equal_the_engines(name: str) -> Non
             event
             for record, engine in zip(records, sim.engines, strict=True)
             for event in record.events
-            if event.what == "sent" and event.cell >= 0 and event.peer not in engine.seat.siblings
+            if event.what == "sent" and event.cell >= 0 and event.peer not in engine.ctx.siblings
         ]
         if all(
             len(record.events) < 4096 for record in records
         ):  # a record keeps at most 4096 events
             assert found.messages == pytest.approx(len(across) / NODES / steps, rel=0.01)
         held = [
-            sum(a.nbytes for lane in e.seat.lanes for a in (lane.incoming, lane.outgoing))
-            + sum(a.nbytes for a in (*e.seat.values.arrays.values(),))
-            + sum(a.nbytes for a in (*e.seat.values.replicas.values(),))
+            sum(a.nbytes for lane in e.ctx.lanes for a in (lane.incoming, lane.outgoing))
+            + sum(a.nbytes for a in (*e.ctx.values.arrays.values(),))
+            + sum(a.nbytes for a in (*e.ctx.values.replicas.values(),))
             for e in sim.engines
         ]
         # The vectors of a split mean exist only for matrices, and this model has none.
@@ -141,7 +141,7 @@ def test_predicted_agreement_equals_the_engines(name: str) -> None:
     sim = Simulation.of_vector(n, method, 16)
     sim.fill(np.eye(n, 16))
     for engine in sim.engines:
-        engine.calendar = engine.calendar.at(LATE)
+        engine.scheduler = engine.scheduler.at(LATE)
 
     def sgd(slots: Mapping[str, Any]) -> None:
         slots["weights"] -= np.float32(0.1) * slots["gradients"]

@@ -53,7 +53,7 @@ def test_rounded_and_late_values_are_those_of_the_engine(name: str, timing: str,
     sim.drain()
     fast.drain()
     np.testing.assert_array_equal(fast.values(), sim.nodes())
-    bytes_of = [engine.seat.record.bytes_sent for engine in sim.engines]
+    bytes_of = [engine.ctx.record.bytes_sent for engine in sim.engines]
     sent = [sum(bytes_of[rank] for rank in ranks) for ranks in sim.cluster.nodes]
     assert fast.sent.tolist() == sent
 
@@ -129,7 +129,7 @@ def test_large_models_are_mixed_in_pieces_and_send_as_many_bytes(
         sim.train(lambda node, weights: weights, lambda slots: None)
         fast.train(lambda weights: weights, lambda slots: None)
     np.testing.assert_array_equal(fast.values(), sim.nodes())
-    sent = [engine.seat.record.bytes_sent for engine in sim.engines]
+    sent = [engine.ctx.record.bytes_sent for engine in sim.engines]
     assert fast.sent.tolist() == sent
     sim.average()
     fast.average()

@@ -95,13 +95,13 @@ def test_scattered_tensors_give_the_same_bits(name: str, timing: str) -> None:
         Simulation(cluster, method_of(name), layout, timing=timing, order=3) for _ in range(2)
     )
     for engine in apart.engines:
-        engine.seat.values.memory = scattered(layout, tuple(engine.seat.values.memory.slots))
+        engine.ctx.values.memory = scattered(layout, tuple(engine.ctx.values.memory.slots))
     rng = np.random.default_rng(5)
     start, *moves = rng.normal(size=(6, len(cluster.nodes), layout.nbytes // 4)).astype(np.float32)
     for sim in (flat, apart):
         for rank, engine in enumerate(sim.engines):
             _set(
-                engine.seat.values.memory,
+                engine.ctx.values.memory,
                 layout,
                 WEIGHTS,
                 inside(layout, start[cluster.node_of(rank)]),
@@ -110,20 +110,20 @@ def test_scattered_tensors_give_the_same_bits(name: str, timing: str) -> None:
             train(sim, [inside(layout, row) for row in move], loss=1.0 / (k + 1))
         sim.drain()
     for one, other in zip(flat.engines, apart.engines, strict=True):
-        mine, theirs = (_get(e.seat.values.memory, layout, WEIGHTS) for e in (one, other))
+        mine, theirs = (_get(e.ctx.values.memory, layout, WEIGHTS) for e in (one, other))
         assert mine.tobytes() == theirs.tobytes()
 
 
 def train(sim: Simulation, gradients: list[Array], loss: float) -> None:
     """One step of gradient descent on every rank, for every kind of memory."""
     for rank, engine in enumerate(sim.engines):
-        _set(engine.seat.values.memory, sim.layout, GRADIENTS, gradients[sim.cluster.node_of(rank)])
+        _set(engine.ctx.values.memory, sim.layout, GRADIENTS, gradients[sim.cluster.node_of(rank)])
         engine.learn(0.1)
         engine.loss = loss
     sim.run([steps for engine in sim.engines if (steps := engine.reduced()) is not None])
     for engine in sim.engines:
         engine.before_step()
-        memory = engine.seat.values.memory
+        memory = engine.ctx.values.memory
         x, g = (_get(memory, sim.layout, slot) for slot in (WEIGHTS, GRADIENTS))
         _set(memory, sim.layout, WEIGHTS, x - np.float32(0.1) * g)
     sim.run([engine.after_step() for engine in sim.engines])

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip_hvd.buffer.layout import ALIGN, Cell, CellGrid, Field, Layout, even_cuts, owner
+from gossip_hvd.buffer.layout import ALIGN, Chunk, ChunkGrid, Field, Layout, even_cuts, owner
 from gossip_hvd.errors import ConfigError
 
 ITEMSIZES = {"float32": 4, "float64": 8, "bfloat16": 2, "float16": 2}
@@ -40,7 +40,7 @@ def cover(spans: list[tuple[int, int]], nbytes: int) -> bool:
     return [0, *(stop for _, stop in spans)] == [*(start for start, _ in spans), nbytes]
 
 
-def grids(layout: Layout, sizes: list[int], largest: int) -> list[CellGrid]:
+def grids(layout: Layout, sizes: list[int], largest: int) -> list[ChunkGrid]:
     return [layout.segment_grid(sizes, largest), layout.part_grid(len(sizes), sizes)]
 
 
@@ -176,7 +176,7 @@ def test_a_model_of_one_scalar() -> None:
     for layout in (Layout.blocks([field(1)]), Layout.equal([field(1)], 5)):
         assert len(layout.segments) == 1
         (cell,) = layout.segment_grid([1, 2, 5]).cells
-        assert cell == Cell(0, 0, 0, ALIGN, "float32")
+        assert cell == Chunk(0, 0, 0, ALIGN, "float32")
         owners = [owner(cell, layout.nbytes, ranks) for ranks in (1, 2, 5)]
         assert owners == [0, 1, 4]
         assert sum(len(cells) for cells in layout.part_grid(3, [1, 2, 5]).by_unit) == 1

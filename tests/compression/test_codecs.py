@@ -81,7 +81,7 @@ def fill(simulation, rows, slot="weights"):
 
 
 def sent(simulation):
-    return sum(engine.seat.record.bytes_sent for engine in simulation.engines)
+    return sum(engine.ctx.record.bytes_sent for engine in simulation.engines)
 
 
 def predicted(method, wire=None):
@@ -198,7 +198,7 @@ def test_cutting_large_tensors_for_the_pipeline_changes_no_bit(name, dtype, monk
         monkeypatch.setattr("gossip_hvd.engine.engine.pipelined_chunk", lambda _: largest)
         simulation = Simulation(Cluster.grouped(3, 1), method_of(name), layout, timing="backward")
         simulation.train(lambda node, _: rows[node], lambda arrays: None)
-        chunks = simulation.engines[0].seat.grid("parts").cells
+        chunks = simulation.engines[0].ctx.grid("parts").cells
         return len(chunks), simulation.nodes("gradients").tobytes()
 
     (few, whole), (many, cut) = mean(1 << 30), mean(150_000)

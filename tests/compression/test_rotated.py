@@ -9,7 +9,7 @@ import pytest
 import reference_rounded
 from rows import SIZES, SLOTS, cluster_of
 
-from gossip_hvd.buffer.layout import Cell, Field, Layout
+from gossip_hvd.buffer.layout import Chunk, Field, Layout
 from gossip_hvd.buffer.mixing import dtype_of
 from gossip_hvd.compression import rotated
 from gossip_hvd.compression.codec import Side
@@ -25,7 +25,7 @@ def layout_of(*sizes: int, dtype: str = "float32") -> Layout:
 
 
 def one_message(bits: int, layout: Layout) -> RotatedBlocks:
-    return RotatedBlocks(bits, layout, [Cell(0, 0, 0, layout.nbytes, layout.fields[0].dtype)])
+    return RotatedBlocks(bits, layout, [Chunk(0, 0, 0, layout.nbytes, layout.fields[0].dtype)])
 
 
 @pytest.mark.parametrize("bits", range(2, 9))

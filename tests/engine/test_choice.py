@@ -57,7 +57,7 @@ class Timed(AutoTuner):
 def job(exchange, asked=BOTH, method=None):
     made, said = simulation(UNEVEN, method), []
     made.engines = [
-        Engine(one.seat, one.method, tuner=Timed(one.method, asked, said.append))
+        Engine(one.ctx, one.method, tuner=Timed(one.method, asked, said.append))
         for one in made.engines
     ]
     made.engines[-1].tuner.exchange = exchange
@@ -81,7 +81,7 @@ def test_all_ranks_follow_the_slowest_link_and_keep_the_mean(asked):
     made, said = job(3.0, asked)
     expected = total(made) - 12 * sum(map(descended, range(3)))
     train(made, 12).drain()
-    assert {(one.timing, one.seat.wire_dtype) for one in made.engines} == {("awc", "int8")}
+    assert {(one.timing, one.ctx.wire_dtype) for one in made.engines} == {("awc", "int8")}
     assert said == [said[0]] * UNEVEN.size
     assert all_ranks_equal(made)
     np.testing.assert_allclose(total(made), expected, atol=1e-3)

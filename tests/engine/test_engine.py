@@ -22,7 +22,7 @@ from gossip_hvd.engine.consensus import mean_over_nodes, squared_distance
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.flight import Flight
 from gossip_hvd.engine.progress import CallerProgress, Steps, ThreadProgress, drive
-from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.errors import ConfigError, StallError
 from gossip_hvd.failures.events import Recorder
 from gossip_hvd.failures.watch import Patience, Watch
@@ -100,7 +100,7 @@ def until_arrived(engine: Engine) -> Steps:
 
 
 def all_ranks_equal(sim: Simulation, slot: str = WEIGHTS) -> bool:
-    bits = [e.seat.values.memory[slot].tobytes() for e in sim.engines]
+    bits = [e.ctx.values.memory[slot].tobytes() for e in sim.engines]
     return all(len({bits[r] for r in ranks}) == 1 for ranks in sim.cluster.nodes)
 
 
@@ -242,7 +242,7 @@ def test_one_node_exchanges_nothing(method: str, timing: str) -> None:
         sim.step(descend)
     sim.drain()
     assert (sim.nodes() == before - 3 * descended(0)).all()
-    assert all(e.alone and e.seat.record.bytes_sent == 0 for e in sim.engines)
+    assert all(e.alone and e.ctx.record.bytes_sent == 0 for e in sim.engines)
 
 
 # The sum ---------------------------------------------------------------------------------------
@@ -338,7 +338,7 @@ def test_a_model_of_several_dtypes() -> None:
     rng = np.random.default_rng(1)
 
     def parts(rank: int) -> list[Array]:
-        memory = sim.engines[rank].seat.values.memory[WEIGHTS]
+        memory = sim.engines[rank].ctx.values.memory[WEIGHTS]
         return [memory[a:b].view(dtype_of(d)) for a, b, d in layout.grains]
 
     for ranks in UNEVEN.nodes:
@@ -419,7 +419,7 @@ def test_cells_that_arrive_before_the_step_give_the_same_bits(dtype: str, wire: 
                 assert all(cell.change is not None for cell in open_cells if cell.sources)
                 assert open_cells
         sim.drain()
-        weights.append([e.seat.values.memory[WEIGHTS].tobytes() for e in sim.engines])
+        weights.append([e.ctx.values.memory[WEIGHTS].tobytes() for e in sim.engines])
     assert weights[0] == weights[1]
 
 
@@ -447,7 +447,7 @@ def test_staleness_sends_the_next_round_during_a_late_one_and_limits_the_delay()
     under_way = []
     for k in range(12):
         sim.step(descend)
-        assert {(engine.number, engine.owed) for engine in sim.engines} == {(k + 1, 0)}
+        assert {(engine.number, engine.pending) for engine in sim.engines} == {(k + 1, 0)}
         for engine in sim.engines:
             rounds = [flight.round.number for flight in engine._flying]
             assert rounds[-1] == k
@@ -565,9 +565,9 @@ def test_the_next_round_stays_due_if_the_method_needs_the_last_result() -> None:
     sim = always_late(SGP("random_push"), rows, 2)
     for _ in range(5):
         sim.step()
-    assert [(engine.owed, len(engine._flying)) for engine in sim.engines] == [(2, 1)] * 4
+    assert [(engine.pending, len(engine._flying)) for engine in sim.engines] == [(2, 1)] * 4
     sim.drain()
-    assert [engine.owed for engine in sim.engines] == [0] * 4
+    assert [engine.pending for engine in sim.engines] == [0] * 4
 
 
 # Rounds that are due ---------------------------------------------------------------------------
@@ -598,7 +598,7 @@ def train(sim: Simulation, skips: dict[int, set[int]], steps: int) -> None:
             del going[rank]
         for engine in sim.engines:
             next(until_arrived(engine), None)
-    raise AssertionError({rank: sim.engines[rank].owed for rank in going})
+    raise AssertionError({rank: sim.engines[rank].pending for rank in going})
 
 
 @pytest.mark.parametrize(
@@ -622,7 +622,7 @@ def test_the_round_of_a_skipped_step_is_run_later_and_no_rank_hangs(
         (5 - len(skips.get(node, ()))) * descended(node) for node in range(len(cluster.nodes))
     )
     assert (total(sim) == before - taken).all()
-    assert {(e.number, e.owed) for e in sim.engines} == {(5, 0)}
+    assert {(e.number, e.pending) for e in sim.engines} == {(5, 0)}
     assert all_ranks_equal(sim)
     assert sim.board.idle()
 
@@ -633,7 +633,7 @@ def test_rounds_count_reductions_and_not_steps() -> None:
         engine.reduced()
         engine.reduced()
     sim.run([engine.after_step() for engine in sim.engines])
-    assert [(engine.number, engine.owed) for engine in sim.engines] == [(2, 0)] * 2
+    assert [(engine.number, engine.pending) for engine in sim.engines] == [(2, 0)] * 2
     sim.run([engine.after_step() for engine in sim.engines])
     assert [engine.number for engine in sim.engines] == [2, 2]
 
@@ -683,7 +683,7 @@ def test_replaced_weights_are_not_mixed_with_an_older_exchange(restarted: int) -
     new = sim.nodes() + 1
     sim.fill(new)
     for engine in sim.engines:
-        if engine.seat.node < restarted:
+        if engine.ctx.node < restarted:
             engine.replaced()
     sim.step()
     assert sim.nodes()[:restarted].tobytes() == new[:restarted].tobytes()
@@ -706,7 +706,7 @@ def with_a_round_due() -> tuple[Simulation, Array]:
     for engine in sim.engines:
         engine.reduced()
     sim.run([until_arrived(sim.engines[0]), sim.engines[1].after_step()])
-    assert [(engine.number, engine.owed) for engine in sim.engines] == [(1, 1), (2, 0)]
+    assert [(engine.number, engine.pending) for engine in sim.engines] == [(1, 1), (2, 0)]
     return sim, before
 
 
@@ -714,12 +714,12 @@ def test_discard_first_runs_the_rounds_that_are_due() -> None:
     """Otherwise the other node would wait forever for its exchange."""
     sim, _ = with_a_round_due()
     sim.run([engine.discard() for engine in sim.engines])
-    assert [(engine.number, engine.owed) for engine in sim.engines] == [(2, 0)] * 2
+    assert [(engine.number, engine.pending) for engine in sim.engines] == [(2, 0)] * 2
     assert sim.board.idle()
 
 
 def distance(sim: Simulation, *, turns: int = 100_000) -> float:
-    means = [PlainMemory({WEIGHTS: e.seat.values.memory[WEIGHTS].copy()}) for e in sim.engines]
+    means = [PlainMemory({WEIGHTS: e.ctx.values.memory[WEIGHTS].copy()}) for e in sim.engines]
     pairs = list(zip(sim.engines, means, strict=True))
     sim.run([mean_over_nodes(engine, mean) for engine, mean in pairs], turns)
     squares = [squared_distance(engine, mean[WEIGHTS]) for engine, mean in pairs]
@@ -825,9 +825,9 @@ def test_extra_memory_is_at_most_two_shares(
         sim.step()
     sim.drain()
     for engine in sim.engines:
-        seat, share = engine.seat, engine.seat.share.nbytes
-        cells = len(seat.grid("segments").cells)
-        for arena, shares in ((seat.lanes[0].incoming, received), (seat.lanes[0].outgoing, sent)):
+        ctx, share = engine.ctx, engine.ctx.share.nbytes
+        cells = len(ctx.grid("segments").cells)
+        for arena, shares in ((ctx.lanes[0].incoming, received), (ctx.lanes[0].outgoing, sent)):
             assert shares * share <= arena.nbytes <= shares * (share + cells * ALIGN)
 
 
@@ -839,9 +839,9 @@ def test_every_round_in_flight_has_its_own_memory(staleness: int) -> None:
         sim.step()
     sim.drain()
     for engine in sim.engines:
-        share, cells = engine.seat.share.nbytes, len(engine.seat.grid("segments").cells)
-        assert len(engine.seat.lanes) == staleness + 1
-        for lane in engine.seat.lanes:
+        share, cells = engine.ctx.share.nbytes, len(engine.ctx.grid("segments").cells)
+        assert len(engine.ctx.lanes) == staleness + 1
+        for lane in engine.ctx.lanes:
             for arena in (lane.incoming, lane.outgoing):
                 assert share <= arena.nbytes <= share + cells * ALIGN
 
@@ -850,8 +850,8 @@ def test_each_node_sends_one_model_in_a_round() -> None:
     sim = simulation(UNEVEN)
     sim.step()
     for ranks in UNEVEN.nodes:
-        records = [sim.engines[rank].seat.record for rank in ranks]
-        shares = [sim.engines[rank].seat.share.nbytes for rank in ranks]
+        records = [sim.engines[rank].ctx.record for rank in ranks]
+        shares = [sim.engines[rank].ctx.share.nbytes for rank in ranks]
         between = [
             sum(e.nbytes for e in r.events if e.what == "sent" and e.peer not in ranks)
             for r in records
@@ -881,11 +881,11 @@ class CopiedMemory(PlainMemory):
 def test_copied_tensors_give_the_same_results_as_views(timing: str) -> None:
     views, copies = (simulation(equal_nodes(3, 2), timing=timing, order=4) for _ in range(2))
     for engine in copies.engines:
-        engine.seat.values.memory = CopiedMemory(dict(engine.seat.values.memory.items()))
+        engine.ctx.values.memory = CopiedMemory(dict(engine.ctx.values.memory.items()))
     for k in range(5):
         for sim in (views, copies):
             for rank, engine in enumerate(sim.engines):
-                memory = engine.seat.values.memory
+                memory = engine.ctx.values.memory
                 tensors = memory.tensors if isinstance(memory, CopiedMemory) else memory
                 descend_in_all_digits(sim.cluster.node_of(rank), tensors[WEIGHTS].view(np.float32))
                 engine.reduced()
@@ -895,7 +895,7 @@ def test_copied_tensors_give_the_same_results_as_views(timing: str) -> None:
     views.drain()
     copies.drain()
     for rank, engine in enumerate(copies.engines):
-        memory = engine.seat.values.memory
+        memory = engine.ctx.values.memory
         assert isinstance(memory, CopiedMemory)
         assert memory.tensors[WEIGHTS].tobytes() == views.values(rank).tobytes()
 
@@ -1060,8 +1060,8 @@ def with_threads(sim: Simulation, record: type[Recorder] = Recorder) -> list[Eng
     """The engines of the simulation, each with its own progress thread."""
     made = []
     for old in sim.engines:
-        old.seat.record = record()
-        made.append(Engine(old.seat, old.method, timing=old.timing, progress=ThreadProgress()))
+        old.ctx.record = record()
+        made.append(Engine(old.ctx, old.method, timing=old.timing, progress=ThreadProgress()))
     return made
 
 
@@ -1118,7 +1118,7 @@ def test_an_exchange_is_complete_before_the_end_of_the_step_that_hides_it() -> N
 
     def body(rank: int) -> None:
         engine = engines[rank]
-        record = engine.seat.record
+        record = engine.ctx.record
         assert isinstance(record, Signalling)
         for k in range(3):
             if k:  # this replaces forward and backward: it ends when the last round has arrived
@@ -1131,7 +1131,7 @@ def test_an_exchange_is_complete_before_the_end_of_the_step_that_hides_it() -> N
 
     run_threads([partial(body, rank) for rank in range(2)])
     for engine in engines:
-        order = [(event.what, event.flight) for event in engine.seat.record.events]
+        order = [(event.what, event.flight) for event in engine.ctx.record.events]
         for flight in (1, 2):
             update = order.index(("update", flight))
             first = order.index(("send", flight))
@@ -1154,8 +1154,8 @@ def test_a_round_begins_while_the_last_one_still_receives_cells() -> None:
             sim.step(descend)
         sim.drain()
         for engine in sim.engines:
-            near = engine.seat.siblings
-            across = [e for e in engine.seat.record.events if e.peer not in near]
+            near = engine.ctx.siblings
+            across = [e for e in engine.ctx.record.events if e.peer not in near]
             for flight in range(1, 4):
                 first = next(e for e in across if (e.what, e.flight) == ("send", flight + 1))
                 last = [e for e in across if (e.what, e.flight) == ("received", flight)][-1]
@@ -1180,7 +1180,7 @@ def test_under_atc_a_round_is_complete_when_the_step_returns() -> None:
     for k in range(1, 4):
         sim.step(descend)
         for engine in sim.engines:
-            kinds = [event.what for event in engine.seat.record.events]
+            kinds = [event.what for event in engine.ctx.record.events]
             assert [kinds.count(w) for w in ("send", "sent", "received", "mixed")] == [3 * k] * 4
             assert kinds[-1] == "done"
 
@@ -1193,7 +1193,7 @@ def test_an_error_of_the_progress_thread_is_raised_in_the_next_step() -> None:
     def broken(handles: list[Any]) -> list[int]:
         raise ConnectionError("the link is down")
 
-    engine.seat.wire.test = broken  # type: ignore[method-assign]
+    engine.ctx.wire.test = broken  # type: ignore[method-assign]
     drive(engine.after_step())
     engine.reduced()
     with pytest.raises(ConnectionError, match="the link is down"):
@@ -1201,10 +1201,10 @@ def test_an_error_of_the_progress_thread_is_raised_in_the_next_step() -> None:
     engine.close()
 
 
-def test_a_seat_has_its_node_its_index_and_its_cells() -> None:
+def test_a_context_has_its_node_its_index_and_its_chunks() -> None:
     sim = simulation(UNEVEN)
-    seats: list[Seat] = [engine.seat for engine in sim.engines]
-    assert [(s.node, s.index, s.ranks) for s in seats] == [
+    contexts: list[RankContext] = [engine.ctx for engine in sim.engines]
+    assert [(s.node, s.index, s.ranks) for s in contexts] == [
         (0, 0, 2),
         (0, 1, 2),
         (1, 0, 1),
@@ -1213,6 +1213,6 @@ def test_a_seat_has_its_node_its_index_and_its_cells() -> None:
         (2, 2, 3),
     ]
     for ranks in UNEVEN.nodes:
-        carried = [seats[r].cells("segments", u) for r in ranks for u in range(len(CUTS))]
+        carried = [contexts[r].cells("segments", u) for r in ranks for u in range(len(CUTS))]
         indices = [cell.index for cells in carried for cell in cells]
-        assert sorted(indices) == list(range(len(seats[0].grid("segments").cells)))
+        assert sorted(indices) == list(range(len(contexts[0].grid("segments").cells)))

@@ -84,19 +84,19 @@ def step_seconds(network, method, nbytes, compute, nodes=2, late=0.0, **options)
     ends = []
 
     def program(engine):
-        seat = engine.seat
-        seat.wire = TimedWire(seat.rank, network)
-        seat.asking, seat.sending = EngineOptions().traffic(), EngineOptions().traffic()
-        seat.asking.clock = seat.sending.clock = lambda: network.now
-        seat.sending.follow(seat.asking)
+        ctx = engine.ctx
+        ctx.wire = TimedWire(ctx.rank, network)
+        ctx.asking, ctx.sending = EngineOptions().traffic(), EngineOptions().traffic()
+        ctx.asking.clock = ctx.sending.clock = lambda: network.now
+        ctx.sending.follow(ctx.asking)
         for _ in range(10):
-            until = network.now + compute + late * (seat.rank == 0)
+            until = network.now + compute + late * (ctx.rank == 0)
             while network.now < until:
                 yield engine.poll()
             yield from engine.reduced() or ()
             engine.before_step()
             yield from engine.after_step()
-            if seat.rank == 0:
+            if ctx.rank == 0:
                 ends.append(network.now)
         yield from engine.drain()
 
@@ -164,11 +164,11 @@ def test_no_value_depends_on_fragments_and_credit(name, timing, wire_dtype):
     method = row.method.fitted(row.optimizer)
     near, far = (Simulation(cluster, method, layout, order=i, **options) for i in range(2))
     for engine, credit in zip(far.engines, (300, 1000, 1e9, 0, 2000), strict=True):
-        seat = engine.seat
-        seat.wire.round_trip, seat.wire.fragment = 1.0, 200
-        seat.asking, seat.sending = (Traffic(900, 300, adapts=True, clock=float) for _ in "as")
-        seat.sending.follow(seat.asking)
-        seat.asking.link._assumed = credit
+        ctx = engine.ctx
+        ctx.wire.round_trip, ctx.wire.fragment = 1.0, 200
+        ctx.asking, ctx.sending = (Traffic(900, 300, adapts=True, clock=float) for _ in "as")
+        ctx.sending.follow(ctx.asking)
+        ctx.asking.link._assumed = credit
     for sim in (near, far):
         sim.fill(first)
         for step in range(4):

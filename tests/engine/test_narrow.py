@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import numpy as np
 import pytest
 
-from gossip_hvd.buffer.layout import ALIGN, Cell, Field, Layout
+from gossip_hvd.buffer.layout import ALIGN, Chunk, Field, Layout
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.compression.modulo import ROW, WIDTHS, rows_of
 from gossip_hvd.engine.chunks import largest_cell, on_wire
@@ -75,7 +75,7 @@ def test_a_distant_node_needs_more_bytes_and_gets_correct_values(wire: str, timi
 
         for sim in sims:
             sim.step(update)
-        sent.append(sims[1].engines[0].seat.record.bytes_sent)
+        sent.append(sims[1].engines[0].ctx.record.bytes_sent)
     for sim in sims:
         sim.drain()
     each = np.diff(sent)
@@ -112,12 +112,12 @@ def test_no_order_of_delivery_changes_a_bit(wire: str, timing: str) -> None:
         sim.board.slowest = order % 9
         for rank, engine in enumerate(sim.engines):
             for (a, b, dtype), row in zip(layout.grains, rows[cluster.node_of(rank)], strict=True):
-                engine.seat.values.memory["weights"][a:b].view(dtype_of(dtype))[...] = row
+                engine.ctx.values.memory["weights"][a:b].view(dtype_of(dtype))[...] = row
         for _ in range(3):
             sim.step()
         sim.drain()
         assert sim.board.idle()
-        memories = [engine.seat.values.memory["weights"].tobytes() for engine in sim.engines]
+        memories = [engine.ctx.values.memory["weights"].tobytes() for engine in sim.engines]
         assert all(memories[ranks[0]] == memories[r] for ranks in cluster.nodes for r in ranks)
         outcomes.add(b"".join(memories))
     assert len(outcomes) == 1
@@ -130,10 +130,10 @@ def test_extra_memory_is_what_the_documents_say(wire: str, timing: str) -> None:
     for _ in range(3):
         sim.step()
     sim.drain()
-    seat = sim.engines[0].seat
-    share, cells = seat.share.nbytes, len(seat.grid("segments").cells)
+    ctx = sim.engines[0].ctx
+    share, cells = ctx.share.nbytes, len(ctx.grid("segments").cells)
     message = share * WIDTHS[wire].bits // 32 + 8 * rows_of(share // 4)
-    received, sent = seat.lanes[0].incoming.nbytes, seat.lanes[0].outgoing.nbytes
+    received, sent = ctx.lanes[0].incoming.nbytes, ctx.lanes[0].outgoing.nbytes
     changes = share if timing == "awc" else 0
     assert changes + message <= received <= changes + message + cells * (ALIGN + 8)
     assert share + message <= sent <= share + message + cells * (ALIGN + 8)
@@ -201,7 +201,7 @@ def test_a_message_has_the_same_size_on_every_wire(wire: str | None, dtype: str)
     """The largest cell fills a message, not counting the heads of its rows."""
 
     def message(nbytes: int) -> int:
-        sent = on_wire(Cell(0, 0, 0, nbytes, dtype), WEIGHTS, wire)
+        sent = on_wire(Chunk(0, 0, 0, nbytes, dtype), WEIGHTS, wire)
         return sent.size * sent.codec.bits // 8 if sent.encoded else sent.nbytes
 
     size = 64 * 1024

@@ -63,7 +63,7 @@ def test_padded_fields_have_the_bits_that_a_method_gives_to_their_copies(timing,
         made = Simulation(UNEVEN, method, layout, timing=timing, wire_dtype=wire_dtype)
         random, fields = np.random.default_rng(0), []
         for engine in made.engines:
-            memory = engine.seat.values.memory = Scattered(layout)
+            memory = engine.ctx.values.memory = Scattered(layout)
             memory.fields[WEIGHTS] = [np.zeros(4 * n, np.uint8) for n in sizes]
             fields += [field.view(np.float32) for field in memory.fields[WEIGHTS]]
         for _ in range(4):

@@ -114,7 +114,8 @@ def trained(case: Case) -> Simulation:
 def result(case: Case) -> str | list[float]:
     """A digest of all ranks' values and the bytes that they sent; with BLAS, numbers instead."""
     simulation = trained(case)
-    sent = [engine.seat.record.bytes_sent for engine in simulation.engines]
+    contexts = [getattr(engine, "ctx", None) or engine.seat for engine in simulation.engines]
+    sent = [ctx.record.bytes_sent for ctx in contexts]
     if case.uses_blas:
         return [sum(sent), *(round(float(x), 5) for x in simulation.values(0)[:768:32])]
     digest = hashlib.sha256(repr(sent).encode())

@@ -28,7 +28,7 @@ from gossip_hvd.elastic.engine import ElasticNodes
 from gossip_hvd.elastic.view import View
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import Steps
-from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.errors import NodeLostError
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.topology.nodes import Cluster
@@ -54,11 +54,11 @@ class RecordingNodes(ElasticNodes):
     records: dict[tuple[int, str, int], Any]
 
     def level(self) -> Steps:
-        weights = self.engine.seat.values.memory[WEIGHTS].view(np.float64)  # type: ignore[index]
-        self.records[self._view.number, "before", self.engine.seat.rank] = weights.copy()
-        self.records[self._view.number, "trained", self.engine.seat.rank] = self._trained
+        weights = self.engine.ctx.values.memory[WEIGHTS].view(np.float64)  # type: ignore[index]
+        self.records[self._view.number, "before", self.engine.ctx.rank] = weights.copy()
+        self.records[self._view.number, "trained", self.engine.ctx.rank] = self._trained
         yield from super().level()
-        self.records[self._view.number, "after", self.engine.seat.rank] = weights.copy()
+        self.records[self._view.number, "after", self.engine.ctx.rank] = weights.copy()
 
 
 class Training(Job):
@@ -111,16 +111,16 @@ class Training(Job):
         """Make the engine of one rank."""
         wires: list[Any] = []
 
-        def take(view: View, memory: Memory) -> Seat:
+        def take(view: View, memory: Memory) -> RankContext:
             for wire in wires:
                 wire.close()
             wires[:] = [self.board.wire(rank, view.number + 1)]
-            return Seat(view.cluster, rank, LAYOUT, wires[0], memory)
+            return RankContext(view.cluster, rank, LAYOUT, wires[0], memory)
 
         nodes = RecordingNodes(self.members[rank], take)
         nodes.records = self.records
         return Engine(
-            nodes.first_seat(self.memories[rank]),
+            nodes.first_context(self.memories[rank]),
             self.row.method.fitted(self.row.optimizer),
             seed=SEED,
             timing=self.timing,

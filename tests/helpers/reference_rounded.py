@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 from reference import Dense, Matrix
 
-from gossip_hvd.buffer.layout import Cell, Field, Layout
+from gossip_hvd.buffer.layout import Chunk, Field, Layout
 from gossip_hvd.buffer.mixing import dtype_of
 from gossip_hvd.compression.codec import key_of
 from gossip_hvd.compression.rotated import STEPS, RotatedBlocks
@@ -101,4 +101,6 @@ class RotatedAllReduce(Dense):
     def Q(self, x: Matrix, bits: int, key: int) -> Matrix:  # noqa: N802
         """The package's own: ``rotated`` has more digits, and may choose another level in a tie."""
         layout = Layout.blocks([Field("p", "float64", x.size, 8)])
-        return RotatedBlocks(bits, layout, [Cell(0, 0, 0, 8 * x.size, "float64")]).quantized(x, key)
+        return RotatedBlocks(bits, layout, [Chunk(0, 0, 0, 8 * x.size, "float64")]).quantized(
+            x, key
+        )

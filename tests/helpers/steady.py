@@ -52,7 +52,7 @@ def job(steps, timing, check=None):
         model(torch.ones(4, 20)).square().mean().backward()
         optimizer.step()
     optimizer.gossip.drain()
-    wire = optimizer.gossip.engine.seat.wire
+    wire = optimizer.gossip.engine.ctx.wire
     assert not wire._due, "unfinished receives"
     late = resources()
     hvd.shutdown()

@@ -130,7 +130,7 @@ def test_a_narrow_run_that_is_resumed_has_the_bits_of_the_simulation(
         train_both(sim, fast, row, task, t)
     for old, new in zip(sim.engines, again.engines, strict=True):
         for slot in ("weights", *SLOTS):
-            new.seat.values.memory[slot][...] = old.seat.values.memory[slot]
+            new.ctx.values.memory[slot][...] = old.ctx.values.memory[slot]
         set_state(new, checked(plain_state(old), new))
     for t in range(5, STEPS):
         train_both(again, fast, row, task, t)

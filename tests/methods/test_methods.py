@@ -248,12 +248,12 @@ def test_resumes_bit_by_bit_from_plain_values(name: str, timing: str) -> None:
         plain = json.loads(json.dumps(asdict(old.state)))
         new.state = restored(new.method.start(n, len(LAYOUT.segments), SEED), plain)
         assert new.state == old.state
-        new.calendar = new.calendar.at(old.number, begun=True)
+        new.scheduler = new.scheduler.at(old.number, begun=True)
         for kind in ("arrays", "replicas"):
-            for key, array in getattr(old.seat.values, kind).items():
-                getattr(new.seat.values, kind)[key][...] = array
+            for key, array in getattr(old.ctx.values, kind).items():
+                getattr(new.ctx.values, kind)[key][...] = array
         for slot in (WEIGHTS, *SLOTS):
-            new.seat.values.memory[slot][...] = old.seat.values.memory[slot]
+            new.ctx.values.memory[slot][...] = old.ctx.values.memory[slot]
     for t in range(5, STEPS):
         train(sim, row, task, t)
         train(again, row, task, t)
@@ -600,7 +600,7 @@ def test_bytes_sent_equal_the_documented_costs() -> None:
         sim = simulation(row, n, "atc")
         for t in range(6):
             train(sim, row, Quadratic.draw(n, 1.0), t)
-        sent = [e.seat.record.bytes_sent for e in sim.engines]
+        sent = [e.ctx.record.bytes_sent for e in sim.engines]
         notes = 8 * 6 * n if isinstance(method, SGP) else 0
         assert sum(sent) - notes == pytest.approx(6 * n * model * expected, rel=1e-9), method
 

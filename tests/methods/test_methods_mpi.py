@@ -26,7 +26,7 @@ from rows import (
 from gossip_hvd.buffer.memory import PlainMemory
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import ThreadProgress, drive
-from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.job import session
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.simulate import Simulation
@@ -49,7 +49,7 @@ class OneRank:
         self.nodes = len(cluster.nodes)
         late = timing == "awc" and self.nodes > 1
         self.engine = Engine(
-            Seat(cluster, rank, LAYOUT, wire, memory),
+            RankContext(cluster, rank, LAYOUT, wire, memory),
             row.method.fitted(row.optimizer),
             seed=SEED,
             timing=timing,

@@ -30,9 +30,9 @@ def state_of(sim: Simulation) -> list[Any]:
     return [
         *(sim.values(rank, slot).tobytes() for rank in range(sim.cluster.size) for slot in SLOTS),
         *(sim.values(rank).tobytes() for rank in range(sim.cluster.size)),
-        *({n: a.tobytes() for n, a in e.seat.values.arrays.items()} for e in sim.engines),
-        *({n: a.tobytes() for n, a in e.seat.values.replicas.items()} for e in sim.engines),
-        *((e.number, e.state, e.calendar.begun) for e in sim.engines),
+        *({n: a.tobytes() for n, a in e.ctx.values.arrays.items()} for e in sim.engines),
+        *({n: a.tobytes() for n, a in e.ctx.values.replicas.items()} for e in sim.engines),
+        *((e.number, e.state, e.scheduler.begun) for e in sim.engines),
     ]
 
 

@@ -97,12 +97,12 @@ def test_the_gradient_is_that_of_the_equation() -> None:
     """g = T + Ḡ′ − T′, with dense projectors; the means are exact here."""
     split = Split(layout_of(shapes=SHAPES[:1]), GRADIENTS, directions=4, warm_up=2)
     timely, late = np.zeros(split.timely_size, "f"), np.zeros(split.late_size, "f")
-    left, right, owed = Side(48), Side(64), 0.0
+    left, right, pending = Side(48), Side(64), 0.0
     for t in range(8):
         G = gradients(t)[0, WIDE].reshape(48, 64)
         U, V = left.basis, right.basis
         rest = (np.eye(48) - U.T @ U) @ G @ (np.eye(64) - V.T @ V) * (t >= 2)
-        expected, owed = G - rest + owed, rest
+        expected, pending = G - rest + pending, rest
         left.learn(V @ G.T)
         right.learn(U @ G)
 
@@ -126,7 +126,7 @@ def test_ranks_and_the_vectorised_simulation_have_the_same_bits(n: int, dtype: s
         found = given(sim, gradients(t, n))
         np.testing.assert_array_equal(fast.values(GRADIENTS).astype(float), [found] * n)
     sim.drain()
-    assert fast.sent.sum() == sum(engine.seat.record.bytes_sent for engine in sim.engines)
+    assert fast.sent.sum() == sum(engine.ctx.record.bytes_sent for engine in sim.engines)
 
 
 def test_all_of_every_mean_arrives_once_and_most_of_it_one_step_late() -> None:
@@ -217,14 +217,14 @@ def test_several_backward_passes_for_a_step_get_whole_means_and_a_warning(caplog
 
 
 def test_a_matrix_that_is_trained_now_and_then_gets_its_whole_mean() -> None:
-    sim, owed = job(), np.zeros(SIZE)
+    sim, pending = job(), np.zeros(SIZE)
     for t in range(11):
         G = gradients(t)
         G[:, CONVOLUTION] *= t % 5 == 0
-        owed += G.mean(axis=0) - given(sim, G)
-        np.testing.assert_allclose(owed[CONVOLUTION], 0, atol=ROUNDING)
+        pending += G.mean(axis=0) - given(sim, G)
+        np.testing.assert_allclose(pending[CONVOLUTION], 0, atol=ROUNDING)
         assert sim.engines[0].in_flight == (t in (3, 4))
-    np.testing.assert_allclose(owed, 0, atol=2 * ROUNDING)
+    np.testing.assert_allclose(pending, 0, atol=2 * ROUNDING)
 
 
 @pytest.mark.parametrize("steps", [0, 1, 4])

@@ -174,10 +174,10 @@ def mark_reductions(simulation: Simulation) -> None:
     for engine in simulation.engines:
 
         def reduced(engine=engine, itself=engine.reduced):
-            for other in simulation.engines * 20 if engine.seat.rank == 0 else ():
+            for other in simulation.engines * 20 if engine.ctx.rank == 0 else ():
                 other.poll()
-            engine.seat.record.mark("reduced")
-            engine.seat.record.mark("enter")
+            engine.ctx.record.mark("reduced")
+            engine.ctx.record.mark("enter")
             return itself()
 
         engine.reduced = reduced
@@ -195,7 +195,7 @@ def observed(
     """Simulate eight ranks, and read the files that they have written."""
     cluster = Cluster.grouped(8, node_size)
     simulation = Simulation(cluster, method, LAYOUT, seed=3, **options)  # type: ignore[arg-type]
-    records = [engine.seat.record for engine in simulation.engines]
+    records = [engine.ctx.record for engine in simulation.engines]
     accounts = [Account(record) for record in records]
     if train:
         mark_reductions(simulation)
@@ -355,7 +355,7 @@ def test_the_consensus_distance_is_estimated_from_a_sample(
     nodes = simulation.nodes().astype(np.float64)
     exact = np.sqrt(np.square(nodes - nodes.mean(axis=0)).sum(axis=1).mean())
     board = Switchboard(4)
-    samples = [WeightSamples(board.wire(e.seat.rank), e.seat, 1) for e in simulation.engines]
+    samples = [WeightSamples(board.wire(e.ctx.rank), e.ctx, 1) for e in simulation.engines]
     for one in samples:
         one.take(1, 50)
     found = [estimate for _ in range(100) for one in samples for estimate in one.poll()]

@@ -34,8 +34,8 @@ def simulation(name: str, *, limited: bool, **options: Any) -> Simulation:
     pieces = draw.sample((150, 300, 500, 1000, 5000), CLUSTER.size)
     for engine, piece in zip(sim.engines, pieces, strict=True):
         if limited:
-            seat, limit = engine.seat, draw.choice((1, 3)) * piece
-            seat.asking, seat.sending = (Traffic(limit, piece, clock=lambda: 0.0) for _ in "as")
+            ctx, limit = engine.ctx, draw.choice((1, 3)) * piece
+            ctx.asking, ctx.sending = (Traffic(limit, piece, clock=lambda: 0.0) for _ in "as")
     return sim
 
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from gossip_hvd.buffer.layout import ALIGN, Cell
+from gossip_hvd.buffer.layout import ALIGN, Chunk
 from gossip_hvd.engine.chunks import codec_of, mean_codec, wire_dtypes
 from gossip_hvd.methods.plan import WEIGHTS
 
 
-def _chunk(dtype: str) -> Cell:
-    return Cell(0, 0, 0, ALIGN, dtype)
+def _chunk(dtype: str) -> Chunk:
+    return Chunk(0, 0, 0, ALIGN, dtype)
 
 
 BITS = {name: codec_of(name, WEIGHTS, _chunk("float32")).bits for name in wire_dtypes()}

@@ -9,11 +9,11 @@ import numpy as np
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.analysis.costs.prediction import FORWARD, LAYERS
 from gossip_hvd.analysis.measure.team import Team
-from gossip_hvd.buffer.layout import Cell, Field, Layout
+from gossip_hvd.buffer.layout import Chunk, Field, Layout
 from gossip_hvd.buffer.memory import Bytes, PlainMemory
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import ThreadProgress, drive
-from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import BACKWARD, GRADIENTS, WEIGHTS
 
@@ -70,13 +70,13 @@ class _Zeros:
     def accepts(self, field: int) -> bool:
         return True
 
-    def read(self, chunk: Cell, out: Bytes) -> None:
+    def read(self, chunk: Chunk, out: Bytes) -> None:
         out[...] = 0
 
 
 def _engine(team: Team, method: Method, layout: Layout, options: EngineOptions) -> Engine:
     slots = dict.fromkeys((WEIGHTS, GRADIENTS, *method.writes, *method.reads))
-    seat = Seat(
+    ctx = RankContext(
         team.cluster,
         team.world.rank,
         layout,
@@ -88,13 +88,13 @@ def _engine(team: Team, method: Method, layout: Layout, options: EngineOptions) 
         sending=options.traffic(),
     )
     progress = None if options.timing in ("atc", "blocking") else ThreadProgress()
-    return Engine(seat, method, seed=options.seed, timing=options.timing, progress=progress)
+    return Engine(ctx, method, seed=options.seed, timing=options.timing, progress=progress)
 
 
 def _step(engine: Engine, compute: float) -> None:
     """One training step: the computation, then whatever the method exchanges."""
     if engine.backward:
-        fields, source = range(len(engine.seat.layout.fields)), _Zeros()
+        fields, source = range(len(engine.ctx.layout.fields)), _Zeros()
         time.sleep(compute * FORWARD)
         for field in reversed(fields):
             time.sleep(compute * (1 - FORWARD) / len(fields))

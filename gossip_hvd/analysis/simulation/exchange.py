@@ -13,7 +13,7 @@ from gossip_hvd.analysis.simulation.alike import Alike, alike
 from gossip_hvd.analysis.simulation.table import Rows, Table
 from gossip_hvd.analysis.simulation.together import Together
 from gossip_hvd.analysis.simulation.wire import Found, Rounding
-from gossip_hvd.buffer.layout import Cell, CellGrid
+from gossip_hvd.buffer.layout import Chunk, ChunkGrid
 from gossip_hvd.buffer.mixing import Array, combine_predicted
 from gossip_hvd.methods.contract import Arrival, Method, State
 from gossip_hvd.methods.plan import WEIGHTS, Stage
@@ -70,7 +70,7 @@ class SentRows:
     """
 
     slot: str
-    cell: Cell
+    cell: Chunk
     values: Array
     copied: Array
     found: Found
@@ -94,7 +94,7 @@ class StageOnAllNodes:
         self,
         turn: Turn,
         stages: Sequence[Stage | None],
-        grid: CellGrid,
+        grid: ChunkGrid,
         *,
         late: bool,
     ) -> None:
@@ -180,7 +180,7 @@ class StageOnAllNodes:
         sends = self._late or group.gives > 0 or bool(posted.found)
         return sends and bool(posted.copied[group.nodes[0]])
 
-    def _sent(self, slot: str, cell: Cell) -> SentRows:
+    def _sent(self, slot: str, cell: Chunk) -> SentRows:
         """What each node sends: its values, or the method's message."""
         turn, rounding = self._turn, self._turn.rounding
         travels = rounding.cell(cell, slot, mixes=self._mixes)
@@ -201,7 +201,7 @@ class StageOnAllNodes:
         self.sent += more
         return SentRows(slot, cell, values, copied, found)
 
-    def _message(self, nodes: Sequence[int], slot: str, cell: Cell) -> Array | None:
+    def _message(self, nodes: Sequence[int], slot: str, cell: Chunk) -> Array | None:
         """The method's messages of nodes with equal states, shape (nodes, elements)."""
         together = self._turn.together
         found: Array | None = self._asked(nodes, slot, cell)
@@ -211,7 +211,7 @@ class StageOnAllNodes:
             return found
         return np.array([self._asked([node], slot, cell)[0] for node in nodes])
 
-    def _asked(self, nodes: Sequence[int], slot: str, cell: Cell) -> Any:
+    def _asked(self, nodes: Sequence[int], slot: str, cell: Chunk) -> Any:
         """The answer of one call for all these nodes."""
         turn = self._turn
         rows = Rows(turn.table, (index_of(nodes), turn.table.columns(cell)))

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from gossip_hvd.analysis.simulation.exchange import SentRows, StageOnAllNodes, Turn
-from gossip_hvd.buffer.layout import CellGrid
+from gossip_hvd.buffer.layout import ChunkGrid
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.methods.plan import Round
 
@@ -34,7 +34,7 @@ class VectorFlight:
         self,
         turn: Turn,
         plans: Sequence[Round],
-        grid: CellGrid,
+        grid: ChunkGrid,
         *,
         late: bool = False,
     ) -> None:

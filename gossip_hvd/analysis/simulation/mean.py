@@ -14,7 +14,7 @@ import numpy as np
 
 from gossip_hvd.analysis.simulation.exchange import Turn
 from gossip_hvd.analysis.simulation.table import Rows
-from gossip_hvd.buffer.layout import Cell, CellGrid
+from gossip_hvd.buffer.layout import Chunk, ChunkGrid
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.compression.codec import Codec, key_of
 from gossip_hvd.engine.chunks import mean_codec
@@ -56,7 +56,7 @@ class Mean:
 
     links = None
 
-    def __init__(self, turn: Turn, plan: Round, grid: CellGrid) -> None:
+    def __init__(self, turn: Turn, plan: Round, grid: ChunkGrid) -> None:
         nodes, size = len(turn.states), turn.table.dtype.itemsize
         self.turn, self.plans = turn, [plan] * nodes
         self._plan, self._grid = plan, grid
@@ -85,7 +85,7 @@ class Mean:
         """The notes that a node has received, by peer."""
         return {peer: note for peer, note in self._heard.items() if peer != node}
 
-    def _bytes_by_part(self, codecs: Mapping[Cell, Codec | None]) -> Array:
+    def _bytes_by_part(self, codecs: Mapping[Chunk, Codec | None]) -> Array:
         """Bytes of the messages that hold each part once."""
         found, size = np.zeros(len(self.plans), np.int64), self.turn.table.dtype.itemsize
         for cell, codec in codecs.items():
@@ -100,7 +100,7 @@ class Mean:
             self._round(slot, codec, node, table.everything)
         table[slot][own] = kept
 
-    def _round(self, slot: str, codec: Codec, node: int, cell: Cell) -> None:
+    def _round(self, slot: str, codec: Codec, node: int, cell: Chunk) -> None:
         turn = self.turn
         values = turn.table[slot][node, turn.table.columns(cell)]
         key = key_of(turn.states[node].seed, turn.number, node)
@@ -138,7 +138,7 @@ class Mean:
             [alone[name][:size] for name in names], [together[name][:size] for name in names]
         )
 
-    def _sum_alone(self, slot: str, cell: Cell) -> Rows:
+    def _sum_alone(self, slot: str, cell: Chunk) -> Rows:
         """The sum of one cell, as its owner makes it; the table stays as it is."""
         table, columns, owner = self.turn.table, self.turn.table.columns(cell), cell.unit
         others = [node for node in range(len(self.turn.states)) if node != owner]
@@ -159,7 +159,7 @@ class Mean:
                 with table.node(node).opened(cell) as rows:
                     self._apply(1, slot, node, (cell.unit,), [found[table.columns(cell)]], rows)
 
-    def _but(self, node: int) -> Iterator[Cell]:
+    def _but(self, node: int) -> Iterator[Chunk]:
         """The cells of all others; neighbours are one cell, with the unit of the first."""
         if not self.turn.together.works:
             yield from (cell for cell in self._grid.cells if cell.unit != node)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import Cell, Layout
+from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.backward import DECAY, SPIKE, gossips_early, rounded_scale
@@ -106,7 +106,7 @@ class Backward:
 
     def __init__(self, engine: Engine, slots: Mapping[str, Array], clip: float | None) -> None:
         self._engine, self._slots = engine, slots
-        self._predictor = Predictor(engine.seat.layout, 1, clip)
+        self._predictor = Predictor(engine.ctx.layout, 1, clip)
         self._early = False
 
     def run(self, predict: LocalStep) -> Iterator[None]:
@@ -118,7 +118,7 @@ class Backward:
             self._early = gossips_early(engine.method, engine.plan(engine.number))
             self._predictor.backward(self._slots[GRADIENTS][None])
             self._predictor.predict(self._slots, predict)
-        for field in reversed(range(len(engine.seat.layout.fields))):
+        for field in reversed(range(len(engine.ctx.layout.fields))):
             engine.ready([field], self)
             yield
         engine.end_of_backward()
@@ -132,7 +132,7 @@ class Backward:
         """See ``Source``."""
         return self._engine.method.needs.replicated or bool(self._predictor.accepted[0, field])
 
-    def read(self, chunk: Cell, out: Bytes) -> None:
+    def read(self, chunk: Chunk, out: Bytes) -> None:
         """See ``Source``."""
         predicted = self._predictor.weights
         values = self._slots[GRADIENTS] if predicted is None else predicted[0]

@@ -1,4 +1,4 @@
-"""Runs the rounds of all nodes at once, in the order that their calendar says."""
+"""Runs the rounds of all nodes at once, in the order that their scheduler says."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from gossip_hvd.analysis.simulation.together import Together
 from gossip_hvd.analysis.simulation.wire import Rounding
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.backward import gossips_early, why_it_blocks
-from gossip_hvd.engine.calendar import Calendar, Event, Order
 from gossip_hvd.engine.edits import Edits
+from gossip_hvd.engine.scheduler import Event, Order, Scheduler
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.contract import Context, Method, State
 from gossip_hvd.methods.plan import (
@@ -54,7 +54,7 @@ class VectorRounds:
     Attributes:
         backward: whether rounds start during backward.
         predictor: has the predictions for the next round; None if the weights are sent.
-        calendar: which rounds have run, and what follows from an event.
+        scheduler: which rounds have run, and what follows from an event.
         states: the method's state on each node; equal states are the same object.
         losses: of each node, for methods that need them.
         sent: bytes that each node has sent so far, shape (nodes,).
@@ -83,7 +83,7 @@ class VectorRounds:
         self.states = [method.start(nodes, len(layout.segments), seed)] * nodes
         self.sent = np.zeros(nodes, np.int64)
         self.losses: Sequence[float] | None = None
-        self.calendar = Calendar.of(method, timing, staleness)
+        self.scheduler = Scheduler.of(method, timing, staleness)
         self._flying: list[VectorFlight] = []
         self._segments = layout.segment_grid(cluster.node_sizes)
         self._parts = layout.part_grid(nodes, cluster.node_sizes)
@@ -99,14 +99,14 @@ class VectorRounds:
         self._ignored: dict[VectorFlight, Array] = {}
 
     def follow(self, event: Event) -> None:
-        """Carry out what follows from an event; see ``Calendar.orders``."""
-        if self._means and event == "after_step" and self.calendar.stepping is not None:
+        """Carry out what follows from an event; see ``Scheduler.orders``."""
+        if self._means and event == "after_step" and self.scheduler.stepping is not None:
             self._means.reducer.stepped()
-        orders = list(self.calendar.orders(event))
+        orders = list(self.scheduler.orders(event))
         if event == "reduced":
             self._notice_edit()
             if self._restarts.any():
-                self._begin(self.calendar.reductions, self._restarts)
+                self._begin(self.scheduler.reductions, self._restarts)
         elif event == "before_step":
             self._unpruned[...] = bool(self.method.arrays)
         elif event == "replaced":
@@ -127,23 +127,23 @@ class VectorRounds:
             if order.action == "post":
                 self._post(order)
                 continue
-            self.calendar = self.calendar.done(order)
+            self.scheduler = self.scheduler.done(order)
             if order.action == "begin":
                 self._begin(order.number, np.ones_like(self._restarts))
             elif order.action in self.method.hooks:
                 self._hook(order)
 
     def drain(self) -> None:
-        """Run every round that is owed, and merge those in flight."""
+        """Run every round that is pending, and merge those in flight."""
         mixes = any(plan.stages for flight in self._flying for plan in flight.plans)
-        if changes := mixes or bool(self.calendar.owed):
+        if changes := mixes or bool(self.scheduler.pending):
             self._notice_edit()
         self._drain()
         if changes:
             self._note_mixing()
 
     def _drain(self) -> None:
-        self._carry_out(self.calendar.due(awaited=True))
+        self._carry_out(self.scheduler.due(awaited=True))
         self._bring_in(self._flying)
 
     def average(self, slot: str) -> None:
@@ -152,7 +152,7 @@ class VectorRounds:
         self._notice_edit()
         # The method knows how much each node counts in the mean of the weights.
         method = self.method if slot == WEIGHTS else Method()
-        plan = exact_mean(self.calendar.posted, 0, len(self.states), slot)
+        plan = exact_mean(self.scheduler.posted, 0, len(self.states), slot)
         if plan.stages:
             self._mean(method, plan, self._contexts())
         self.states = shared(map(self.method.levelled, self.states))
@@ -163,7 +163,7 @@ class VectorRounds:
     def broadcast(self, root: int) -> None:
         """Give all nodes the weights of one."""
         everybody, table = np.ones_like(self._restarts), self.table
-        if self._edits is None or self._restarts[root] or not self.calendar.begun:
+        if self._edits is None or self._restarts[root] or not self.scheduler.begun:
             edited = True
         else:
             apart = len(set(self._edits.origins)) > 1
@@ -174,7 +174,7 @@ class VectorRounds:
         table[WEIGHTS][...] = old[root]
         for node in np.flatnonzero(~self._restarts).tolist() if self.method.arrays else ():
             cells, state = [(table.everything, old[node])], self.states[node]
-            table.node(node).overwritten(cells, self.method, state, self.calendar.posted)
+            table.node(node).overwritten(cells, self.method, state, self.scheduler.posted)
         self._note_mixing()
 
     def _replace(self, nodes: Array) -> None:
@@ -183,8 +183,8 @@ class VectorRounds:
         self._restarts |= nodes
         if self._means:
             self._means.reducer.replaced()
-        if self.calendar.owed:
-            self._begin(self.calendar.posted, nodes)
+        if self.scheduler.pending:
+            self._begin(self.scheduler.posted, nodes)
 
     def _leave_out(self, nodes: Array) -> None:
         for flight in self._flying:
@@ -209,7 +209,7 @@ class VectorRounds:
 
     def _prune(self, plans: Sequence[Round]) -> None:
         """Clear the method's arrays where a weight is zero; see ``Values.prune``."""
-        if self.calendar.stepping is None or not self._unpruned.any():
+        if self.scheduler.stepping is None or not self._unpruned.any():
             return
         nodes = self._unpruned & [bool(plan.stages) for plan in plans]
         self._unpruned &= ~nodes
@@ -224,11 +224,11 @@ class VectorRounds:
     def _post(self, order: Order) -> None:
         """Merge the rounds that may not be later, and send the next one."""
         method, number = self.method, order.number
-        self._bring_in([f for f in self._flying if self.calendar.must_merge(f.turn.number)])
+        self._bring_in([f for f in self._flying if self.scheduler.must_merge(f.turn.number)])
         contexts = self._contexts()
         self.states = shared(once(lambda s, c: method.observe(s, number, c), self.states, contexts))
         first = self._plan(0)
-        late = self.calendar.flies_late(first)
+        late = self.scheduler.flies_late(first)
         if not late:
             self._bring_in(self._flying)
         if self._means:
@@ -244,7 +244,7 @@ class VectorRounds:
             flight = VectorFlight(turn, plans, self._segments, late=late)
             self._sent(flight, late=late, early=predicted)
             self._flying.append(flight) if late else self._finish(flight)
-        self.calendar = self.calendar.done(order)
+        self.scheduler = self.scheduler.done(order)
 
     def _with_predictions(self, turn: Turn, plans: Sequence[Round]) -> tuple[Turn, Array | bool]:
         """The round with ŷ, and which nodes send all of it during backward."""
@@ -263,8 +263,8 @@ class VectorRounds:
         return turn, early & predictor.accepted.all(axis=1)
 
     def _plan(self, node: int) -> Round:
-        plan = self.method.plan(self.states[node], self.calendar.posted, node)
-        return damped(plan, damping(self.calendar.beside))
+        plan = self.method.plan(self.states[node], self.scheduler.posted, node)
+        return damped(plan, damping(self.scheduler.beside))
 
     def _mean(
         self, method: Method, plan: Round, contexts: Sequence[Context], *, early: bool = False
@@ -312,7 +312,7 @@ class VectorRounds:
         )
 
     def _new_turn(self, method: Method, contexts: Sequence[Context]) -> Turn:
-        number = self.calendar.posted
+        number = self.scheduler.posted
         notes = once(
             lambda s, c: np.asarray(method.note(s, number, c), np.float64),
             self.states,
@@ -323,7 +323,7 @@ class VectorRounds:
 
     def _contexts(self) -> list[Context]:
         """What each node reports to the method."""
-        method, rates, timing = self.method, self.table.rates, self.calendar.timing
+        method, rates, timing = self.method, self.table.rates, self.scheduler.timing
         if self.losses is None or not method.needs_loss:
             return [Context.of(method, rates, None, timing)] * len(self.states)
         return [Context.of(method, rates, loss, timing) for loss in self.losses]

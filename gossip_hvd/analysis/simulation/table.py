@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import Cell, Layout, Span
+from gossip_hvd.buffer.layout import Chunk, Layout, Span
 from gossip_hvd.buffer.memory import PlainMemory
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.engine.values import Values
@@ -35,7 +35,7 @@ class Table:
         self.slots = {name: np.zeros(self._shape, self.dtype) for name in slots}
         self.arrays = {name: np.zeros(self._shape, self.dtype) for name in method.arrays}
         self.replicas = {name: np.zeros(self._shape, self.dtype) for name in method.replicas}
-        self.everything = Cell(-1, -1, 0, layout.nbytes, layout.fields[0].dtype)
+        self.everything = Chunk(-1, -1, 0, layout.nbytes, layout.fields[0].dtype)
         self.rates: float | Sequence[float] | None = None
         self._nodes: dict[int, Values] = {}
 
@@ -63,7 +63,7 @@ class Table:
         self._nodes[number].rates = self.rates
         return self._nodes[number]
 
-    def columns(self, cell: Cell) -> slice:
+    def columns(self, cell: Chunk) -> slice:
         """The elements of a cell."""
         size = self.dtype.itemsize
         return slice(cell.start // size, cell.stop // size)

@@ -223,7 +223,7 @@ class VectorSimulation:
             >>> float(simulation.mean()[0])
             4.5
         """
-        weights, number = self._table[WEIGHTS], self.rounds.calendar.posted
+        weights, number = self._table[WEIGHTS], self.rounds.scheduler.posted
         masses = [self.method.mass(state, number) for state in self.rounds.states]
         total = np.zeros(weights.shape[1])
         for mass, row in zip(masses, weights, strict=True):

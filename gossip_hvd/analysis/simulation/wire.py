@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import Cell
+from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.numpy_compat import cast_into
 from gossip_hvd.compression import modulo
@@ -51,7 +51,7 @@ class Rounding:
     """
 
     def __init__(
-        self, wire_dtype: str | None, cells: Sequence[Cell], nodes: int, seed: int
+        self, wire_dtype: str | None, cells: Sequence[Chunk], nodes: int, seed: int
     ) -> None:
         if wire_dtype is not None and wire_dtype not in wire_dtypes():
             raise unknown("wire_dtype", wire_dtype, wire_dtypes())
@@ -59,7 +59,7 @@ class Rounding:
         slots = narrow_slots(wire_dtype)
         self._known = [Distances(cells, slots) for _ in range(nodes if slots else 0)]
 
-    def cell(self, place: Cell, slot: str, *, mixes: bool) -> ChunkFormat:
+    def cell(self, place: Chunk, slot: str, *, mixes: bool) -> ChunkFormat:
         """One slot of the cell as it travels; only mixing may be rounded."""
         return on_wire(place, slot, self._dtype if mixes else None)
 
@@ -125,7 +125,7 @@ class Rounding:
             more[node] += len(peers) * -(-rows_of(cell.size) // 8)
         return found, more
 
-    def learn(self, slot: str, cell: Cell, found: Found, mixed: Array) -> None:
+    def learn(self, slot: str, cell: Chunk, found: Found, mixed: Array) -> None:
         """Keep what the nodes have found, and keep mixed second moments above their rounding."""
         for node, (distances, margin, steps) in found.items():
             if distances:

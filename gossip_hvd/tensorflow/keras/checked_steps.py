@@ -152,7 +152,7 @@ def _counted(
 
     def count() -> None:
         if counts and (alive := model()) is not None:
-            checks.reduced(alive.engine.calendar.reductions)
+            checks.reduced(alive.engine.scheduler.reductions)
 
     if not graph:
         count()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from horovod.torch.elastic import sampler as horovods
 
-from gossip_hvd.adapter.registry import run_all_owed
+from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.job import session
 
 __all__ = ["ElasticSampler"]
@@ -35,7 +35,7 @@ class ElasticSampler(horovods.ElasticSampler):  # type: ignore[misc]
         Args:
             epoch: its number, which decides the order of samples.
         """
-        session.current().count_alike("ElasticSampler.set_epoch", run_all_owed)
+        session.current().count_alike("ElasticSampler.set_epoch", run_all_pending)
         super().set_epoch(epoch)
 
     def reset(self) -> None:

@@ -13,7 +13,7 @@ from functools import cache, reduce
 import torch
 
 from gossip_hvd.buffer.card import Card, Peak, Terms
-from gossip_hvd.buffer.layout import Cell, Layout
+from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.on_card import suits_a_card
@@ -111,7 +111,7 @@ class CardMemory(TorchMemory, Card):
         """See ``Card.pinned``."""
         return self._streams.pinned(nbytes)
 
-    def fetch(self, slot: str, cell: Cell, out: Array, *, late: bool) -> Peak:
+    def fetch(self, slot: str, cell: Chunk, out: Array, *, late: bool) -> Peak:
         """See ``Card.fetch``."""
         parts = self._cell(slot, cell)
         _clear_padding(parts, out)
@@ -131,7 +131,7 @@ class CardMemory(TorchMemory, Card):
         return _begin(self._streams.aside, work)
 
     def mix(
-        self, slot: str, cell: Cell, sent: Array | None, terms: Terms, *, predicted: bool = False
+        self, slot: str, cell: Chunk, sent: Array | None, terms: Terms, *, predicted: bool = False
     ) -> Peak:
         """See ``Card.mix``."""
         parts, wide = self._cell(slot, cell), _wide(cell)
@@ -159,7 +159,7 @@ class CardMemory(TorchMemory, Card):
         exact = (sent is None or predicted) and wide == getattr(torch, cell.dtype)
         return _begin(self._streams.here, fresh if exact else by_differences)
 
-    def change(self, cell: Cell, sent: Array, terms: Terms) -> tuple[list[torch.Tensor], Peak]:
+    def change(self, cell: Chunk, sent: Array, terms: Terms) -> tuple[list[torch.Tensor], Peak]:
         """See ``Card.change``; the list has it once it is complete."""
         made: list[torch.Tensor] = []
 
@@ -169,7 +169,7 @@ class CardMemory(TorchMemory, Card):
 
         return made, _begin(self._streams.aside, work)
 
-    def add(self, slot: str, cell: Cell, change: list[torch.Tensor]) -> Peak:
+    def add(self, slot: str, cell: Chunk, change: list[torch.Tensor]) -> Peak:
         """See ``Card.add``."""
         parts, total = self._cell(slot, cell), change.pop()
         self._streams.share(total)
@@ -206,7 +206,7 @@ class CardMemory(TorchMemory, Card):
     def _hold(self, slot: str, i: int, tensor: torch.Tensor) -> None:
         """Nothing is kept."""
 
-    def _cell(self, slot: str, cell: Cell) -> Parts:
+    def _cell(self, slot: str, cell: Chunk) -> Parts:
         return self._found(slot, cell.start, cell.stop, getattr(torch, cell.dtype))
 
     def _found(self, slot: str, start: int, stop: int, dtype: torch.dtype) -> Parts:
@@ -260,5 +260,5 @@ def _pieces(parts: Parts, most: int) -> Iterator[tuple[slice, torch.Tensor]]:
             yield slice(start, start + len(piece)), piece
 
 
-def _wide(cell: Cell) -> torch.dtype:
+def _wide(cell: Chunk) -> torch.dtype:
     return torch.float64 if cell.dtype == "float64" else torch.float32

@@ -103,7 +103,7 @@ class Training:
     def reducing(self) -> None:
         """This rank's gradients are on their way to the node; before any wait."""
         model = self.model
-        model.engine.seat.record.mark("reduce")
+        model.engine.ctx.record.mark("reduce")
         self.shadows.skip(UNUSED)
         if not self.shadows.following and (others := _undecided()):
             others[min(others)].shadows.word(LATER)
@@ -125,7 +125,7 @@ class Training:
             return
         if not model.delegated:
             self._surplus.rounds += not model.engine.alone
-            overdue = not self._steps.in_step() and model.engine.calendar.overdue
+            overdue = not self._steps.in_step() and model.engine.scheduler.overdue
             self.shadows.find_leader(self._number, overdue)
         if model.method.needs_rate:
             self._rates_before = self._rates()
@@ -133,7 +133,7 @@ class Training:
         if model.method.needs_loss:
             self._hear_loss()
         self.parameters.notice_load()
-        self.checks.reduced(model.engine.calendar.reductions)
+        self.checks.reduced(model.engine.scheduler.reductions)
         self._checked.reduced_in_node()
         model.reduced()
         self._checked.reduced()

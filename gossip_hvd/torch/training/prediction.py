@@ -22,7 +22,7 @@ from typing import Any
 
 import torch
 
-from gossip_hvd.buffer.layout import Cell
+from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.backward import DECAY, SPIKE, rounded_scale
 from gossip_hvd.methods import Method
@@ -166,7 +166,7 @@ class Predictions(ReadyGradients):
             if is_elementwise(name, value)
         }
 
-    def read(self, chunk: Cell, out: Bytes) -> None:
+    def read(self, chunk: Chunk, out: Bytes) -> None:
         """Write ŷ."""
         pieces = [(self._inputs(i, where), host) for i, where, host in self._pieces(chunk, out)]
         self._memory.aside(lambda: self._step.write(pieces, self.trust.scale))

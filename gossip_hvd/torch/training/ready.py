@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import torch
 
-from gossip_hvd.buffer.layout import Cell
+from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.torch.training.tensor_memory import TorchMemory, flat
 
@@ -73,7 +73,7 @@ class ReadyGradients:
         """All that is ready."""
         return True
 
-    def read(self, chunk: Cell, out: Bytes) -> None:
+    def read(self, chunk: Chunk, out: Bytes) -> None:
         """Copy the gradients of a chunk."""
         pieces = list(self._pieces(chunk, out))
 
@@ -86,7 +86,7 @@ class ReadyGradients:
     def _weights(self, field: int) -> torch.Tensor:
         return self._memory.part(self._parameters[field], self._parameters[field])
 
-    def _pieces(self, chunk: Cell, out: Bytes) -> Iterator[Piece]:
+    def _pieces(self, chunk: Chunk, out: Bytes) -> Iterator[Piece]:
         """What each field has in a chunk; clears the padding in ``out``."""
         layout, end = self._memory.layout, 0
         for i, a, b in layout.pieces(chunk.start, chunk.stop):

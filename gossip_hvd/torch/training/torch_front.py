@@ -16,7 +16,7 @@ from gossip_hvd.adapter.effects import Arguments
 from gossip_hvd.adapter.front import Gossip
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.adapter.registry import run_all_owed
+from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.compat.old_members import forward
 from gossip_hvd.job.agreement import require_agreement
@@ -91,7 +91,7 @@ class TorchGossip(Trained):
             **compared(named, segments),
             "weight_copies": copies.keys,
         }
-        run_all_owed()
+        run_all_pending()
         require_agreement(current.world, "DistributedOptimizer", facts)
         how = reduction.compression, reduction.op, reduction.gradient_predivide_factor
         given = Arguments.of(horovod, *how, reduction.groups, segments)
@@ -182,7 +182,7 @@ class TorchGossip(Trained):
             >>> optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1))
             >>> optimizer.gossip.average_parameters()
         """
-        run_all_owed()
+        run_all_pending()
         if check_masks and not (
             self._model.ended or self._model.broken or self._model.engine.alone
         ):
@@ -260,7 +260,7 @@ class TorchGossip(Trained):
         """
         super().load_state_dict(_arrays_as(_bytes_of, state))
         if isinstance(early := self._training.parameters.early, Predictions):
-            own = state["rank"] == self._model.engine.seat.rank
+            own = state["rank"] == self._model.engine.ctx.rank
             early.restore(state.get("prediction") if own else None)
 
     def _unflatten(self) -> None:

@@ -162,7 +162,7 @@ def trained(sim: Simulation, steps: int = 5) -> int:
     for t in range(steps):
         G = gradients(t)
         sim.train(lambda node, _, G=G: G[node], OPTIMIZERS["SGD"](0.1), 0.1, losses_at(t, NODES))
-    return sim.engines[0].seat.record.bytes_sent
+    return sim.engines[0].ctx.record.bytes_sent
 
 
 @pytest.mark.parametrize("name", ["none", "allreduce", "decentlam", "local_sgd", "gossip_diloco"])
@@ -174,7 +174,7 @@ def test_skipping_nans_changes_the_outcome_or_is_named_once(name: str) -> None:
 def compressed(name: str, **options: Any) -> Simulation:
     sim: Simulation = made(Simulation, name, **options)
     for engine in sim.engines:
-        engine.seat = engine.seat.recut(fp16=True)
+        engine.ctx = engine.ctx.recut(fp16=True)
     return sim
 
 

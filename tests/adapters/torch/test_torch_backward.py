@@ -143,7 +143,7 @@ def test_with_latency_the_order_keeps_the_bits_and_needs_no_timeout(rank: Rank) 
         ):
             run = both(rank, **options)
             assert any(run.early), options
-            assert run.optimizer.gossip.engine.seat.wire.fragment == 4000
+            assert run.optimizer.gossip.engine.ctx.wire.fragment == 4000
 
 
 @on_ranks(NODES)
@@ -207,9 +207,9 @@ def test_buffers_take_at_most_one_shard_more_than_blocking(rank: Rank) -> None:
     for options in {}, {"wire_dtype": "int8"}:
         held = []
         for timing in "backward", "blocking":
-            seat = Run(rank, timing=timing, **options).train(3).optimizer.gossip.engine.seat
-            held.append(sum(lane.incoming.nbytes + lane.outgoing.nbytes for lane in seat.lanes))
-        assert 0 < held[0] - held[1] <= seat.share.nbytes, options
+            ctx = Run(rank, timing=timing, **options).train(3).optimizer.gossip.engine.ctx
+            held.append(sum(lane.incoming.nbytes + lane.outgoing.nbytes for lane in ctx.lanes))
+        assert 0 < held[0] - held[1] <= ctx.share.nbytes, options
 
 
 def clip(run):
@@ -426,7 +426,7 @@ def test_the_gpu_path_keeps_its_bits(rank: Rank) -> None:
     with a_card() as device:
         for options in {}, {"wire_dtype": "int8"}, {"dtype": torch.bfloat16}, MEANS[2]:
             run = both(rank, make=OPTIMIZERS[-1], device=device, **options)
-            assert run.optimizer.gossip.engine.seat.values.card is not None
+            assert run.optimizer.gossip.engine.ctx.values.card is not None
             assert options.keys() & {"recipe", "dtype"} or all(run.early[1:])
 
 

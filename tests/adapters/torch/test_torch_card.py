@@ -16,12 +16,12 @@ from launch import launch
 from rows import CASES, ROWS, SLOTS, cases_on
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from gossip_hvd.buffer.layout import Cell, Layout
+from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.mixing import dtype_of
 from gossip_hvd.engine.choice import Choice
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.on_card import suits_a_card
-from gossip_hvd.engine.seat import Seat
+from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.tuner import AutoTuner
 from gossip_hvd.errors import NotFiniteError, PlanError
 from gossip_hvd.methods import METHODS, Crossover, Gossip, Method, method_of
@@ -69,8 +69,8 @@ class Nodes:
                 return slots[slot][SIZES.index(len(weight))]
 
             memory = memory_for(method, sim.layout, slots[WEIGHTS], SLOTS, history)
-            seat = Seat(cluster, rank, sim.layout, engine.seat.wire, memory, **options)
-            sim.engines[rank] = Engine(seat, method, timing=timing, staleness=staleness)
+            ctx = RankContext(cluster, rank, sim.layout, engine.ctx.wire, memory, **options)
+            sim.engines[rank] = Engine(ctx, method, timing=timing, staleness=staleness)
             self.slots.append(slots)
 
     def train(self, steps: int = 5, skipped: int = -1) -> torch.Tensor:
@@ -82,12 +82,12 @@ class Nodes:
                 engine.loss = 1.0
             self.sim.run([ops for engine in engines if (ops := engine.reduced()) is not None])
             for engine, slots in zip(engines, self.slots, strict=True):
-                if (step, engine.seat.node) == (skipped, 0):
+                if (step, engine.ctx.node) == (skipped, 0):
                     engine.defer()
                     continue
                 engine.commit()
                 engine.before_step()
-                random = torch.Generator().manual_seed(100 * step + engine.seat.node)
+                random = torch.Generator().manual_seed(100 * step + engine.ctx.node)
                 for tensor in (tensor for slot in slots.values() for tensor in slot):
                     tensor += torch.rand(len(tensor), generator=random).to(tensor)
             self.sim.run([engine.after_step() for engine in engines])
@@ -100,7 +100,7 @@ def assert_as_on_the_cpu(method: Method, timing: str, within: float = 1e-6, **ho
     expected = Nodes(CPU, method, timing, **how).train(skipped=2)
     with a_card() as device:
         nodes = Nodes(device, method, timing, **how)
-    assert nodes.sim.engines[0].seat.values.card is not None
+    assert nodes.sim.engines[0].ctx.values.card is not None
     found = nodes.train(skipped=2)
     assert torch.equal(found[0], found[1]), "the ranks of a node differ"
     torch.testing.assert_close(found, expected, rtol=within, atol=within)
@@ -176,11 +176,11 @@ def test_an_infinity_that_all_nodes_have_stays(timing: str, wire: str | None) ->
 def test_auto_counts_queued_work_as_computation() -> None:
     with a_card() as device:
         nodes = Nodes(device, Crossover(), "atc", node_size=1)
-    seat, seconds = nodes.sim.engines[0].seat, []
+    ctx, seconds = nodes.sim.engines[0].ctx, []
     tuner = AutoTuner(Crossover(), Choice("auto", "auto"), print, lambda: sum(seconds))
-    engine = Engine(seat, Crossover(), tuner=tuner)
+    engine = Engine(ctx, Crossover(), tuner=tuner)
     nodes.sim.engines[0] = engine
-    seat.values.card._streams.here(lambda: seconds.append(1.0))
+    ctx.values.card._streams.here(lambda: seconds.append(1.0))
     nodes.train(1)
     assert tuner._measured(engine)[:2] == (1.0, 0.0)
 
@@ -211,7 +211,7 @@ def test_mixing_takes_one_more_cell_at_most(dtype: str, wire: str | None) -> Non
     with a_card() as device:
         x = torch.ones(1 << 16, dtype=getattr(torch, dtype), device=device)
         memory = memory_for(Crossover(), Layout.equal([field_of("x", x)], 1), [x], (), None)
-    cell, sent = Cell(0, 0, 0, x.nbytes, dtype), np.empty(len(x), dtype_of(wire or dtype))
+    cell, sent = Chunk(0, 0, 0, x.nbytes, dtype), np.empty(len(x), dtype_of(wire or dtype))
     with Allocations() as allocations:
         memory.fetch(WEIGHTS, cell, sent, late=False)()
         peak = memory.mix(WEIGHTS, cell, sent if wire else None, [(0.25, sent + sent)] * 3)

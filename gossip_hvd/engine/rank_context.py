@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import InitVar, dataclass, field, replace
 from typing import Any
 
-from gossip_hvd.buffer.layout import LARGE, LARGEST_MESSAGE, Cell, CellGrid, Layout, owner
+from gossip_hvd.buffer.layout import LARGE, LARGEST_MESSAGE, Chunk, ChunkGrid, Layout, owner
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.engine.chunks import (
     ChunkFormat,
@@ -26,7 +26,7 @@ from gossip_hvd.transport.traffic import Traffic
 
 
 @dataclass
-class Seat:
+class RankContext:
     """One rank's place, wire and values.
 
     Args:
@@ -113,24 +113,24 @@ class Seat:
         """All ranks of every node, whichever shards they hold."""
         return (self.sharded or self.cluster).nodes
 
-    def recut(self, **changes: Any) -> Seat:
-        """This seat with another ``wire_dtype``, or other cells; nothing may be in flight."""
+    def recut(self, **changes: Any) -> RankContext:
+        """This context with another ``wire_dtype``, or other cells; nothing may be in flight."""
         if all(getattr(self, name) == value for name, value in changes.items()):
             return self
-        seat = replace(self, memory=self.values.memory, **changes)
-        seat.values, seat.lanes = self.values, [Lane() for _ in self.lanes]
-        return seat
+        ctx = replace(self, memory=self.values.memory, **changes)
+        ctx.values, ctx.lanes = self.values, [Lane() for _ in self.lanes]
+        return ctx
 
-    def grid(self, name: str) -> CellGrid:
+    def grid(self, name: str) -> ChunkGrid:
         """The cells of ``"segments"`` or ``"parts"``."""
         return self._grids[name]
 
-    def holder(self, grid: str, cell: Cell, node: int) -> int:
+    def holder(self, grid: str, cell: Chunk, node: int) -> int:
         """The world rank in ``node`` whose share holds ``cell``."""
         ranks = self.cluster.nodes[node]
         return ranks[self._owners[grid][len(ranks)][cell.index]]
 
-    def cells(self, grid: str, unit: int) -> Iterable[Cell]:
+    def cells(self, grid: str, unit: int) -> Iterable[Chunk]:
         """The cells of a unit that this rank carries."""
         owners = self._owners[grid][self.ranks]
         return (c for c in self._grids[grid].by_unit[unit] if owners[c.index] == self.index)
@@ -147,6 +147,6 @@ class Seat:
             ]
         return self._carried[key]
 
-    def on_wire(self, cell: Cell, rule: str, slot: str) -> ChunkFormat:
+    def on_wire(self, cell: Chunk, rule: str, slot: str) -> ChunkFormat:
         """One slot of the cell as it travels; exact means are never rounded on the wire."""
         return on_wire(cell, slot, self.wire_dtype if rule == "mix" else None)

@@ -1,4 +1,4 @@
-"""The calendar of rounds: tables of events and orders, and the engine's calls for each event.
+"""The scheduler of rounds: tables of events and orders, and the engine's calls for each event.
 
 ``PYTHONPATH=tests/helpers python tests/engine/test_calendar.py`` writes their golden file anew.
 """
@@ -16,10 +16,10 @@ import pytest
 from rows import ROWS, simulation
 
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.engine.calendar import Calendar, Event
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.flight import Flight
 from gossip_hvd.engine.progress import CallerProgress, Steps
+from gossip_hvd.engine.scheduler import Event, Scheduler
 from gossip_hvd.methods import SGP, AllReduce, Crossover, Method, Schedule
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "rounds.json"
@@ -79,7 +79,7 @@ class Program(Model):
 
     def __init__(self, engine: Engine, others: list[Steps], log: list[str]) -> None:
         self.engine, self.method, self._others, self._log = engine, engine.method, others, log
-        self._record, self.skipped = engine.seat.record, 0
+        self._record, self.skipped = engine.ctx.record, 0
         self._aside = self._first = None
         terminator = SimpleNamespace(stepped=lambda: log.append("completed"))
         self.session = SimpleNamespace(scope="node", terminator=terminator)  # type: ignore[assignment]
@@ -142,16 +142,16 @@ def test_the_order_of_calls(case: str) -> None:
     assert orders(case) == json.loads(GOLDEN.read_text())[case]
 
 
-def follow(calendar: Calendar, *events: Event) -> tuple[Calendar, list[str]]:
+def follow(scheduler: Scheduler, *events: Event) -> tuple[Scheduler, list[str]]:
     """The orders of each event, where no exchange arrives before it must."""
     lines = []
     for event in events:
-        under_way = calendar.posted > 0
-        orders = [order for order in calendar.orders(event) if not (order.patient and under_way)]
+        under_way = scheduler.posted > 0
+        orders = [order for order in scheduler.orders(event) if not (order.patient and under_way)]
         for order in orders:
-            calendar = calendar.done(order)
+            scheduler = scheduler.done(order)
         lines.append(", ".join(f"{order.action} {order.number}" for order in orders))
-    return calendar, lines
+    return scheduler, lines
 
 
 STEP: tuple[Event, ...] = ("reduced", "before_step", "after_step")
@@ -189,7 +189,7 @@ STEP: tuple[Event, ...] = ("reduced", "before_step", "after_step")
     ],
 )
 def test_orders(method: Method, staleness: int, events: Any, orders: list[str]) -> None:
-    assert follow(Calendar.of(method, "awc", staleness), *events)[1] == orders
+    assert follow(Scheduler.of(method, "awc", staleness), *events)[1] == orders
 
 
 @pytest.mark.parametrize(
@@ -205,13 +205,13 @@ def test_orders(method: Method, staleness: int, events: Any, orders: list[str]) 
 def test_what_is_merged_before_round_3_and_whether_it_flies_late(
     method: Method, timing: str, staleness: int, late: bool, merged: list[int]
 ) -> None:
-    calendar = Calendar.of(method, timing, staleness).at(3)
-    assert calendar.flies_late(method.plan(method.start(2, 1, 0), 3, 0)) == late
-    assert list(filter(calendar.must_merge, range(3))) == merged
+    scheduler = Scheduler.of(method, timing, staleness).at(3)
+    assert scheduler.flies_late(method.plan(method.start(2, 1, 0), 3, 0)) == late
+    assert list(filter(scheduler.must_merge, range(3))) == merged
 
 
 def test_a_node_that_is_behind_skips_rounds_up_to_the_mean_of_new_nodes() -> None:
-    behind, _ = follow(Calendar.of(Crossover(), "atc", 0), *STEP, "reduced")
+    behind, _ = follow(Scheduler.of(Crossover(), "atc", 0), *STEP, "reduced")
     now, orders = follow(behind.among(3, together=False), "after_step", *STEP, *STEP, *STEP)
     assert orders == [
         "skip 1",
@@ -219,7 +219,7 @@ def test_a_node_that_is_behind_skips_rounds_up_to_the_mean_of_new_nodes() -> Non
         *("owe 3", "before_step 3", "after_step 3, level 3"),
         *("owe 4", "before_step 4", "after_step 4, post 4, end_step 4"),
     ]
-    assert (now.posted, now.owed, now.level) == (5, 0, True)
+    assert (now.posted, now.pending, now.level) == (5, 0, True)
     assert behind.among(3, together=True).reductions == behind.reductions
 
 

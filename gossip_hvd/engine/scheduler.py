@@ -1,6 +1,6 @@
 """Says which round runs when: events come in, orders come out; no I/O, no clock.
 
-``Calendar.orders`` is the life of a step, from top to bottom. The engine, the simulation, and jobs
+``Scheduler.orders`` is the life of a step, from top to bottom. The engine, the simulation, and jobs
 that lose nodes carry its orders out, each in its own way.
 """
 
@@ -14,7 +14,7 @@ from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import Round
 
 Event = Literal["reduced", "before_step", "after_step", "replaced"]
-"""What may happen; ``Calendar.orders`` explains each."""
+"""What may happen; ``Scheduler.orders`` explains each."""
 
 Action = Literal[
     "owe", "begin", "before_step", "after_step", "end_step", "post", "skip", "level", "forget"
@@ -22,7 +22,7 @@ Action = Literal[
 """What may follow; ``Order`` explains each."""
 
 ROUNDS = ("post", "skip", "level")
-"""The actions by which a round is over for the calendar; ranks may have to wait for each other."""
+"""The actions by which a round is over for the scheduler; ranks may have to wait for each other."""
 
 
 class Order(NamedTuple):
@@ -44,7 +44,7 @@ class Order(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Calendar:
+class Scheduler:
     """How far the rounds of one model are on one rank.
 
     Rounds count reductions, not steps, since peers also wait for a node that skips a step.
@@ -53,9 +53,9 @@ class Calendar:
         method: says before which rounds it begins, and which rounds the local step needs.
         timing: ``"atc"``: a step waits for its round; ``"awc"``: it travels during the next one.
         beside: how many older exchanges may be under way when a round is posted.
-        credit: how many rounds may be owed when a step is over.
+        credit: how many rounds may be pending when a step is over.
         posted: rounds so far; the next one has this number.
-        owed: reductions whose round has not been posted.
+        pending: reductions whose round has not been posted.
         begun: whether the method's own arrays have their first values.
         stepping: the round of the step that the optimizer takes now; None between steps.
         start: the first round of these nodes.
@@ -67,14 +67,14 @@ class Calendar:
     beside: int = 0
     credit: int = 0
     posted: int = 0
-    owed: int = 0
+    pending: int = 0
     begun: bool = False
     stepping: int | None = None
     start: int = 0
     level: bool = True
 
     @classmethod
-    def of(cls, method: Method, timing: str, staleness: int) -> Calendar:
+    def of(cls, method: Method, timing: str, staleness: int) -> Scheduler:
         """The first day: a method whose rounds need no results sends the next one meanwhile."""
         beside = staleness if method.linear else 0
         return cls(method, timing, beside, staleness - beside)
@@ -82,12 +82,12 @@ class Calendar:
     @property
     def reductions(self) -> int:
         """Reductions so far; the next one belongs to the round of this number."""
-        return self.posted + self.owed
+        return self.posted + self.pending
 
     @property
     def overdue(self) -> bool:
         """Whether a round can wait no longer: between two steps, the last one was skipped."""
-        return self.owed > self.credit
+        return self.pending > self.credit
 
     def flies_late(self, plan: Round) -> bool:
         """Whether a round travels during the next step; else it merges now, after older ones."""
@@ -100,7 +100,7 @@ class Calendar:
     def orders(self, event: Event) -> Iterator[Order]:
         """What follows from an event; a step has the first three, in this order.
 
-        Gradients are averaged, and a round is owed. The optimizer steps. Then each round that is
+        Gradients are averaged, and a round is pending. The optimizer steps. Then each round that is
         due is posted: what is under way is merged, and the new weights are sent. Under ATC they are
         merged at once; under AWC they travel until the next post.
         """
@@ -111,7 +111,7 @@ class Calendar:
                     yield Order("begin", number)
                 yield Order("owe", number)
                 if self.method.when(number) == "reduction":  # The local step needs its result.
-                    yield from replace(self, owed=self.owed + 1).due()
+                    yield from replace(self, pending=self.pending + 1).due()
             case "before_step":  # The optimizer is about to change the weights.
                 yield Order("before_step", max(0, number - 1))
             case "after_step" if self.stepping is not None:  # It has changed them.
@@ -124,7 +124,7 @@ class Calendar:
                 yield from self.due()
             case "replaced":  # The program has set other weights.
                 yield Order("forget", self.posted)
-                if self.owed:  # This round comes before the next reduction.
+                if self.pending:  # This round comes before the next reduction.
                     yield Order("begin", self.posted)
 
     def due(self, *, awaited: bool = False) -> Iterator[Order]:
@@ -147,13 +147,13 @@ class Calendar:
                 yield Order("level", number)
                 level = True
 
-    def done(self, order: Order) -> Calendar:
-        """The calendar after an order."""
+    def done(self, order: Order) -> Scheduler:
+        """The scheduler after an order."""
         match order.action:
             case "owe":
-                return replace(self, owed=self.owed + 1)
+                return replace(self, pending=self.pending + 1)
             case "post" | "skip":
-                return replace(self, owed=self.owed - 1, posted=self.posted + 1)
+                return replace(self, pending=self.pending - 1, posted=self.posted + 1)
             case "begin" | "forget":
                 return replace(self, begun=order.action == "begin")
             case "before_step":
@@ -164,24 +164,24 @@ class Calendar:
                 return self.done(Order("skip", order.number)).levelled()
         return self
 
-    def between_steps(self) -> Calendar:
-        """The calendar after a step, also one that has failed."""
+    def between_steps(self) -> Scheduler:
+        """The scheduler after a step, also one that has failed."""
         return replace(self, stepping=None)
 
-    def levelled(self) -> Calendar:
-        """The calendar after all nodes have taken the mean of their weights."""
+    def levelled(self) -> Scheduler:
+        """The scheduler after all nodes have taken the mean of their weights."""
         return replace(self.between_steps(), level=True)
 
-    def timed(self, timing: str) -> Calendar:
-        """The calendar with another timing; nothing may be under way."""
+    def timed(self, timing: str) -> Scheduler:
+        """The scheduler with another timing; nothing may be under way."""
         return replace(self, timing=timing)
 
-    def at(self, number: int, *, begun: bool = False) -> Calendar:
-        """The calendar of a run that goes on with this round."""
-        return replace(self, posted=number, owed=0, begun=begun)
+    def at(self, number: int, *, begun: bool = False) -> Scheduler:
+        """The scheduler of a run that goes on with this round."""
+        return replace(self, posted=number, pending=0, begun=begun)
 
-    def among(self, start: int, *, together: bool) -> Calendar:
-        """The calendar among other nodes, whose first round is ``start``.
+    def among(self, start: int, *, together: bool) -> Scheduler:
+        """The scheduler among other nodes, whose first round is ``start``.
 
         Args:
             start: no rank has begun this round before.
