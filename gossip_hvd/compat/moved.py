@@ -89,6 +89,17 @@ MOVED = {
 }
 """Old names below ``gossip_hvd`` and today's; one with a final dot stands for all its modules."""
 
+KEEP = "Keep `horovod` in this import"
+HOROVODS_OWN = {
+    **dict.fromkeys(("common", "runner", "tensorflow.util"), f"{KEEP}."),
+    **dict.fromkeys(
+        ("tensorflow.gradient_aggregation", "tensorflow.gradient_aggregation_eager"),
+        "Give DistributedOptimizer the argument backward_passes_per_step.",
+    ),
+    "tensorflow.data": f"{KEEP}, and call hvd.init(horovod_scope='world').",
+}
+"""Modules of Horovod that have no counterpart, and what to do instead."""
+
 
 def todays_name(name: str) -> str | None:
     """The full name of the module that had this one; None if it has not moved."""
@@ -116,9 +127,13 @@ class OldNames(Loader):
     """
 
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
-        """Answer for old names only."""
-        return ModuleSpec(name, self) if todays_name(name) else None
+        """Answer for old names, and for those that only Horovod has."""
+        package, _, rest = name.partition(".")
+        lacking = package == "gossip_hvd" and rest in HOROVODS_OWN
+        return ModuleSpec(name, self) if lacking or todays_name(name) else None
 
     def exec_module(self, module: ModuleType) -> None:
         """Put today's module in the place of the empty one that Python has made."""
+        if remedy := HOROVODS_OWN.get(module.__name__.partition(".")[2]):
+            raise ModuleNotFoundError(f"{module.__name__} does not exist. {remedy}")
         sys.modules[module.__name__] = todays(module.__name__)

@@ -9,6 +9,7 @@ from typing import Any
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import waiting
 from gossip_hvd.job.context import Session
+from gossip_hvd.job.direct_calls import node_set_of, watch_direct_calls
 from gossip_hvd.job.environment import horovod_variables
 
 Ranks = tuple[int, ...]
@@ -40,7 +41,8 @@ def start_horovod(session: Session, framework: str, hvd: Any, process_sets: Any)
             process_sets=[*sets.values(), *others] or None,
         )
     session.node_sets[framework] = sets
-    node_set = sets.get(session.node_ranks, hvd.global_process_set)
+    partial = not (everywhere or session.stays_alone)
+    node_set = node_set_of(hvd) if partial else sets.get(session.node_ranks, hvd.global_process_set)
     session.process_sets[framework] = node_set if len(session.node_ranks) > 1 else None
     expected = (ranks.index(session.world.rank), len(ranks))
     if (hvd.rank(), hvd.size()) != expected:
@@ -50,6 +52,8 @@ def start_horovod(session: Session, framework: str, hvd: Any, process_sets: Any)
             "against the MPI that mpi4py loads (make setup does)."
         )
     session.frameworks[framework] = hvd
+    if partial:
+        watch_direct_calls(session, framework, hvd)
 
 
 def _process_sets(session: Session, hvd: Any, wanted: Any) -> tuple[dict[Ranks, Any], list[Any]]:

@@ -13,8 +13,13 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from gossip_hvd.tensorflow.api import *  # noqa: F403
 
+MODULES = ("compression", "elastic", "functions", "keras", "mpi_ops", "sync_batch_norm")
+"""Modules that scripts reach as attributes of Horovod's package."""
+
 
 def __getattr__(name: str) -> Any:
+    if name in MODULES:
+        return import_module(f"{__name__}.{name}")
     special = name.startswith("__") and name != "__all__"
     if special or find_spec(f"{__name__}.{name}"):  # a module that has not been imported yet
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -15,6 +15,7 @@ from horovod.tensorflow import (
 
 from gossip_hvd.adapter import exports
 from gossip_hvd.adapter.common_names import *
+from gossip_hvd.tensorflow import elastic as elastic
 from gossip_hvd.tensorflow.basics import init as init, node_process_set as node_process_set
 from gossip_hvd.tensorflow.functions import (
     allgather_object as allgather_object,
@@ -23,7 +24,6 @@ from gossip_hvd.tensorflow.functions import (
     broadcast_object_fn as broadcast_object_fn,
     join as join,
 )
-from gossip_hvd.tensorflow.keras import elastic as elastic
 from gossip_hvd.tensorflow.operations.allgather import (
     allgather as allgather,
     grouped_allgather as grouped_allgather,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -14,6 +15,13 @@ from gossip_hvd.job import session as job
 from gossip_hvd.tensorflow.variables import refuse_process_set, wait_for_receivers
 
 T = TypeVar("T")
+
+
+def __getattr__(name: str) -> Any:
+    """Horovod has ``broadcast_variables`` here; ours needs TensorFlow, and this module does not."""
+    if name == "broadcast_variables":
+        return sys.modules["gossip_hvd.tensorflow"].broadcast_variables
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def broadcast_object(

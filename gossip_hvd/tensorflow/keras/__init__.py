@@ -4,6 +4,7 @@ It serves Keras 3, on TensorFlow or PyTorch, and Keras 2. ``gossip_hvd.keras`` h
 """
 
 # ruff: noqa: F403, I001
+import sys
 import typing
 
 from gossip_hvd.adapter import exports
@@ -53,10 +54,20 @@ HOROVODS = (
 )
 """Names that are looked up in Horovod for the backend of Keras."""
 
+TENSORFLOWS = (
+    *("DistributedGradientTape", "alltoall", "broadcast_", "broadcast_object_fn", "is_homogeneous"),
+    *("grouped_allgather", "grouped_allreduce", "grouped_reducescatter"),
+    *("local_rank_op", "local_size_op", "process_set_included_op", "rank_op", "size_op"),
+    *("BroadcastGlobalVariablesHook", "PartialDistributedGradientTape", "SyncBatchNormalization"),
+)
+"""Names that Horovod has in ``horovod.tensorflow`` only; here they need Keras on TensorFlow."""
+
 exports.publish(globals(), "callbacks", "elastic", *HOROVODS)
 
 
 def __getattr__(name: str) -> typing.Any:
     if name in HOROVODS:
         return getattr(backend.framework().hvd, name)
+    if name in TENSORFLOWS and backend.framework().name == "tensorflow":
+        return getattr(sys.modules["gossip_hvd.tensorflow"], name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

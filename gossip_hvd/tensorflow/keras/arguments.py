@@ -48,7 +48,7 @@ def node_average(
     """
     hvd = framework.hvd
     op = hvd.Average if op is None else op
-    world = process_set is None or process_set is hvd.global_process_set
+    world = process_set is None or process_set == hvd.global_process_set
     require_reducible(hvd, op, predivide, passes, world=world)
     if not isinstance(groups, int):
         groups = tuple(tuple(framework.key(v) for v in group) for group in groups)

@@ -256,10 +256,14 @@ class CommitStateCallback(Callback):
         in_epoch = min(batch + 1, (self.params or {}).get("steps") or batch + 1)
         before, self._batches = self._batches, self._before_epoch + in_epoch
         if self._batches // self.batches_per_commit > before // self.batches_per_commit:
-            self.state.commit()
+            self.commit()
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Commit."""
+        self.commit()
+
+    def commit(self) -> None:
+        """Commit the state; a subclass may do more, as with Horovod."""
         self.state.commit()
 
 

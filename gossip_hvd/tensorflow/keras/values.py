@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+from importlib import import_module
 from typing import Any
 
 import numpy as np
@@ -47,6 +49,9 @@ def allreduce(
     """
     if average is not None and op is not None:
         raise ValueError("The op parameter supersedes average. Please provide only one of them.")
+    if symbolic := _for_graphs(value):
+        scales = {"prescale_factor": prescale_factor, "postscale_factor": postscale_factor}
+        return symbolic.allreduce(value, average, op=op, name=name, **scales)
     op = _op("Sum" if average is False else "Average", op)
     factors = {"prescale": prescale_factor, "postscale": postscale_factor}
     return _computed("allreduce", name, value, op=op, **factors)
@@ -68,6 +73,8 @@ def allgather(value: Any, name: str | None = None) -> Any:
         >>> predictions.shape == (3 * hvd.size(), 10)
         True
     """
+    if symbolic := _for_graphs(value):
+        return symbolic.allgather(value, name)
     return _computed("allgather", name, value)
 
 
@@ -86,6 +93,8 @@ def broadcast(value: Any, root_rank: int, name: str | None = None) -> Any:
         >>> int(hvd.broadcast(hvd.rank(), root_rank=0))
         0
     """
+    if symbolic := _for_graphs(value):
+        return symbolic.broadcast(value, root_rank, name)
     return _computed("broadcast", name, value, root=root_rank)
 
 
@@ -105,7 +114,18 @@ def reducescatter(value: Any, name: str | None = None, op: Any = None) -> Any:
         >>> mine.shape == (2, 3)
         True
     """
+    if symbolic := _for_graphs(value):
+        return symbolic.reducescatter(value, op=symbolic.Average if op is None else op, name=name)
     return _computed("reducescatter", name, value, op=_op("Average", op))
+
+
+def _for_graphs(value: Any) -> Any:
+    """TensorFlow's adapter if a graph or a tape records, or the value is sparse; else None."""
+    if framework().name != "tensorflow":
+        return None
+    taped = import_module("tensorflow.python.eager.record").could_possibly_record()
+    needed = taped or framework().tracing() or hasattr(value, "dense_shape")
+    return sys.modules["gossip_hvd.tensorflow"] if needed else None
 
 
 def _array(value: Any) -> Array:
@@ -128,3 +148,7 @@ def _computed(kind: str, name: str | None, value: Any, **details: Any) -> Any:
     label = None if name is None else f"keras.{name}"
     (result,), _ = session.current().operations.compute(kind, label, [_array(value)], **details)
     return ops.convert_to_tensor(result)
+
+
+for _function in (allreduce, allgather, broadcast, reducescatter):
+    vars(_function)["autograph_info__"] = None  # ``do_not_convert``, without importing TensorFlow

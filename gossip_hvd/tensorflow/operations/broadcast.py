@@ -9,7 +9,7 @@ import horovod.tensorflow as horovod
 import numpy as np
 import tensorflow as tf
 
-from gossip_hvd.job import ranks
+from gossip_hvd.job import ranks, session
 from gossip_hvd.tensorflow import variables as eager
 from gossip_hvd.tensorflow.operations.dispatch import (
     as_tensor,
@@ -57,7 +57,8 @@ def broadcast(
     def send(*inputs: Any) -> list[Any]:
         if horovod_answers(process_set):
             which = horovod_arguments("broadcast", name, ignore_name_scope, process_set)
-            return [horovod.broadcast(reducible(inputs[0], "broadcast"), root_rank, **which)]
+            root = _for_horovod(root_rank)
+            return [horovod.broadcast(reducible(inputs[0], "broadcast"), root, **which)]
         outputs = world_operation("broadcast", inputs, name, dtypes_of(inputs), root=root_rank)
         return with_shapes(outputs, inputs)
 
@@ -68,6 +69,16 @@ def broadcast(
         return [mean * tf.cast(as_tensor(ranks.rank) == root_rank, mean.dtype)]
 
     return differentiable(send, backward)(tensor)[0]
+
+
+def _for_horovod(root_rank: int) -> int:
+    """Horovod's number of a rank, which in scope ``"node"`` counts within the node."""
+    current = session.current()
+    if current.scope == "world":
+        return root_rank
+    if root_rank not in current.node_ranks:
+        raise ValueError(f"root_rank {root_rank} is not among this node's {current.node_ranks}.")
+    return current.node_ranks.index(root_rank)
 
 
 def broadcast_(

@@ -97,17 +97,18 @@ def horovod_answers(process_set: Any) -> bool:
     """Whether Horovod itself knows the ranks that take part.
 
     Raises:
-        ConfigError: for a process set in scope ``"node"``.
+        ConfigError: in scope ``"node"``, for a process set other than the node's.
     """
     current = session.current()
     if current.scope == "world":
         return True
     if process_set is None or process_set is horovod.global_process_set:
         return False
+    if process_set is current.process_sets.get("tensorflow"):
+        return True
     raise ConfigError(
         "process_set: in scope 'node' Horovod knows the ranks of one node only. Use "
-        "init(horovod_scope='world') for process sets, or horovod.tensorflow's own operations "
-        "inside the node."
+        "init(horovod_scope='world') for process sets other than hvd.node_process_set()."
     )
 
 

@@ -4,12 +4,23 @@ from __future__ import annotations
 
 import importlib
 import inspect
+import pkgutil
+from pathlib import Path
 from types import ModuleType
 
+import horovod
 import pytest
+
+from gossip_hvd.compat.moved import HOROVODS_OWN
 
 INTERNAL = {
     "LocalGradientAggregationHelper",
+    "MPI_LIB",
+    "check_installed_version",
+    "get_average_backwards_compatibility_fun",
+    "get_ext_suffix",
+    "num_rank_is_power_2",
+    "run_fn",
     "check_extension",
     "check_num_rank_power_of_2",
     "gpu_available",
@@ -28,6 +39,17 @@ PAIRS = [
     ("horovod.keras", "gossip_hvd.keras"),
 ]
 
+MODULES = [
+    f"{package}{name}"
+    for package in ("tensorflow", "tensorflow.keras", "keras")
+    for folder in [Path(horovod.__file__).parent.joinpath(*package.split("."))]
+    for name in ("", *(f".{found.name}" for found in pkgutil.iter_modules([str(folder)])))
+    if "mpi_lib" not in name and name != ".keras"
+]
+"""Every module of Horovod for TensorFlow and Keras."""
+
+ONLY_HOROVODS = [name for name in MODULES if name in HOROVODS_OWN]
+
 
 def own(module: ModuleType) -> dict[str, object]:
     """The public names of one of Horovod's modules, without the modules that it imports."""
@@ -40,25 +62,47 @@ def own(module: ModuleType) -> dict[str, object]:
     }
 
 
-@pytest.mark.parametrize(("theirs", "ours"), PAIRS)
-def test_every_name_of_horovod_exists(theirs: str, ours: str) -> None:
-    here = importlib.import_module(ours)
-    assert [name for name in own(importlib.import_module(theirs)) if not hasattr(here, name)] == []
-
-
-@pytest.mark.parametrize(("theirs", "ours"), PAIRS)
-def test_every_argument_of_horovod_exists_at_the_same_position(theirs: str, ours: str) -> None:
-    here = importlib.import_module(ours)
-    for name, value in own(importlib.import_module(theirs)).items():
+@pytest.mark.parametrize("module", [name for name in MODULES if name not in ONLY_HOROVODS])
+def test_every_name_method_and_argument_of_horovod_exists(module: str) -> None:
+    theirs, ours = (importlib.import_module(f"{top}.{module}") for top in ("horovod", "gossip_hvd"))
+    inner = module.count(".") and not module.endswith("keras")
+    for name, value in own(theirs).items():
+        imported = getattr(value, "__module__", None) != theirs.__name__
+        if inner and imported and module != "tensorflow.mpi_ops" and name != "run":
+            continue  # It is there because the module uses it.
+        found = getattr(ours, name)
         if not callable(value) or name == "init":
             continue
-        wanted = list(inspect.signature(value).parameters)
-        found = list(inspect.signature(getattr(here, name)).parameters)
-        if found == ["args", "kwargs"]:  # it always raises an error
+        wanted, given = (list(inspect.signature(one).parameters) for one in (value, found))
+        if given == ["args", "kwargs"]:  # It always raises an error.
             continue
-        assert set(wanted) <= set(found), name
-        if theirs != "horovod.keras":  # its order differs from horovod.tensorflow.keras
-            assert found[: len(wanted)] == wanted, name
+        assert set(wanted) <= set(given), name
+        if not module.startswith(
+            "keras"
+        ):  # Its order differs from that of horovod.tensorflow.keras.
+            assert given[: len(wanted)] == wanted, name
+        if inspect.isclass(value):
+            assert [n for n in dir(value) if n[0] != "_" and not hasattr(found, n)] == [], name
+
+
+@pytest.mark.parametrize("module", [*ONLY_HOROVODS, "common.exceptions"])
+def test_a_module_without_a_counterpart_says_what_to_do(module: str) -> None:
+    with pytest.raises(ImportError, match=r"does not exist\. (Keep|Give)"):
+        importlib.import_module(f"gossip_hvd.{module}")
+
+
+def test_modules_are_attributes_as_in_horovod() -> None:
+    hvd = importlib.import_module("gossip_hvd.tensorflow")
+    assert hvd.mpi_ops.size is hvd.size
+    assert hvd.compression.Compression is hvd.Compression
+    assert hvd.functions.broadcast_variables is hvd.broadcast_variables
+    assert hvd.elastic.TensorFlowKerasState is hvd.keras.elastic.TensorFlowKerasState
+
+
+def test_the_keras_module_has_all_names_of_horovods_tensorflow_module() -> None:
+    hvd = importlib.import_module("gossip_hvd.keras")
+    names = own(importlib.import_module("horovod.tensorflow"))
+    assert [name for name in names if not hasattr(hvd, name)] == []
 
 
 def test_public_names_are_listed_and_exist() -> None:
@@ -81,13 +125,6 @@ def test_elastic_is_refused_under_horovods_elastic_launcher(
     monkeypatch.setenv("HOROVOD_ELASTIC", "1")
     with pytest.raises(hvd.ConfigError, match="fixed number of ranks"):
         hvd.elastic.run(print)(None)
-
-
-@pytest.mark.parametrize("name", ["horovod.keras.elastic", "horovod.tensorflow.elastic"])
-def test_every_name_of_horovods_elastic_exists(name: str) -> None:
-    theirs = importlib.import_module(name)
-    here = importlib.import_module("gossip_hvd.tensorflow.keras.elastic")
-    assert [each for each in theirs.__all__ if not hasattr(here, each)] == []
 
 
 NUMBERED = [
