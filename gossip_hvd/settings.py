@@ -157,7 +157,13 @@ VARIABLES: dict[str, Variable] = {
         "host:port of each node, separated by commas",
         "where nodes that are jobs of their own listen; the command launch sets it",
     ),
-    "NODE": Variable(_count, None, "a number from 0", "which of them this is"),
+    "NODE_RANKS": Variable(
+        lambda text: tuple(map(_positive, text.split(","))),
+        None,
+        "the number of ranks of each node, separated by commas",
+        "the sizes of nodes that are sites; then GOSSIP_HVD_NODES lists every rank",
+    ),
+    "NODE": Variable(_count, None, "a number from 0", "which of the nodes this is"),
     "JOIN": Variable(
         _addresses,
         None,

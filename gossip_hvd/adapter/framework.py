@@ -26,6 +26,7 @@ class NodeAverage:
             themselves: keys of variables, or positions while gradients are averaged.
         factor: factor for every averaged gradient.
         weight: factor for this rank's own gradients, before they are averaged.
+        changing: gives a further such factor, which a graph must read in every run.
         process_set: the node's process set; None if it has one rank.
         prefix: prefix of operations' names; equal on all ranks, and different for every model.
         names: the rest of the operations' names, one for each gradient; equal on all ranks.
@@ -40,6 +41,7 @@ class NodeAverage:
     groups: int | tuple[tuple[Any, ...], ...] = 0
     factor: float = 1.0
     weight: float = field(default=1.0, compare=False)
+    changing: Callable[[], float] | None = field(default=None, compare=False)
     process_set: Any = field(default=None, compare=False)
     prefix: str = field(default="", compare=False)
     names: tuple[str, ...] = field(default=(), compare=False)

@@ -12,6 +12,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from gossip_hvd.adapter import iterations
@@ -103,9 +104,14 @@ class VariablesTraining:
         process_set = current.process_sets[framework.name]
         if self.model.delegated:
             process_set = framework.hvd.global_process_set if current.world.size > 1 else None
+        summed = how.op == framework.hvd.Sum
+        scale = partial(self.model.gradient_scale, summed=summed)
+        # Ranks notice a loss at different steps; before the node's average that parts no weights.
+        changes = current.scale_changes(summed=summed)
         self.how = replace(
             how,
-            factor=how.factor * self.model.gradient_scale(summed=how.op == framework.hvd.Sum),
+            factor=how.factor * (1.0 if changes else scale()),
+            changing=scale if changes else None,
             process_set=process_set,
             prefix=self.model.key.replace(".", "_"),
         )

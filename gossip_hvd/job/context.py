@@ -168,6 +168,10 @@ class Session:
         """The largest number of nodes that a round of this job may have."""
         return len(self.cluster.nodes)
 
+    def scale_changes(self, *, summed: bool) -> bool:
+        """Whether the factor for a node's gradient may change while the job runs."""
+        return False
+
     def add_model(self, method: Method, nan_policy: str) -> Callable[..., Engine]:
         """Returns what makes a model's engines of a context, memory and options; all call."""
         # The communicator of a model that all ranks have deleted is used again.

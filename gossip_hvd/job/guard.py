@@ -41,11 +41,13 @@ def guarded(MPI: Any, comm: Any) -> Watch:
         The watch, not yet connected to other ranks.
     """
     # Nodes that are jobs of their own count their ranks one after the other.
-    rank = comm.Get_rank() + (setting("NODE") or 0) * comm.Get_size()
+    sizes = setting("NODE_RANKS") or [comm.Get_size()] * len(setting("NODES") or (None,))
+    node, joins = setting("NODE") or 0, setting("JOIN") is not None
+    rank = comm.Get_rank() + (node * comm.Get_size() if joins else sum(sizes[:node]))
     named = setting("RECORD_DIR")
     folder = None if named is None else Path(named)
     this_is_rank(rank)
-    if folder is not None and setting("JOIN") is None:
+    if folder is not None and not joins:
         forget_earlier_job(folder, rank)
 
     def end(code: int) -> None:
@@ -65,8 +67,7 @@ def guarded(MPI: Any, comm: Any) -> Watch:
         folder,
     )
     # A new node has no numbers yet, and would write over the record of another rank.
-    joins = setting("JOIN") is not None
-    watch.activity.size = 0 if joins else comm.Get_size() * len(setting("NODES") or (None,))
+    watch.activity.size = 0 if joins else sum(sizes)
 
     global _latest, _at_exit
     _latest = watch

@@ -7,6 +7,7 @@ from itertools import pairwise
 from typing import Any
 
 import horovod.tensorflow as horovod
+import numpy as np
 import tensorflow as tf
 
 from gossip_hvd.adapter.framework import NodeAverage
@@ -25,8 +26,9 @@ def average_gradients(gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
     """
     if how.sparse_as_dense:
         gradients = [tf.convert_to_tensor(g) for g in gradients]
-    if how.weight != 1.0:
-        gradients = [_scaled(gradient, how.weight) for gradient in gradients]
+    if how.weight != 1.0 or how.changing:
+        weight = _weight(how)
+        gradients = [_scaled(gradient, weight) for gradient in gradients]
     result = list(gradients)
     if how.process_set is not None:
         dense = [i for i, g in enumerate(gradients) if not isinstance(g, tf.IndexedSlices)]
@@ -44,7 +46,7 @@ def average_gradients(gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
             for i, gradient in zip(group, averaged, strict=True):
                 result[i] = gradient
     if how.factor != 1.0:
-        result = [_scaled(gradient, how.factor) for gradient in result]
+        result = [_scaled(gradient, np.float64(how.factor)) for gradient in result]
     return result
 
 
@@ -143,7 +145,17 @@ def _average_sparse(gradient: Any, how: NodeAverage, name: str) -> Any:
     return tf.IndexedSlices(_narrow(rows, values.dtype), indices, gradient.dense_shape)
 
 
-def _scaled(gradient: Any, factor: float) -> Any:
+def _weight(how: NodeAverage) -> Any:
+    """The factor for this rank's own gradients; a graph reads one that changes in every run."""
+    if (changing := how.changing) is None:
+        return np.float64(how.weight)
+    with tf.device("/cpu:0"):
+        read = tf.numpy_function(lambda: np.float64(how.weight * changing()), [], tf.float64)
+    return tf.ensure_shape(read, [])
+
+
+def _scaled(gradient: Any, factor: Any) -> Any:
     if isinstance(gradient, tf.IndexedSlices):
-        return tf.IndexedSlices(gradient.values * factor, gradient.indices, gradient.dense_shape)
+        values = gradient.values * tf.cast(factor, gradient.dtype)
+        return tf.IndexedSlices(values, gradient.indices, gradient.dense_shape)
     return gradient * tf.cast(factor, gradient.dtype)

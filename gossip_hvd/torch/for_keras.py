@@ -90,8 +90,8 @@ class Torch:
     def average(self, gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
         """Average the gradients over the node, all in one operation."""
         tensors = [g.to_dense() if g.is_sparse else g for g in gradients]
-        if how.weight != 1.0:
-            tensors = [g * how.weight for g in tensors]
+        if (weight := how.weight * (how.changing() if how.changing else 1.0)) != 1.0:
+            tensors = [g * weight for g in tensors]
         if how.process_set is not None and tensors:
             tensors = _reduce(tensors, how)
         if how.factor != 1.0:

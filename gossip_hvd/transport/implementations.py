@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 SUPPORTED = re.compile(r"Open MPI v(4\.1|5)\.|MPICH Version")
 """How ``MPI_Get_library_version`` begins."""
@@ -60,6 +60,24 @@ def local_mpirun(environ: Mapping[str, str]) -> dict[str, str]:
     """Default variables of an mpirun whose ranks stay on its host, given those of the user."""
     binding = environ.get("OMPI_MCA_hwloc_base_binding_policy", "none")
     return {**MPIRUN, "PRTE_MCA_hwloc_default_binding_policy": binding, "HYDRA_RMK": "user"}
+
+
+def across_hosts(passed: Mapping[str, str], ssh: Sequence[str]) -> dict[str, str]:
+    """Variables of an mpirun that starts ranks on other hosts too.
+
+    Args:
+        passed: variables of this mpirun that all ranks are to get; MPICH passes on all.
+        ssh: options of ssh.
+    """
+    names = [name for name in passed if name.isidentifier() and not name.startswith("OMPI_MCA_")]
+    listed = filter(None, [*names, passed.get("OMPI_MCA_mca_base_env_list")])
+    options = ("OMPI_MCA_plm_rsh_args", "PRTE_MCA_plm_ssh_args", "HYDRA_LAUNCHER_EXTRA_ARGS")
+    return {
+        "OMPI_MCA_mca_base_env_list": ";".join(listed),
+        "OMPI_MCA_orte_keep_fqdn_hostnames": "1",
+        "PRTE_MCA_prte_keep_fqdn_hostnames": "1",
+        **{name: " ".join([*passed.get(name, "").split(), *ssh]) for name in options},
+    }
 
 
 def launcher_rank(names: tuple[str, ...] = RANK) -> int | None:
