@@ -132,6 +132,8 @@ class Model:
         cluster = self.session.cluster
         if self.delegated:
             return 1.0
+        if cluster.shares and not self.method.needs.replicated:  # Its rounds weigh the sites.
+            return 1 / cluster.gradient_scale(self.session.node) if summed else 1.0
         if summed:  # A sum counts ranks by itself; all-reduce takes the mean of the nodes' sums.
             return len(cluster.nodes) if self.method.needs.replicated else 1.0
         return cluster.gradient_scale(self.session.node)

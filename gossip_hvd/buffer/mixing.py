@@ -223,13 +223,19 @@ def _combine_one(now: Array, received: Array, weight: float, out: Array) -> None
             np.add(out[part], tmp, out=out[part])
 
 
-def mean(values: Sequence[Array], out: Array) -> None:
+def mean(values: Sequence[Array], out: Array, masses: Sequence[float] = ()) -> None:
     """``out ← (1/n) Σ values``, summed in float64 and rounded once.
 
     Args:
         values: 1-D arrays of one length.
         out: 1-D, same length; may be one of ``values``.
+        masses: a factor for each of ``values``, with a sum of n; by default 1.
     """
+    if any(mass != 1.0 for mass in masses):
+        for part in cache_blocks(out.size):
+            pairs = zip(values, masses, strict=True)
+            mean([np.multiply(one[part], m, dtype=np.float64) for one, m in pairs], out[part])
+        return
     if fit(*values, out) and (library := _library()) is not None:
         starts = (ctypes.c_void_p * len(values))(*(one.ctypes.data for one in values))
         sizes = map(ctypes.c_long, (out.size, len(values)))

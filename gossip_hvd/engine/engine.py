@@ -54,6 +54,7 @@ from gossip_hvd.methods.plan import (
     exact_mean,
     halved,
     of_method,
+    weighted,
 )
 
 if TYPE_CHECKING:
@@ -547,6 +548,7 @@ class Engine:
     def mean_of(self, ctx: RankContext, slot: str, method: Method) -> Steps:
         """Replace a slot of the context's memory by its mean over nodes; drain first."""
         plan = exact_mean(self.number, ctx.node, len(ctx.cluster.nodes), slot)
+        plan = weighted(plan, ctx.cluster.shares, ctx.node)
         flight = Flight(ctx, method, self.state, plan, self.next_sequence())
         while not flight.poll():
             yield flight
@@ -699,6 +701,8 @@ class Engine:
     def plan(self, number: int, state: State | None = None) -> Round:
         """What this node sends and receives in a round; by default from the present state."""
         plan = self.method.plan(state or self.state, number, self.ctx.node)
+        if not self.method.needs.replicated:  # Otherwise the adapter has scaled the gradient.
+            plan = weighted(plan, self.ctx.cluster.shares, self.ctx.node)
         return damped(halved(plan) if self.ctx.fp16 else plan, damping(self.scheduler.beside))
 
     def _leave(self, flight: Flight) -> None:

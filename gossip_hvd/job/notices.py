@@ -107,10 +107,10 @@ class Notices:
 
         Args:
             cluster: the nodes. Their gradients are scaled by their sizes, which has no effect on
-                optimizers that divide by the size of the gradient.
+                optimizers that divide by the size of the gradient. Not so with sites.
             method: with all-reduce every rank counts the same.
         """
-        uneven = len(set(map(len, cluster.nodes))) > 1
+        uneven = len(set(cluster.node_sizes)) > 1 and not cluster.shares
         if uneven and not method.needs.replicated and not (self._weighed or self._rank):
             self._weighed = True
             log.warning(

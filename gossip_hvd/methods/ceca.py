@@ -108,6 +108,8 @@ class Ceca(Method):
         for part in cache_blocks(len(arrival.sent)):
             x, e = slots[WEIGHTS][part], slots[OTHERS][part]
             delta = minus(arrival.received[0][part], arrival.sent[part], wide)
+            if arrival.stage.shares:  # The factor of ``plan.weighted`` holds for both copies.
+                delta *= wide(arrival.weights[0] / meeting.x_weights[1])
             if meeting.d:
                 x += (b * delta).astype(x.dtype)
                 e[...] = (1 - b_hat) * e + (b_hat - b) * delta

@@ -178,6 +178,15 @@ class Arrival:
     own_note: Array
     number: int = 0
 
+    @property
+    def masses(self) -> list[float]:
+        """In an exact mean, the factors of this node's values and of each peer's: n π_i."""
+        shares = self.stage.shares
+        if not shares:
+            return [1.0] * (1 + len(self.peers))
+        (me,) = set(range(len(shares))).difference(self.peers)
+        return [len(shares) * shares[node] for node in (me, *self.peers)]
+
 
 class Vector(NamedTuple):
     """Flat float32 values that are averaged over the nodes.
@@ -447,7 +456,7 @@ def _mix(arrival: Arrival, now: Array) -> None:
 
 def _mean(arrival: Arrival, now: Array) -> None:
     """The exact mean of this node's values and all received, summed in double precision."""
-    mean([now, *arrival.received], out=now)
+    mean([now, *arrival.received], now, arrival.masses)
 
 
 def _copy(arrival: Arrival, now: Array) -> None:

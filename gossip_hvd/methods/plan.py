@@ -69,6 +69,7 @@ class Stage:
         bits: of each value in the two stages of a rounded mean; None for all other stages.
         rotated: whether the values of a rounded mean are rotated first.
         codec: the name of any other codec of ``compression`` for a stage of a mean.
+        shares: how much each node counts in a mean, with a sum of 1; empty if all count equally.
     """
 
     sends: tuple[Transfer, ...]
@@ -78,6 +79,7 @@ class Stage:
     bits: int | None = None
     rotated: bool = False
     codec: str | None = None
+    shares: tuple[float, ...] = ()
 
     @property
     def codec_name(self) -> str | None:
@@ -153,6 +155,27 @@ def damped(round_: Round, factor: float) -> Round:
         for s in round_.stages
     )
     return replace(round_, stages=tuple(stages))
+
+
+def weighted(round_: Round, shares: tuple[float, ...], me: int) -> Round:
+    """The same round for nodes that count unequally: node i with the share π_i.
+
+        mean:  x_i ← Σ_j π_j x_j
+        mix:   x_i ← x_i + (c / π_i) Σ_j W_ij (x_j − x_i)
+
+    If the columns of W sum to one, mixing conserves Σ π_i x_i. That mean then moves by Σ π_i Δ_i
+    for the nodes' steps Δ_i, whichever optimizer has made them; Adam would undo a factor on the
+    gradient. Push-sum conserves Σ π_i w_i z_i, since what a node gives has the same factor.
+
+    c is the smallest share, so that no weight becomes negative: a large node moves less towards its
+    peers, and its gradient has as much less variance. For two nodes c = 2 π_0 π_1, which keeps the
+    eigenvalues of W: where they averaged half and half, both get the weighted mean.
+    """
+    if not shares:
+        return round_
+    c = 2 * shares[0] * shares[1] if len(shares) == 2 else min(shares)
+    stages = damped(round_, c / shares[me]).stages
+    return replace(round_, stages=tuple(replace(stage, shares=shares) for stage in stages))
 
 
 HALF = 16

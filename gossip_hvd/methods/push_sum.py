@@ -40,8 +40,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
-import numpy as np
-
 from gossip_hvd.buffer.mixing import Array, accumulator, combine, mean, minus
 from gossip_hvd.methods.contract import Arrival, Context, Slots, State
 from gossip_hvd.methods.gossip import OverGraph, mixing_round
@@ -124,8 +122,9 @@ class SGP(OverGraph):
         """The equation for z⁺; in an exact average, each node counts with its mass."""
         now, mass, rule = slots[arrival.slot], float(arrival.own_note[0]), arrival.stage.rule
         masses = [float(arrival.notes[peer][0]) for peer in arrival.peers]
-        if rule == "mean" and (mass != 1.0 or any(m != 1.0 for m in masses)):
-            _weighted_mean([now, *arrival.received], [mass, *masses], now)
+        if rule == "mean":  # Σ w_j z_j / n, as Σ w_j = n
+            pairs = zip((mass, *masses), arrival.masses, strict=True)
+            mean([now, *arrival.received], now, [w * factor for w, factor in pairs])
         elif rule == "mix":
             sends = {t.peer: t.weight for t in arrival.stage.sends if t.unit == arrival.unit}
             _push(arrival, now, mass, masses, sends.values())
@@ -175,11 +174,6 @@ def _push(
         since = minus(now, arrival.sent, wide)
         now += (wide.type(mass / after - 1.0) * since).astype(now.dtype)
     combine(now, arrival.sent, arrival.received, [share / after for share in came], out=now)
-
-
-def _weighted_mean(values: Sequence[Array], masses: Sequence[float], out: Array) -> None:
-    """Σ w_j z_j / n, as Σ w_j = n."""
-    mean([np.multiply(v, m, dtype=np.float64) for v, m in zip(values, masses, strict=True)], out)
 
 
 def _scale(parts: Sequence[Slots], factor: float) -> None:

@@ -90,6 +90,15 @@ class Cluster:
         """The position of a world rank inside its node."""
         return self._places[rank][1]
 
+    @cached_property
+    def shares(self) -> tuple[float, ...]:
+        """π_i = L_i / ΣL, by which sites of L_i ranks count in every mean (see ``plan.weighted``).
+
+        Empty where nodes count equally: if sites are equally large, and on a flat network.
+        """
+        sizes, total = self.node_sizes, self.size
+        return tuple(n / total for n in sizes) if self.machines and len(set(sizes)) > 1 else ()
+
     def gradient_scale(self, node: int) -> float:
         """The factor n·Lᵢ/ΣL for the mean gradient of a node of Lᵢ ranks, with n nodes.
 

@@ -111,6 +111,7 @@ class Mean:
         """Sum all parts as if they were one cell; False if the owners' calls must be apart."""
         turn = self.turn
         same = all(state is turn.states[0] for state in turn.states)
+        same &= not self._plan.stages[0].shares
         if not (turn.together.works and same and len({n.tobytes() for n in turn.notes}) == 1):
             return False
         values, nodes = turn.table[slot], len(turn.states)

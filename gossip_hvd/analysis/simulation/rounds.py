@@ -32,6 +32,7 @@ from gossip_hvd.methods.plan import (
     damping,
     exact_mean,
     of_method,
+    weighted,
 )
 from gossip_hvd.topology.nodes import Cluster
 
@@ -88,6 +89,7 @@ class VectorRounds:
         self._segments = layout.segment_grid(cluster.node_sizes)
         self._parts = layout.part_grid(nodes, cluster.node_sizes)
         self._rounding = Rounding(wire_dtype, self._segments.cells, nodes, seed)
+        self.shares = cluster.shares
         self._together, self._ranks = Together(method), np.array(cluster.node_sizes)
         late = method.reduces_late(timing)
         reducer = method.reducer(layout, nodes, staleness, held=nodes) if late else None
@@ -152,7 +154,9 @@ class VectorRounds:
         self._notice_edit()
         # The method knows how much each node counts in the mean of the weights.
         method = self.method if slot == WEIGHTS else Method()
-        plan = exact_mean(self.scheduler.posted, 0, len(self.states), slot)
+        plan = weighted(
+            exact_mean(self.scheduler.posted, 0, len(self.states), slot), self.shares, 0
+        )
         if plan.stages:
             self._mean(method, plan, self._contexts())
         self.states = shared(map(self.method.levelled, self.states))
@@ -264,6 +268,8 @@ class VectorRounds:
 
     def _plan(self, node: int) -> Round:
         plan = self.method.plan(self.states[node], self.scheduler.posted, node)
+        if not self.method.needs.replicated:
+            plan = weighted(plan, self.shares, node)
         return damped(plan, damping(self.scheduler.beside))
 
     def _mean(

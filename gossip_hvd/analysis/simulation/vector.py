@@ -225,6 +225,8 @@ class VectorSimulation:
         """
         weights, number = self._table[WEIGHTS], self.rounds.scheduler.posted
         masses = [self.method.mass(state, number) for state in self.rounds.states]
+        if shares := self.rounds.shares:
+            masses = [mass * share for mass, share in zip(masses, shares, strict=True)]
         total = np.zeros(weights.shape[1])
         for mass, row in zip(masses, weights, strict=True):
             total += mass * row

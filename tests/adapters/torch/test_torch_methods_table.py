@@ -108,7 +108,7 @@ def simulated(me: Rank, gossip: Any, row: Row, task: Quadratic, timing: str) -> 
             if field.name == name
         ]
     )
-    cluster = Cluster(tuple(tuple(ranks) for ranks in me.nodes))
+    cluster = Cluster.grouped(me.size, me.job.node_size).in_sites(me.nodes)
     sim = Simulation(cluster, gossip.method, layout, seed=SEED, slots=SLOTS, timing=timing)
     start = np.zeros(sim.values(0).size)
     start[places] = np.linspace(-1, 1, COLUMNS)
@@ -117,7 +117,7 @@ def simulated(me: Rank, gossip: Any, row: Row, task: Quadratic, timing: str) -> 
     def gradient(node: int, values: Any) -> Any:
         g = np.zeros_like(values)
         g[places] = task.of(node, values[places])
-        return g
+        return g * cluster.gradient_scale(node) if gossip.method.needs.replicated else g
 
     seen = []
     for t in range(STEPS):
@@ -129,7 +129,10 @@ def simulated(me: Rank, gossip: Any, row: Row, task: Quadratic, timing: str) -> 
     return seen
 
 
-@on_ranks([Job(1), Job(2), Job(2, "world"), Job(3), Job(4, "node", 2)])
+SITES = Job(3, sites="1;0,2")
+
+
+@on_ranks([Job(1), Job(2), Job(2, "world"), Job(3), Job(4, "node", 2), SITES])
 def test_every_method_trains_as_in_the_simulator(me: Rank) -> None:
     nodes = len(me.nodes)
     task = Quadratic.draw(nodes, 1.0)
