@@ -36,6 +36,7 @@ from benchmarks.studies.losses import Losses
 from benchmarks.studies.recipe import RECIPE
 from benchmarks.studies.results import FOLDER, Results, complete
 from benchmarks.studies.scaling import SCALING
+from benchmarks.studies.sites import SITES
 from benchmarks.studies.survival import Survival
 from benchmarks.studies.text import TEXT
 from benchmarks.studies.timings import TIMINGS
@@ -57,6 +58,7 @@ STUDIES: Mapping[str, Study] = {
     "late": LATE,
     "contraction": Contraction(),
     "scaling": SCALING,
+    "sites": SITES,
     "large_batches": LARGE_BATCHES,
     "transient": TRANSIENT,
     "gossipgrad": GOSSIPGRAD,

@@ -17,6 +17,7 @@ QUESTIONS = {
     "Do the claims of GossipGraD hold?": "gossipgrad contraction",
     "What do delay and quantization cost gossip?": "backward backward_text timings text",
     "Can gossip match all-reduce on 64 nodes?": "recipe",
+    "Do sites cost accuracy?": "sites",
     "Do the recipes match all-reduce on images?": "accurate accurate_batches late",
     "Do the recipes match all-reduce on text?": (
         "accurate_text accurate_adamw accurate_adamw_4 overlap_adamw rotated_adamw pretrained"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import math
 import sys
@@ -21,9 +22,11 @@ from gossip_hvd.analysis.simulation.clock import Clock
 from gossip_hvd.analysis.simulation.curves import plot, require_matplotlib, write_csv, write_json
 from gossip_hvd.analysis.simulation.optimizers import OPTIMIZERS
 from gossip_hvd.analysis.simulation.problems.problem import layout_for
+from gossip_hvd.analysis.simulation.problems.sites import InSites
 from gossip_hvd.analysis.simulation.study import Point, SimulatedTraining
 from gossip_hvd.analysis.simulation.vector import VectorSimulation
 from gossip_hvd.buffer.layout import Layout
+from gossip_hvd.commands import sites
 from gossip_hvd.commands.arguments import (
     SEGMENTS,
     amount,
@@ -102,12 +105,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="an option of the method, such as period=6, base=gossip or base.topology=ring; may be "
         "repeated",
     )
-    add(
-        "--nodes",
-        type=whole(most=NODES),
-        default=64,
-        help=f"virtual nodes (default 64, at most {NODES})",
-    )
+    add("--nodes", type=whole(most=NODES), help=f"virtual nodes (default 64, at most {NODES})")
+    add("--sites", type=sites.site_sizes, help=f"{sites.HELP}; the method runs between sites")
     add(
         "--timing",
         choices=TIMINGS,
@@ -152,8 +151,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--decay", choices=sorted(DECAYS), default="none", help="of the learning rate")
     add = parser.add_argument_group("the cluster, for modelled seconds").add_argument
     add("--compute-ms", type=milliseconds, default=100.0, help="a step without other machines")
-    add("--bandwidth", default="10gbit", help="of a machine's link, such as 25gbit")
-    add("--latency", default="50us", help="between two machines, such as 30us")
+    add("--bandwidth", default="10gbit", help="of a machine's link or a site's uplink")
+    add("--latency", default="50us", help="between two machines or sites, such as 30us")
     add("--late", metavar="P,TIME", help="each node is late by TIME with probability P")
     add("--model-mb", type=megabytes, help="take the times of a model of this size")
     add = parser.add_argument_group("output").add_argument
@@ -177,7 +176,8 @@ def run(given: argparse.Namespace) -> int:
             write_json(points, _plain(given), given.json)
         if given.csv:
             write_csv(points, given.csv)
-    title = f"{study.simulation.method}, {given.timing}, {given.nodes} nodes, {given.problem}"
+    nodes = f"{given.nodes} nodes" + (f" in {len(given.sites)} sites" if given.sites else "")
+    title = f"{study.simulation.method}, {given.timing}, {nodes}, {given.problem}"
     _print(points, title)
     if given.png:
         plot(points, title, given.png)
@@ -187,6 +187,10 @@ def run(given: argparse.Namespace) -> int:
 def _complete(given: argparse.Namespace) -> None:
     """Choose what the user has left out."""
     choose(given)
+    if given.sites:
+        given.sites = sites.machines_of(given.sites, given.nodes, 64)
+        require_at_most(sum(given.sites), NODES, "nodes", "Give smaller --sites.")
+    given.nodes = sum(given.sites) if given.sites else given.nodes or 64
     offer = PROBLEMS[given.problem]
     wire = {"recipe": given.recipe, "wire_dtype": given.wire_dtype, "timing": given.timing}
     given.method = take_recipe(given.method, wire)
@@ -217,8 +221,13 @@ def _study(given: argparse.Namespace) -> SimulatedTraining:
     problem = PROBLEMS[given.problem].make(given)
     layout = layout_for(problem, segments)
     _require_size(given.nodes, method, layout, 1 + len(optimizer.slots))
+    cluster = Cluster.grouped(given.nodes, 1)
+    if given.sites:
+        ends = itertools.pairwise(itertools.accumulate(given.sites, initial=0))
+        cluster = Cluster(tuple(tuple(range(*pair)) for pair in ends))
+        problem = InSites(problem, given.sites)
     simulation = VectorSimulation(
-        Cluster.grouped(given.nodes, 1),
+        cluster,
         method,
         layout,
         seed=given.seed,
@@ -226,7 +235,7 @@ def _study(given: argparse.Namespace) -> SimulatedTraining:
         timing=given.timing,
         staleness=given.staleness,
         wire_dtype=given.wire_dtype,
-        clock=_clock(given, layout),
+        clock=_clock(given, len(cluster.nodes), layout),
         clip=given.clip,
     )
     if given.timing == BACKWARD and (why := why_it_blocks(method)):
@@ -252,13 +261,13 @@ def _require_size(nodes: int, method: Method, layout: Layout, slots: int) -> Non
         require_at_most(nodes * segments * peers, TRANSFERS, what, remedy)
 
 
-def _clock(given: argparse.Namespace, layout: Layout) -> Clock:
+def _clock(given: argparse.Namespace, nodes: int, layout: Layout) -> Clock:
     """The cluster's time, for the simulated model or for one of another size."""
     late = (0.0, 0.0) if given.late is None else chance_and_time(given.late)
-    job = Job(given.nodes, 1, layout, given.compute_ms / 1e3, late=late)
+    job = Job(nodes, 1, layout, given.compute_ms / 1e3, late=late)
     if given.model_mb is not None:
         nbytes, segments = round(given.model_mb * 1e6), len(layout.segments)
-        job = Job.of(given.nodes, 1, nbytes, job.compute, segments, late=late)
+        job = Job.of(nodes, 1, nbytes, job.compute, segments, late=late)
     speeds = Speeds.of_link(bits_per_second(given.bandwidth), seconds(given.latency))
     return Clock(job, speeds, wire_dtype=given.wire_dtype, seed=given.seed)
 
