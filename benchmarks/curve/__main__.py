@@ -1,6 +1,6 @@
 """Measures the time of a step at several bandwidths and round trips, with default settings.
 
-    python -m benchmarks.curve                      # four links, three turns: eight minutes
+    python -m benchmarks.curve                      # five links, three turns: twelve minutes
     python -m benchmarks.curve --against ../before  # gossip_hvd of another checkout too
     python -m benchmarks.curve --rates 5000 --paired 4 --seconds 0.5  # for small differences
 
@@ -16,13 +16,12 @@ import argparse
 import json
 import sys
 from collections.abc import Iterator
-from dataclasses import astuple, replace
+from dataclasses import replace
 from itertools import product
 from pathlib import Path
-from statistics import mean
 
-from benchmarks.curve.points import OURS, REAL_MODELS, RUNNERS, Point, tcp
-from benchmarks.curve.report import BEFORE, Curve, Row
+from benchmarks.curve.points import OURS, REAL_MODELS, RUNNERS, Point, read_link, tcp
+from benchmarks.curve.report import BEFORE, UPLINKS, Curve, Row, rows_of
 from benchmarks.race.__main__ import RESULTS, about
 from benchmarks.race.contenders import Contender
 from benchmarks.race.launch import Bench, ContenderError, launch
@@ -44,7 +43,10 @@ def main() -> None:
         asked.megabytes, asked.compute = [REAL_MODELS[asked.model]], [0.0]
     sizes = [round(1e6 * megabytes) for megabytes in asked.megabytes]
     jobs = product(asked.rates, asked.compute, sizes, asked.layers)
-    points = [Point(megabits, *job, round_trip) for (megabits, round_trip), *job in jobs]
+    points = [Point(megabits, *job, trip, sites) for (megabits, trip, sites), *job in jobs]
+    with_sites = any(point.sites for point in points)
+    if with_sites and (asked.one_far or asked.begin_with or asked.loss or asked.paired):
+        sys.exit("curve: sites take no --one-far, --begin-with, --loss or --paired: give --rates.")
     rows: list[Row] = []
     if asked.paired:
         rows += _paired(asked, points)
@@ -56,23 +58,25 @@ def main() -> None:
     for figure, heading in FIGURES.items():
         print("", heading, *curve.table(figure), sep="\n")
     print("", "A step, as a multiple of the best baseline's", *curve.ratios(), sep="\n")
+    if with_sites:
+        print("", UPLINKS, *curve.uplinks(), sep="\n")
     if asked.save:
         saved = json.dumps({"about": about("curve"), "rows": rows})
         (RESULTS / f"{asked.save}.json").write_text(saved.replace("}, ", "},\n") + "\n")
     one_kind = len({p.megabits for p in points}) == 1 or not any(p.round_trip for p in points)
-    if asked.save and one_kind and 2 < len(points) == len(asked.rates):
+    if asked.save and one_kind and not with_sites and 2 < len(points) == len(asked.rates):
         job = f"{asked.megabytes[0]:g} MB of weights, {asked.compute[0]:g} s of computation"
         job += f", {points[0].megabits} Mbit/s" if points[-1].round_trip else ""
         curve.draw(f"{asked.hosts} hosts, {job}", RESULTS / f"{asked.save}.png")
 
 
 def _turn(asked: argparse.Namespace, points: list[Point]) -> Iterator[Row]:
-    """One launch of each library for each round trip."""
-    jobs = dict.fromkeys(replace(point, megabits=0, round_trip=0.0) for point in points)
+    """One launch of each library for each round trip, and for each set of sites."""
+    jobs = dict.fromkeys(point.job for point in points)
     yield from _measured(asked, [(job, "alone") for job in jobs] * asked.repeats)
-    for round_trip in dict.fromkeys(point.round_trip for point in points):
+    for network in dict.fromkeys((point.round_trip, point.sites) for point in points):
         names = _with_bounds(asked)
-        every = list(product((p for p in points if p.round_trip == round_trip), names))
+        every = list(product((p for p in points if (p.round_trip, p.sites) == network), names))
         for library in dict.fromkeys(RUNNERS[name].library for name in names):
             runs = [(point, name) for point, name in every if RUNNERS[name].library == library]
             runs *= asked.repeats
@@ -100,7 +104,7 @@ def _paired(asked: argparse.Namespace, points: list[Point]) -> Iterator[Row]:
     entries = [(bench, _contender(asked, runs, blocks)) for runs in every]
     limit = sum(map(len, every)) * blocks * (60.0 + 10 * asked.seconds + 10 * asked.steps)
     for runs, ranks in zip(every, in_turns(entries, limit), strict=True):
-        yield from _rows(asked, runs, ranks, asked.paired)
+        yield from rows_of(runs, ranks, asked.hosts, asked.paired)
 
 
 def _measured(
@@ -115,12 +119,14 @@ def _measured(
     limit = len(runs) * (120.0 + 10 * asked.seconds + 10 * asked.steps)
     first = asked.begin_with[1] if asked.begin_with else round_trip
     distant = {"round_trip": first, "loss": asked.loss} if round_trip else {}
-    with Testbed(asked.hosts, congestion=asked.congestion, **distant) as bed:
+    sites = runs[0][0].in_sites()
+    hosts, network = (sum(sites.sizes), {"sites": sites}) if sites else (asked.hosts, distant)
+    with Testbed(hosts, congestion=asked.congestion, **network) as bed:
         for host in bed.hosts if asked.one_far and round_trip else ():
             bed.latency(host, round_trip * (host == bed.hosts[-1]))
-        bench = Bench(asked.hosts, asked.ranks_per_host)
+        bench = Bench(hosts, asked.ranks_per_host)
         ranks = launch(bed, bench, _contender(asked, runs), more, limit)
-    yield from _rows(asked, runs, ranks)
+    yield from rows_of(runs, ranks, hosts)
 
 
 def _contender(
@@ -133,25 +139,8 @@ def _contender(
     if asked.model:
         arguments += ["--model", asked.model]
     if asked.begin_with and runs[0][0].round_trip:
-        arguments += ["--begin-with", json.dumps(asked.begin_with)]
+        arguments += ["--begin-with", json.dumps(asked.begin_with[:2])]
     return Contender(library, library, "curve", (*arguments,), survives=library == "elastic")
-
-
-def _rows(
-    asked: argparse.Namespace, runs: list[tuple[Point, str]], ranks: list[Row], blocks: int = 1
-) -> Iterator[Row]:
-    """The figures of the slowest rank, each the mean of so many blocks of steps."""
-    for (point, name), *found in zip(runs, *(rank["results"] for rank in ranks), strict=True):
-        for first in range(0, len(found[0]), blocks):
-            parts = (one[first : first + blocks] for one in found)
-            slowest = max(parts, key=lambda part: sum(block["step"] for block in part))
-            means = {key: round(mean(block[key] for block in slowest), 6) for key in slowest[0]}
-            yield {"point": astuple(point), "runner": name, "hosts": asked.hosts, **means}
-
-
-def _link(text: str) -> tuple[int, float]:
-    megabits, _, round_trip = text.partition("@")
-    return int(megabits), float(round_trip or 0)
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -160,16 +149,16 @@ def _parser() -> argparse.ArgumentParser:
     add = made.add_argument
     add(
         "--rates",
-        type=_link,
+        type=read_link,
         nargs="+",
-        default=[*map(_link, ("0", "1000", "200", "1000@40"))],
-        metavar="MBIT[@MS]",
-        help="Mbit/s, 0 for no limit, and milliseconds of a round trip",
+        default=[*map(read_link, ("0", "1000", "200", "1000@40", "500@20/2+2"))],
+        metavar="MBIT[@MS][/SITES]",
+        help="Mbit/s, 0 for no limit, and ms of a round trip; with sites, of their uplinks",
     )
     add("--loss", type=float, default=0.0, help="part of the packets, on links with a round trip")
     add("--congestion", help="TCP's congestion control, such as cubic; by default the system's")
     add("--one-far", action="store_true", help="only the last host has the round trip")
-    add("--begin-with", type=_link, metavar="MBIT[@MS]", help="the link until the clock starts")
+    add("--begin-with", type=read_link, metavar="MBIT[@MS]", help="the link until the clock starts")
     add("--compute", type=float, nargs="+", default=[0.2], help="seconds of sleep in a step")
     add("--megabytes", type=float, nargs="+", default=[34.0], help="of the model in float32")
     add("--layers", type=int, nargs="+", default=[8], help="tensors of the model")

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
+from benchmarks.testbed import Sites, site_sizes
 from gossip_hvd.adapter.checks import rare_rows
 
 PAYLOAD = 1448 / 1514
@@ -45,17 +46,18 @@ class Runner:
     @property
     def waits(self) -> bool:
         """Whether it exchanges after the computation, not during it."""
-        return self.options.get("timing") == "atc"
+        return self.options.get("timing") == "atc" or self.options.get("recipe") == "decentralized"
 
     @property
     def in_backward(self) -> bool:
         """Whether it is gossip_hvd with its default timing."""
-        return self.library in OURS and "timing" not in self.options
+        return self.library in OURS and "timing" not in self.options and not self.waits
 
     def copies(self, hosts: int) -> float:
         """How many times a link carries the model in a step of gossip_hvd."""
         reduces = self.options.get("recipe") == "accurate" or "allreduce" in self.options.values()
-        return 2 * (hosts - 1) / hosts if reduces else 1.0
+        peers = min(3, hosts - 1) if self.options.get("recipe") == "decentralized" else 1
+        return 2 * (hosts - 1) / hosts if reduces else peers
 
 
 def _narrow(timing: str, bits: int) -> Runner:
@@ -90,6 +92,9 @@ RUNNERS = {
         "gossip_hvd, quantized all-reduce", options={"recipe": "accurate"}, bits=7.5
     ),
     "accurate-4": Runner("… 4 bits", options={"recipe": "accurate", "bits": 4}, bits=4.5),
+    "decentralized": Runner(
+        "gossip_hvd, three peers in 4 bits", options={"recipe": "decentralized"}, bits=4 + 1 / 8
+    ),
     "elastic-backward": Runner("gossip_hvd, fault-tolerant", "elastic"),
     "elastic-atc": Runner("gossip_hvd, fault-tolerant, ATC", "elastic", {"timing": "atc"}),
     "elastic-awc": Runner("gossip_hvd, fault-tolerant, AWC", "elastic", {"timing": "awc"}),
@@ -123,6 +128,8 @@ class Point:
         nbytes: of the model.
         layers: its tensors.
         round_trip: milliseconds between two hosts.
+        sites: such as ``"3+5"``; then ``megabits`` and ``round_trip`` are those of the uplinks,
+            and the links inside a site have no limit.
     """
 
     megabits: int
@@ -130,6 +137,24 @@ class Point:
     nbytes: int
     layers: int
     round_trip: float = 0.0
+    sites: str = ""
+
+    @property
+    def job(self) -> Point:
+        """The same job on a flat network without a limit."""
+        return replace(self, megabits=0, round_trip=0.0, sites="")
+
+    def in_sites(self, *, interleaved: bool = False) -> Sites | None:
+        """The sites for the testbed; the ranks set the rate."""
+        if not self.sites:
+            return None
+        return Sites(site_sizes(self.sites), None, self.round_trip, interleaved)
+
+    def least_bytes(self, runner: Runner) -> float:
+        """What an uplink must carry in a step, each way; all other libraries all-reduce."""
+        count = len(site_sizes(self.sites))
+        copies = runner.copies(count) if runner.library in OURS else 2 * (count - 1) / count
+        return self.nbytes * runner.bits / 32 * copies
 
     def wire(self, bits: float) -> float:
         """Seconds in which the link carries the model once."""
@@ -150,3 +175,12 @@ class Point:
             steps, warm_up = min(steps, 7), warm_up if self.round_trip else 1
         counts = {"steps": steps, "warm_up": warm_up, "blocks": blocks}
         return {**asdict(self), **asdict(runner), **counts}
+
+
+def read_link(text: str) -> tuple[int, float, str]:
+    """Mbit/s, milliseconds and sites of ``MBIT[@MS][/SITES]``, such as ``200@20/3+5``."""
+    link, _, sites = text.partition("/")
+    megabits, _, round_trip = link.partition("@")
+    if sites and (len(site_sizes(sites)) < 2 or min(site_sizes(sites)) < 1):
+        raise ValueError("expected two or more sites")
+    return int(megabits), float(round_trip or 0), sites

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import astuple
 from pathlib import Path
 from statistics import mean
 from typing import Any
 
 from benchmarks.curve.points import OURS, RUNNERS, Point, tcp
+from benchmarks.testbed import site_sizes
 
 Row = dict[str, Any]
 """One turn of one runner at one point."""
@@ -22,17 +24,36 @@ BOUNDS = ("alone", "tcp", "bare")
 UNLIMITED = 25_000
 """Where a link without a limit is drawn, in Mbit/s."""
 
+UPLINKS = "Bytes on the busiest uplink, as a multiple of the fewest possible"
+
 COLOURS = {
     "horovod": "#d55e00",
     "ddp": "#e69f00",
     "horovod-tuned": "#8c2d04",
     "ddp-4": "#a67c00",
+    "horovod-fp16-tuned": "#8c2d04",
+    "ddp-fp16": "#a67c00",
+    "decentralized": "#0072b2",
     "backward": "#000000",
     "accurate": "#cc79a7",
     "atc": "#56b4e9",
     "awc": "#0072b2",
     "awc-8": "#009e73",
 }
+
+
+def rows_of(
+    runs: list[tuple[Point, str]], ranks: list[Row], hosts: int, blocks: int = 1
+) -> Iterator[Row]:
+    """The figures of the slowest rank, each the mean of so many blocks of steps."""
+    for (point, name), *found in zip(runs, *(rank["results"] for rank in ranks), strict=True):
+        for first in range(0, len(found[0]), blocks):
+            parts = [one[first : first + blocks] for one in found]
+            slowest = max(parts, key=lambda part: sum(block["step"] for block in part))
+            # Only rank 0 reads the counters of the uplinks.
+            merged = [of_first | block for of_first, block in zip(parts[0], slowest, strict=True)]
+            means = {key: round(mean(block[key] for block in merged), 6) for key in merged[0]}
+            yield {"point": astuple(point), "runner": name, "hosts": hosts, **means}
 
 
 class Curve:
@@ -46,7 +67,7 @@ class Curve:
     def mean(self, point: Point, name: str, figure: str = "step") -> float:
         """The mean over turns; ranks that are alone were measured without a limit."""
         if name == "alone":
-            point = Point(0, point.compute, point.nbytes, point.layers)
+            point = point.job
         return mean(row[figure] for row in self.turns[point][name])
 
     def limit(self, point: Point, name: str) -> float:
@@ -67,7 +88,8 @@ class Curve:
         if runner.operation:
             return wire
         rows = self.turns[point].get(name, [{}])
-        wire *= runner.copies(rows[0].get("hosts", 2))
+        nodes = len(site_sizes(point.sites)) if point.sites else rows[0].get("hosts", 2)
+        wire *= runner.copies(nodes)
         if runner.in_backward and point.compute:
             return max(alone, point.compute / 3 + wire)
         return alone + wire if runner.waits or not point.compute else max(alone, wire)
@@ -83,6 +105,26 @@ class Curve:
         libraries = "bare", *OURS
         ours = [name for name in names if RUNNERS[name.removesuffix(BEFORE)].library in libraries]
         return self._lines(ours, self._ratio)
+
+    def with_sites(self, value: Callable[[Point, Row], float | None]) -> Iterator[str]:
+        """The same for any value of a turn, at the points with sites; None leaves a turn out."""
+        cells = {
+            (point, name): f"{mean(values):.2f} ±{(max(values) - min(values)) / 2:.2f}"
+            for point, found in self.turns.items()
+            for name, rows in found.items()
+            if point.sites and RUNNERS[name.removesuffix(BEFORE)].library not in BOUNDS
+            if (values := [one for row in rows if (one := value(point, row)) is not None])
+        }
+        names = list(dict.fromkeys(name for _, name in cells))
+        return self._lines(names, lambda point, name: cells.get((point, name), ""))
+
+    def uplinks(self) -> Iterator[str]:
+        """The same for the bytes of the busiest uplink and direction, over the fewest possible."""
+        return self.with_sites(
+            lambda point, row: (
+                row["uplink"] / point.least_bytes(RUNNERS[row["runner"].removesuffix(BEFORE)])
+            )
+        )
 
     def _ratio(self, point: Point, name: str) -> str:
         found, own = self.turns[point], RUNNERS[name.removesuffix(BEFORE)]
@@ -106,8 +148,9 @@ class Curve:
         for point in sorted(order, key=lambda point: point.compute):
             size = f"{point.nbytes / 1e6:g} / {point.layers}"
             job = f"{point.round_trip:g} | {point.compute:g} | {size}"
-            cells = " | ".join(cell(point, name) for name in names)
-            yield f"| {point.megabits or 'no limit'} | {job} | {cells} |"
+            link = f"{point.megabits or 'no limit'}" + f", sites {point.sites}" * bool(point.sites)
+            if any(cells := [cell(point, name) for name in names]):
+                yield f"| {link} | {job} | {' | '.join(cells)} |"
 
     def _cell(self, point: Point, name: str, figure: str) -> str:
         times = [1e3 * row[figure] for row in self.turns[point].get(name, ())]

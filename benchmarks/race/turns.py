@@ -20,7 +20,7 @@ from typing import Any
 
 from benchmarks.race.contenders import Contender
 from benchmarks.race.launch import Bench, launch
-from benchmarks.testbed import Testbed
+from benchmarks.testbed import Sites, Testbed
 
 PAUSE = 0.05
 """Seconds between two looks at the files of the ranks that wait."""
@@ -64,9 +64,11 @@ class Job:
 
 
 def in_turns(
-    entries: Sequence[tuple[Bench, Contender]], timeout: float
+    entries: Sequence[tuple[Bench, Contender]], timeout: float, sites: Sequence[Sites | None] = ()
 ) -> list[list[dict[str, Any]]]:
     """Run up to 26 contenders, each on its bench; returns the results of each rank of each.
+
+    ``sites`` has those of each entry's hosts; without it all networks are flat.
 
     Raises:
         ContenderError: if one fails, or all together take longer than ``timeout`` seconds.
@@ -76,7 +78,9 @@ def in_turns(
     with ThreadPoolExecutor(len(entries)) as threads, ExitStack() as made:
         for place, (bench, contender) in enumerate(entries):
             name, network = f"turn{string.ascii_lowercase[place]}", FIRST_NETWORK + place
-            bed = made.enter_context(Testbed(bench.hosts, bench.rate, name=name, network=network))
+            its = sites[place] if sites else None
+            bed = Testbed(bench.hosts, bench.rate, name=name, network=network, sites=its)
+            made.enter_context(bed)
             folder = Path(made.enter_context(tempfile.TemporaryDirectory(prefix="turns-")))
             extra = "--turns", str(folder)
             results = threads.submit(launch, bed, bench, contender, extra, timeout)

@@ -236,10 +236,9 @@ class Testbed:
         count = sum(name.startswith("site") for name in links)
         return [(sent[f"out{site}"], sent[f"in{site}"]) for site in range(count)]
 
-    def slots(self, ranks: int, *, by_site: bool = False) -> str:
+    def slots(self, ranks: int) -> str:
         """The argument of `-H` for this number of ranks on every host."""
-        ordered = [host for site in self.sites for host in site] if by_site else []
-        return ",".join(f"{host}:{ranks}" for host in ordered or self.hosts)
+        return ",".join(f"{host}:{ranks}" for host in self.hosts)
 
     def address(self, host: str) -> str:
         """The IP address of a host."""
@@ -292,13 +291,12 @@ class Testbed:
             "GLOO_SOCKET_IFNAME": LINK,
         }
 
-    def mpirun(self, ranks: int, *, by_site: bool = False) -> list[str]:
+    def mpirun(self, ranks: int) -> list[str]:
         """The start of a command for so many ranks on every host, with Open MPI or MPICH.
 
         The ranks get all variables of mpirun, since our ssh keeps them.
         """
-        slots = self.slots(ranks, by_site=by_site)
-        where = ["-np", f"{len(self.hosts) * ranks}", "--host", slots]
+        where = ["-np", f"{len(self.hosts) * ranks}", "--host", self.slots(ranks)]
         return ["mpirun", *where, "--map-by", "slot", "--bind-to", "none"]
 
     def command(self, argv: Sequence[str], host: str | None = None) -> list[str]:

@@ -64,7 +64,6 @@ def test_only_bytes_between_sites_cross_an_uplink(round_trip: float | None) -> N
     sites = Sites((2, 1, 1), "500mbit", round_trip, interleaved=True)
     with Testbed(sites=sites, name="gs", network=78) as bed:
         assert bed.declaration == "gs0,gs3;gs1;gs2"
-        assert bed.slots(2, by_site=True) == "gs0:2,gs3:2,gs1:2,gs2:2"
         bed.cut_uplink(0)
         assert transfer(bed, "gs0", "gs3") == "cubic"
         bed.mend_uplink(0)

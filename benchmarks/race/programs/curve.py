@@ -2,13 +2,15 @@
 
 import argparse
 import gc
+import inspect
 import json
 import os
 import socket
 import string
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +38,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--begin-with", type=json.loads, help="Mbit/s and ms of the first steps")
     parser.add_argument("--model", help="see benchmarks.race.real_models")
     parser.add_argument("--checkout", help="take gossip_hvd from this folder")
+    parser.add_argument("--alternate", action="store_true", help="a block of each run in a turn")
     parser.add_argument("--turns", type=Path, help="see benchmarks.race.turns")
 
 
@@ -58,10 +61,13 @@ if library == "horovod-tuned":
     # A small send buffer helps only without latency.
     os.environ.update({k: v for k, v in TUNED.items() if not (far and k.endswith("sndbuf"))})
 ours = library in ("gossip", "elastic")
+bed = Testbed(name=socket.gethostname().rstrip(string.digits))
+has_sites = bool(me.arguments.runs[0]["sites"])
 if ours:
     import gossip_hvd.torch as hvd
 
-    hvd.init()
+    declares = has_sites and "sites" in inspect.signature(hvd.init).parameters  # see --checkout
+    hvd.init(**{"sites": bed.declaration} if declares else {})
     me.rank, me.size = hvd.rank(), hvd.size()  # MPI counts only one host if that is a job.
 
 # Only now, since gossip_hvd makes its settings before MPI starts.
@@ -85,10 +91,14 @@ barrier = hvd.barrier if library == "elastic" else world.Barrier
 
 
 def change_links(megabits: int, round_trip: float | None = None) -> None:
-    """Change all links on rank 0; 0 for no limit."""
-    bed = Testbed(name=socket.gethostname().rstrip(string.digits))
-    for host in () if me.rank else bed.hosts:
-        bed.rate(host, f"{megabits}mbit" if megabits else None)
+    """Change all links, or all uplinks, on rank 0; 0 for no limit."""
+    if me.rank:
+        return
+    rate = f"{megabits}mbit" if megabits else None
+    for site in range(len(bed.sites)):
+        bed.uplink_rate(site, rate)
+    for host in () if has_sites else bed.hosts:
+        bed.rate(host, rate)
         if round_trip is not None:
             bed.latency(host, round_trip / 2)
 
@@ -111,9 +121,21 @@ def wrapped(model: torch.nn.Module, run: dict[str, Any]) -> tuple[Any, Any]:
         return data_parallel(model, **options), optimizer
     if library == "alone":
         return model, optimizer
+    if options.get("recipe") == "decentralized":
+        options = decentralized()
     if "compression" in options:
         options = {"compression": getattr(hvd.Compression, options["compression"])}
     return model, hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
+
+
+def decentralized() -> dict[str, Any]:
+    """The options of that recipe, with one step of all-reduce in place of its first phase."""
+    from gossip_hvd.methods import Schedule
+    from gossip_hvd.methods.recipes import RECIPES
+
+    recipe: Any = RECIPES["decentralized"]
+    phases = dict(enumerate(recipe.method.methods.values()))
+    return {"method": Schedule(phases), "wire_dtype": recipe.wire_dtype}
 
 
 def one_step(run: dict[str, Any]) -> tuple[Callable[[], float], Callable[[], object]]:
@@ -156,10 +178,13 @@ def wait_for_turn() -> None:
         barrier()
 
 
-def measured(run: dict[str, Any]) -> list[dict[str, float]]:
-    """For each block of steps: mean seconds of a step, of the optimizer and of the processor."""
-    first = me.arguments.begin_with
-    wait_for_turn()
+def measured(run: dict[str, Any], *, waits: bool = True) -> Iterator[dict[str, float]]:
+    """For each block of steps: mean seconds of a step, of the optimizer and of the processor.
+
+    With sites, rank 0 adds the bytes of a step on the busiest uplink, in its busier direction.
+    """
+    first, next_block = me.arguments.begin_with, wait_for_turn if waits else barrier
+    next_block()
     set_links(*first or [run["megabits"]])
     step, finish = one_step(run)
 
@@ -167,22 +192,28 @@ def measured(run: dict[str, Any]) -> list[dict[str, float]]:
         begin, part = time.monotonic(), step()
         return part if library == "tcp" else time.monotonic() - begin, part
 
-    worst, blocks = max(timed() for _ in range(run["warm_up"]))[0], []
+    worst = max(timed() for _ in range(run["warm_up"]))[0]
     if first:
         change_links(run["megabits"], run["round_trip"])
     for _ in range(run["blocks"]):
-        wait_for_turn()
-        if me.arguments.turns and 0 < run["compute"] < 0.5:
-            step()  # Caches and TCP's windows are cold, which shows in short steps.
+        if me.arguments.turns:
+            next_block()
+        if me.arguments.turns and (0 < run["compute"] < 0.5 or run["round_trip"]):
+            step()  # Caches and TCP's windows are cold, which shows in short steps and far away.
+        # The counters are read during the forward pass, which does not wait for them.
+        before = reader.submit(bed.uplink_bytes) if has_sites and not me.rank else None
         used = time.process_time()
         times = [timed() for _ in range(run["steps"])]
         cpu = (time.process_time() - used) / run["steps"]
         whole, optimizer = np.mean(times, axis=0).tolist()
         worst = max(worst, max(times)[0])
-        blocks.append({"step": whole, "optimizer": optimizer, "cpu": cpu, "worst": worst})
+        block = {"step": whole, "optimizer": optimizer, "cpu": cpu, "worst": worst}
+        if before:
+            moved = np.subtract(bed.uplink_bytes(), before.result())
+            block["uplink"] = float(moved.max()) / run["steps"]
+        yield block
     set_links(0)
     finish()
-    return blocks
 
 
 def seconds_of(call: Callable[[], object]) -> float:
@@ -205,11 +236,18 @@ def least_work(nbytes: int) -> dict[str, float]:
     return dict(zip(calls, times.tolist(), strict=True))
 
 
-results = []
-for one in me.arguments.runs:
-    found, more = measured(one), least_work(one["nbytes"]) if library == "alone" else {}
-    results.append([block | more for block in found])
+def one_after_another(run: dict[str, Any]) -> list[dict[str, float]]:
+    found, more = list(measured(run)), least_work(run["nbytes"]) if library == "alone" else {}
     gc.collect()
+    return [block | more for block in found]
+
+
+with ThreadPoolExecutor(1) as reader:
+    if me.arguments.alternate:
+        runs = [measured(run, waits=not n) for n, run in enumerate(me.arguments.runs)]
+        results = [list(blocks) for blocks in zip(*zip(*runs, strict=True), strict=True)]
+    else:
+        results = [one_after_another(run) for run in me.arguments.runs]
 me.save({"results": results})
 if library == "ddp":
     torch.distributed.destroy_process_group()

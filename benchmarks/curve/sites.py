@@ -1,0 +1,221 @@
+"""Measures steps between sites that share uplinks, against Horovod, DDP and one host a site.
+
+    python -m benchmarks.curve.sites                     # all rows: about 15 minutes
+    python -m benchmarks.curve.sites --rows 200@20/4+4   # replaces this row of the saved results
+    python -m benchmarks.curve.sites --show              # prints and draws the saved results
+
+In each row all libraries are started at once, each on hosts of its own, and take turns; a turn is
+one repeat of each of its runners. The baselines' hosts are ordered by site, and ours interleaved.
+The results are saved after every row. This needs root (see benchmarks/testbed), and for 8 + 8 hosts
+about 10 GB of memory.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from benchmarks.curve.points import OURS, RUNNERS, STEADY, Point, read_link
+from benchmarks.curve.report import COLOURS, UPLINKS, Curve, Row, rows_of
+from benchmarks.race.__main__ import RESULTS, about
+from benchmarks.race.contenders import Contender
+from benchmarks.race.launch import Bench, ContenderError
+from benchmarks.race.turns import in_turns
+from benchmarks.testbed import TestbedError, exit_on_sigterm, site_sizes
+
+ROWS = {
+    "200@20/4+4": 0.6,
+    "200@20/8+8": 0.6,
+    "1000@80/3+5": 0.6,
+    "100@40/3x3": 0.9,
+    "1000@2/4+4": 0.6,
+    "200@20/2+2": 0.6,
+    "200@20/1+1": 0.6,
+}
+"""Mbit/s and ms of the uplinks, the sites, and the seconds of sleep in a step."""
+
+USUAL = (
+    *("backward", "accurate", "decentralized"),
+    *("horovod-tuned", "horovod-fp16-tuned", "ddp-4", "ddp-fp16"),
+)
+
+LAYERS = 8
+
+Runs = list[tuple[Point, str]]
+
+
+def main() -> int:
+    """Measure row by row, save, and print the tables; returns 1 if a row has failed."""
+    asked = _parser().parse_args()
+    saved: dict[str, Any] = json.loads(asked.file.read_text()) if asked.file.exists() else {}
+    failed = []
+    for name in () if asked.show else asked.rows:
+        megabits, round_trip, sites = read_link(name)
+        compute = asked.compute or ROWS.get(name, 0.6)
+        point = Point(megabits, compute, round(asked.megabytes * 1e6), LAYERS, round_trip, sites)
+        print(f"{name}, {compute} s of computation", flush=True)
+        try:
+            saved[name] = {"about": about("curve.sites"), "rows": list(_row(asked, point))}
+        except ContenderError as error:
+            print(f"{name} failed: {error}", flush=True)
+            failed.append(name)
+            continue
+        asked.file.write_text(json.dumps(saved).replace("}, ", "},\n") + "\n")
+        print(*curve_of({name: saved[name]}).table(), sep="\n", flush=True)
+    curve = curve_of(saved)
+    print(*tables(curve), sep="\n")
+    draw(curve, asked.file.with_suffix(".png"))
+    if failed:
+        print(f"\nFailed, and not replaced: {', '.join(failed)}")
+    return int(bool(failed))
+
+
+def curve_of(saved: dict[str, Any]) -> Curve:
+    """All rows of a saved file."""
+    return Curve(row for one in saved.values() for row in one["rows"])
+
+
+def _row(asked: argparse.Namespace, point: Point) -> Iterator[Row]:
+    """Every repeat of every runner; ours also have the step of one host a site in that repeat."""
+    jobs: dict[str, Runs] = {"alone": [(point.job, "alone")]}
+    for name in asked.runners:
+        jobs.setdefault(RUNNERS[name].library, []).append((point, name))
+    sizes = site_sizes(point.sites)
+    if "gossip" in jobs and max(sizes) > 1:
+        single = replace(point, sites="+".join("1" * len(sizes)))
+        jobs["single"] = [(single, name) for _, name in jobs["gossip"]]
+    sites = [runs[0][0].in_sites(interleaved=key in OURS) for key, runs in jobs.items()]
+    benches = [Bench(sum(its.sizes) if its else 2, 1, None) for its in sites]
+    contenders = [_contender(asked, runs) for runs in jobs.values()]
+    steps = sum(map(len, jobs.values())) * (STEADY + asked.repeats * (1 + asked.steps))
+    timeout = 300 + 5 * steps * (point.compute + 2 * point.wire(32))
+    results = in_turns(list(zip(benches, contenders, strict=True)), timeout, sites)
+    rows = {
+        key: list(rows_of(runs, ranks, bench.hosts))
+        for (key, runs), ranks, bench in zip(jobs.items(), results, benches, strict=True)
+    }
+    if singles := rows.pop("single", None):
+        for row, single_row in zip(rows["gossip"], singles, strict=True):
+            row["single"] = single_row["step"]
+    for row in (row for some in rows.values() for row in some):
+        yield {**row, "cores": os.cpu_count()}
+
+
+def _contender(asked: argparse.Namespace, runs: Runs) -> Contender:
+    """One job for all runners of a library."""
+    library = RUNNERS[runs[0][1]].library
+    plain = [
+        point.run(RUNNERS[name], 0.0, asked.steps, asked.repeats) | {"warm_up": _warm_up(n, name)}
+        for n, (point, name) in enumerate(runs)
+    ]
+    arguments = ["--library", library, "--runs", json.dumps(plain)]
+    return Contender(library, library, "curve", (*arguments, *["--alternate"] * (len(runs) > 1)))
+
+
+def _warm_up(place: int, name: str) -> int:
+    """A job's first runner warms up TCP; quantized gossip sends its first rounds in full."""
+    options = RUNNERS[name].options
+    gossips_quantized = "wire_dtype" in options or options.get("recipe") == "decentralized"
+    return STEADY + 1 if gossips_quantized else 2 if place else STEADY
+
+
+def tables(curve: Curve) -> Iterator[str]:
+    """Lines of Markdown."""
+    found = {
+        "A step, ms ± half the range of the repeats (× its limit)": curve.table(),
+        "A step, as a multiple of that with one host a site": curve.with_sites(
+            lambda _, row: row["step"] / row["single"] if "single" in row else None
+        ),
+        "A step, as a multiple of the best baseline's in float32, or else fp16": curve.ratios(),
+        UPLINKS: curve.uplinks(),
+        "The part of all cores that the ranks use, polling included": curve.with_sites(
+            lambda _, row: row["cpu"] * row["hosts"] / row["cores"] / row["step"]
+        ),
+    }
+    for heading, lines in found.items():
+        yield from ("", heading, "", *lines)
+
+
+def series(curve: Curve) -> list[Point]:
+    """The most points with two equal sites that differ only in their number of hosts."""
+    groups: dict[Point, list[Point]] = {}
+    for point in curve.turns:
+        if point.sites and len(sizes := site_sizes(point.sites)) == 2 and sizes[0] == sizes[1]:
+            groups.setdefault(replace(point, sites=""), []).append(point)
+    return sorted(max(groups.values(), key=len, default=[]), key=lambda p: site_sizes(p.sites))
+
+
+def draw(curve: Curve, path: Path) -> None:
+    """Draw the step against the hosts of a site, if two such points were measured."""
+    from matplotlib.figure import Figure
+
+    if len(points := series(curve)) < 2:
+        return
+    first, hosts = points[0], [site_sizes(point.sites)[0] for point in points]
+    title = (
+        f"Two sites, {first.megabits} Mbit/s, {first.round_trip:g} ms; "
+        f"{first.nbytes / 1e6:g} MB of weights"
+    )
+    figure = Figure((8, 4.4), layout="constrained")
+    axes = figure.add_subplot(xscale="log", title=title)
+    for name in curve.turns[first]:
+        if all(name in curve.turns[point] for point in points):
+            runner = RUNNERS[name]
+            label = runner.title
+            if label.startswith("…"):
+                label = f"{_library(runner.library)}, {'fp16' if runner.bits == 16 else label[2:]}"
+            steps = [curve.mean(point, name) for point in points]
+            style = "o-" if runner.bits == 32 else "o--"
+            axes.plot(hosts, steps, style, color=COLOURS.get(name), label=label, markersize=4)
+    axes.axhline(first.compute, color="grey", linestyle=":", label="computation")
+    axes.set_xticks(hosts, [f"{count}" for count in hosts])
+    axes.minorticks_off()
+    axes.set(xlabel="hosts a site", ylabel="seconds a step", ylim=(0, None))
+    axes.grid(alpha=0.25)
+    axes.legend(frameon=False, ncols=2, loc="lower center")
+    figure.savefig(path, dpi=120)
+
+
+def _library(library: str) -> str:
+    return {"horovod": "Horovod", "ddp": "PyTorch DDP"}.get(library.partition("-")[0], "gossip_hvd")
+
+
+def _row_name(text: str) -> str:
+    if not read_link(text)[2]:
+        raise argparse.ArgumentTypeError(f"{text!r}: expected MBIT[@MS]/SITES, such as 200@20/3+5.")
+    return text
+
+
+def _trainers() -> Sequence[str]:
+    libraries = ("gossip", "horovod", "ddp")
+    return [n for n, r in RUNNERS.items() if r.library.startswith(libraries) and not r.operation]
+
+
+def _parser() -> argparse.ArgumentParser:
+    made = argparse.ArgumentParser(prog="python -m benchmarks.curve.sites", description=__doc__)
+    made.formatter_class = argparse.RawDescriptionHelpFormatter
+    add = made.add_argument
+    rows = f"by default {' '.join(ROWS)}"
+    add("--rows", type=_row_name, nargs="+", default=list(ROWS), metavar="MBIT@MS/SITES", help=rows)
+    add("--runners", nargs="+", choices=_trainers(), default=USUAL)
+    add("--compute", type=float, help="seconds of sleep in a step; by default 0.6 or the row's own")
+    add("--megabytes", type=float, default=8.4, help="of the model in float32")
+    add("--repeats", type=int, default=3)
+    add("--steps", type=int, default=2, help="that are counted in each repeat")
+    add("--file", type=Path, default=RESULTS / "curve-sites.json", help="the plot is beside it")
+    add("--show", action="store_true", help="measure nothing")
+    return made
+
+
+if __name__ == "__main__":
+    exit_on_sigterm()
+    try:
+        sys.exit(main())
+    except TestbedError as error:
+        sys.exit(f"curve: {error}")
