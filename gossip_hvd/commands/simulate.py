@@ -224,8 +224,10 @@ def _study(given: argparse.Namespace) -> SimulatedTraining:
     cluster = Cluster.grouped(given.nodes, 1)
     if given.sites:
         ends = itertools.pairwise(itertools.accumulate(given.sites, initial=0))
-        cluster = Cluster(tuple(tuple(range(*pair)) for pair in ends))
-        problem = InSites(problem, given.sites)
+        cluster = cluster.in_sites(range(*pair) for pair in ends)
+        plain = method.needs.replicated  # All other rounds weigh the sites.
+        scales = [cluster.gradient_scale(n) if plain else 1.0 for n in range(len(given.sites))]
+        problem = InSites(problem, given.sites, scales)
     simulation = VectorSimulation(
         cluster,
         method,

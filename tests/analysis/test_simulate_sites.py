@@ -51,8 +51,9 @@ def test_a_site_has_the_gradients_of_its_machines_at_its_own_weights() -> None:
         return np.hstack(list(out.values()))
 
     problem = Quadratic(3, elements=16)
-    flat, sites = gradients(problem, [1, 2, 2]), gradients(InSites(problem, (1, 2)), [1, 2])
-    assert sites == pytest.approx(np.array([flat[0], flat[1] + flat[2]]) * 2 / 3, abs=1e-5)
+    flat = gradients(problem, [1, 2, 2])
+    sites = gradients(InSites(problem, (1, 2), (3.0, 1.0)), [1, 2])
+    assert sites == pytest.approx(np.array([3 * flat[0], flat[1:].mean(axis=0)]), abs=1e-5)
 
 
 @pytest.mark.parametrize("method", ["allreduce", "crossover"])
@@ -61,7 +62,6 @@ def test_two_unequal_sites_learn_as_an_allreduce_of_all_machines(method: str) ->
     flat = simulated(f"{TASK} --nodes 8 --method allreduce")
     sites = simulated(f"{TASK} --sites 3,5 --method {method}")
     assert sites["merged_loss"] == pytest.approx(flat["merged_loss"], rel=1e-3)
-    assert sites["loss"] == pytest.approx(flat["loss"], rel=1e-3)
     assert sites["sent"][0] / flat["sent"][0] == pytest.approx(1 / (2 * 7 / 8), rel=0.02)
 
 

@@ -1,10 +1,11 @@
 """Any problem for machines in sites: a site has one model, and averages its machines' gradients.
 
-With S sites of m_s machines, M in all, site s steps with
+A site s of m_s machines steps with
 
-    g_s = (S / M) Σ over its machines i of ∇f_i(x_s) ,
+    g_s = (c_s / m_s) Σ over its machines i of ∇f_i(x_s) .
 
-so that every machine's samples count equally in the mean over sites.
+Every machine's samples count equally: either the rounds weigh the sites, and c_s = 1, or they
+average gradients plainly, and c_s is ``Cluster.gradient_scale``.
 """
 
 from __future__ import annotations
@@ -23,12 +24,13 @@ class InSites:
     Args:
         problem: made for all machines.
         sizes: the machines of each site, which are consecutive.
+        scales: c of each site.
     """
 
-    def __init__(self, problem: Problem, sizes: Sequence[int]) -> None:
+    def __init__(self, problem: Problem, sizes: Sequence[int], scales: Sequence[float]) -> None:
         self._problem, self._sizes, self.shapes = problem, list(sizes), problem.shapes
         self._firsts = np.cumsum([0, *sizes[:-1]])
-        self._scale = np.float32(len(sizes) / sum(sizes))
+        self._scales = scales
         self._gradients = {
             name: np.empty((sum(sizes), *shape), np.float32) for name, shape in self.shapes.items()
         }
@@ -41,17 +43,14 @@ class InSites:
         }
 
     def gradients(self, weights: Weights, step: int, out: Weights) -> Array:
-        """See the equation above; the loss of a site is weighted in the same way."""
+        """See the equation above; a site's loss is the mean of its machines'."""
         copies = {name: np.repeat(values, self._sizes, axis=0) for name, values in weights.items()}
         losses = self._problem.gradients(copies, step, self._gradients)
         for name, gradients in self._gradients.items():
-            out[name][...] = self._averaged(gradients)
-        return self._averaged(losses)
+            for site, rows in enumerate(np.split(gradients, self._firsts[1:])):
+                out[name][site] = rows.sum(axis=0) * (self._scales[site] / len(rows))
+        return np.asarray(np.add.reduceat(losses, self._firsts) / self._sizes)
 
     def score(self, weights: Weights) -> Score:
         """That of the problem."""
         return self._problem.score(weights)
-
-    def _averaged(self, values: Array) -> Array:
-        sites = np.split(values, self._firsts[1:])
-        return np.asarray(self._scale * np.stack([site.sum(axis=0) for site in sites]))
