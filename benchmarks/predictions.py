@@ -3,6 +3,7 @@
     python -m benchmarks.predictions                # measures 36 configurations: 15 minutes
     python -m benchmarks.predictions --recorded     # uses the races saved in benchmarks/results
     python -m benchmarks.predictions --throttled    # does `bench` find the link with half the rate?
+    python -m benchmarks.predictions --sites        # uses the results of benchmarks.curve.sites
 
 The first command runs `python -m gossip_hvd bench` on hosts of the testbed, which needs root (see
 benchmarks/testbed), for each number of hosts and each rate. It saves results/predictions.json. The
@@ -19,7 +20,7 @@ import statistics
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -27,9 +28,14 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
+from benchmarks.curve.points import RUNNERS, Point
+from benchmarks.curve.report import Curve
+from benchmarks.curve.sites import FILE, curve_of
 from benchmarks.race.contenders import CONTENDERS, Contender
-from benchmarks.testbed import NAME, NETWORK, Testbed, TestbedError, exit_on_sigterm
-from gossip_hvd.costs import Job, Speeds, Study
+from benchmarks.testbed import NAME, NETWORK, Testbed, TestbedError, exit_on_sigterm, site_sizes
+from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.analysis.choices import Choice
+from gossip_hvd.costs import Job, Speeds, Study, in_sites
 from gossip_hvd.methods import method_of
 from gossip_hvd.units import bits_per_second
 
@@ -114,6 +120,35 @@ def _median(runs: list[dict[str, Any]]) -> float:
     return statistics.median(run["seconds"] for run in runs)
 
 
+def between_sites(curve: Curve) -> Iterator[Row]:
+    """Our runners in the results of ``benchmarks.curve.sites``, as ``plan`` predicts them."""
+    for point, found in curve.turns.items():
+        for name in (name for name in found if RUNNERS[name].library == "gossip"):
+            job, speeds = _in_sites(curve, point)
+            choice = Choice(name, "", RUNNERS[name].options, "")
+            step = Study(choice.method, job).predict(speeds, choice.timing, choice.wire_dtype)
+            where = f"{point.megabits}@{point.round_trip:g}/{point.sites}"
+            yield Row(f"{where}, {name}", curve.mean(point, name), step.seconds)
+
+
+def _in_sites(curve: Curve, point: Point) -> tuple[Job, Speeds]:
+    """From the uplinks' nominal values and the runner ``alone``; no step between sites is used.
+
+    Hosts share the cores, which makes the optimizer and the links inside a site so much slower.
+    """
+    sizes, cores = site_sizes(point.sites), curve.mean(point, "alone", "cores")
+    slower = max(1.0, sum(sizes) / cores)
+    step, optimizer, exchange = (
+        curve.mean(point, "alone", figure) for figure in ("step", "optimizer", "exchange")
+    )
+    site = Speeds(point.nbytes / exchange / slower)
+    speeds = Speeds.of_link(point.megabits * 1e6, point.round_trip / 2e3 or site.latency, site)
+    speeds = replace(speeds, mixing=speeds.mixing / slower, message=speeds.message * slower)
+    compute, largest = step + (slower - 1) * optimizer, EngineOptions().largest
+    job = Job.of(sum(sizes), 1, point.nbytes, compute, point.layers, largest=largest)
+    return in_sites(job, sizes, speeds), speeds
+
+
 # On the testbed ---------------------------------------------------------------------------------
 
 
@@ -167,8 +202,17 @@ def table(rows: Sequence[Row]) -> Table:
     return made
 
 
+def verdict(rows: Sequence[Row], limit: float) -> int:
+    """Print the table; returns 1 if the error of a prediction is above the limit."""
+    console = Console()
+    console.print(table(rows))
+    wrong = sum(abs(row.error) > limit for row in rows)
+    console.print(f"{len(rows)} configurations, {wrong} of them wrong by more than {limit:.0%}")
+    return int(wrong > 0)
+
+
 def main() -> int:
-    """Print the table; returns 1 if the error of a prediction is more than 10 %."""
+    """Compare predictions with measurements; returns the exit status."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument(
@@ -183,11 +227,18 @@ def main() -> int:
     parser.add_argument(
         "--rates", default="200mbit,100mbit", help="rates of the links (default %(default)s)"
     )
+    parser.add_argument(
+        "--sites", type=Path, nargs="?", const=FILE, help="results of benchmarks.curve.sites"
+    )
     parser.add_argument("--round-trip", type=float, help="milliseconds between two hosts")
     parser.add_argument("--steps", type=int, default=12, help="steps of each method")
     parser.add_argument("--name", default=NAME, help="prefix of the hosts' names")
     parser.add_argument("--network", type=int, default=NETWORK, help="addresses are 10.77.THIS.x")
     asked = parser.parse_args()
+    if asked.sites:
+        if not asked.sites.exists():
+            parser.error(f"there is no {asked.sites}: run `python -m benchmarks.curve.sites`.")
+        return verdict(list(between_sites(curve_of(json.loads(asked.sites.read_text())))), 0.2)
     made = partial(Testbed, name=asked.name, network=asked.network)
     stem = "predictions-latency" if asked.round_trip else "predictions"
     if asked.round_trip:
@@ -202,11 +253,7 @@ def main() -> int:
             rows += measured(made(hosts, rate), ranks, rate, asked.steps)
             plain = [asdict(row) | {"error": row.error} for row in rows]
             (RESULTS / f"{stem}.json").write_text(json.dumps(plain, indent=1) + "\n")
-    console = Console()
-    console.print(table(rows))
-    wrong = sum(abs(row.error) > 0.1 for row in rows)
-    console.print(f"{len(rows)} configurations, {wrong} of them wrong by more than 10 %")
-    return int(wrong > 0)
+    return verdict(rows, 0.1)
 
 
 if __name__ == "__main__":

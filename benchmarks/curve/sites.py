@@ -47,6 +47,8 @@ USUAL = (
 
 LAYERS = 8
 
+FILE = RESULTS / "curve-sites.json"
+
 Runs = list[tuple[Point, str]]
 
 
@@ -208,7 +210,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--megabytes", type=float, default=8.4, help="of the model in float32")
     add("--repeats", type=int, default=3)
     add("--steps", type=int, default=2, help="that are counted in each repeat")
-    add("--file", type=Path, default=RESULTS / "curve-sites.json", help="the plot is beside it")
+    add("--file", type=Path, default=FILE, help="the plot is beside it")
     add("--show", action="store_true", help="measure nothing")
     return made
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import shlex
 import shutil
 import sys
 from pathlib import Path
@@ -31,6 +32,7 @@ from gossip_hvd.plain import as_json
 from gossip_hvd.quantities import figure
 from gossip_hvd.settings import PREFIX, refuse_unknown, setting
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.topology.sites import NONE
 from gossip_hvd.units import counted, in_words
 
 NAME = "bench"
@@ -123,7 +125,7 @@ def _asked(given: argparse.Namespace) -> BenchOptions:
     if nbytes is not None and given.steps:  # Each rank has weights, and as much for messages.
         ranks = 1 if launched() else given.ranks
         require_memory(2 * ranks * nbytes, "bench", "Give a smaller --model-mb.")
-    return BenchOptions(nbytes, compute, given.steps)
+    return BenchOptions(nbytes, compute, given.steps, find_sites=setting("SITES") != NONE)
 
 
 def _launch(given: argparse.Namespace) -> int:
@@ -165,10 +167,13 @@ def _tell(report: BenchResults, file: Path | None) -> None:
 
 def _print_links(report: BenchResults) -> None:
     links, cluster = report.links, report.cluster
-    nodes = min(cluster.nodes, MOST)
+    nodes, kind = min(len(report.names), MOST), "site" if cluster.sites else "node"
+    size = f"{counted(cluster.nodes, 'node')}, {counted(cluster.ranks, 'rank')} in the largest"
+    if cluster.sites:
+        size = f"{len(cluster.sites)} sites of {' + '.join(map(str, cluster.sites))} machines"
     show(
-        f"{counted(cluster.nodes, 'node')}, {counted(cluster.ranks, 'rank')} in the largest. MB/s "
-        "from each node (row) to each other, while all exchange in pairs and in both directions",
+        f"{size}. MB/s from each {kind} (row) to each other, while all exchange in pairs and in "
+        "both directions",
         ["from \\ to", *report.names[:nodes]],
         [
             [name, *("" if i == j else _rate(links.rates[i, j]) for j in range(nodes))]
@@ -176,15 +181,20 @@ def _print_links(report: BenchResults) -> None:
         ],
     )
     out = console()
-    if cluster.nodes > MOST:
-        out.print(f"{cluster.nodes - MOST} more nodes are in the JSON.")
+    if len(report.names) > MOST:
+        out.print(f"{len(report.names) - MOST} more {kind}s are in the JSON.")
     out.print(
-        f"Latency between nodes: {in_words(links.latency)}. A round trip takes "
+        f"Latency between {kind}s: {in_words(links.latency)}. A round trip takes "
         f"{in_words(2 * links.latency)}, and {in_words(2 * links.farthest)} between the farthest."
     )
+    if site := cluster.speeds.site:
+        out.print(
+            f"Inside a site: {_rate(site.bandwidth)} MB/s for the slowest machine, "
+            f"{in_words(site.latency)}."
+        )
     if links.inside is not None:
-        rate, latency = links.inside
-        out.print(f"Inside a node: {_rate(rate)} MB/s for each pair, {in_words(latency)}.")
+        (rate, latency), unit = links.inside, "machine" if site else "node"
+        out.print(f"Inside a {unit}: {_rate(rate)} MB/s for each pair, {in_words(latency)}.")
     out.print(
         "All nodes are on one machine, so these are the rates of its memory."
         if report.one_host
@@ -192,6 +202,13 @@ def _print_links(report: BenchResults) -> None:
     )
     for sentence in report.slow:
         out.print(f"Slow: {sentence}", style="bold red")
+    if report.by_bandwidth:
+        out.print(
+            "Simultaneous transfers between these sites slow each other down: they share an "
+            "uplink. A job cannot find that by itself, so declare them:"
+        )
+    if report.sites:  # Not wrapped, so that it can be copied.
+        out.print(f"{PREFIX}SITES={shlex.quote(report.sites)}", style="bold", soft_wrap=True)
     out.print()
 
 

@@ -16,8 +16,9 @@ from gossip_hvd.analysis.costs import Advice, Job, Measured, Prediction, Speeds,
 from gossip_hvd.analysis.costs.advice import METHODS as BASELINES
 from gossip_hvd.analysis.costs.advice import passed_over
 from gossip_hvd.analysis.costs.job import NODES, RANKS, SAMPLE
+from gossip_hvd.analysis.costs.sites import in_sites
 from gossip_hvd.analysis.costs.wires import BITS
-from gossip_hvd.commands import peers
+from gossip_hvd.commands import peers, sites
 from gossip_hvd.commands.arguments import (
     SEGMENTS,
     home_path,
@@ -50,7 +51,7 @@ PAIRS = 2_000_000
 ROWS = 10
 """Of the table, without ``--all``."""
 
-OF_LINKS = ("bandwidth", "latency", "round_trip", "pcie", "measured")
+OF_LINKS = ("bandwidth", "latency", "round_trip", "pcie", "measured", "sites", "uplink")
 OF_COSTS = (
     "model_mb",
     "compute_ms",
@@ -73,8 +74,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--model-mb", type=megabytes, help="megabytes of weights, in float32 (required)")
     add("--compute-ms", type=milliseconds, help="a step without other machines (required)")
     add("--bandwidth", help="of a machine's link, such as 25gbit (default 10gbit)")
+    add("--sites", type=sites.site_sizes, help=f"{sites.HELP}; needs --uplink")
+    add("--uplink", help="the bandwidth that the machines of a site share, such as 200mbit")
     delay = parser.add_mutually_exclusive_group().add_argument
-    delay("--latency", help="one way between two machines, such as 30us (default 50us)")
+    delay("--latency", help="one way between two machines or sites, such as 30us (default 50us)")
     delay("--round-trip", help="twice the latency, as ping prints it, such as 50ms")
     add("--pcie", help="between a rank's GPU and its host, such as 25GB/s (default: no GPUs)")
     add(
@@ -162,17 +165,10 @@ def _asked(given: argparse.Namespace) -> tuple[Job, Speeds]:
     if given.rounds is not None or given.seed is not None:
         raise ConfigError("plan: --rounds and --seed are expected by `peers`, not with a model.")
     measured = None if given.measured is None else Measured.read(given.measured)
-    nodes, ranks = (measured.nodes, measured.ranks) if measured else (4, 1)
-    nodes = nodes if given.nodes is None else given.nodes
-    ranks = ranks if given.local is None else given.local
-    speeds = measured.speeds if measured else Speeds.of_link(10e9)
-    if given.bandwidth is not None:
-        link = Speeds.of_link(bits_per_second(given.bandwidth))
-        speeds = dataclasses.replace(speeds, bandwidth=link.bandwidth)
-    if given.latency is not None:
-        speeds = dataclasses.replace(speeds, latency=seconds(given.latency))
-    if given.round_trip is not None:
-        speeds = dataclasses.replace(speeds, latency=seconds(given.round_trip) / 2)
+    known = measured or Measured(4, 1, Speeds.of_link(10e9))
+    sizes = _sites(given, known)
+    nodes, ranks = sum(sizes) or given.nodes or known.nodes, given.local or known.ranks
+    speeds = _speeds(given, known.speeds, with_sites=bool(sizes))
     compute = given.compute_ms / 1e3
     late = chance_and_time(given.late) if given.late is not None else (0.05, compute)
     nbytes, segments = round(given.model_mb * MB), given.segments or 16
@@ -180,7 +176,43 @@ def _asked(given: argparse.Namespace) -> tuple[Job, Speeds]:
     largest = EngineOptions().largest
     pcie = None if given.pcie is None else bits_per_second(given.pcie) / 8
     job = Job.of(nodes, ranks, nbytes, compute, segments, late=late, largest=largest, pcie=pcie)
-    return job, speeds
+    if sizes:
+        require_at_most(ranks * max(sizes), RANKS, "ranks in a site", "Give smaller --sites.")
+    return in_sites(job, sizes, speeds) if sizes else job, speeds
+
+
+def _sites(given: argparse.Namespace, known: Measured) -> tuple[int, ...]:
+    """The machines of each site; other machines than were measured fill as many sites."""
+    if given.sites:
+        return sites.machines_of(given.sites, given.nodes, known.nodes)
+    if known.sites and given.nodes not in (None, known.nodes):
+        return sites.machines_of((len(known.sites),), given.nodes, known.nodes)
+    return known.sites
+
+
+def _speeds(given: argparse.Namespace, known: Speeds, *, with_sites: bool) -> Speeds:
+    """With sites, --bandwidth is that inside a site, and the latency that between sites."""
+    if given.uplink is not None and not with_sites:
+        raise ConfigError("plan: --uplink needs --sites, the machines behind each, such as 4,4.")
+    if with_sites and given.uplink is None and known.site is None:
+        raise ConfigError(
+            "plan: --sites needs --uplink, such as --uplink 200mbit --round-trip 20ms; "
+            "--bandwidth is that of a machine's link inside its site."
+        )
+    found = _with_bandwidth(known.site or known, given.bandwidth)
+    if with_sites:
+        found = dataclasses.replace(_with_bandwidth(known, given.uplink), site=found)
+    if given.latency is not None:
+        found = dataclasses.replace(found, latency=seconds(given.latency))
+    if given.round_trip is not None:
+        found = dataclasses.replace(found, latency=seconds(given.round_trip) / 2)
+    return found
+
+
+def _with_bandwidth(speeds: Speeds, text: str | None) -> Speeds:
+    if text is None:
+        return speeds
+    return dataclasses.replace(speeds, bandwidth=Speeds.of_link(bits_per_second(text)).bandwidth)
 
 
 def _predictions(method: Method, job: Job, speeds: Speeds, *, backward: bool) -> list[Prediction]:
@@ -199,7 +231,7 @@ def _recommended(advice: Advice) -> tuple[str, Method]:
 def _plain(job: Job, speeds: Speeds, found: Sequence[Prediction], advice: Advice) -> dict[str, Any]:
     """Everything as values for JSON, in bytes and seconds; infinite rounds mean never."""
     return {
-        "cluster": Measured(job.nodes, job.ranks, speeds).plain(),
+        "cluster": Measured(sum(job.sites) or job.nodes, job.local, speeds, job.sites).plain(),
         "model_bytes": job.layout.nbytes,
         "compute": job.compute,
         "late": job.late,
@@ -235,10 +267,9 @@ def _print(
         for one in shown
     ]
     show(
-        f"{counted(job.nodes, 'node')} of {counted(job.ranks, 'rank')}, "
-        f"{figure(speeds.bandwidth / 1e6)} MB/s and {in_words(speeds.latency)} one way; "
-        f"{figure(job.layout.nbytes / MB)} MB of weights, {_ms(job.compute)} ms of computation; "
-        f"gossip in {choice.wire_dtype or 'float32'}",
+        f"{_cluster(job)} {figure(speeds.bandwidth / 1e6)} MB/s and {in_words(speeds.latency)} "
+        f"one way; {figure(job.layout.nbytes / MB)} MB of weights, {_ms(job.compute)} ms of "
+        f"computation; gossip in {choice.wire_dtype or 'float32'}",
         [*COLUMNS, *(f"{wire or 'float32'}\nms" for wire in others)],
         rows,
         texts=2,
@@ -251,6 +282,12 @@ def _print(
         ),
     )
     out = console()
+    if speeds.site is not None:
+        out.print(
+            "Each site is one node, and its uplink carries the MB of the table. Inside a site: "
+            f"{figure(speeds.site.bandwidth / 1e6)} MB/s and {in_words(speeds.site.latency)}; the "
+            "computation includes the wait for its average of gradients."
+        )
     if job.pcie is not None:
         out.print(
             f"With copies from and to GPUs at {job.pcie / 1e9:.3g} GB/s, which were counted, not "
@@ -266,6 +303,14 @@ def _print(
     out.print(f"The choices for this job, in ms: {'; '.join(times)}.")
     for reason, names in passed_over(choice, shown[: shown.index(choice)]).items():
         out.print(f"Not {', '.join(names)}: {reason}.")
+
+
+def _cluster(job: Job) -> str:
+    ranks = counted(job.local, "rank")
+    if not job.sites:
+        return f"{counted(job.nodes, 'node')} of {ranks},"
+    sizes = " + ".join(map(str, job.sites)) if len(set(job.sites)) > 1 else job.sites[0]
+    return f"{job.nodes} sites of {sizes} machines with {ranks} each, uplinks of"
 
 
 def _first(ranked: Sequence[Prediction], choice: Prediction) -> list[Prediction]:

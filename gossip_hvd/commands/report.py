@@ -85,6 +85,7 @@ def run_names(folders: Sequence[Path]) -> list[str]:
 def predict(reports: Sequence[Report], speeds: Speeds) -> None:
     """Add to each report what its run should have cost on this cluster."""
     for report in reports:
+        report.bandwidth = speeds.bandwidth if speeds.site else None
         try:
             report.predicted = predicted(report, speeds)
         except ValueError as error:

@@ -9,6 +9,7 @@ from gossip_hvd.analysis.costs import (
     Speeds,
     Study,
     advise,
+    in_sites,
     predict,
     recommend,
 )
@@ -22,6 +23,7 @@ __all__ = [
     "Speeds",
     "Study",
     "advise",
+    "in_sites",
     "predict",
     "recommend",
 ]

@@ -172,7 +172,7 @@ class Observation:
         self._clock, self.is_open = common_clock(self._world), True
         if self._wanted.folder is not None:
             folder = self._wanted.folder / part
-            self._lines = Lines(path_of(folder, rank), self._head(rank))
+            self._lines = Lines(path_of(folder, rank), self._head(rank, cluster))
             if self._wanted.tensorboard:
                 self._scalars = self._board.run(Scalars, folder / "tensorboard", rank)
         self._latest = {} if self._wire else {NODES: len(self._nodes)}
@@ -244,7 +244,7 @@ class Observation:
         if self._lines is not None:
             self._lines.write(what, time=self._clock.at(time.monotonic()), **facts)
 
-    def _head(self, rank: int) -> dict[str, Any]:
+    def _head(self, rank: int, cluster: Cluster) -> dict[str, Any]:
         """The first line of the file."""
         return {
             "rank": rank,
@@ -252,6 +252,7 @@ class Observation:
             "host": self._activity.host,
             "command": command_line(sys.orig_argv),
             "nodes": self._nodes,
+            **({"machines": cluster.machines} if cluster.machines else {}),
             "run": self._clock.zero,  # equal on all ranks, and of no other run
             "started": time.time() - self._clock.at(time.monotonic()),
             "clock_error": self._clock.offset.error,

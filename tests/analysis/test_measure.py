@@ -103,3 +103,15 @@ def test_bench_needs_two_nodes() -> None:
     )
     assert done.code == 2, done.text
     assert "there is one node" in done.err
+
+
+@pytest.mark.slow
+def test_bench_measures_between_and_inside_declared_sites(tmp_path: Path) -> None:
+    file, environ = tmp_path / "b.json", {"GOSSIP_HVD_NODE_SIZE": "1", "GOSSIP_HVD_SITES": "0,2;1"}
+    program = "import sys; from gossip_hvd.cli import main; sys.exit(main(sys.argv[1:]))"
+    done = launch(program, 3, "bench", "--steps", "0", "--json", f"{file}", environ=environ)
+    assert done.code == 0, done.text
+    assert "GOSSIP_HVD_SITES='0,2;1'" in done.out
+    assert "Inside a site: " in done.out
+    cluster = Measured.read(file)
+    assert (cluster.nodes, cluster.ranks, cluster.sites) == (3, 1, (2, 1))

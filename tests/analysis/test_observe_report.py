@@ -280,3 +280,35 @@ def test_nodes_are_whole_numbers(nodes: int) -> None:
 def test_numbers_are_short(value: float, words: str) -> None:
     assert short(value) == words
     assert short(float("nan")) == "–"
+
+
+def in_two_sites(folder: Path) -> Run:
+    """Ranks 0 and 1, and 2 and 3: in turn one rank of a site sends to the other site, and both."""
+    machines = ((0,), (1,)), ((2,), (3,))
+    return replace(made(folder), nodes=((0, 1), (2, 3)), machines=machines)
+
+
+def test_the_load_of_an_uplink_counts_only_what_leaves_its_site(tmp_path: Path) -> None:
+    report = Report(in_two_sites(tmp_path))
+    report.bandwidth = 3e6
+    assert [one.hosts for one in report.uplinks] == [("host0", "host1"), ("host2", "host3")]
+    for one in report.uplinks:
+        assert (one.sent, one.received, one.step, one.busy) == pytest.approx((1.5e6, 1.5e6, 1, 0.1))
+    text = page([report])
+    assert "carries 1.5 MB in a step: 12 Mbit/s on average, 50% of its bandwidth" in text
+    assert "2 sites of 2 + 2 machines" in text
+    assert "1: host2, host3" in text
+    assert "uplink" not in page([Report(made(tmp_path))])
+
+
+def test_an_uplink_needs_the_files_of_its_own_site_only(tmp_path: Path) -> None:
+    run = in_two_sites(tmp_path)
+    del run.ranks[3]
+    assert [(one.site, round(one.sent)) for one in Report(run).uplinks] == [(0, 1_500_000)]
+
+
+def test_a_run_with_sites_is_not_predicted_from_a_flat_cluster(tmp_path: Path) -> None:
+    report = Report(in_two_sites(tmp_path))
+    assert predicted(report, Speeds(1e7, site=Speeds(1e9)))["megabytes_sent"] > 0
+    with pytest.raises(ValueError, match="the run has sites"):
+        predicted(report, Speeds(1e7))

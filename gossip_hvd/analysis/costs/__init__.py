@@ -12,6 +12,7 @@ from gossip_hvd.analysis.costs.agreement import Agreement
 from gossip_hvd.analysis.costs.job import Job
 from gossip_hvd.analysis.costs.measured import Measured
 from gossip_hvd.analysis.costs.prediction import Prediction, Study, predict
+from gossip_hvd.analysis.costs.sites import in_sites
 from gossip_hvd.analysis.costs.speeds import Speeds
 
 __all__ = [
@@ -23,6 +24,7 @@ __all__ = [
     "Speeds",
     "Study",
     "advise",
+    "in_sites",
     "predict",
     "recommend",
 ]

@@ -28,6 +28,8 @@ class Job:
         largest: bytes of the largest message with weights between nodes.
         late: the probability that a node is late in a step, and by how many seconds.
         pcie: bytes per second between a rank's GPU and its host, each way; None without GPUs.
+        sites: if the nodes are sites, the machines of each, and ``ranks`` are those of the
+            smallest; see ``in_sites``.
 
     Example:
         >>> from gossip_hvd.costs import Job
@@ -42,6 +44,7 @@ class Job:
     largest: int = 1 << 18
     late: tuple[float, float] = (0.0, 0.0)
     pcie: float | None = None
+    sites: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         if self.nodes < 1 or self.ranks < 1:
@@ -69,6 +72,11 @@ class Job:
     def among(self, nodes: int) -> Job:
         """The same job with another number of nodes."""
         return replace(self, nodes=nodes)
+
+    @property
+    def local(self) -> int:
+        """The ranks of one machine."""
+        return self.ranks // min(self.sites, default=1)
 
     @property
     def dtype(self) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, fields
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +17,10 @@ class Measured:
     """A cluster as it was measured.
 
     Attributes:
-        nodes: the number of nodes.
-        ranks: the number of ranks of each node.
+        nodes: the number of nodes; with sites, of their machines.
+        ranks: the number of ranks of each.
         speeds: while all nodes exchange at the same time.
+        sites: the machines of each site; empty on a flat network.
 
     Example:
         >>> from gossip_hvd.costs import Measured, Speeds
@@ -30,10 +31,12 @@ class Measured:
     nodes: int
     ranks: int
     speeds: Speeds
+    sites: tuple[int, ...] = ()
 
     def plain(self) -> dict[str, Any]:
         """As values for JSON."""
-        return asdict(self)
+        found = {"nodes": self.nodes, "ranks": self.ranks, "speeds": _plain(self.speeds)}
+        return found | ({"sites": list(self.sites)} if self.sites else {})
 
     @classmethod
     def read(cls, path: Path) -> Measured:
@@ -44,12 +47,12 @@ class Measured:
         """
         try:
             cluster = plain.entries(plain.entries(plain.parsed(path.read_bytes()))["cluster"])
-            speeds = plain.entries(cluster["speeds"])
-            return cls(
-                plain.whole(cluster["nodes"], 1, NODES),
-                plain.whole(cluster["ranks"], 1, RANKS),
-                Speeds(**{f.name: _positive(speeds[f.name]) for f in fields(Speeds)}),
-            )
+            nodes, speeds = plain.whole(cluster["nodes"], 1, NODES), cluster["speeds"]
+            sites = tuple(plain.whole(n, 1, NODES) for n in plain.items(cluster.get("sites", [])))
+            if sites and sum(sites) != nodes:
+                raise ValueError(f"its sites have {sum(sites)} machines, not {nodes}")
+            site = _speeds(plain.entries(speeds)["site"], None) if sites else None
+            return cls(nodes, plain.whole(cluster["ranks"], 1, RANKS), _speeds(speeds, site), sites)
         except KeyError as error:
             raise ConfigError(f"{path}: there is no {error}: {_EXPECTED}") from None
         except (OSError, ValueError) as error:
@@ -57,6 +60,18 @@ class Measured:
 
 
 _EXPECTED = "expected the output of `python -m gossip_hvd bench --json`."
+
+
+_NUMBERS = ("bandwidth", "latency", "mixing", "message")
+
+
+def _plain(speeds: Speeds) -> dict[str, Any]:
+    found = {name: getattr(speeds, name) for name in _NUMBERS}
+    return found | ({"site": _plain(speeds.site)} if speeds.site else {})
+
+
+def _speeds(found: Any, site: Speeds | None) -> Speeds:
+    return Speeds(**{name: _positive(plain.entries(found)[name]) for name in _NUMBERS}, site=site)
 
 
 def _positive(value: Any) -> float:

@@ -20,13 +20,18 @@ def predicted(report: Report, speeds: Speeds) -> dict[str, float]:
         Some of ``gossip_hvd.analysis.report.measures.MEASURES``; none if no model has gossiped.
 
     Raises:
-        ValueError: if the method is none of this library's own.
+        ValueError: if the method is none of this library's own, or if only one of run and cluster
+            has sites.
     """
+    sites = tuple(map(len, report.run.machines))
+    if bool(sites) != bool(speeds.site):
+        has, lacks = ("run", "measured cluster") if sites else ("measured cluster", "run")
+        raise ValueError(f"the {has} has sites, and the {lacks} has none.")
     for facts in report.run.models.values():
         computing = sum(one.compute + one.node for one in report.times) / max(1, len(report.times))
         sizes, nodes = facts["segments"].values(), report.run.nodes
-        ranks = max(map(len, nodes))
-        job = Job.of(len(nodes), ranks, sum(sizes), computing, segments=len(sizes))
+        ranks = (min if sites else max)(map(len, nodes))
+        job = Job.of(len(nodes), ranks, sum(sizes), computing, segments=len(sizes), sites=sites)
         found = predict(
             method_in(facts["method"]), job, speeds, facts["timing"], facts["wire_dtype"]
         )

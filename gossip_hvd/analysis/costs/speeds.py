@@ -37,6 +37,8 @@ class Speeds:
         mixing: bytes per second that a rank mixes or copies while all ranks do.
         message: seconds of processor time in which a rank sends, receives or mixes one cell, beside
             the time for its bytes.
+        site: if the nodes are sites, the speeds between the machines of one; then ``bandwidth`` and
+            ``latency`` are those of the uplinks.
 
     The defaults of ``mixing`` and ``message`` are for a rank with a processor core of its own. They
     fit the recorded results of the testbed.
@@ -51,11 +53,12 @@ class Speeds:
     latency: float = 5e-5
     mixing: float = 3e9
     message: float = 5e-5
+    site: Speeds | None = None
 
     @classmethod
-    def of_link(cls, bits: float, latency: float = 5e-5) -> Speeds:
+    def of_link(cls, bits: float, latency: float = 5e-5, site: Speeds | None = None) -> Speeds:
         """The speeds of nodes whose links carry ``bits`` per second in each direction."""
-        return cls(bits / 8 * PAYLOAD, latency)
+        return cls(bits / 8 * PAYLOAD, latency, site=site)
 
     @property
     def far(self) -> bool:
@@ -75,7 +78,10 @@ def transfer_seconds(load: Load, job: Job, speeds: Speeds, wire_dtype: str | Non
     moved = load.on_wire(max(load.sent, load.received), job, wire_dtype)
     waits = 1.0 if load.exact else float(np.interp(load.sources, SOURCES, LONGER))
     windows = moved / (CONNECTIONS * TCP_WINDOW * job.ranks * max(1, load.sources))
-    return max(moved / speeds.bandwidth * waits, windows * 2 * speeds.latency)
+    bandwidth = speeds.bandwidth
+    if job.sites and speeds.site:  # Each machine's part also passes through its own link.
+        bandwidth = min(bandwidth, min(job.sites) * speeds.site.bandwidth)
+    return max(moved / bandwidth * waits, windows * 2 * speeds.latency)
 
 
 def latency_seconds(load: Load, speeds: Speeds, wire_dtype: str | None = None) -> float:
@@ -103,6 +109,11 @@ def merge_seconds(load: Load, job: Job, speeds: Speeds) -> float:
     """Seconds of processor time in which each rank mixes its share and gets the others' shares.
 
     It mixes C cells, sends each to its L − 1 siblings, and receives as many from each of them.
+    In a site this crosses the network: each rank receives all but its own machine's shards.
     """
     cells, siblings = load.cells / job.ranks, job.ranks - 1
-    return cells * (1 + 2 * siblings) * speeds.message + load.touched / speeds.mixing
+    work = cells * (1 + 2 * siblings) * speeds.message + load.touched / speeds.mixing
+    if not (job.sites and speeds.site) or (most := max(job.sites)) == 1:
+        return work
+    gathered = job.local * load.touched * (most - 1) / most
+    return work + gathered / speeds.site.bandwidth + speeds.site.latency

@@ -5,6 +5,8 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
+from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
 from gossip_hvd import __version__
@@ -12,12 +14,22 @@ from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.analysis.choices import suitable
 from gossip_hvd.analysis.costs import Advice, Job, Measured, Prediction, Speeds, Study, recommend
 from gossip_hvd.analysis.costs.advice import among
+from gossip_hvd.analysis.costs.sites import in_sites
 from gossip_hvd.analysis.measure.busy import Usage, busy_since, sharing
-from gossip_hvd.analysis.measure.links import LinkSpeeds, findings, measure_links
+from gossip_hvd.analysis.measure.links import (
+    LinkSpeeds,
+    at_once,
+    findings,
+    measure_links,
+    measure_sites,
+)
 from gossip_hvd.analysis.measure.steps import measure_step
 from gossip_hvd.analysis.measure.team import Team
+from gossip_hvd.analysis.measure.uplinks import shared_uplinks
+from gossip_hvd.job.sites import hosts_of
 from gossip_hvd.methods import method_of
 from gossip_hvd.methods.plan import BACKWARD, PAPERS
+from gossip_hvd.topology.sites import written
 
 TRANSFER, LARGEST = 0.25, 100_000_000
 """Seconds that the transfer takes of a model that the user does not name, and its most bytes."""
@@ -54,6 +66,7 @@ class BenchOptions:
         steps: how many steps of each choice are counted; 0 measures links only.
         choices: the methods.
         segments: of the model.
+        find_sites: whether to look for shared uplinks, if the cluster has no sites yet.
     """
 
     nbytes: int | None = None
@@ -61,6 +74,7 @@ class BenchOptions:
     steps: int = 6
     choices: Sequence[Candidate] = MAIN
     segments: int = 8
+    find_sites: bool = True
 
 
 @dataclass(frozen=True)
@@ -77,6 +91,8 @@ class BenchResults:
         steps: each prediction, and the seconds that were measured.
         advice: for this job.
         busy: sentences about machines on which other programs computed meanwhile.
+        sites: their declaration; empty on a flat network. With sites, they are the nodes.
+        by_bandwidth: whether simultaneous transfers have shown them; a job must then be told.
     """
 
     cluster: Measured
@@ -88,6 +104,8 @@ class BenchResults:
     steps: Sequence[tuple[Prediction, float]]
     advice: Advice
     busy: Sequence[str] = ()
+    sites: str = ""
+    by_bandwidth: bool = False
 
     def plain(self) -> dict[str, Any]:
         """As values for JSON, in bytes and seconds; NaN for what was not measured."""
@@ -96,6 +114,7 @@ class BenchResults:
             "gossip_hvd": __version__,
             "cluster": self.cluster.plain(),
             "names": list(self.names),
+            "sites": self.sites or None,
             "rates": self.links.rates.tolist(),
             "latencies": self.links.latencies.tolist(),
             "alone": self.links.alone,
@@ -134,20 +153,25 @@ def measure(
         asked: the model and the methods.
         tell: gets a line whenever a part of the measurement begins.
     """
-    names, before = _names(team), Usage.now()
+    before, hosts = Usage.now(), len(set(team.world.hosts))
     parts = 1 + len(asked.choices) * bool(asked.steps)
-    tell(f"[1/{parts}] the links between {len(names)} nodes")
-    links, factor = measure_links(team), sharing(team)
+    kind = "sites" if team.cluster.machines else "nodes"
+    tell(f"[1/{parts}] the links between {len(team.cluster.nodes)} {kind}")
+    links = measure_links(team)
+    divided = _in_sites(team, links) if asked.find_sites and hosts > 1 else None
+    if divided is not None:
+        tell(f"      the uplinks of {len(divided.cluster.nodes)} sites")
+        team, links = divided, measure_links(divided)
+    names, (cluster, slow) = _names(team), _cluster(team, links)
     for sentence in busy_since(before, team):
         tell(f"      busy: {sentence}")
-    usual = Speeds(links.bandwidth, links.latency)
-    speeds = replace(usual, mixing=usual.mixing / factor, message=usual.message * factor)
-    nodes, ranks = len(team.cluster.nodes), max(team.cluster.node_sizes)
+    speeds = cluster.speeds
     nbytes = asked.nbytes or min(LARGEST, round(speeds.bandwidth * TRANSFER))
     compute = nbytes / speeds.bandwidth if asked.compute is None else asked.compute
-    hosts = len(set(team.world.hosts))
     largest = EngineOptions().largest
-    job = Job.of(nodes, ranks, nbytes, compute, asked.segments, largest=largest)
+    job = Job.of(cluster.nodes, cluster.ranks, nbytes, compute, asked.segments, largest=largest)
+    if cluster.sites:  # The measured steps have no average of gradients.
+        job = replace(in_sites(job, cluster.sites, speeds), compute=compute)
     predictions = [_predicted(choice, job, speeds) for choice in asked.choices]
     steps: list[tuple[Prediction, float]] = []
     for choice, found in zip(asked.choices if asked.steps else (), predictions, strict=False):
@@ -156,10 +180,38 @@ def measure(
         method = method_of(choice.method)
         seconds = measure_step(team, method, job.layout, compute, options, asked.steps)
         steps.append((found, seconds))
-    cluster = Measured(nodes, ranks, speeds)
-    slow = findings(links.rates, names) if hosts > 1 else []  # memory is no network
+    slow = findings(links.rates, names) + slow if hosts > 1 else []  # memory is no network
     advice, busy = _advice(job, speeds, steps), busy_since(before, team)
-    return BenchResults(cluster, names, hosts == 1, links, slow, job, steps, advice, busy)
+    sites = written(team.cluster.nodes, hosts_of(team.world)) if cluster.sites else ""
+    return BenchResults(
+        cluster, names, hosts == 1, links, slow, job, steps, advice, busy, sites, bool(divided)
+    )
+
+
+def _in_sites(team: Team, links: LinkSpeeds) -> Team | None:
+    """The same ranks in sites, if their network seemed flat and has shared uplinks."""
+    cluster = team.cluster
+    groups = [] if cluster.machines else shared_uplinks(links.rates, partial(at_once, team))
+    sites = [[rank for node in group for rank in cluster.nodes[node]] for group in groups]
+    return replace(team, cluster=cluster.in_sites(sites)) if sites else None
+
+
+def _cluster(team: Team, links: LinkSpeeds) -> tuple[Measured, list[str]]:
+    """Measure the processors and the links inside sites; also returns the slow ones of these."""
+    factor, machines = sharing(team), team.of_machines
+    usual = Speeds(links.bandwidth, links.latency)
+    speeds = replace(usual, mixing=usual.mixing / factor, message=usual.message * factor)
+    sizes, slow = tuple(map(len, team.cluster.machines)), []
+    site = speeds if sizes else None  # If each site is one machine, its link is its uplink.
+    if max(sizes, default=1) > 1:
+        inside, names = measure_sites(team), _names(machines)
+        site = replace(speeds, bandwidth=inside.slowest, latency=inside.latency)
+        for first, end in pairwise(accumulate(sizes, initial=0)):
+            slow += findings(inside.rates[first:end, first:end], names[first:end])
+    nodes = machines.cluster
+    return Measured(
+        len(nodes.nodes), max(nodes.node_sizes), replace(speeds, site=site), sizes
+    ), slow
 
 
 def _predicted(choice: Candidate, job: Job, speeds: Speeds) -> Prediction:
@@ -187,5 +239,7 @@ def _names(team: Team) -> list[str]:
     """The host of each node's first rank; with its number if several nodes are on one host."""
     every = team.world.allgather(socket.gethostname().encode(), "the names of hosts")
     hosts = [every[ranks[0]].decode(errors="replace") for ranks in team.cluster.nodes]
+    if team.cluster.machines:
+        return [f"site {i} ({host})" for i, host in enumerate(hosts)]
     several = len(set(hosts)) < len(hosts)
     return [f"node {i} on {host}" if several else host for i, host in enumerate(hosts)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 
 import numpy as np
 from numpy.typing import NDArray
@@ -47,8 +48,8 @@ class LinkSpeeds:
         latencies: seconds of a small message between two nodes, likewise.
         alone: the rate that a pair has while all others are silent, as a multiple of its rate
             above; the median of some pairs.
-        inside: bytes per second and seconds between two ranks of one node; None for nodes of one
-            rank.
+        inside: bytes per second and seconds between two ranks of one node, or of one machine of a
+            site; None if each has one rank.
     """
 
     rates: NDArray[np.float64]
@@ -60,6 +61,12 @@ class LinkSpeeds:
     def bandwidth(self) -> float:
         """The rate of a usual node: the median over nodes of the median over its partners."""
         return float(np.median(np.nanmedian(self.rates, axis=1)))
+
+    @property
+    def slowest(self) -> float:
+        """The rate of the slowest node with its usual partner; it limits a ring."""
+        known = self.rates[np.isfinite(self.rates).any(axis=1)]
+        return float(np.nanmedian(known, axis=1).min())
 
     @property
     def latency(self) -> float:
@@ -74,23 +81,58 @@ class LinkSpeeds:
 
 def measure_links(team: Team) -> LinkSpeeds:
     """Measure all links; every rank calls it and has the same result."""
-    nodes = len(team.cluster.nodes)
-    rates, latencies = np.zeros((nodes, nodes)), np.zeros((nodes, nodes))
-    rounds = matchings(nodes)[:ROUNDS]
+    rounds = matchings(len(team.cluster.nodes))[:ROUNDS]
+    rates, latencies = _pairs(team, rounds)
+    alone = _alone(team, rounds[0], rates, latencies)
+    return LinkSpeeds(rates, latencies, alone, _inside(team.of_machines))
+
+
+def measure_sites(team: Team) -> LinkSpeeds:
+    """The same for the links between the machines of each site, in the order of ``of_machines``."""
+    sizes = [len(site) for site in team.cluster.machines]
+    rounds: list[dict[int, int]] = [{} for _ in matchings(max(sizes))[:ROUNDS]]
+    for first, size in zip(accumulate(sizes, initial=0), sizes, strict=False):
+        for met, of_site in zip(rounds, matchings(size), strict=False):
+            met |= {first + a: first + b for a, b in of_site.items()}
+    return LinkSpeeds(*_pairs(team.of_machines, rounds), 1.0, None)
+
+
+def at_once(team: Team, pairs: Sequence[tuple[int, int]]) -> float:
+    """The sum of the rates of some pairs of nodes, each way, while all others are silent."""
+    met = {a: b for pair in pairs for a, b in (pair, pair[::-1])}
+    return float(_received(team, met, 0.0).sum()) / 2
+
+
+def _pairs(
+    team: Team, rounds: Sequence[dict[int, int]]
+) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    """The rates and the latencies of all pairs that meet in these rounds."""
+    rates, latencies = np.zeros((2, len(team.cluster.nodes), len(team.cluster.nodes)))
     for met in rounds:
-        mate = met.get(team.node)
-        peer = team.partner(mate)
-        latency = _latency(team, peer)
-        rate = _rate(team, peer, latency)
-        if mate is not None:
-            rates[mate, team.node] = rate
-            latencies[mate, team.node] = latency if team.index == 0 else 0.0
-    team.world.reduce(rates, "SUM", "the rates of links")
+        latency = _latency(team, team.partner(met.get(team.node)))
+        rates[list(met.values()), list(met)] = _received(team, met, latency)[list(met)]
+        if team.node in met and team.index == 0:
+            latencies[met[team.node], team.node] = latency
     team.world.reduce(latencies, "SUM", "the latencies of links")
     for table in (rates, latencies):
         table[table == 0] = np.nan
-    alone = _alone(team, rounds[0], rates, latencies)
-    return LinkSpeeds(rates, latencies, alone, _inside(team))
+    return rates, latencies
+
+
+def _received(team: Team, met: dict[int, int], latency: float) -> NDArray[np.float64]:
+    """Bytes per second that each node receives from its partner; 0 for a node that rests."""
+    rates = np.zeros(len(team.cluster.nodes))
+    rates[team.node] = _rate(team, team.partner(met.get(team.node)), latency)
+    if not team.cluster.machines:
+        team.world.reduce(rates, "SUM", "the rates of links")
+        return rates
+    # On a shared uplink the ranks that are done early leave their part to the slowest one.
+    seconds = np.divide(1, rates, out=np.zeros_like(rates), where=rates > 0)
+    team.world.reduce(seconds, "MAX", "the rates of uplinks")
+    sizes = team.cluster.node_sizes
+    for node, mate in met.items():
+        rates[node] = min(sizes[node], sizes[mate]) / seconds[node]
+    return rates
 
 
 def _latency(team: Team, peer: int | None) -> float:
@@ -109,8 +151,8 @@ def _rate(team: Team, peer: int | None, latency: float = 0.0) -> float:
         seconds = team.longest(team.exchange(peer, nbytes))
         nbytes = int(min(LARGEST, max(FIRST, nbytes / max(seconds, 1e-6) * wanted)))
     # Links with a limit let a burst pass after a pause. The first exchange uses it up.
-    _, *own = [team.exchange(peer, nbytes) for _ in range(1 + TRIALS)]
-    seconds = float(np.median(own))
+    every = [team.exchange(peer, nbytes) for _ in range(1 + TRIALS)]
+    seconds = float(np.mean(every) if team.cluster.machines else np.median(every[1:]))
     return nbytes / max(seconds - latency, seconds / 8) if peer is not None else 0.0
 
 
@@ -120,11 +162,7 @@ def _alone(
     """How much faster some pairs are while all others are silent."""
     found = []
     for a, b in [pair for pair in met.items() if pair[0] < pair[1]][:ALONE]:
-        mate = {a: b, b: a}.get(team.node)
-        own = _rate(team, team.partner(mate), float(latencies[a, b]))
-        rate = np.array([own if team.node == b else 0.0])
-        team.world.reduce(rate, "SUM", "the rate of one link")
-        found.append(float(rate[0] / rates[a, b]))
+        found.append(_received(team, {a: b, b: a}, float(latencies[a, b]))[b] / rates[a, b])
     return float(np.median(found))
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -36,6 +36,12 @@ class Team:
     def index(self) -> int:
         """This rank's place in its node."""
         return self.cluster.node_rank(self.world.rank)
+
+    @property
+    def of_machines(self) -> Team:
+        """The same ranks with each machine as a node, site by site."""
+        machines = tuple(ranks for site in self.cluster.machines for ranks in site)
+        return replace(self, cluster=Cluster(machines)) if machines else self
 
     def partner(self, node: int | None) -> int | None:
         """The rank with this rank's place in another node; None if there is none."""

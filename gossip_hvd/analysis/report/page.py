@@ -11,6 +11,7 @@ from gossip_hvd.analysis.report.drawing import svg
 from gossip_hvd.analysis.report.measures import MEASURES
 from gossip_hvd.analysis.report.report import Report, learning
 from gossip_hvd.analysis.report.spending import PARTS, milliseconds, parts_of, percent, spending
+from gossip_hvd.topology.sites import listed
 
 
 def page(reports: Sequence[Report]) -> str:
@@ -111,6 +112,13 @@ def _of_run(report: Report, several: bool) -> Iterator[str]:
             "Others wait for a rank that is late.</p>"
         )
         yield _ranks(report)
+    if report.uplinks:
+        yield f"<h2>{_heading('uplinks', name)}</h2>"
+        yield (
+            "<p>Each site is one node. Its uplink is in use from the first message of a round to "
+            "the last, pauses included. The mean rate is that of the busier direction.</p>"
+        )
+        yield _uplinks(report)
     if report.pair_charts:
         yield f"<h2>{_heading('who met whom', name)}</h2>"
         yield (
@@ -138,6 +146,19 @@ def _ranks(report: Report) -> str:
         name = f"{one.rank} on {one.host}"
         rows.append((name, *milliseconds(parts_of(one), step), *waits, *scores))
     return _table(head, rows, "cards", [one.slow for one in report.times])
+
+
+def _uplinks(report: Report) -> str:
+    head = ["site", "sent, MB a step", "received, MB a step", "mean Mbit/s", "in use, % of time"]
+    rows = [
+        (
+            f"{one.site}: {listed(one.hosts)}",
+            *map(short, (one.sent / 1e6, one.received / 1e6, one.rate * 8e-6)),
+            f"{100 * one.busy:.0f}",
+        )
+        for one in report.uplinks
+    ]
+    return _table(head, rows, "cards")
 
 
 def _figures(charts: Iterable[Chart]) -> str:

@@ -26,6 +26,7 @@ from gossip_hvd.analysis.report.spending import (
     suggestion,
 )
 from gossip_hvd.analysis.report.times import STRAGGLER, RankTimes, rank_times
+from gossip_hvd.analysis.report.uplinks import Uplink, uplinks
 from gossip_hvd.methods.plan import PAPERS
 
 AXES = {"steps": "steps", "seconds": "seconds", "megabytes": "MB sent by a node"}
@@ -48,11 +49,13 @@ class Report:
     Attributes:
         run: as given.
         predicted: some of ``measures.MEASURES``, as the caller has predicted them.
+        bandwidth: bytes per second of an uplink, if the caller knows them.
     """
 
     def __init__(self, run: Run) -> None:
         self.run = run
         self.predicted: Mapping[str, float] = {}
+        self.bandwidth: float | None = None
 
     @cached_property
     def times(self) -> list[RankTimes]:
@@ -63,6 +66,11 @@ class Report:
     def pairs(self) -> Pairs:
         """Of nodes."""
         return pairs(self.run)
+
+    @cached_property
+    def uplinks(self) -> list[Uplink]:
+        """Of sites."""
+        return uplinks(self.run)
 
     @cached_property
     def curves(self) -> dict[str, Curve]:
@@ -100,8 +108,9 @@ class Report:
             long = f"{timedelta(seconds=round(run.seconds))} h"
             length = f"{short(run.seconds)} s" if run.seconds < 120 else long
             found["length"] = f"{self.steps} steps; {length} with the set-up"
+        sizes = " + ".join(str(len(site)) for site in run.machines)
         return found | {
-            "nodes": str(len(run.nodes)),
+            "nodes": f"{len(run.nodes)}" + f" sites of {sizes} machines" * bool(sizes),
             "ranks": str(sum(map(len, run.nodes))),
             "method": self.method,
             "timing": self.timing,
@@ -114,6 +123,7 @@ class Report:
             yield "No whole training step was observed.", False
             return
         yield from self._largest_costs()
+        yield from self._busiest_uplink()
         fastest = {f"{one.rank} on {one.host}": one.score for one in self.times}
         if slow := _slow(fastest):
             yield f"Ranks that compute slower than the fastest one: {slow}.", True
@@ -149,6 +159,18 @@ class Report:
             model = next(iter(self.run.models.values()), {})
             if sentence := missed_overlap(model, self.times):
                 yield sentence, False
+
+    def _busiest_uplink(self) -> Iterator[tuple[str, bool]]:
+        if not self.uplinks:
+            return
+        one = max(self.uplinks, key=lambda uplink: uplink.rate)
+        load = f", {one.rate / self.bandwidth:.0%} of its bandwidth" if self.bandwidth else ""
+        words = (
+            f"The busiest uplink, of site {one.site}, carries {short(one.rate * one.step / 1e6)} "
+            f"MB in a step: {short(one.rate * 8e-6)} Mbit/s on average{load}. It is in use for "
+            f"{one.busy:.0%} of the time."
+        )
+        yield words, False
 
     def _suggestion(self, part: str) -> str:
         """What to try against a part; a slow rank is blamed if its delay explains half of it."""

@@ -90,6 +90,7 @@ class Run:
         models: facts of each model that has gossiped, by key.
         ranks: of each rank whose file was found, by rank.
         command: of the first rank; empty for files that do not name it.
+        machines: if the nodes are sites, the ranks of each machine of each.
     """
 
     name: str
@@ -98,6 +99,7 @@ class Run:
     models: dict[str, dict[str, Any]]
     ranks: dict[int, RankRun]
     command: str = ""
+    machines: tuple[tuple[tuple[int, ...], ...], ...] = ()
 
     @property
     def seconds(self) -> float:
@@ -147,7 +149,8 @@ def read_run(folder: Path) -> Run:
                 ranks[rank], _ = _read(path, models)
     command = redacted_again(str(head.get("command", "")))
     # Hydra can name a run's folder after its arguments.
-    return Run(redacted(folder.resolve().name), folder, nodes, models, ranks, command)
+    name = redacted(folder.resolve().name)
+    return Run(name, folder, nodes, models, ranks, command, head["machines"])
 
 
 def _read(path: Path, models: dict[str, dict[str, Any]]) -> tuple[RankRun, dict[str, Any]]:
@@ -159,7 +162,7 @@ def _read(path: Path, models: dict[str, dict[str, Any]]) -> tuple[RankRun, dict[
         for line, facts in read_lines(path):
             number = line
             if made is None:
-                head = facts
+                head = {**facts, "machines": _machines(facts)}
                 items([whole(rank) for node in items(facts["nodes"]) for rank in items(node)])
                 error, wall = finite(facts["clock_error"]), finite(facts["started"])
                 made = RankRun(whole(facts["rank"]), text(facts["host"]), error, wall)
@@ -175,6 +178,12 @@ def _read(path: Path, models: dict[str, dict[str, Any]]) -> tuple[RankRun, dict[
     if made is None:
         raise RunError(f"{path}: empty; its rank was killed before it could write.")
     return made, head
+
+
+def _machines(head: Mapping[str, Any]) -> tuple[tuple[tuple[int, ...], ...], ...]:
+    """The ranks of each machine of each site; files of a flat network have none."""
+    sites = items(head["machines"], len(items(head["nodes"]))) if "machines" in head else []
+    return tuple(tuple(tuple(map(whole, items(one))) for one in items(site)) for site in sites)
 
 
 def _add(made: RankRun, facts: Mapping[str, Any]) -> None:
