@@ -68,14 +68,14 @@ def compare(every: Sequence[Directory], cluster: Cluster) -> str:
     Raises:
         CheckpointError: if they differ by accident; names two of them.
     """
-    for ranks in cluster.nodes:
+    for ranks in cluster.flat.nodes:
         if difference := _difference(every, ranks):
             raise _refused(difference)
-    leaders = [ranks[0] for ranks in cluster.nodes]
+    leaders = [ranks[0] for ranks in cluster.flat.nodes]
     difference = _difference(every, leaders)
     if not difference or all(every[rank].used for rank in leaders):
         return ""
-    if not _named_by_node([every[rank] for rank in leaders], leaders):
+    if not _named_by_node([every[rank] for rank in leaders], leaders, cluster):
         raise _refused(difference)
     return (
         f"{difference}, so no directory holds a whole checkpoint. To restore, each node must name "
@@ -92,9 +92,11 @@ def _difference(every: Sequence[Directory], ranks: Sequence[int]) -> str:
     return ""
 
 
-def _named_by_node(directories: Sequence[Directory], leaders: Sequence[int]) -> bool:
+def _named_by_node(
+    directories: Sequence[Directory], leaders: Sequence[int], cluster: Cluster
+) -> bool:
     """Whether the nodes' paths differ only in their numbers, first ranks or hosts."""
-    numbers = [list(range(len(leaders))), list(leaders)]
+    numbers = [list(range(len(leaders))), list(leaders), [*map(cluster.node_of, leaders)]]
 
     def fits(parts: Sequence[str]) -> bool:
         return len(set(parts)) == 1 or [int(p) for p in parts if p.isdecimal()] in numbers

@@ -105,6 +105,42 @@ class Draft:
         _sync(self._directory)
 
 
+class Copy:
+    """A file of a finished checkpoint on its way to another disk, piece by piece.
+
+    Args:
+        directory: the directory of all checkpoints.
+        number: number of the checkpoint.
+        node: whose file it is.
+        writer: tells apart those who copy it to the same disk.
+    """
+
+    def __init__(self, directory: Path, number: int, node: int, writer: int) -> None:
+        self._directory, self._number, self._name = directory, number, file_of(node)
+        self._folder = directory / name_of(number)
+        self._draft = f"{self._name}.node{writer:04d}{DRAFT}"
+
+    def read(self, piece: Bytes, start: int) -> None:
+        """Fill a piece from the original; what a damaged file lacks is left to its digest."""
+        with _readable(self._directory, self._number, self._name) as file:
+            length = max(0, min(piece.size, os.fstat(file).st_size - start))
+            piece[:length], piece[length:] = _read(file, start, length), 0
+
+    def write(self, piece: Bytes, start: int) -> None:
+        """Add a piece to the copy."""
+        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._folder.mkdir(mode=0o700, exist_ok=True)
+        flags = os.O_WRONLY | os.O_CREAT | (0 if start else os.O_TRUNC)
+        with _opened(self._folder) as folder, _file(folder, self._draft, flags, 0o600) as file:
+            _write(file, piece, start)
+            os.fsync(file)
+
+    def finish(self) -> None:
+        """Give the copy its final name."""
+        with _opened(self._folder) as folder:
+            _rename(folder, self._draft, self._name)
+
+
 def remove(directory: Path, number: int) -> None:
     """Delete a checkpoint, its manifest first; other files in its folder stay, and so does it."""
     path = directory / name_of(number)

@@ -6,13 +6,15 @@ several ranks of a node have is written once. All ranks of a node write into one
 rank creates the file, reads it back and renames it. After each stage all ranks compare results: a
 full disk on one node is an error on every rank, and the unfinished checkpoint is deleted. Older
 checkpoints are deleted only when every rank has read its state from the new one.
+
+If nodes are sites, each machine takes the place of a node here: they need not share a disk.
 """
 
 from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
@@ -48,7 +50,7 @@ class Party:
     Attributes:
         world: all ranks.
         cluster: the nodes.
-        siblings: the ranks of this rank's node.
+        siblings: the ranks that write this rank's file.
     """
 
     world: Gatherer
@@ -56,14 +58,19 @@ class Party:
     siblings: Gatherer
 
     @property
+    def writers(self) -> Cluster:
+        """The ranks that write each file: the nodes, or the machines of sites."""
+        return self.cluster.flat
+
+    @property
     def node(self) -> int:
-        """This rank's node."""
-        return self.cluster.node_of(self.world.rank)
+        """The number of this rank's file."""
+        return self.writers.node_of(self.world.rank)
 
     @property
     def place(self) -> int:
-        """This rank's position in its node."""
-        return self.cluster.node_rank(self.world.rank)
+        """This rank's position in its file."""
+        return self.writers.node_rank(self.world.rank)
 
     @property
     def leads(self) -> bool:
@@ -127,7 +134,8 @@ def save(party: Party, directory: Path, content: Callable[[], Content], keep: in
         found = party.leaders(SAVE, lambda: (draft.finish(), folder.finished(directory)))
         party.together(SAVE, lambda: _read_back(party, directory, number, mine))
         files, everywhere = _files(party, found)
-        whole = Manifest(number, party.cluster.nodes, files)
+        machines = party.writers.nodes if party.cluster.machines else ()
+        whole = Manifest(number, party.cluster.nodes, files, machines)
         party.leaders(SAVE, lambda: draft.commit(whole))
     except CheckpointError:
         # All ranks raise this error together. After any other error, such as an interrupt of one
@@ -140,7 +148,7 @@ def save(party: Party, directory: Path, content: Callable[[], Content], keep: in
 
 def _gathered(party: Party, mine: Content) -> list[tuple[str, list[Any]]]:
     """For each rank of this node: its tree as JSON, and its tensors' names, kinds and digests."""
-    alone = len(party.cluster.nodes[party.node]) == 1
+    alone = len(party.writers.nodes[party.node]) == 1
     tensors = [
         [name, t.kind.dtype, t.kind.shape, "" if alone else digest([t.data.data])]
         for name, t in zip(mine.names, mine.tensors, strict=True)
@@ -175,7 +183,7 @@ def _files(party: Party, found: tuple[File, list[int]] | None) -> tuple[tuple[Fi
         file, finished = found
         mine = [file.nbytes, file.sha256, finished]
     every = gather_values(party.world, mine, SAVE)
-    firsts = [every[ranks[0]] for ranks in party.cluster.nodes]
+    firsts = [every[ranks[0]] for ranks in party.writers.nodes]
     files = tuple(File(nbytes, sha256) for nbytes, sha256, _ in firsts)
     return files, set.intersection(*(set(finished) for _, _, finished in firsts))
 
@@ -210,8 +218,17 @@ class Found:
         return self.directory / folder.name_of(self.whole.number)
 
 
-def newest(party: Party, directory: Path) -> Found | None:
+def newest(
+    party: Party,
+    directory: Path,
+    prepare: Callable[[int], Sequence[int] | None] = lambda _: None,
+) -> Found | None:
     """Find the newest checkpoint that is complete on every node; all ranks must call.
+
+    Args:
+        party: the ranks.
+        directory: of all checkpoints.
+        prepare: called before a checkpoint is examined; may say which files this rank needs.
 
     Returns:
         The checkpoint; None if the directory has none at all.
@@ -224,7 +241,7 @@ def newest(party: Party, directory: Path) -> Found | None:
     candidates = sorted({n for numbers in every for n in numbers}, reverse=True)
     refused: list[str] = []
     for number in candidates:
-        why = _verdict(party, directory, number)
+        why = _verdict(party, directory, number, prepare(number))
         if not why:
             for line in refused if party.world.rank == 0 else ():
                 log.warning("gossip_hvd: refused %s", line)
@@ -238,30 +255,31 @@ def newest(party: Party, directory: Path) -> Found | None:
     return None
 
 
-def _verdict(party: Party, directory: Path, number: int) -> str:
+def _verdict(party: Party, directory: Path, number: int, needed: Sequence[int] | None) -> str:
     """Why a checkpoint cannot be used; empty if it can."""
     seen, failure = "", ""
     if party.leads:
         try:
-            seen = _examined(party, directory, number)
+            seen = _examined(party, directory, number, needed)
         except CheckpointError as error:
             failure = str(error)
     every = gather_values(party.world, [seen, failure], RESTORE)
-    for node, ranks in enumerate(party.cluster.nodes):
+    for node, ranks in enumerate(party.writers.nodes):
         if every[ranks[0]][1]:
-            return f"on node {node}, {every[ranks[0]][1]}"
+            kind = "machine" if party.cluster.machines else "node"
+            return f"on {kind} {node}, {every[ranks[0]][1]}"
     if len({seen for seen, _ in every if seen}) > 1:
         return "its manifest is not the same on all nodes."
     return ""
 
 
-def _examined(party: Party, directory: Path, number: int) -> str:
+def _examined(party: Party, directory: Path, number: int, needed: Sequence[int] | None) -> str:
     """Check this node's part of the files; returns the digest of the manifest."""
     whole = folder.read_manifest(directory, number)
-    nodes = len(party.cluster.nodes)
-    same = whole.nodes == party.cluster.nodes
+    nodes, same = len(party.writers.nodes), whole.same_as(party.cluster)
     # A job with other nodes reads all files, so its nodes divide them among themselves.
-    for node in [party.node] if same else range(party.node, len(whole.nodes), nodes):
+    share = [party.node] if same else range(party.node, len(whole.files), nodes)
+    for node in (node for node in needed or share if node < len(whole.files)):
         folder.verify(directory, whole, node)
     return digest([whole.text()])
 

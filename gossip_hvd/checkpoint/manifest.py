@@ -9,10 +9,12 @@ from typing import Any
 
 from gossip_hvd import __version__, plain
 from gossip_hvd.errors import CheckpointError
+from gossip_hvd.topology.nodes import Cluster
 
 FORMAT = "gossip_hvd checkpoint"
-VERSION = 2
-"""In version 1 every tree was in a header, and complex128 had a dtype that safetensors lacks."""
+VERSION = 3
+"""Version 3 has sites, and a file for each machine; without sites version 2 is written. In version
+1 every tree was in a header, and complex128 had a dtype that safetensors lacks."""
 
 LARGEST = 64_000_000
 """The most bytes of a manifest; real ones have some hundred for each node."""
@@ -38,12 +40,23 @@ class Manifest:
     Attributes:
         number: number of the checkpoint; later ones have larger numbers.
         nodes: the world ranks of each node of the job that wrote it.
-        files: the file of each node.
+        files: the file of each of ``writers``.
+        machines: if the nodes were sites, the world ranks of each machine.
     """
 
     number: int
     nodes: tuple[tuple[int, ...], ...]
     files: tuple[File, ...]
+    machines: tuple[tuple[int, ...], ...] = ()
+
+    @property
+    def writers(self) -> tuple[tuple[int, ...], ...]:
+        """The world ranks that have written each file."""
+        return self.machines or self.nodes
+
+    def same_as(self, cluster: Cluster) -> bool:
+        """Whether a job with these nodes and machines can continue exactly."""
+        return (self.nodes, self.writers) == (cluster.nodes, cluster.flat.nodes)
 
     def text(self) -> bytes:
         """The content of the manifest's file; the same bytes on every node."""
@@ -53,10 +66,11 @@ class Manifest:
         ]
         content = {
             "format": FORMAT,
-            "version": VERSION,
+            "version": VERSION if self.machines else 2,
             "written_by": f"gossip_hvd {__version__}",
             "number": self.number,
             "nodes": self.nodes,
+            **({"machines": self.machines} if self.machines else {}),
             "files": entries,
         }
         return (json.dumps(content, indent=1) + "\n").encode()
@@ -92,14 +106,18 @@ def parse(data: bytes, number: int) -> Manifest:
         raise CheckpointError(f"its manifest is that of checkpoint {content.get('number')!r:.40}.")
     try:
         nodes = _nodes(content.get("nodes"))
+        machines = _nodes(content.get("machines")) if content["version"] > 2 else ()
+        if machines and sum(map(len, machines)) != sum(map(len, nodes)):
+            raise ValueError("its machines have other ranks")
     except ValueError as error:
         raise CheckpointError(
             f"its manifest does not list the ranks of its nodes: {error}."
         ) from None
     listed = content.get("files")
-    if not isinstance(listed, list) or len(listed) != len(nodes):
+    if not isinstance(listed, list) or len(listed) != len(machines or nodes):
         raise CheckpointError("its manifest does not name one file for each node.")
-    return Manifest(number, nodes, tuple(_file(entry, i) for i, entry in enumerate(listed)))
+    files = tuple(_file(entry, i) for i, entry in enumerate(listed))
+    return Manifest(number, nodes, files, machines)
 
 
 def _nodes(value: Any) -> tuple[tuple[int, ...], ...]:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
 from gossip_hvd.checkpoint.job import RESTORE, Found, Party, newest
+from gossip_hvd.checkpoint.sites import Restore
 from gossip_hvd.job import session
+from gossip_hvd.topology.sites import AUTO
 
 T = TypeVar("T")
 
@@ -21,7 +24,7 @@ def with_all_ranks(action: Callable[[Party], T]) -> T:
     current = session.current()
     with current.patient():
         return current.with_same_ranks(
-            lambda ranks: action(Party(ranks, current.cluster, current.siblings))
+            lambda ranks: action(Party(ranks, current.cluster, current.machine))
         )
 
 
@@ -45,14 +48,21 @@ def load_newest(
     """
 
     def read(party: Party, found: Found) -> tuple[Any, bool]:
-        if own is None:
-            return mean(found), True
+        if own is None or not found.whole.same_as(party.cluster):
+            return mean(replace(found, whole=replace(found.whole, nodes=found.whole.writers))), True
         return session.current().read_checkpoint(
             found.whole.nodes, lambda: (own(party, found), False), lambda: (mean(found), True)
         )
 
     def attempt(party: Party) -> tuple[Party, Found, Any, bool] | None:
-        if (found := newest(party, directory)) is None:
+        current = session.current()
+        if current.arguments["on_node_loss"] == "continue":  # Files cannot follow a loss of ranks.
+            found = newest(party, directory)
+        else:
+            declared = current.arguments["sites"] != AUTO
+            restore = Restore(party, directory, current.world.broadcast, own is None, declared)
+            found = newest(party, directory, restore.prepare)
+        if found is None:
             return None
         state, merged = party.together(RESTORE, lambda: read(party, found))
         party.together(RESTORE, lambda: load(state, found))

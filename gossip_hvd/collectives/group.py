@@ -13,7 +13,8 @@ A large broadcast flows through a chain of hosts in small messages, which need n
 takes the time of its bytes and one trip along the chain, however many arrays it has.
 
 Calls block, release the interpreter lock, and must come from one thread. Hosts are physical:
-virtual nodes of one machine are one host.
+virtual nodes of one machine are one host. In a job with several sites, each site takes the place of
+a host, so that these are the bytes on its uplink.
 """
 
 from __future__ import annotations

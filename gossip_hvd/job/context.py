@@ -31,6 +31,7 @@ from gossip_hvd.methods import Method
 from gossip_hvd.observe.observation import Observation, Wanted
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.topology.sites import AUTO
 from gossip_hvd.transport import Mail, Wire
 from gossip_hvd.transport.mpi import MpiWire
 from gossip_hvd.transport.world import SHUTDOWN, Part, World
@@ -83,6 +84,9 @@ class Session:
         compared: packages that have the same version on all ranks.
         observation: what ``hvd.observe`` has made; None if nobody observes.
         reports: by which ranks compare their training; None until the first model is made.
+        machine_comm: the communicator of this rank's machine, if nodes are sites.
+        shard_set: Horovod's process set of the ranks of this site that hold the same shards of a
+            sharded model; None if this rank is the only one.
         sample_weight: the factor for this rank's gradients, if batches differ in size.
     """
 
@@ -106,6 +110,8 @@ class Session:
     compared: set[str] = field(default_factory=set)
     observation: Observation | None = None
     reports: Reports | None = None
+    machine_comm: Any = None
+    shard_set: Any = None
     sample_weight: SampleWeight = field(default_factory=SampleWeight)
 
     @property
@@ -122,6 +128,16 @@ class Session:
     def siblings(self) -> Part:
         """Small collectives of this node's ranks."""
         return self.world.part(self.node_comm, self.node_ranks)
+
+    @property
+    def machine(self) -> Part:
+        """The same for the ranks of this machine, if nodes are sites; otherwise ``siblings``."""
+        if not self.cluster.machines:
+            return self.siblings
+        ranks = self.cluster.machine_of(self.world.rank)
+        if self.machine_comm is None:
+            self.machine_comm = self.siblings.among([*map(self.node_ranks.index, ranks)]).comm
+        return self.world.part(self.machine_comm, ranks)
 
     @contextmanager
     def patient(self) -> Iterator[None]:
@@ -229,6 +245,8 @@ class Session:
             saved = checked(state, engine)
         except CheckpointError as error:
             failure = str(error)
+            if self.cluster.machines and self.arguments["sites"] == AUTO:
+                failure += " This job has found sites; GOSSIP_HVD_SITES=none turns that off."
         require_success(world, what, failure)
         assert saved is not None
         facts = {"the saved round": saved.round, "an exchange in flight": saved.posted is not None}

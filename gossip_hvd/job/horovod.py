@@ -30,7 +30,12 @@ def start_horovod(session: Session, framework: str, hvd: Any, process_sets: Any)
     use_process_sets_of(hvd)
     everywhere = session.scope == "world"
     ranks = tuple(range(session.world.size)) if everywhere else session.node_ranks
-    sets, others = _process_sets(session, hvd, process_sets) if everywhere else ({}, [])
+    alike = _counterparts(session) if framework == "torch" else []
+    if everywhere:
+        sets, others = _process_sets(session, hvd, process_sets, alike)
+    else:
+        inside = (some for some in alike if some[0] in ranks)
+        sets, others = {some: hvd.ProcessSet([*map(ranks.index, some)]) for some in inside}, []
     node, idle = 0 if everywhere else session.node, len(ranks) == 1 < len(session.cluster.nodes)
     with (
         horovod_variables(framework, node, bool(session.frameworks), idle=idle),
@@ -40,10 +45,16 @@ def start_horovod(session: Session, framework: str, hvd: Any, process_sets: Any)
             comm=session.world.comm if everywhere else session.node_comm,
             process_sets=[*sets.values(), *others] or None,
         )
-    session.node_sets[framework] = sets
+    session.node_sets[framework] = sets if everywhere else {}
     partial = not (everywhere or session.stays_alone)
     node_set = node_set_of(hvd) if partial else sets.get(session.node_ranks, hvd.global_process_set)
     session.process_sets[framework] = node_set if len(session.node_ranks) > 1 else None
+    if framework == "torch" and session.cluster.machines:
+        alone = (
+            session.process_sets[framework] if set(session.cluster.flat.node_sizes) == {1} else None
+        )
+        own = (sets[some] for some in alike if session.world.rank in some)
+        session.shard_set = next(own, alone)
     expected = (ranks.index(session.world.rank), len(ranks))
     if (hvd.rank(), hvd.size()) != expected:
         raise ConfigError(
@@ -56,7 +67,18 @@ def start_horovod(session: Session, framework: str, hvd: Any, process_sets: Any)
         watch_direct_calls(session, framework, hvd)
 
 
-def _process_sets(session: Session, hvd: Any, wanted: Any) -> tuple[dict[Ranks, Any], list[Any]]:
+def _counterparts(session: Session) -> list[Ranks]:
+    """In each site, the ranks that would hold equal shards; none if machines cannot shard alike."""
+    cluster = session.cluster
+    if len(set(cluster.flat.node_sizes)) > 1 or len(cluster.flat.nodes[0]) == 1:
+        return []
+    every = (cluster.counterparts(rank).nodes for rank in cluster.flat.nodes[0])
+    return [ranks for nodes in every for ranks in nodes if len(ranks) > 1]
+
+
+def _process_sets(
+    session: Session, hvd: Any, wanted: Any, alike: list[Ranks]
+) -> tuple[dict[Ranks, Any], list[Any]]:
     """The process sets for Horovod's start: by ranks, those of nodes; then those of the user."""
     if wanted == "dynamic":
         os.environ["HOROVOD_DYNAMIC_PROCESS_SETS"] = "1"
@@ -64,7 +86,7 @@ def _process_sets(session: Session, hvd: Any, wanted: Any) -> tuple[dict[Ranks, 
     # Horovod refuses a second set of the same ranks, so a node's set may be one of the user's.
     given = {tuple(s.ranks): s for s in wanted or () if s.ranks}
     shared = [ranks for ranks in session.cluster.nodes if 1 < len(ranks) < session.world.size]
-    nodes = {ranks: given.get(ranks) or hvd.ProcessSet(list(ranks)) for ranks in shared}
+    nodes = {ranks: given.get(ranks) or hvd.ProcessSet(list(ranks)) for ranks in shared + alike}
     return nodes, [s for s in wanted or () if tuple(s.ranks or ()) not in nodes]
 
 

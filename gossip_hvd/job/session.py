@@ -24,7 +24,7 @@ from gossip_hvd.job.environment import refuse_other_launchers, warn_if_bound
 from gossip_hvd.job.guard import end_if_uncaught, guarded
 from gossip_hvd.job.horovod import start_horovod
 from gossip_hvd.job.notices import Notices, one_node
-from gossip_hvd.job.sites import find_nodes
+from gossip_hvd.job.sites import described, find_nodes
 from gossip_hvd.job.workers import hand_down, inherited, refuse_in_worker
 from gossip_hvd.observe.observation import Wanted
 from gossip_hvd.settings import (
@@ -37,7 +37,7 @@ from gossip_hvd.settings import (
     setting,
     stall_limits,
 )
-from gossip_hvd.topology.sites import Sites, read
+from gossip_hvd.topology.sites import AUTO, Sites, read
 from gossip_hvd.transport import mpi
 from gossip_hvd.transport.implementations import launcher_rank
 from gossip_hvd.transport.world import World
@@ -235,6 +235,8 @@ def shutdown() -> None:
     session.watch.close()
     session.post.free()
     session.node_comm.Free()
+    if session.machine_comm is not None:
+        session.machine_comm.Free()
     session.world.free()
 
 
@@ -324,12 +326,18 @@ def _connected(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]) -> 
         },
     )
     cluster = find_nodes(world, node_size, arguments["sites"])
+    world.divide(cluster)
     node_comm = world.split(cluster.node_of(world.rank))
     if len(cluster.nodes) == 1 and world.rank == 0:
         log.warning("gossip_hvd: %s", one_node(world.size))
     watch.activity.node = cluster.node_of(world.rank)
     operations = Operations(world, watch)
     notices = Notices(world.rank, len(cluster.nodes))
-    return Session(
+    if cluster.machines and arguments["sites"] != AUTO:  # Those that were found have been told.
+        notices.tells(f"{described(cluster)}.")
+    session = Session(
         world, watch, cluster, scope, node_comm, arguments, operations, post, notices, terminator
     )
+    if cluster.machines:
+        session.machine_comm = world.split(cluster.flat.node_of(world.rank))
+    return session

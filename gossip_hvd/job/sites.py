@@ -4,12 +4,18 @@ from __future__ import annotations
 
 import logging
 import socket
+from collections.abc import Sequence
+from functools import partial
 
+from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.topology import sites
+from gossip_hvd.topology.detection import FAR, Measured, confirmed, detect
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.topology.sites import Declared, Host
+from gossip_hvd.transport.paths import tcp_round_trips
 from gossip_hvd.transport.world import World
+from gossip_hvd.units import counted
 
 log = logging.getLogger("gossip_hvd")
 
@@ -31,11 +37,55 @@ def find_nodes(world: World, node_size: int | None, wanted: Declared | str) -> C
         else Cluster.grouped(world.size, node_size)
     )
     if isinstance(wanted, str):
-        return flat
+        return _with_detected(world, flat) if wanted == sites.AUTO and node_size is None else flat
     groups, unknown = sites.ranks_of(wanted, hosts_of(world, wanted))
     if unknown and not world.rank:
         log.warning("gossip_hvd: sites: this job has no host %s.", sites.listed(unknown))
     return flat.in_sites(groups)
+
+
+def described(cluster: Cluster) -> str:
+    """What the first line of a job says of its sites."""
+    sizes = [f"{len(machines)}" for machines in cluster.machines]
+    return (
+        f"{counted(len(sizes), 'site')} of {sites.listed(sizes).replace(', ', ' + ')} machines. "
+        "Each is one node, whose ranks average their gradients exactly"
+    )
+
+
+def _with_detected(world: World, flat: Cluster) -> Cluster:
+    """The sites that round trips show, which rank 0 reports; if there are none, ``flat``."""
+    if len(flat.nodes) < 3 or world.round_trip < FAR:
+        return flat
+    firsts = [ranks[0] for ranks in flat.nodes]
+    found = detect(len(firsts), partial(_round_trips, world, firsts))
+    if found is None:
+        return flat
+    cluster = flat.in_sites([r for host in site for r in flat.nodes[host]] for site in found.sites)
+    hosts = hosts_of(world)
+    if not world.rank:
+        log.warning(
+            "gossip_hvd: found %s. Round trips take up to %.2f ms in a site, and %.1f ms or more "
+            'between sites. To keep these sites, set GOSSIP_HVD_SITES="%s"; to make each machine '
+            "a node, GOSSIP_HVD_SITES=none.",
+            described(cluster),
+            found.inside * 1e3,
+            found.between * 1e3,
+            sites.written(cluster.nodes, hosts),
+        )
+    return cluster
+
+
+def _round_trips(world: World, firsts: Sequence[int], landmarks: Sequence[int]) -> Array:
+    """Seconds from every host to some of them, as the hosts' first ranks measure; all must call."""
+    me, mine = world.rank, None
+    if me in firsts:
+        targets = [firsts[host] for host in landmarks if firsts[host] != me]
+        sources = [rank for rank in firsts if rank != me] if len(targets) < len(landmarks) else []
+        pings = dict(zip(targets, world.round_trips(targets, sources), strict=True))
+        mine = [pings.get(firsts[host], 0.0) for host in landmarks], *tcp_round_trips()
+    told = gather_values(world, mine, "init")
+    return confirmed([Measured(*told[rank]) for rank in firsts], landmarks)
 
 
 def hosts_of(world: World, declared: Declared = ()) -> list[Host]:

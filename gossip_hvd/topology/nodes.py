@@ -62,11 +62,27 @@ class Cluster:
             machines.append(tuple(map(tuple, found.values())))
         return Cluster(nodes, tuple(machines))
 
+    @cached_property
+    def flat(self) -> Cluster:
+        """The same ranks without sites: each machine is a node."""
+        machines = sorted(ranks for site in self.machines for ranks in site)
+        return Cluster(tuple(machines) or self.nodes)
+
     def machine_of(self, rank: int) -> tuple[int, ...]:
         """The ranks that share a node and a machine with this one; on a flat network, its node."""
-        node = self.node_of(rank)
-        groups = self.machines[node] if self.machines else (self.nodes[node],)
-        return next(ranks for ranks in groups if rank in ranks)
+        return self.flat.nodes[self.flat.node_of(rank)]
+
+    def counterparts(self, rank: int) -> Cluster:
+        """The ranks with this one's position in their machines, which must be equally large.
+
+        Of a model that is sharded inside machines, they hold the same shards.
+        """
+        index = self.flat.node_rank(rank)
+        if not self.machines:
+            return Cluster(tuple((ranks[index],) for ranks in self.nodes))
+        sites = [sorted(ranks[index] for ranks in site) for site in self.machines]
+        alone = tuple(tuple((one,) for one in site) for site in sites)
+        return Cluster(tuple(map(tuple, sites)), alone)
 
     @property
     def size(self) -> int:

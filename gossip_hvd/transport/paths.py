@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import os
+import socket
+import struct
 import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from gossip_hvd.failures.waits import Wait
 from gossip_hvd.transport import tuning
+from gossip_hvd.transport.backlog import tcp_sockets
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -19,6 +24,9 @@ TAG = 32_767
 
 PINGS = 3
 """Round trips to each peer; the shortest counts, since the first waits for the peer to begin."""
+
+MIN_RTT = struct.Struct("148xI")
+"""``struct tcp_info`` up to ``tcpi_min_rtt``; see ``linux/tcp.h``."""
 
 
 def open_connections(mpi: Any, comm: MPI.Intracomm, wait: Wait) -> None:
@@ -60,36 +68,79 @@ def round_trip(mpi: Any, leaders: MPI.Comm, wait: Wait) -> float:
     """
     me, size = leaders.Get_rank(), leaders.Get_size()
     offsets = [1 << i for i in range((size - 1).bit_length())]
+    targets, sources = ([(me + way * offset) % size for offset in offsets] for way in (1, -1))
+    return max(round_trips(mpi, leaders, targets, sources, wait), default=0.0)
+
+
+def round_trips(
+    mpi: Any, comm: MPI.Comm, targets: Sequence[int], sources: Sequence[int], wait: Wait
+) -> list[float]:
+    """Seconds to each of ``targets`` and back; answers ``sources``, who measure to this rank."""
     nothing = np.empty(0, np.uint8)
-    shortest = dict.fromkeys(offsets, float("inf"))
+    shortest = dict.fromkeys(targets, float("inf"))
     sends: list[MPI.Request] = []
-    awaited: list[tuple[MPI.Request, int, int, float | None]] = []
+    requests: list[MPI.Request] = []
+    awaited: list[tuple[int, int, float | None]] = []
 
-    def ping(offset: int, left: int) -> None:
-        peer = (me + offset) % size
-        awaited.append((leaders.Irecv(nothing, peer, 1), offset, left, time.perf_counter()))
-        sends.append(leaders.Isend(nothing, peer, 0))
+    def ping(peer: int, left: int) -> None:
+        requests.append(comm.Irecv(nothing, peer, 1))
+        awaited.append((peer, left, time.perf_counter()))
+        sends.append(comm.Isend(nothing, peer, 0))
 
-    def listen(offset: int, left: int) -> None:
-        awaited.append((leaders.Irecv(nothing, (me - offset) % size, 0), offset, left, None))
+    def listen(peer: int, left: int) -> None:
+        requests.append(comm.Irecv(nothing, peer, 0))
+        awaited.append((peer, left, None))
 
-    for offset in offsets:
-        listen(offset, PINGS)
-        ping(offset, PINGS)
+    for peer in sources:
+        listen(peer, PINGS)
+    for peer in targets:
+        ping(peer, PINGS)
     while awaited:
-        index, done = mpi.Request.Testany([request for request, *_ in awaited])
+        index, done = mpi.Request.Testany(requests)
         if not done:
             _pause(wait)
             continue
-        _, offset, left, sent = awaited.pop(index)
+        del requests[index]
+        peer, left, sent = awaited.pop(index)
         if sent is None:
-            sends.append(leaders.Isend(nothing, (me - offset) % size, 1))
+            sends.append(comm.Isend(nothing, peer, 1))
         else:
-            shortest[offset] = min(shortest[offset], time.perf_counter() - sent)
+            shortest[peer] = min(shortest[peer], time.perf_counter() - sent)
         if left > 1:
-            (listen if sent is None else ping)(offset, left - 1)
+            (listen if sent is None else ping)(peer, left - 1)
     _complete(mpi, sends, wait)
-    return max(shortest.values(), default=0.0)
+    return list(shortest.values())
+
+
+def tcp_round_trips() -> tuple[list[str], dict[str, float]]:
+    """What the kernel knows of this process's TCP connections; Linux only.
+
+    The kernel answers also while a process waits for a core, so a loaded machine does not look far.
+
+    Returns:
+        The IP addresses of this end, and by those of the other ends the shortest round trip in
+        seconds.
+    """
+    own, shortest = set(), dict[str, float]()
+    for descriptor in tcp_sockets():
+        with suppress(OSError, struct.error), _borrowed(descriptor) as one:
+            info = one.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, MIN_RTT.size)
+            (microseconds,), peer = MIN_RTT.unpack(info), one.getpeername()[0]
+            own.add(one.getsockname()[0])
+            if 0 < microseconds < 0xFFFFFFFF:
+                shortest[peer] = min(shortest.get(peer, float("inf")), microseconds / 1e6)
+    return sorted(own), shortest
+
+
+@contextmanager
+def _borrowed(descriptor: int) -> Iterator[socket.SocketType]:
+    """Another library's socket, which stays open and keeps its blocking mode."""
+    # With this flag Python does not apply the program's default timeout to the descriptor.
+    one = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
+    try:
+        yield one
+    finally:
+        one.detach()
 
 
 def _complete(mpi: Any, requests: list[MPI.Request], wait: Wait) -> None:

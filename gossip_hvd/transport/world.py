@@ -18,15 +18,20 @@ from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import OperationError
 from gossip_hvd.failures.children import refuse_in_child
 from gossip_hvd.failures.waits import Calls, Facts, Wait, waiting
+from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import PAUSE, paths
 from gossip_hvd.transport.backlog import tcp_sockets
 from gossip_hvd.transport.mpi import MpiWire, Post
+from gossip_hvd.transport.uplinks import Uplinks
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
 PIECE = 1 << 23
 """Elements that one collective takes at once; the stall timeout counts from the last one."""
+
+FEW = 1024
+"""Bytes of a broadcast that may cross an uplink several times."""
 
 SHUTDOWN = "shutdown"
 """Names the collectives at the end of the job."""
@@ -50,7 +55,10 @@ class Part:
         rank: this rank's in the communicator.
         size: how many ranks these are.
         calls: as given.
+        uplinks: if these ranks are in several sites, what carries large arrays between them.
     """
+
+    uplinks: Uplinks | None = None
 
     def __init__(
         self,
@@ -64,6 +72,16 @@ class Part:
         self.calls = calls or Calls("")
         self._mpi, self._ranks, self._me = mpi, ranks, me
 
+    def among(self, positions: Sequence[int]) -> Part:
+        """Some of these ranks in a new communicator; collective over those."""
+        comm = self.comm.Create_group(self.comm.Get_group().Incl(list(positions)))
+        return Part(self._mpi, comm, [self._ranks[i] for i in positions], self._me)
+
+    def divide(self, cluster: Cluster) -> None:
+        """Take note of the job's sites, if it has several; collective."""
+        if cluster.machines and len(cluster.nodes) > 1:
+            self.uplinks = Uplinks(self, [cluster.node_of(rank) for rank in self._ranks])
+
     def allgather(self, data: bytes, what: str) -> list[bytes]:
         """Every rank's ``data``, by rank.
 
@@ -73,7 +91,7 @@ class Part:
         refuse_in_child()
         mine = np.frombuffer(data, np.uint8)
         sizes = np.empty(self.size, np.int64)
-        self._wait(self.comm.Iallgather(np.array([mine.size], np.int64), sizes), what)
+        self.complete(self.comm.Iallgather(np.array([mine.size], np.int64), sizes), what)
         if sizes.sum() > MOST:
             raise OperationError(
                 f"{what}: the ranks have {int(sizes.sum())} bytes to tell each other, and MPI "
@@ -83,15 +101,18 @@ class Part:
         total = np.empty(int(sizes.sum()), np.uint8)
         starts = np.concatenate(([0], np.cumsum(sizes)[:-1]))
         everything = [total, sizes.tolist(), starts.tolist(), self._mpi.BYTE]
-        self._wait(self.comm.Iallgatherv(mine, everything), what)
+        self.complete(self.comm.Iallgatherv(mine, everything), what)
         return [total[a : a + n].tobytes() for a, n in zip(starts, sizes, strict=True)]
 
     def broadcast(self, data: Bytes, root: int, what: str) -> None:
         """Overwrite ``data``, of equal size on every rank, with the root's."""
         refuse_in_child()
+        if self.uplinks and data.size > FEW:
+            self.uplinks.broadcast(data, root, what)
+            return
         for start in range(0, data.size, PIECE):
             part = [data[start : start + PIECE], self._mpi.BYTE]
-            self._wait(self.comm.Ibcast(part, root), what)
+            self.complete(self.comm.Ibcast(part, root), what)
 
     def reduce(self, values: NDArray[Any], op: str, what: str) -> None:
         """Overwrite an array, of equal shape on every rank, with its reduction over the ranks.
@@ -106,23 +127,23 @@ class Part:
         flat = values.reshape(-1)
         for start in range(0, flat.size, PIECE):
             part = flat[start : start + PIECE]
-            self._wait(self.comm.Iallreduce(self._mpi.IN_PLACE, part, operation), what)
+            self.complete(self.comm.Iallreduce(self._mpi.IN_PLACE, part, operation), what)
 
     def sum(self, values: Sequence[float], what: str) -> NDArray[np.float64]:
         """The sum over the ranks of a few numbers, added in the order of ranks everywhere."""
         refuse_in_child()
         mine = np.asarray(values, np.float64)
         every = np.empty((self.size, mine.size), np.float64)
-        self._wait(self.comm.Iallgather(mine, every), what)
+        self.complete(self.comm.Iallgather(mine, every), what)
         total: NDArray[np.float64] = every.sum(axis=0)
         return total
 
     def barrier(self, what: str) -> None:
         """Return when every rank has called it."""
         refuse_in_child()
-        self._wait(self.comm.Ibarrier(), what)
+        self.complete(self.comm.Ibarrier(), what)
 
-    def _wait(self, request: MPI.Request, what: str) -> None:
+    def complete(self, request: MPI.Request, what: str) -> None:
         """Return when a collective of these ranks is complete."""
         self.calls.begun += 1
         _wait(request, lambda: self._facts(what))
@@ -184,6 +205,12 @@ class World(Part):
         local.Free()
         cross.Free()
 
+    def round_trips(self, targets: Sequence[int], sources: Sequence[int]) -> list[float]:
+        """See ``paths.round_trips``."""
+        peers = tuple({*targets, *sources})
+        with waiting(Facts(f"rank {self.rank} measures round trips at: init", peers)) as wait:
+            return paths.round_trips(self._mpi, self.comm, targets, sources, wait)
+
     def wire(self, number: int | None = None) -> MpiWire:
         """A wire with a communicator of its own; collective.
 
@@ -205,8 +232,9 @@ class World(Part):
         return Post(self._mpi, self.comm.Dup())
 
     def whole(self) -> tuple[Any, MPI.Intracomm, list[str]]:
-        """MPI, a communicator of all ranks for the caller, and every rank's host; collective."""
-        return self._mpi, self.comm.Dup(), self.hosts
+        """MPI, a new communicator of all ranks, and the site or host of each; collective."""
+        places = [f"{site}" for site in self.uplinks.site_of] if self.uplinks else self.hosts
+        return self._mpi, self.comm.Dup(), places
 
     def split(self, color: int) -> MPI.Comm:
         """The communicator of the ranks that give the same color; collective."""
@@ -220,6 +248,8 @@ class World(Part):
     def free(self) -> None:
         """Free all communicators; collective."""
         if not self._mpi.Is_finalized():
+            if self.uplinks:
+                self.uplinks.free()
             for comm in (*self._wires, self.comm):
                 comm.Free()
 

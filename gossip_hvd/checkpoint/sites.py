@@ -1,0 +1,122 @@
+"""Prepares a restore if the job or the checkpoint has sites, whose machines share no file system.
+
+A machine that continues exactly needs its own file, and for a mean it needs all. What it lacks, it
+gets from a machine that has it; one copy of such a file crosses each uplink.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.checkpoint import folder, manifest
+from gossip_hvd.checkpoint.folder import MANIFEST, PIECE, Copy
+from gossip_hvd.checkpoint.job import RESTORE, Party
+from gossip_hvd.checkpoint.manifest import Manifest, file_of
+from gossip_hvd.errors import CheckpointError
+from gossip_hvd.job.agreement import gather_values
+from gossip_hvd.topology.sites import by_ranks
+
+log = logging.getLogger("gossip_hvd")
+
+
+@dataclass(frozen=True)
+class Restore:
+    """One restore; all ranks make it with equal values.
+
+    Attributes:
+        party: the ranks.
+        directory: of all checkpoints.
+        broadcast: that of all ranks.
+        merges: whether the program has asked for the mean.
+        declared: whether the user has said which sites the job has.
+    """
+
+    party: Party
+    directory: Path
+    broadcast: Callable[[Bytes, int, str], None]
+    merges: bool
+    declared: bool
+
+    def prepare(self, number: int) -> Sequence[int] | None:
+        """Copy missing files; returns those that this machine needs, or None without sites.
+
+        Raises:
+            CheckpointError: if only the detection of sites has given the job other nodes.
+        """
+        party, whole = self.party, self._manifest(number)
+        if whole is None:
+            return None
+        same = whole.same_as(party.cluster) and not self.merges
+        if not (same or self.merges or self.declared) and whole.writers == party.writers.nodes:
+            self._other_sites(whole)
+        needed = [party.node] if same else range(len(whole.files))
+        path = self.directory / folder.name_of(number)
+        names = set(os.listdir(path) if party.leads and os.access(path, os.R_OK) else ())
+        has = [node for node in range(len(whole.files)) if file_of(node) in names]
+        lacks = [node for node in needed if party.leads and file_of(node) not in names]
+        every = gather_values(party.world, [has, lacks], RESTORE)
+        holders = {node: rank for rank, (theirs, _) in enumerate(every) for node in theirs}
+        wanted = sorted({node for _, theirs in every for node in theirs})
+        if set(wanted) <= set(holders):  # Otherwise the checkpoint is refused.
+            if wanted and not party.world.rank:
+                log.warning("gossip_hvd: copying %d files of %s between hosts.", len(wanted), path)
+            for node in wanted:
+                self._copy(whole, node, holders[node], node in lacks)
+            if wanted:
+                commit = partial(folder.Draft(self.directory, number, party.node).commit, whole)
+                party.leaders(RESTORE, commit if MANIFEST not in names else lambda: None)
+        return needed
+
+    def _manifest(self, number: int) -> Manifest | None:
+        """The manifest of the first machine that has one; None if no sites are involved."""
+        party, text, sited = self.party, b"", bool(self.party.cluster.machines)
+        if party.leads:
+            try:
+                whole = folder.read_manifest(self.directory, number)
+                text, sited = whole.text(), sited or bool(whole.machines)
+            except CheckpointError:
+                pass  # If no other machine has it, the checkpoint is refused with this reason.
+        lengths = gather_values(party.world, len(text) * sited, RESTORE)
+        root = next((rank for rank, length in enumerate(lengths) if length), None)
+        if root is None:
+            return None
+        data = np.frombuffer(text.ljust(lengths[root])[: lengths[root]], np.uint8).copy()
+        self.broadcast(data, root, RESTORE)
+        return manifest.parse(data.tobytes(), number)
+
+    def _other_sites(self, whole: Manifest) -> None:
+        """The same machines have other sites than before, and the user has not asked for it."""
+        name, cluster = folder.name_of(whole.number), self.party.cluster
+        if whole.machines:
+            now = f"the sites {by_ranks(cluster.nodes)}" if cluster.machines else "no sites"
+            raise CheckpointError(
+                f"{name} was written with sites, and this job has found {now}. To continue "
+                f'exactly, set GOSSIP_HVD_SITES="{by_ranks(whole.nodes)}". To start from the mean '
+                "of the saved nodes, declare other sites, or none."
+            )
+        if not self.party.world.rank:
+            log.warning(
+                "gossip_hvd: %s was written without sites, and this job has found some: it starts "
+                "from the mean of the saved nodes. To continue exactly, set GOSSIP_HVD_SITES=none.",
+                name,
+            )
+
+    def _copy(self, whole: Manifest, node: int, holder: int, wanted: bool) -> None:
+        """Send one file to the machines that want it."""
+        party, size = self.party, whole.files[node].nbytes
+        copy = Copy(self.directory, whole.number, node, party.node)
+        for start in range(0, size, PIECE):
+            piece = np.empty(min(PIECE, size - start), np.uint8)
+            holds = party.world.rank == holder
+            party.together(RESTORE, partial(copy.read, piece, start) if holds else lambda: None)
+            self.broadcast(piece, holder, RESTORE)
+            party.together(RESTORE, partial(copy.write, piece, start) if wanted else lambda: None)
+        party.together(RESTORE, copy.finish if wanted else lambda: None)
