@@ -12,6 +12,7 @@ from horovod.common.exceptions import HorovodInternalError
 
 from gossip_hvd.errors import failing_as
 from gossip_hvd.job import session as job
+from gossip_hvd.tensorflow.joining import follow_until_all_join
 from gossip_hvd.tensorflow.variables import refuse_process_set, wait_for_receivers
 
 T = TypeVar("T")
@@ -134,14 +135,14 @@ def barrier(process_set: Any = None) -> None:
     """
     refuse_process_set(process_set, "barrier")
     with failing_as(HorovodInternalError):
-        job.current().operations.submit("barrier", None).wait()
+        _now_or_in_graph(lambda **_: len(job.current().operations.submit("barrier", None).wait()))
 
 
 def join(device: int = -1) -> int:
     """Say that this rank has no more data, and wait until all ranks have said so.
 
-    Until then the operations of the other ranks, such as ``allreduce``, count zeros for this one.
-    It does not help training itself: all ranks must make equally many training steps.
+    Until then the operations of the other ranks, such as ``allreduce``, count zeros for this one,
+    and it repeats their steps of a ``DistributedOptimizer`` with gradients of zero.
 
     Args:
         device: Horovod's argument; without effect.
@@ -151,6 +152,8 @@ def join(device: int = -1) -> int:
 
     Raises:
         HorovodInternalError: if one of the ranks can no longer call.
+        ConfigError: as soon as another rank makes a step that this one cannot repeat, such as that
+            of a ``DistributedGradientTape``.
 
     Example:
         >>> last = hvd.join()
@@ -158,4 +161,19 @@ def join(device: int = -1) -> int:
         True
     """
     with failing_as(HorovodInternalError):
-        return job.current().operations.join(lambda _: None)[-1]
+        last: int = _now_or_in_graph(follow_until_all_join)
+    return last
+
+
+def _now_or_in_graph(action: Callable[..., int]) -> Any:
+    """Call a function that waits for all ranks; while a graph is traced, make it a part of that."""
+    tf = sys.modules.get("tensorflow")
+    if tf is None or not tf.inside_function():
+        return action(in_graph=False)
+    with tf.device("/cpu:0"):
+        result = tf.numpy_function(lambda: np.int32(action(in_graph=True)), [], tf.int32)
+    return tf.ensure_shape(result, [])
+
+
+for _function in (barrier, join):
+    vars(_function)["autograph_info__"] = None  # ``do_not_convert``, without importing TensorFlow

@@ -32,6 +32,7 @@ from gossip_hvd.job.notices import Start
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.support import why_no_tape
 from gossip_hvd.tensorflow.framework import TensorFlow, refuse_strategy_and_xla
+from gossip_hvd.tensorflow.joining import announce
 from gossip_hvd.tensorflow.keras.arguments import node_average
 from gossip_hvd.tensorflow.keras.checked_steps import taped
 from gossip_hvd.tensorflow.keras.names import blocks_of, earlier_blocks_of, name_of
@@ -167,6 +168,7 @@ class _Distributed:
 
         Gradients of tensors, such as an input, are this rank's own.
         """
+        kwargs.pop("use_generic_names", None)  # Horovod's; our names are equal on all ranks.
         flat_sources = tf.nest.flatten(sources, expand_composites=False)
         of_variables = {i: source for i, source in enumerate(flat_sources) if _is_variable(source)}
         averaging = bool(of_variables) and not getattr(self, "_plain", False)
@@ -178,6 +180,7 @@ class _Distributed:
         flat = tf.nest.flatten(gradients, expand_composites=False)
         variables = list(of_variables.values())
         training = _training_of(variables, self._wrapping, self._start)
+        announce(training, [flat[i] for i in of_variables], variables)
         filled, _ = training.filled([flat[i] for i in of_variables], variables)
         averaged = average_existing(training.average, filled, variables)
         for i, gradient in zip(of_variables, averaged, strict=True):
@@ -185,6 +188,21 @@ class _Distributed:
         training.exchange()
         taped(training, averaged, variables)
         return tf.nest.pack_sequence_as(sources, flat)
+
+    def get_local_and_global_gradients(self, target: Any, sources: Any, *a: Any, **k: Any) -> Any:
+        """Horovod's two lists of sources with their gradients; no source is local here."""
+        return [], list(zip(sources, self.gradient(target, sources, *a, **k), strict=True))
+
+    def register_local_source(self, source: Any) -> None:
+        """Refused: the ranks of a node hold equal variables.
+
+        Raises:
+            ConfigError: says what to do instead.
+        """
+        raise ConfigError(
+            "register_local_source keeps a variable local to a rank, and a node's ranks must stay "
+            "equal: take the gradients of local variables from an ordinary tape."
+        )
 
     def jacobian(self, *args: Any, **kwargs: Any) -> Any:
         """TensorFlow's method, of this rank alone; it calls ``gradient`` many times."""

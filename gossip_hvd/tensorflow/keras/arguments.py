@@ -15,7 +15,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.support import why_no_keras_sgd
-from gossip_hvd.tensorflow.keras.nesting import nested
+from gossip_hvd.tensorflow.keras.nesting import nested, rate_of
 from gossip_hvd.tensorflow.keras.versions import (
     BUFFERS,
     CLIPS_EACH_PASS,
@@ -184,5 +184,10 @@ def fitted(method: Method, optimizer: Any) -> Method:
     if made.needs_rate and isinstance(inner, MULTI):
         raise ConfigError(
             f"method {made.name!r} needs the learning rate, and a MultiOptimizer has several."
+        )
+    if made.needs_rate and rate_of(optimizer) is None:
+        raise ConfigError(
+            f"method {made.name!r} needs the learning rate, and this {type(inner).__name__} has "
+            "none, or several. Use a method that does not, such as 'crossover' or 'allreduce'."
         )
     return made

@@ -76,7 +76,8 @@ def checked(
     of_tape = training.owner == "tape"
     count, sampled = _counted(training, counts=not of_tape)
     leaves, scaled = _leaves(optimizer)
-    found = {f"rate {i}": version_of(one).rate(one) for i, one in enumerate(leaves)}
+    own_rates = (version_of(one).rate(one) for one in leaves)
+    found = {f"rate {i}": 0.0 if rate is None else rate for i, rate in enumerate(own_rates)}
     found["steps"] = ops.convert_to_tensor(leaves[0].iterations)
     tables = _tables(training, grads, variables, own or grads, found)
     if sampled:

@@ -23,13 +23,15 @@ from gossip_hvd.adapter.variables_front import VariablesGossip, front_of, traini
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods.plan import WEIGHTS
+from gossip_hvd.tensorflow.joining import announce
 from gossip_hvd.tensorflow.keras.arguments import history_of
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.checked_steps import checked
 from gossip_hvd.tensorflow.keras.names import blocks_of, earlier_blocks_of, name_of
-from gossip_hvd.tensorflow.keras.steps import STEPS, Keras3Step, plain_copy
+from gossip_hvd.tensorflow.keras.nesting import rate_of
+from gossip_hvd.tensorflow.keras.steps import COMPUTING, STEPS, Keras3Step, plain_copy
 from gossip_hvd.tensorflow.keras.unaveraged import step_of, stepping
-from gossip_hvd.tensorflow.keras.versions import version_of
+from gossip_hvd.tensorflow.keras.versions import ops, version_of
 from gossip_hvd.tensorflow.keras.weight_copies import (
     copies_of,
     needs_its_weights_kept,
@@ -57,7 +59,9 @@ def distribute(optimizer: Any, wrapping: Wrapping) -> None:
     }
     if step is Keras3Step:
         members["apply"] = framework().untraced(Keras3Step.apply)
-    else:  # Keras 2 saves a class under its public name only if it does not inherit this.
+    else:
+        members |= {name: framework().untraced(getattr(step, name)) for name in COMPUTING}
+        # Keras 2 saves a class under its public name only if it does not inherit this.
         members |= {name: value for name, value in vars(base).items() if "_api_names" in name}
     kind = type(base.__name__, (step, Distributed, base), members)
     package, registered, name = saving.get_registered_name(base).partition(">")
@@ -117,6 +121,7 @@ class Distributed(_Base):  # type: ignore[misc]
         with step_of(self):
             variables = self._build_for(variables)
             self.begin()
+            announce(self._gossip_adapter, grads, variables, with_loss=self._loss is not None)
             grads, variables = self._gossip_adapter.filled(grads, variables)
             rate = self._rate()  # of this step; a schedule changes it with the number of steps
             # The "gradient" of a scale of float8 is its next value, and stays this rank's own.
@@ -149,7 +154,13 @@ class Distributed(_Base):  # type: ignore[misc]
     def _rate(self) -> list[Any]:
         """The learning rate, if the method needs it; else nothing."""
         needed = self.gossip.method.needs_rate or self.gossip.method.needs_loss
-        return [version_of(self).rate(self)] if needed else []
+        if not needed:
+            return []
+        return [0.0 if (rate := rate_of(self)) is None else rate]  # Then only the loss is needed.
+
+    def _last_loss(self) -> Any:
+        """That of the node, which counts for a step without data in ``join``."""
+        return ops.convert_to_tensor(float(self._gossip_adapter.model.engine.loss or 0))
 
     def _note_loss(self, loss: Any) -> None:
         if self._wrapping.method.needs_loss:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import logging
-import tempfile
 import weakref
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
@@ -14,6 +14,7 @@ import numpy as np
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import digest, require_agreement
+from gossip_hvd.tensorflow.keras.diagnostics import diagnosing
 from gossip_hvd.tensorflow.keras.versions import ops
 from gossip_hvd.tensorflow.variables import RENEW
 
@@ -60,7 +61,8 @@ def require_same_tables(model: Any, what: str) -> None:
 
 def _compare_assets(layer: Any, place: int, what: str) -> None:
     """Warn if a layer saves other files on other ranks; equal layers may, so it is no error."""
-    with tempfile.TemporaryDirectory() as folder:
+    digests = ""
+    with diagnosing(f"the assets of a {type(layer).__name__}"), TemporaryDirectory() as folder:
         layer.save_assets(folder)
         files = sorted(path for path in Path(folder).rglob("*") if path.is_file())
         digests = "".join(digest([path.read_bytes()])[:12] for path in files)
@@ -81,11 +83,17 @@ def _compare_assets(layer: Any, place: int, what: str) -> None:
 def _tables(layer: Any) -> Iterator[tuple[str, list[Any]]]:
     """Each table of a layer, with its name."""
     if hasattr(layer, "get_vocabulary"):
-        yield "vocabulary", _words(layer.get_vocabulary())
+        words = []  # Other ranks may be able to read theirs, and wait for the comparison.
+        with diagnosing(f"the vocabulary of a {type(layer).__name__}"):
+            words = _words(layer.get_vocabulary())
+        yield "vocabulary", words
     if any(".preprocessing." in kind.__module__ for kind in type(layer).__mro__):
         for attribute, name in CONSTANTS.items():
             if (values := getattr(layer, attribute, None)) is not None:
-                yield name, np.ravel(ops.convert_to_numpy(values)).tolist()
+                numbers = []
+                with diagnosing(f"the {name} of a {type(layer).__name__}"):
+                    numbers = np.ravel(ops.convert_to_numpy(values)).tolist()
+                yield name, numbers
 
 
 def _words(vocabulary: Any) -> list[str]:
@@ -107,6 +115,7 @@ def follow_variables(normalization: Any) -> None:
         setattr(variable, RENEW, weakref.WeakMethod(normalization.finalize_state))
 
 
+@diagnosing("whether a batch norm is synchronized")
 def refuse_synchronized(layer: Any, inputs: Any, training: Any = None, mask: Any = None) -> None:
     """Refuse to train a batch norm that expects the statistics of other ranks.
 

@@ -6,7 +6,10 @@ Each class here goes with ``Distributed``, which has the step itself and all tha
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from importlib import import_module
 from typing import Any, NoReturn
 
 import keras
@@ -14,8 +17,11 @@ import numpy as np
 
 from gossip_hvd.adapter.framework import DENSE
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.arguments import passes_of
 from gossip_hvd.tensorflow.keras.backend import framework
+from gossip_hvd.tensorflow.keras.computed import averaged
+from gossip_hvd.tensorflow.keras.unaveraged import stepping
 from gossip_hvd.tensorflow.keras.versions import RELEASE, ops, version_of
 
 Update = Callable[[list[Any]], Any]
@@ -23,6 +29,21 @@ Update = Callable[[list[Any]], Any]
 
 _Base: Any = object
 """Stands for ``Distributed`` and the class of a Keras optimizer, which ``distribute`` fills in."""
+
+COMPUTING = ("compute_gradients", "_compute_gradients", "get_gradients", "minimize")
+"""The methods of Keras 2 that compute gradients; AutoGraph must leave ours alone."""
+
+_minimizing: ContextVar[bool] = ContextVar("minimizing", default=False)
+
+
+@contextmanager
+def _own_gradients() -> Iterator[None]:
+    """Within it, those methods return this rank's own gradients."""
+    token = _minimizing.set(True)
+    try:
+        yield
+    finally:
+        _minimizing.reset(token)
 
 
 def plain_copy(original: Any, memo: dict[int, Any]) -> Any:
@@ -195,7 +216,36 @@ class Keras2Step(_Base):  # type: ignore[misc]
         """Keras's ``minimize``, by which ``fit`` gives the optimizer the loss."""
         if not callable(loss):
             self._note_loss(loss)
-        return super().minimize(loss, *args, **kwargs)
+        with _own_gradients():
+            return super().minimize(loss, *args, **kwargs)
+
+    def compute_gradients(self, loss: Any, var_list: Any, tape: Any = None) -> Any:
+        """Pairs of an averaged gradient and its variable; legacy optimizers get this method too."""
+        own = getattr(super(), "compute_gradients", None) or super()._compute_gradients
+        return self._averaged_pairs(lambda: own(loss, var_list, tape=tape))
+
+    def _compute_gradients(
+        self, loss: Any, var_list: Any, grad_loss: Any = None, tape: Any = None
+    ) -> Any:
+        if (own := getattr(super(), "_compute_gradients", None)) is None:
+            return self.compute_gradients(loss, var_list, tape)
+        return self._averaged_pairs(lambda: own(loss, var_list, grad_loss, tape=tape))
+
+    def get_gradients(self, loss: Any, params: Any) -> Any:
+        """The averaged gradients that a legacy optimizer computes in a graph."""
+        own, variables = super().get_gradients, import_module("tensorflow").nest.flatten(params)
+        pairs = self._averaged_pairs(lambda: zip(own(loss, params), variables, strict=True))
+        return [gradient for gradient, _ in pairs]
+
+    def _averaged_pairs(self, compute: Callable[[], Any]) -> Any:
+        if _minimizing.get() or stepping.get() is not None or not session.is_initialized():
+            return compute()
+        with _own_gradients():  # One of these methods may call another.
+            pairs = list(compute())
+        self.enter_job()
+        grads, variables = [g for g, _ in pairs], [v for _, v in pairs]
+        means = averaged(self._gossip_adapter, self._wrapping.passes, grads, variables)
+        return list(zip(means, variables, strict=True))
 
     def _ordinary_copy(self, memo: dict[int, Any]) -> Any:
         ours = "gossip", "_wrapping", "_loss", "_gossip_hvd_sums"

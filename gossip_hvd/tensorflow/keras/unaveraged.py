@@ -12,6 +12,7 @@ from typing import Any
 from gossip_hvd.adapter.registry import running
 from gossip_hvd.adapter.variables import trainings
 from gossip_hvd.job import session
+from gossip_hvd.tensorflow.keras.diagnostics import diagnosing
 from gossip_hvd.tensorflow.keras.names import name_of
 from gossip_hvd.tensorflow.keras.versions import version_of
 from gossip_hvd.tensorflow.keras.weight_copies import refuse_overwriting
@@ -35,6 +36,7 @@ def step_of(optimizer: Any) -> Iterator[None]:
         stepping.reset(token)
 
 
+@diagnosing("whether an optimizer is distributed")
 def check_step(optimizer: Any, *args: Any, **kwargs: Any) -> None:
     """After the first step of an ordinary optimizer, warn unless a distributed tape feeds it.
 

@@ -90,8 +90,13 @@ class Keras3:
         return next((held for n in BUFFERS[slot] if (held := getattr(optimizer, n, None))), [])
 
     def rate(self, optimizer: Any) -> Any:
-        """The learning rate of the next step, as a tensor."""
-        return ops.convert_to_tensor(optimizer.learning_rate)
+        """The learning rate of the next step, as a tensor; None if the optimizer has none."""
+        rate = getattr(optimizer, "learning_rate", None)
+        return None if rate is None else ops.convert_to_tensor(rate)
+
+    def matched_state(self, optimizer: Any, variables: Sequence[Any]) -> list[Any]:
+        """``state`` in an order that is equal on all ranks, given the trained variables."""
+        return self.state(optimizer)
 
     def rename(self, optimizer: Any, name: str) -> None:
         """Give the optimizer another name."""
@@ -194,9 +199,21 @@ class Keras2(Keras3):
     def rate(self, optimizer: Any) -> Any:  # noqa: D102
         inner = unscaled(optimizer)
         if self._is_legacy(inner):
-            return inner._decayed_lr(self._tf.float32)
-        rate = inner._learning_rate  # With a schedule, ``learning_rate`` is that of the last step.
+            return inner._decayed_lr(self._tf.float32) if "learning_rate" in inner._hyper else None
+        # With a schedule, ``learning_rate`` is that of the last step.
+        if (rate := getattr(inner, "_learning_rate", None)) is None:
+            return None
         return self._tf.convert_to_tensor(rate(inner.iterations) if callable(rate) else rate)
+
+    def matched_state(self, optimizer: Any, variables: Sequence[Any]) -> list[Any]:
+        """A legacy optimizer lists its slots as they were made, which a checkpoint does early."""
+        slots = getattr(unscaled(optimizer), "_slots", {})
+        places = {
+            id(slot): (name, place)
+            for place, variable in enumerate(variables)
+            for name, slot in slots.get(getattr(variable, "_unique_id", None), {}).items()
+        }
+        return sorted(self.state(optimizer), key=lambda v: places.get(id(v), ("", 0)))
 
     def rename(self, optimizer: Any, name: str) -> None:  # noqa: D102
         inner = unscaled(optimizer)

@@ -21,6 +21,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.checked_steps import follow_plain_steps
+from gossip_hvd.tensorflow.keras.diagnostics import diagnosing
 from gossip_hvd.tensorflow.keras.distributed import (
     Distributed,
     compiled_from,
@@ -82,7 +83,7 @@ def _watch(version: Keras3) -> None:
         _wrap(kind, "on_epoch_end", around=with_scored_weights)
     _wrap(layers.Normalization, "finalize_state", after=follow_variables)
     if keras.backend.backend() == "tensorflow":  # On PyTorch, Keras refuses it.
-        _wrap(layers.BatchNormalization, "call", before=refuse_synchronized)
+        _wrap(layers.BatchNormalization, "call", before=framework().untraced(refuse_synchronized))
     if isinstance(version, Keras2):
         _watch_keras_2(version)
         return
@@ -109,6 +110,7 @@ def _watch_keras_2(version: Keras2) -> None:
     )
 
 
+@diagnosing("the model's variables before its first step")
 def _build_model(handler: Any, *args: Any, **kwargs: Any) -> None:
     """Build a model of Keras 2 when its data are known, as Keras 3 does.
 
@@ -184,6 +186,7 @@ def _gossip_of(model: Any) -> Any:
     return gossip if gossip is not None and gossip.begun else None
 
 
+@diagnosing("whether the replicas are merged")
 def _notice(what: str, model: Any, *args: Any, **kwargs: Any) -> None:
     """Tell the user once that only one replica is used, if the replicas have not been merged."""
     # During fit every replica is validated on its own; that is no mistake.
@@ -264,6 +267,7 @@ def _before_fit(model: Any, *args: Any, **kwargs: Any) -> None:
         )
 
 
+@diagnosing("the order of the callbacks")
 def _refuse_swaps(callbacks: list[Any]) -> None:
     """Refuse ``SwapEMAWeights`` where it and ``GossipCallback`` undo each other's changes.
 

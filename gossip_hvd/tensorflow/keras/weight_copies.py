@@ -24,6 +24,7 @@ from gossip_hvd.adapter.variables import VariablesTraining
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.tensorflow.keras.backend import framework
+from gossip_hvd.tensorflow.keras.diagnostics import diagnosing
 from gossip_hvd.tensorflow.keras.nesting import nested
 from gossip_hvd.tensorflow.keras.versions import is_optimizer, is_stock, ops, version_of
 
@@ -80,6 +81,7 @@ def _not_found(optimizer: Any) -> ConfigError:
     )
 
 
+@diagnosing("whether the optimizer keeps mixed weights")
 def refuse_overwriting(optimizer: Any, training: VariablesTraining) -> None:
     """Raise if the optimizer would undo this gossip's rounds.
 

@@ -1,0 +1,89 @@
+"""``compute_gradients`` of Keras 2: averaged, as with Horovod, so that a program can clip them.
+
+``apply_gradients`` cannot know where its gradients come from, and averages them again, which
+changes nothing where they are equal. So the average here has no factor and runs no round.
+``minimize``, and with it ``fit``, averages only once.
+"""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from collections.abc import Sequence
+from dataclasses import replace
+from importlib import import_module
+from typing import Any
+
+import numpy as np
+
+from gossip_hvd.adapter.framework import ABSENT
+from gossip_hvd.adapter.variables import VariablesTraining
+
+log = logging.getLogger("gossip_hvd")
+
+_first: weakref.WeakKeyDictionary[VariablesTraining, dict[object, tuple[list[int], float]]] = (
+    weakref.WeakKeyDictionary()
+)
+"""What ranks have agreed on in the first graph for some variables; they trace later ones alone."""
+
+_warned: weakref.WeakSet[VariablesTraining] = weakref.WeakSet()
+
+
+def averaged(
+    training: VariablesTraining, passes: int, gradients: Sequence[Any], variables: Sequence[Any]
+) -> list[Any]:
+    """The mean of each gradient over the ranks that share it: the node, or all with all-reduce."""
+    framework, how, current = training.framework, training.how, training.model.session
+    everywhere = training.model.method.needs.replicated and not current.stays_alone
+    if how.process_set is None and not everywhere:
+        return list(gradients)
+    if passes > 1 or how.op != framework.hvd.Average:
+        _warn(training, "backward_passes_per_step" if passes > 1 else "op=hvd.Sum")
+        return list(gradients)
+    kinds, weight = _agreed(training, everywhere, gradients, variables)
+    places = [i for i, kind in enumerate(kinds) if kind != ABSENT]
+    own = [framework.of_kind(kinds[i], gradients[i], variables[i]) for i in places]
+    names = tuple(f"computed_{i}" for i in places)
+    node = None if everywhere else how.process_set
+    plain = replace(how, groups=0, factor=1.0, weight=weight, names=names, process_set=node)
+    means = framework.average(own, replace(plain, in_order=kinds != _kinds(training, gradients)))
+    if everywhere:
+        adapter = import_module("gossip_hvd.tensorflow.operations.allreduce")
+        means = adapter.grouped_allreduce(means, compression=how.compression)
+    found = dict(zip(places, means, strict=True))
+    return [found.get(i) for i in range(len(gradients))]
+
+
+def _kinds(training: VariablesTraining, gradients: Sequence[Any]) -> list[int]:
+    return [training.framework.kind(gradient, training.how) for gradient in gradients]
+
+
+def _agreed(
+    training: VariablesTraining,
+    everywhere: bool,
+    gradients: Sequence[Any],
+    variables: Sequence[Any],
+) -> tuple[list[int], float]:
+    """The kind of each gradient on any rank, and this rank's weight among those that average."""
+    framework, current = training.framework, training.model.session
+    mine, traced = _kinds(training, gradients), framework.tracing()
+    known = _first.setdefault(training, {}) if traced else {}
+    if (key := tuple(map(framework.key, variables))) not in known:
+        weight = current.sample_weight.constant(traced=traced)
+        ranks = current.world if everywhere else current.siblings
+        sent = ranks.allgather(np.array([weight, *mine]).tobytes(), "compute_gradients")
+        every = np.array([np.frombuffer(one) for one in sent])
+        known[key] = every[:, 1:].max(0).astype(int).tolist(), weight / every[:, 0].mean()
+    kinds, weight = known[key]
+    return [max(pair) for pair in zip(mine, kinds, strict=True)], float(weight)
+
+
+def _warn(training: VariablesTraining, argument: str) -> None:
+    if training not in _warned and training.model.session.world.rank == 0:
+        _warned.add(training)
+        log.warning(
+            "gossip_hvd: with %s, compute_gradients returns this rank's own gradients, and "
+            "apply_gradients reduces them. With Horovod they are reduced first, so clipping "
+            "between the two differs: give the optimizer clipnorm or global_clipnorm instead.",
+            argument,
+        )

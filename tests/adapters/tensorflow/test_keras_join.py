@@ -1,0 +1,84 @@
+"""``join`` after uneven data: ranks without data add gradients of zero, or say at once why not."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from any_keras import keras
+from keras_models import BOTH, LAYERS, assert_nodes_agree, backend, on, values
+from launch import launch
+from rank import Rank
+from ranks import Job, on_ranks
+
+import gossip_hvd.keras as hvd
+
+RATE, SHORT, LONG = 0.125, 2, 6
+
+
+def mean_output(ones, output):
+    return ones * output
+
+
+def joined(me: Rank, layer, *, eagerly: bool = False, **options):
+    """The weights after rank 1 has had more batches; each adds 1 to the first one's gradient."""
+    model = keras.Sequential([keras.Input((1,)), layer, LAYERS.Flatten()])
+    optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(RATE), **options)
+    model.compile(optimizer, mean_output, run_eagerly=eagerly)
+    x = np.full((LONG if me.rank == 1 else SHORT, 1), isinstance(layer, LAYERS.Dense), "float32")
+    model.fit(x, np.ones_like(x), batch_size=1, verbose=0)
+    assert hvd.join() in range(me.size)
+    assert_nodes_agree(me, model)
+    assert len(set(me.gather(int(optimizer.iterations)))) == 1
+    hvd.average_variables(model.variables)
+    steps = LONG + SHORT * (me.size - 1)
+    np.testing.assert_allclose(values(model)[0], -RATE * steps / me.size, rtol=1e-6)
+
+
+def dense():
+    return LAYERS.Dense(1, kernel_initializer="zeros")
+
+
+@on_ranks(on(BOTH, [Job(3, "node", 2)]))
+def test_every_batch_counts_once(me: Rank) -> None:
+    joined(me, dense())
+    joined(me, dense(), eagerly=True, method="allreduce")
+    joined(me, dense(), eagerly=True, backward_passes_per_step=2)
+    if backend() == "tensorflow":
+        joined(me, LAYERS.Embedding(3, 1, embeddings_initializer="zeros"), method="gossip_aga")
+
+
+@on_ranks(on(BOTH[:1], [Job(2, "world")]))
+def test_with_horovods_own_average(me: Rank) -> None:
+    joined(me, dense(), method="allreduce")
+
+
+@on_ranks(on(BOTH[:1], [Job(2)]))
+def test_join_in_a_graph_waits_in_every_run(me: Rank) -> None:
+    import tensorflow as tf
+
+    join = tf.function(lambda: hvd.join())
+    for last in (0, 1):
+        if me.rank == last:
+            assert hvd.allreduce(1, op=hvd.Sum, name=f"alone {last}") == 1
+        assert join() == last
+
+
+@pytest.mark.slow
+def test_steps_of_a_tape_are_refused_at_once() -> None:
+    program = """
+import tensorflow as tf
+import gossip_hvd.tensorflow as hvd
+hvd.init(node_size=1)
+weight = tf.Variable(1.0)
+for steps in (2, 1 + hvd.rank()):
+    for _ in range(steps):
+        with tf.GradientTape() as tape:
+            loss = weight**2
+        hvd.DistributedGradientTape(tape).gradient(loss, [weight])
+    hvd.join()
+    print("joined", flush=True)
+"""
+    outcome = launch(program, 2, limit=100.0)
+    assert outcome.code, outcome.text
+    assert outcome.out.count("joined") == 2, outcome.text
+    assert "Wrap the optimizer in hvd.DistributedOptimizer" in outcome.err, outcome.text
