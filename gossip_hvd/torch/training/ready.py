@@ -27,7 +27,6 @@ class ReadyGradients:
         self._fields = {id(p): i for i, p in enumerate(parameters)}
         # This rank's part of each, the program's tensor, and its version.
         self._gradients: dict[int, tuple[torch.Tensor, torch.Tensor, int]] = {}
-        self._unsteady: set[int] = set()
         self._retried = False
         self.intact = True
 
@@ -40,7 +39,7 @@ class ReadyGradients:
         fields = []
         for parameter in parameters:
             i, gradient = self._fields.get(id(parameter)), parameter.grad
-            if i is None or gradient is None or i in self._unsteady or i in self._gradients:
+            if i is None or gradient is None or i in self._gradients:
                 continue
             if gradient.is_sparse:
                 continue
@@ -52,15 +51,11 @@ class ReadyGradients:
         return fields
 
     def end(self) -> None:
-        """Backward is over, and all is read. A gradient that has changed will do so again."""
-        changed = {
-            i
+        """Backward is over, and all is read."""
+        self.intact = not self._retried and all(
+            self._parameters[i].grad is gradient and gradient._version == version
             for i, (_, gradient, version) in self._gradients.items()
-            if self._parameters[i].grad is not gradient or gradient._version != version
-        }
-        self.intact = not (changed or self._retried)
-        if not self._retried:
-            self._unsteady |= changed
+        )
         self._gradients, self._retried = {}, False
 
     def before_step(self) -> None:

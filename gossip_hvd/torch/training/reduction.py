@@ -20,6 +20,7 @@ from gossip_hvd.torch.operations import compat
 from gossip_hvd.torch.operations.dtensors import is_dtensor
 from gossip_hvd.torch.operations.handles import countable, watched
 from gossip_hvd.torch.training import cuda, sparse
+from gossip_hvd.torch.training.final_gradients import FinalGradients, changed_while_reduced
 from gossip_hvd.torch.training.gradients import (
     AveragedGradients,
     Bundle,
@@ -84,6 +85,7 @@ class NodeReduction:
         self._arguments = {**options.arithmetic, "process_set": reducers.process_set}
         self._reduced: dict[int, torch.Tensor] = {}
         self._averaged = AveragedGradients(reducers.scale)
+        self._final = FinalGradients()
         self._complete = False  # whether what is in ``grad`` has been reduced
         self.passes = options.backward_passes_per_step
         self._listener = weakref.ref(listener)  # it keeps this
@@ -125,6 +127,7 @@ class NodeReduction:
         """Leave these parameters alone from now on."""
         self._forget()
         self._averaged.drop(ids)
+        self._final.drop(ids)
         for bundle in self._bundles:
             bundle.members = [(n, p) for n, p in bundle.members if id(p) not in ids]
         self._bundles = [bundle for bundle in self._bundles if bundle.members]
@@ -201,13 +204,24 @@ class NodeReduction:
         if self._done_passes + 1 < self.passes:
             return
         bundle = self._bundle_of[id(parameter)]
-        if bundle.launched and is_dtensor(parameter.grad):  # FSDP has added to it, unnoticed.
+        if self._final.arrived(parameter) and self._is_last_hook(parameter):
+            bundle.ready.add(id(parameter))
+        elif not bundle.launched:
+            bundle.ready.discard(id(parameter))
+        elif is_dtensor(parameter.grad):  # FSDP has added to it; a round may have read it.
             compat.increment_versions([parameter.grad])
-        bundle.ready.add(id(parameter))
         complete = len(bundle.ready) == len(bundle.members)
         if complete and not bundle.launched and not bundle.ready & self._unknown:
             self._launch(bundle)
         self._announce(wait=False)
+
+    def _is_last_hook(self, parameter: torch.Tensor) -> bool:
+        """Whether no hook of the program follows, which may read or change the gradient."""
+        return compat.is_last(parameter, self.hooked.get(id(parameter)))
+
+    def is_late(self, parameter: torch.Tensor) -> bool:
+        """Whether its gradient is not final before backward ends."""
+        return self._final.is_late(parameter) or not self._is_last_hook(parameter)
 
     def _announce(self, *, wait: bool) -> None:
         """Tell the listener which gradients have been averaged; the order depends on no timing."""
@@ -227,9 +241,7 @@ class NodeReduction:
                 launched.error = error
                 return
             under_way.popleft()
-            # A later hook of the program may still change the gradient.
-            final = (p for _, p in launched.members if compat.is_last(p, self.hooked.get(id(p))))
-            listener.ready(list(final))
+            listener.ready([p for _, p in launched.members if not self.is_late(p)])
 
     @staticmethod
     def _has_ended(launched: Launched) -> bool:
@@ -238,6 +250,7 @@ class NodeReduction:
     def _forget(self) -> None:
         """Drop what a backward that raised has left behind."""
         self._begun = False
+        self._final.forget_pass()
         for launched in self._taken():
             if not launched.collected:
                 self._wait(launched)
@@ -254,6 +267,7 @@ class NodeReduction:
         """Reduce every gradient, those under way included, and wait."""
         self._done_passes = 0
         self.hook_new()
+        self._final.learn(p for bundle in self._bundles for _, p in bundle.members)
         asked = self._ask_kinds()
         self._launch_rest(but=self._unknown)
         if (listener := self._listener()) is not None:
@@ -265,6 +279,7 @@ class NodeReduction:
         self._begun = False
         for launched in self._taken():
             self._finish(launched)
+        self._final.forget_pass()
         self._complete = True
         if (listener := self._listener()) is not None:
             listener.reduced()
@@ -283,6 +298,7 @@ class NodeReduction:
         self._launch_rest(but=set())
         for launched in self._taken():
             self._finish(launched)
+        self._final.forget_pass()
         for parameter in dropped:
             parameter.grad = None
 
@@ -338,6 +354,8 @@ class NodeReduction:
         """Start to reduce; a gradient that this rank did not compute counts as zero."""
         members = [(n, p) for n, p in bundle.members if p.requires_grad]
         prepared = [self._prepare(*member) for member in members]
+        for _, parameter in members:
+            self._final.accept(parameter)
         if any(tensor.is_sparse for tensor, _ in prepared):
             parts = [([member], [one]) for member, one in zip(members, prepared, strict=True)]
         else:
@@ -355,9 +373,10 @@ class NodeReduction:
         name, tensor = f"{self._reducers.prefix}.{members[0][0]}", prepared[0][0]
         if tensor.is_sparse:
             return sparse.begin(tensor, name, self._process_set)
-        if len(prepared) == 1:
-            return (hvd.allreduce_async_(tensor, name=name, **self._arguments),)
-        tensors = [tensor for tensor, _ in prepared]
+        # With version counters of their own, so that only the program's writes count as changes.
+        tensors = [tensor.data for tensor, _ in prepared]
+        if len(tensors) == 1:
+            return (hvd.allreduce_async_(tensors[0], name=name, **self._arguments),)
         return (hvd.grouped_allreduce_async_(tensors, name=name, **self._arguments),)
 
     def _prepare(self, name: str, parameter: torch.Tensor) -> tuple[torch.Tensor, Any]:
@@ -420,6 +439,7 @@ class NodeReduction:
             return
         launched.collected = True
         results = self._wait(launched)
+        self._require_unchanged(launched)
         for (_, parameter), (tensor, context) in zip(
             launched.members, launched.prepared, strict=True
         ):
@@ -434,12 +454,21 @@ class NodeReduction:
                 if result.data_ptr() != target.data_ptr():
                     target.copy_(result)
             dims = self._sparse.get(id(parameter))
-            if dims is not None and not gradient.is_sparse:
+            if dims is not None and gradient is not None and not gradient.is_sparse:
                 # The optimizer may know no other kind.
                 parameter.grad = gradient.to_sparse(dims)
+            if launched.handles or dims is not None:
+                self._final.accept(parameter)
+
+    def _require_unchanged(self, launched: Launched) -> None:
+        """Raise ConfigError if the program has written to a gradient that Horovod was given."""
+        for name, parameter in launched.members if launched.handles else ():
+            if self._final.changed(parameter):
+                raise changed_while_reduced(name)
 
     def _finish(self, launched: Launched) -> None:
         self._collect(launched)
+        self._require_unchanged(launched)
         for _, parameter in launched.members:
             gradient: Any = parameter.grad
             if self.options.op == hvd.Sum:
