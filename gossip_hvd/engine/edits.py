@@ -5,6 +5,10 @@ anchor would take such a jump for progress, and its outer momentum would repeat 
 every tensor is compared with what the last step has left. An edit counts if it is larger than a
 few steps, and than the edit and the mixing before it. So clipping, weight decay by hand and weights
 that were swapped out and in again do not count: they are a part of the step.
+
+After a learning rate search or a divergence the steps are as large as the way back. So an edit also
+counts, however large the steps were, if it returns to weights that this run has had before, or
+replaces weights that have blown up.
 """
 
 from __future__ import annotations
@@ -38,6 +42,9 @@ DECAY = 0.9
 
 PRECISION = {"bfloat16": 7, "float16": 10}
 """Bits behind the point; other weights are sampled with the 23 of float32."""
+
+HISTORY, HASHED = 1 << 14, 512
+"""How many earlier weights are recognised beside the first, and by how many of their values."""
 
 FEW = 2
 """New zeros in the sample of a tensor that may be chance."""
@@ -100,6 +107,8 @@ class Edits:
         self._rounding = STEPS * 2.0**-bits
         self._numbers = np.zeros((5, nodes), np.float32)
         self._seen: list[Array] = []
+        self._history: dict[int, int] = {}  # by their hash, at which look weights were last seen
+        self._looks = 0
         sample = 4 * nodes * sum(some.size for some in self.places)
         self.sizes = {"numbers": self._numbers.nbytes, "seen": sample, "averaged": sample}
 
@@ -114,8 +123,12 @@ class Edits:
         step, edit, mixing, zeroed, _ = self._numbers
         if not self._seen:
             return np.zeros(len(step), bool)
-        large = self._edit(now) > STEPS * np.maximum(step, edit) + mixing
+        change = self._edit(now)
+        large = change > STEPS * np.maximum(step, edit) + mixing
         found: Array = large & (step > 0) if surely else large
+        if (sudden := (change > STEPS * edit) | ((change > 0) & (step == 0))).any():
+            found |= sudden & (self._goes_back(now) | (self._replaces(now) & (step > 0)))
+        found |= (np.isfinite(now) & ~np.isfinite(self._seen[-1])).any(axis=1)
         if self._masks:
             found |= self._zeroed(now) & (zeroed == 0) & (step > 0)
         return found
@@ -125,7 +138,12 @@ class Edits:
         found = self.found(now)
         if self._seen:
             self._numbers[1], self._numbers[3] = self._edit(now), self._zeroed(now)
-        self._seen = [now]
+        self._seen, self._looks = [now], self._looks + 1
+        for key in _hashes(now):
+            self._history[key] = self._looks
+        if len(self._history) > HISTORY * len(now):  # The older half goes, but not the first.
+            kept = [*self._history.items()]
+            self._history = dict(kept[: len(now)] + kept[len(kept) // 2 :])
         return found
 
     def stepped(self, now: Array) -> None:
@@ -158,6 +176,16 @@ class Edits:
 
     def _edit(self, now: Array) -> Array:
         found: Array = np.min([_largest(now, then, self._rounding) for then in self._seen], axis=0)
+        return found
+
+    def _goes_back(self, now: Array) -> Array:
+        """Whether these are the weights of more than a few steps ago."""
+        looks = [self._history.get(key, self._looks) for key in _hashes(now)]
+        return np.array(looks) < self._looks - STEPS
+
+    def _replaces(self, now: Array) -> Array:
+        """Whether the last weights were farther from these than zero is."""
+        found: Array = _largest(now, self._seen[-1]) > _largest(now, np.zeros_like(now))
         return found
 
     def _zeroed(self, now: Array) -> Array:
@@ -237,6 +265,12 @@ class PruningNotice:
     def _sample(self, ctx: RankContext) -> Array | None:
         places = [places_in(field.size) for field in ctx.layout.fields]
         return sample_of(ctx.values.memory, ctx.layout, places)
+
+
+def _hashes(now: Array) -> list[int]:
+    """Of each row, together with its number."""
+    stride = max(1, now.shape[1] // HASHED)
+    return [hash((node, row[::stride].tobytes())) for node, row in enumerate(now)]
 
 
 def _largest(now: Array, then: Array, rounding: float = 0.0) -> Array:

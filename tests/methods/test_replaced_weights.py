@@ -14,6 +14,7 @@ from repeats import in_turn
 from rows import OPTIMIZERS, ROWS, SEED, SIZES, SLOTS, Row, cluster_of, losses_at
 
 from gossip_hvd.buffer.layout import Field, Layout
+from gossip_hvd.engine.edits import Edits
 from gossip_hvd.engine.state import checked, plain_state, set_state
 from gossip_hvd.methods import METHODS, DiLoCo, Pull, Schedule, SplitAllReduce
 from gossip_hvd.methods.plan import WEIGHTS
@@ -251,3 +252,23 @@ def test_an_edit_on_one_node_and_after_a_resume_is_noticed(
     both.set(weights), resumed.set(weights)
     np.testing.assert_array_equal(resumed.train(5), both.train(5))
     assert [record.args[:2] for record in caplog.records] == [(2, 6)] * 2
+
+
+@pytest.mark.parametrize("way_back", ["saved", "blown up", "not finite"])
+def test_a_load_counts_however_large_the_steps_before_it(way_back: str) -> None:
+    """The steps of a learning rate search grow until they are as large as the way back."""
+    edits, drawn = Edits(LAYOUT), np.random.default_rng(0)
+    size = sum(places.size for places in edits.places)
+    weights = saved = drawn.normal(size=(1, size)).astype(np.float32)
+    for step in range(30):
+        assert not edits.notice(weights)[0]
+        largest = 0.1 if way_back == "saved" else 100.0
+        weights = weights + np.float32(largest * 1.3 ** (step - 29)) * drawn.normal(
+            size=(1, size)
+        ).astype(np.float32)
+        edits.stepped(before := weights)
+    if way_back == "not finite":
+        edits.stepped(before * np.float32("nan"))
+    assert edits.found(saved if way_back == "saved" else saved + np.float32(0.5))[0]
+    if way_back == "saved":  # An edit of this size to other weights is a part of the step.
+        assert not edits.found(2 * before - saved)[0]
