@@ -96,6 +96,7 @@ def _name_of(known: Collection[str], **others: str) -> Callable[[str], str]:
 
 SCOPES = ("node", "world")
 LOSSES = ("abort", "continue")
+SWITCH = ("on", "off")
 LEVELS = ("debug", "info", "warning", "error")
 
 VARIABLES: dict[str, Variable] = {
@@ -135,6 +136,13 @@ VARIABLES: dict[str, Variable] = {
         f"one of {', '.join(LEVELS)}",
         "level of the logger gossip_hvd; warning hides the line after the first rounds",
         LEVELS,
+    ),
+    "CHECKS": Variable(
+        _name_of(SWITCH, **{"1": "on", "true": "on", "0": "off", "false": "off"}),
+        "on",
+        " or ".join(SWITCH),
+        "whether ranks compare their weights, steps and hyperparameters, and warn",
+        SWITCH,
     ),
     "OBSERVE": Variable(
         _folder, None, "a directory", "where ranks write what they spend their time on"

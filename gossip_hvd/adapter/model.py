@@ -16,6 +16,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from gossip_hvd.adapter import effects
+from gossip_hvd.adapter.first_meeting import FirstMeeting
 from gossip_hvd.adapter.first_rounds import FirstRounds
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.layout import Layout
@@ -76,6 +77,7 @@ class Model:
         skipped: rounds that have run without a step since the last step.
         key: prefix of operations' names; equal on all ranks, and different for every model.
         merging: the call that averages the replicas, for warnings.
+        first_meeting: lets a broadcast take the first round back.
     """
 
     adapter = Callbacks()
@@ -98,6 +100,7 @@ class Model:
         self._aside: Operation | None = None
         self._broken: BaseException | None = None
         self._first: FirstRounds | None = None
+        self.first_meeting = FirstMeeting(keeps=current.world.rank == 0)
         self._record = Recorder(key=self.key)
         current.watch.activity.recorders.add(self._record)
         if current.observation is not None:
@@ -245,7 +248,11 @@ class Model:
 
     def after_step(self) -> None:
         """The optimizer has stepped: the rounds that are due run now."""
-        self.run(self.engine.after_step())
+        if not self.first_meeting.involved or self.sharded:
+            self.run(self.engine.after_step())
+            return
+        with self.first_meeting.mixing(self.engine):
+            self.run(self.engine.after_step())
 
     def replaced(self) -> None:
         """The program has set other weights: exchanges under way are not merged."""

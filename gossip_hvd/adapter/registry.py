@@ -79,6 +79,9 @@ def broadcasting(
         sent: for each tensor that a model trains, whether it is among them.
     """
     models = [(one.model, sent(one)) for one in everywhere(ranks, what)]
+    for model, some in models:
+        if any(some):
+            model.first_meeting.before_broadcast(model.engine, ranks, root, f"{what}.starts")
     every: list[list[tuple[bool, float] | None]] = []
     if any(model.engine.edits for model, _ in models):
         mine = [model.standing() if any(some) else None for model, some in models]

@@ -141,6 +141,11 @@ class Notices:
             steps or "round",
         )
 
+    @property
+    def apart(self) -> bool:
+        """Whether rounds have left the nodes with different weights."""
+        return self._apart
+
     def parts(self, remedy: str) -> None:
         """Note that the nodes' weights may differ after a round.
 

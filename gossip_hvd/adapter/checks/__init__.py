@@ -1,5 +1,6 @@
 """Does the program rely on something that holds with Horovod, and not here?
 
-``checks`` has the clock and the messages; each other file finds one kind of mistake. They only read
-and warn, and never wait for another rank.
+``checks`` has the clock, the messages and the switch, and ``sampling`` says what is read.
+``replicas`` checks invariants; each other file finds one kind of mistake that breaks none of them.
+They only read and warn, and never make a step wait for another rank.
 """

@@ -1,23 +1,36 @@
-"""All checks of one model on this rank, and their common clock: the count of reductions."""
+"""All checks of one model on this rank, with their one clock, reporter and switch."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import logging
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from types import TracebackType
 from typing import Any
 
+from gossip_hvd.adapter.checks import replicas
 from gossip_hvd.adapter.checks.hyperparameters import Hyperparameters, Reading
+from gossip_hvd.adapter.checks.overlap import Overlap
 from gossip_hvd.adapter.checks.rare_rows import RareRows
+from gossip_hvd.adapter.checks.replicas import START, Replicas, Sketch
+from gossip_hvd.adapter.checks.sampling import Sample, is_sampled
 from gossip_hvd.adapter.checks.shared_updates import Probe, SharedUpdates
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.context import Session
+from gossip_hvd.settings import setting
+
+log = logging.getLogger("gossip_hvd")
 
 FIRST = 2
-"""The first reduction that is compared: many scripts broadcast their state after the first step."""
+"""The first step that is compared: many scripts broadcast their state after the one before."""
 
 
 class Checks:
     """What an adapter tells about the steps of a model; it holds neither model nor optimizer.
+
+    An adapter reads for the checks within ``with checks:``. An error there ends the checks of this
+    model on this rank, and not the job.
 
     Args:
         model: whose steps are checked.
@@ -25,43 +38,71 @@ class Checks:
     Attributes:
         enabled: whether there are other ranks that should train alike.
         count: gradient reductions so far, which all ranks make, also if one skips a step.
+        weighing: whether ``weighed`` wants the weights of this reduction, before any step or round.
         rows: watches the gradients of embedding tables.
+        overlap: is told whether steps overlap with backward.
+        sample: returns a sample of the weights as they are now; the adapter sets it.
     """
 
     def __init__(self, model: Model) -> None:
         current, number, method = model.session, model.number, model.method
         assert current.reports is not None
         self._session, self._reports, self._number = current, current.reports, number
+        self._model, self._on = weakref.ref(model), setting("CHECKS") == "on"
         exchanges = not (model.delegated or current.stays_alone or not method.needs.exchanges)
         self._gossips = exchanges and not method.needs.replicated
-        self.enabled = method.needs.exchanges and (current.world.size > 1 or exchanges)
-        self.count, self._era, self._next_probe = 0, [0, 0], FIRST
-        self._differed = False
-        self._hyperparameters = Hyperparameters(self._send, self._differs, gossips=self._gossips)
-        self._updates = SharedUpdates(method.name, self._warn)
-        self.rows = RareRows(
-            method.name,
-            self._warn,
-            enabled=exchanges and current.world.rank == 0,
-            gossips=self._gossips,
+        self._replicated = method.needs.replicated
+        self.enabled = exchanges or model.delegated or len(current.node_ranks) > 1
+        self.count, self._era, self._steps, self._differed = 0, [0, 0], 0, False
+        self.weighing = False
+        self.sample: Callable[[], Sample | None] = lambda: None
+        self._replicas = Replicas(self._weights_differ)
+        self._hyperparameters = Hyperparameters(
+            self._send_hyperparameters, self._hyperparameters_differ
         )
+        self._updates = SharedUpdates(method.name, self._warn)
+        watches_rows = self._on and exchanges and current.world.rank == 0
+        self.rows = RareRows(method.name, self._warn, enabled=watches_rows, gossips=self._gossips)
+        self.overlap = Overlap(self._warn)
         self._reports.listen(number, self)
+
+    def __enter__(self) -> None:
+        """Begin to read."""
+
+    def __exit__(
+        self, kind: object, error: BaseException | None, trace: TracebackType | None
+    ) -> bool:
+        """End the checks if the reading has failed."""
+        if not isinstance(error, Exception):
+            return False
+        log.info("gossip_hvd: the checks of this optimizer end, since reading it gave %r", error)
+        self.enabled = self._on = self.weighing = self.rows.watching = False
+        return True
 
     @property
     def differed(self) -> bool:
-        """Whether some ranks are known to have stepped with different hyperparameters."""
+        """Whether ranks that average their gradients are known to have had different weights."""
         self._reports.poll()
         return self._differed
 
     @property
+    def reads_hyperparameters(self) -> bool:
+        """Whether ``stepping`` wants them: ranks with different weights show nothing else."""
+        model = self._model()
+        return self._on and self.enabled and (self._gossips or bool(model and model.sharded))
+
+    @property
     def probes(self) -> bool:
         """Whether this rank ever samples its steps: the first rank of each node, under gossip."""
-        return self._gossips and self._session.world.rank == self._session.node_ranks[0]
+        first = self._session.world.rank == self._session.node_ranks[0]
+        return self._on and self._gossips and first
 
     @property
     def probing(self) -> bool:
         """Whether ``stepped`` wants a sample of the step that is under way."""
-        return self.count >= self._next_probe and self.probes
+        return self.count >= FIRST and is_sampled(self.count) and self.probes
+
+    # The events of a step, in their order ------------------------------------------------------
 
     def reduced(self, rounds: int = 0) -> None:
         """Count a reduction.
@@ -73,71 +114,126 @@ class Checks:
         if not self.count:
             self._era[1] = rounds
         self.count += 1
-        if self.enabled:
-            self._reports.poll()
+        if not self.enabled:
+            return
+        self._reports.poll()
+        if self.count == 1:
+            self.weighing = self._gossips and self._era == [0, 0]
+        else:
+            self.weighing = self._on and self._steps >= FIRST - 1 and is_sampled(self.count)
 
-    def stepping(self, reading: Reading) -> None:
-        """The optimizer steps with these hyperparameters."""
-        if self.enabled and self.count >= FIRST:
+    def weighed(self, sample: Sample | None) -> None:
+        """These are the weights at this reduction."""
+        if sample is None or (model := self._model()) is None:
+            return
+        sketch, meeting = Sketch.of(sample), model.first_meeting
+        if self.count == 1:
+            meeting.start, self._replicas.trained = sketch, self._session.notices.apart
+            return
+        start, meeting.start = meeting.start, None
+        parent, averages = self._parent(model)
+        for count, one, compared in ((START, start, True), (self.count, sketch, averages)):
+            if one is not None:
+                self._replicas.record(count, one)
+                self._send(parent * compared, "weights", count=count, sketch=one.encoded())
+
+    def stepping(self, reading: Reading | None = None) -> None:
+        """The optimizer steps, with these hyperparameters if they are wanted."""
+        self._steps += 1
+        if reading is not None and self.count >= FIRST:
             self._hyperparameters.stepping(self.count, reading)
 
     def stepped(self, probe: Probe) -> None:
-        """Send the sample of a step to rank 0; after reductions 2, 3, 4, 6, 8, 12, 16, 24, …."""
-        stride = 1 << max(0, self.count.bit_length() - 2)
-        self._next_probe = (self.count // stride + 1) * stride
-        self._reports.send(
-            [0], self._number, "probe", era=self._era, count=self.count, values=probe.encoded()
-        )
+        """Send the sample of a step to rank 0."""
+        self._send([0], "probe", count=self.count, values=probe.encoded())
         if self._session.world.rank == 0:
             self._updates.names = probe.names
 
     def joined(self) -> None:
         """All ranks have left ``join``, in which they made different numbers of steps."""
-        self.count, self._era, self._next_probe = 0, [self._era[0] + 1, 0], FIRST
+        self.count, self._era = 0, [self._era[0] + 1, 0]
         self._hyperparameters.restart()
+        self._replicas.restart()
+
+    def differ_at_merge(self, what: str) -> bool:
+        """Compare the weights of all ranks of a job of one node now; all must call."""
+        sketch = None
+        with self:
+            sketch = Sketch.of(sample) if (sample := self.sample()) else None
+        every = gather_values(self._session.world, sketch and sketch.encoded(), what)
+        if self._session.world.rank == 0 and sketch and self._steps >= FIRST:
+            for rank, text in enumerate(every):
+                tolerance = replicas.tolerance_after(self.count)
+                if text and (where := sketch.differs_in(Sketch.decoded(text), tolerance)):
+                    self._weights_differ(rank, where, self.count)
+        return len(set(every)) > 1
+
+    # Messages ----------------------------------------------------------------------------------
 
     def hear(self, sender: int, message: dict[str, Any]) -> None:
         """A message has come from this world rank."""
         if message["kind"] == "differs":
             known, self._differed = self._differed, True
             if not known and self._reports.rank == 0:
-                self._reports.send(range(1, self._reports.size), self._number, "differs")
+                self._send(range(1, self._reports.size), "differs")
         elif message["era"] != self._era:
             return
         elif message["kind"] == "probe":
             cluster = self._session.cluster
             self._updates.hear(cluster.node_of(sender), cluster.node_sizes, message)
+        elif message["kind"] == "weights":
+            self._replicas.hear(sender, message)
         else:
             self._hyperparameters.hear(sender, message)
 
+    def _parent(self, model: Model) -> tuple[list[int], bool]:
+        """The rank that compares this rank's weights, if any, and whether they average gradients.
+
+        It is the first of the node, and for that rank the first of another node in a binary tree.
+        """
+        cluster = model.engine.ctx.cluster if model.sharded else self._session.cluster
+        rank = self._session.world.rank
+        node = cluster.node_of(rank)
+        if rank != cluster.nodes[node][0]:
+            return [cluster.nodes[node][0]], True
+        return [cluster.nodes[(node - 1) // 2][0]] if node else [], self._replicated
+
+    def _send(self, ranks: Iterable[int], kind: str, **content: Any) -> None:
+        self._reports.send(ranks, self._number, kind, era=self._era, **content)
+
     def _warn(self, topic: str, text: str) -> None:
         """Once for each model: a later one may be trained wrongly for another reason."""
-        self._reports.warn(f"{topic} of {self._number}", text)
+        if self._on:
+            self._reports.warn(f"{topic} of {self._number}", text)
 
-    def _send(self, report: dict[str, Any]) -> None:
-        """Send hyperparameters to the neighbours in a binary tree, so that no rank gets many."""
+    def _weights_differ(self, other: int, where: str, count: int) -> None:
+        ranks = sorted((self._reports.rank, other))
+        if count == START:
+            self._warn("start", replicas.began_apart(ranks[0], ranks[1], where))
+        elif not self._differed:
+            self._warn("drift", replicas.drifted(ranks[0], ranks[1], where, count))
+            self._send([0], "differs")
+
+    def _send_hyperparameters(self, report: dict[str, Any]) -> None:
+        """To the neighbours in a binary tree, so that no rank gets many."""
         rank = self._session.world.rank
         neighbours = [2 * rank + 1, 2 * rank + 2, *([(rank - 1) // 2] if rank else [])]
-        self._reports.send(neighbours, self._number, "hyperparameters", era=self._era, **report)
+        self._send(neighbours, "hyperparameters", **report)
 
-    def _differs(self, other: int, what: str, mine: object, theirs: object, count: int) -> None:
+    def _hyperparameters_differ(
+        self, other: int, what: str, mine: object, theirs: object, count: int
+    ) -> None:
         (a, first), (b, second) = sorted({self._reports.rank: mine, other: theirs}.items())
-        effect = (
-            "Under gossip each node has its own weights, gradients and losses, so decisions that "
-            "are equal on all ranks with Horovod (ReduceLROnPlateau, early stopping, skipping a "
-            "step) can differ."
-            if self._gossips
-            else "The ranks share their gradients, so their weights drift apart."
-        )
         self._warn(
             "hyperparameters",
             f"ranks differ in {what}: rank {a} has {first} and rank {b} has {second}, after "
-            f"{count} gradient reductions. {effect} Run schedulers on every rank, and give them a "
-            "value that is averaged over all ranks: hvd.allreduce(value), or in Keras "
+            f"{count} gradient reductions. Under gossip each node has its own weights, gradients "
+            "and losses, so decisions that are equal on all ranks with Horovod (ReduceLROnPlateau, "
+            "early stopping, skipping a step) can differ. Run schedulers on every rank, and give "
+            "them a value that is averaged over all ranks: hvd.allreduce(value), or in Keras "
             "MetricAverageCallback before the other callbacks. After a resume, broadcast the "
             "optimizer's state.",
         )
-        self._reports.send([0], self._number, "differs")
 
 
 def drifted_in_one_node(current: Session, checks: Iterable[Checks], what: str) -> bool:
@@ -147,4 +243,5 @@ def drifted_in_one_node(current: Session, checks: Iterable[Checks], what: str) -
     """
     if len(current.cluster.nodes) > 1 or current.world.size == 1:
         return False
-    return any(gather_values(current.world, any(one.differed for one in checks), what))
+    found: Sequence[bool] = [one.differ_at_merge(what) for one in checks]
+    return any(found)

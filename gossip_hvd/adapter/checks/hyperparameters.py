@@ -1,5 +1,6 @@
-"""Finds ranks that step with different hyperparameters, or have taken different numbers of steps.
+"""Finds nodes that step with different hyperparameters, or have taken different numbers of steps.
 
+Their weights differ anyway, so ``replicas`` cannot see it.
 A rank reports to its neighbours after reductions 2, 4, 8, 16, 32, 64, 96, …, and whenever a
 constant learning rate changes. It compares their reports with its own record of the same step.
 """
@@ -11,11 +12,11 @@ import inspect
 import math
 import numbers
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
-T = TypeVar("T")
+from gossip_hvd.adapter.checks.sampling import spread as spread
 
 PERIOD = 32
 """Reductions between two full reports."""
@@ -83,18 +84,14 @@ class Hyperparameters:
     Args:
         send: sends a report to these ranks.
         differs: is told once: the other rank, what differs, this rank's value, theirs, and when.
-        gossips: whether nodes have different gradients, so that a loss scaler may skip a step on
-            one of them.
     """
 
     def __init__(
         self,
         send: Callable[[dict[str, Any]], None],
         differs: Callable[[int, str, object, object, int], None],
-        *,
-        gossips: bool,
     ) -> None:
-        self._send, self._differs, self._gossips = send, differs, gossips
+        self._send, self._differs = send, differs
         self._found = False
         self.restart(lags=False)
 
@@ -117,7 +114,7 @@ class Hyperparameters:
             self._next_full = (count // stride + 1) * stride
             details = reading.details()
             values = dict(list(details.values.items())[:VALUES])
-            self._lags = self._lags or (details.scaled and self._gossips)
+            self._lags = self._lags or details.scaled
         record = Record(count, self._steps, age, self._lags, reading.rates, values)
         self._own.append(record)
         if full or (last is not None and last.age and not age):
@@ -158,13 +155,6 @@ def difference(a: Record, b: Record) -> tuple[str, str, str] | None:
         if x != y and (whole or abs(x - y) > 1e-5 * max(abs(x), abs(y))):
             return name, *(f"{v}" if whole else f"{v:.6g}" for v in (x, y))  # type: ignore[return-value]
     return None
-
-
-def spread(items: Sequence[T], most: int) -> list[T]:
-    """At most so many of them, evenly spaced from the first to the last."""
-    if len(items) <= most:
-        return list(items)
-    return [items[(len(items) - 1) * i // (most - 1)] for i in range(most)]
 
 
 def chosen_by_the_user(kind: type, settings: Mapping[str, Any]) -> dict[str, float]:

@@ -19,13 +19,12 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip_hvd.adapter.checks.hyperparameters import spread
+from gossip_hvd.adapter.checks.sampling import VALUES, Floats, places_in, spread
 
 T = TypeVar("T")
-Floats = NDArray[np.float64]
 
-PARAMETERS, VALUES = 8, 16
-"""How many parameters are sampled, and how many values of each."""
+PARAMETERS = 8
+"""How many are sampled."""
 
 PEERS = 7
 """With how many other nodes the first one is compared."""
@@ -41,14 +40,8 @@ def sampled(shapes: Mapping[T, Sequence[int]]) -> dict[T, NDArray[np.int64]]:
     """Which parameters are sampled, matrices if there are several, and their flat indices."""
     sizes = {key: int(np.prod(shape)) for key, shape in shapes.items() if np.prod(shape) >= 4}
     matrices = [key for key in sizes if len(shapes[key]) > 1]
-    # Multiples of the golden ratio fall into different rows and columns of any shape.
-    places = np.arange(VALUES) * 0.6180339887498949 % 1
-    return {
-        key: (places * sizes[key]).astype(np.int64)
-        if sizes[key] > VALUES
-        else np.arange(VALUES) % sizes[key]
-        for key in spread(matrices if len(matrices) > 1 else list(sizes), PARAMETERS)
-    }
+    chosen = spread(matrices if len(matrices) > 1 else list(sizes), PARAMETERS)
+    return {key: places_in(sizes[key]) for key in chosen}
 
 
 @dataclass

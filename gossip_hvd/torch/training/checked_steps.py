@@ -11,11 +11,13 @@ import torch
 from gossip_hvd.adapter.checks import hyperparameters, rare_rows, shared_updates
 from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.checks.hyperparameters import Details, Reading
-from gossip_hvd.adapter.checks.shared_updates import Floats, Probe
+from gossip_hvd.adapter.checks.sampling import Floats, Sample, places_in, spread
+from gossip_hvd.adapter.checks.shared_updates import Probe
+from gossip_hvd.torch.operations.dtensors import local
 from gossip_hvd.torch.training import mistakes
 from gossip_hvd.torch.training.parameters import TrainedParameters
 from gossip_hvd.torch.training.shadows import Shadows
-from gossip_hvd.torch.training.wrapped import WrappedOptimizer
+from gossip_hvd.torch.training.wrapped import WrappedOptimizer, weakly
 
 
 class CheckedSteps:
@@ -32,12 +34,49 @@ class CheckedSteps:
         self._shadows = shadows
         self._probe: Probe | None = None
         self._places: dict[torch.Tensor, torch.Tensor] = {}
+        self._start: Sample | None = None
+        checks.sample = weakly(self._weights)
 
-    def reduced_in_node(self) -> None:
-        """The gradients are the node's own; no round has changed them."""
+    def begins(self) -> None:
+        """Backward has its first gradient; from now on hooks of the program may change weights."""
+        if self._checks.enabled and not self._checks.count:
+            with self._checks:
+                self._start = self._weights()
+
+    def reduced_in_node(self, rounds: int, blocked_by: str | None) -> None:
+        """The gradients are the node's own; no round has changed them.
+
+        Args:
+            rounds: the engine's count of reductions.
+            blocked_by: why most of the model was not sent during backward; empty if it was, and
+                None if it was not meant to be.
+        """
+        checks = self._checks
+        checks.reduced(rounds)
+        start, self._start = self._start, None
+        with checks:
+            if checks.weighing and not self._shadows.following:
+                checks.weighed(start or self._weights())
+            if checks.rows.watching:
+                self._see_rows()
+            if blocked_by is not None:
+                checks.overlap.backward_ended(blocked_by)
+
+    def _weights(self) -> Sample | None:
+        """This rank's shards of all that is trained."""
+        trained = self._parameters.exchanged
+        named = {n: local(p).detach() for p, n in self._parameters.names.items() if p in trained}
+        named = {n: torch.view_as_real(t) if t.is_complex() else t for n, t in named.items()}
+        named = {n: t for n, t in named.items() if t.numel() and _is_real(t)}
+        rows = [t.take(torch.from_numpy(places_in(t.numel())).to(t.device)) for t in named.values()]
+        if not rows:
+            return None
+        # One copy from the GPU for all.
+        values = torch.stack([row.to(rows[0].device, torch.float64) for row in rows])
+        return Sample([*named], values.cpu().numpy())
+
+    def _see_rows(self) -> None:
         rows = self._checks.rows
-        if not rows.watching:
-            return
         for parameter, name in self._parameters.names.items():
             gradient = parameter.grad
             if gradient is not None and _is_real(parameter) and rare_rows.is_table(parameter.shape):
@@ -47,27 +86,31 @@ class CheckedSteps:
 
     def reduced(self) -> None:
         """The gradients are those that the program gets."""
-        if (probe := self._due()) is not None:
-            probe.gradient, probe.used = self._sample(p.grad for p in self._places), None
+        with self._checks:
+            if (probe := self._due()) is not None:
+                probe.gradient, probe.used = self._sample(p.grad for p in self._places), None
 
     def before_step(self) -> None:
         """The program has done with the gradients, unless the step has a closure."""
-        if self._checks.enabled and not self._shadows.following:
-            self._checks.stepping(Reading(self._rates(), self._details))
-        if (probe := self._due()) is not None:
-            probe.used = self._sample(p.grad for p in self._places)
+        with self._checks:
+            reads = self._checks.reads_hyperparameters and not self._shadows.following
+            self._checks.stepping(Reading(self._rates(), self._details) if reads else None)
+            if (probe := self._due()) is not None:
+                probe.used = self._sample(p.grad for p in self._places)
 
     def prepared(self) -> None:
         """The weights are those that the optimizer begins with."""
         if self._probe is not None:
-            self._probe.before = self._sample(self._places)
+            with self._checks:
+                self._probe.before = self._sample(self._places)
 
     def after_step(self) -> None:
         """The optimizer has stepped, and nothing is mixed yet."""
         probe, self._probe = self._probe, None
         if probe is not None and probe.gradient is not None and probe.before is not None:
-            probe.after = self._sample(self._places)
-            self._checks.stepped(probe)
+            with self._checks:
+                probe.after = self._sample(self._places)
+                self._checks.stepped(probe)
         self._places = {}
 
     def _due(self) -> Probe | None:
@@ -89,7 +132,7 @@ class CheckedSteps:
     def _groups(self) -> dict[str, Mapping[str, Any]]:
         """Some parameter groups, by the words that name them in a warning."""
         groups = self._optimizer.groups
-        chosen = hyperparameters.spread(range(len(groups)), hyperparameters.GROUPS)
+        chosen = spread(range(len(groups)), hyperparameters.GROUPS)
         return {f" of parameter group {i}" * (len(groups) > 1): groups[i] for i in chosen}
 
     def _rates(self) -> dict[str, float]:

@@ -88,6 +88,7 @@ class Training:
 
     def begins(self) -> None:
         """A backward pass begins that ends with a reduction."""
+        self._checked.begins()
         parameters = self.parameters
         unusual = self.shadows.following or parameters.resting or parameters.changed
         self._early = None if unusual else parameters.early
@@ -133,8 +134,9 @@ class Training:
         if model.method.needs_loss:
             self._hear_loss()
         self.parameters.notice_load()
-        self.checks.reduced(model.engine.scheduler.reductions)
-        self._checked.reduced_in_node()
+        overlaps = model.engine.backward and not model.engine.alone
+        blocked_by = self._early.blocked_by if self._early and overlaps else None
+        self._checked.reduced_in_node(model.engine.scheduler.reductions, blocked_by)
         model.reduced()
         self._checked.reduced()
         self.shadows.pending = self.shadows.leader is not None

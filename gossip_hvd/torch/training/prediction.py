@@ -48,6 +48,11 @@ TURNS = 8
 PROBED, VALUES = 4, 256
 """Tensors whose step is compared with its prediction, beside one of each group; values of each."""
 
+BLOCK = 1 << 18
+"""Values whose squares are summed in float32; a longer sum loses more than ``ALIKE`` allows."""
+
+UNPREDICTABLE = "steps of complex weights, or of 16-bit weights on the CPU, are not predicted"
+
 
 def why_unpredicted(kind: type[torch.optim.Optimizer], method: Method) -> str:
     """Why this optimizer's steps cannot overlap with backward; empty if they can."""
@@ -101,6 +106,7 @@ class Predictions(ReadyGradients):
         self._versions: list[tuple[weakref.ref[torch.Tensor], int]] = []
         self._used: tuple[weakref.ref[torch.Tensor], int] | None = None
         self._square, self._awaits_step = 0.0, False
+        self._irregularity = ""  # of the last step that was not regular; empty for an overflow
 
     def saved(self) -> list[float]:
         """The trust, as plain numbers."""
@@ -126,6 +132,7 @@ class Predictions(ReadyGradients):
             self.trust.overflowed()
         if self._adds_to_used():
             self.trust.regular = 0
+            self._irregularity = "backward adds to the gradients of the last step, as in a GAN"
         self._norms, self._square, self._awaits_step = {}, 0.0, False
         groups = self._optimizer.groups
         self._groups = {id(p): group for group in groups for p in group["params"]}
@@ -141,12 +148,16 @@ class Predictions(ReadyGradients):
     def accepts(self, field: int) -> bool:
         """Whether its step can be predicted, and the gradient so far is of the usual size."""
         parameter, trust = self._parameters[field], self.trust
+        nbytes = self._memory.layout.fields[field].nbytes
         if not self._predictable(field, parameter):
+            self._refused[UNPREDICTABLE] += nbytes
             return False
         (norm,) = self._norms_of([self._gradients[field][0]])
         self._norms[field] = norm
         self._square += norm * norm
         usual = trust.scale * math.sqrt(self._square) <= SPIKE * trust.norm
+        if trust.regular < trust.needed:
+            self._refused[self._irregularity] += nbytes
         return usual and trust.regular >= trust.needed
 
     def _predictable(self, field: int, parameter: torch.Tensor) -> bool:
@@ -227,12 +238,20 @@ class Predictions(ReadyGradients):
         if not math.isfinite(self._square):
             trust.overflowed()
         elif scale is None:
-            self._irregular("gradients were changed after backward, and not by one factor")
+            self._irregular(
+                "gradients were changed after backward, and not by one factor as in clipping by "
+                "norm"
+            )
         elif not self._as_predicted(scale):
-            self._irregular("weights or the optimizer were changed between backward and step")
+            self._irregular(
+                "the learning rate, the weights or the optimizer's state were changed between "
+                "backward and step"
+            )
         else:
             trust.norm = max(DECAY * trust.norm, scale * math.sqrt(self._square))
             trust.scale, trust.regular = rounded_scale(scale), trust.regular + 1
+            if trust.regular > trust.needed:
+                self._irregularity = ""
 
     def _as_predicted(self, scale: float) -> bool:
         probes = list(self._probes.values())
@@ -248,6 +267,7 @@ class Predictions(ReadyGradients):
         return bool(error.norm() <= ALIKE * (expected - before).nan_to_num(0, 0, 0).norm())
 
     def _irregular(self, why: str) -> None:
+        self._irregularity = why
         if self.trust.broken():
             log.info(
                 "gossip_hvd: timing='backward' has mispredicted a step, since %s. The mean over "
@@ -297,6 +317,8 @@ def _is_one_factor(before: list[float], now: list[float], scale: float, eps: flo
 def _square(gradient: torch.Tensor) -> torch.Tensor:
     """Of its norm."""
     values = gradient.detach()
+    if values.is_cpu and values.numel() > BLOCK and values.is_contiguous():  # A GPU sums in a tree.
+        return torch.stack([*map(_square, values.view(-1).split(BLOCK))]).double().sum()
     if values.dtype == torch.float32 and values.is_contiguous():
         return torch.dot(line := values.view(-1), line)  # several times as fast
     wide = torch.promote_types(values.dtype, torch.float32)

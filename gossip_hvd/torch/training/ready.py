@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
 import torch
@@ -13,6 +14,11 @@ from gossip_hvd.torch.training.tensor_memory import TorchMemory, flat
 Piece = tuple[int, slice, torch.Tensor]
 """A field, which of its elements lie in a chunk, and the host memory for them."""
 
+NOT_READY = (
+    "most gradients are sparse, or not final before backward ends, as with a later hook on the "
+    "parameter, a block that is used twice in re-entrant checkpoints, or CPU offload"
+)
+
 
 class ReadyGradients:
     """The ``Source`` of an all-reduce; see ``engine/backward.py``.
@@ -20,6 +26,9 @@ class ReadyGradients:
     Args:
         memory: the model's.
         parameters: of each field.
+
+    Attributes:
+        blocked_by: why the last backward has left most of the model unsent; empty if it has not.
     """
 
     def __init__(self, memory: TorchMemory, parameters: Sequence[torch.Tensor]) -> None:
@@ -28,7 +37,8 @@ class ReadyGradients:
         # This rank's part of each, the program's tensor, and its version.
         self._gradients: dict[int, tuple[torch.Tensor, torch.Tensor, int]] = {}
         self._retried = False
-        self.intact = True
+        self._refused: Counter[str] = Counter()  # bytes that were ready and not sent, by cause
+        self.intact, self.blocked_by = True, ""
 
     def begin(self) -> None:
         """A backward begins that ends with a reduction; the last one may have raised."""
@@ -56,7 +66,13 @@ class ReadyGradients:
             self._parameters[i].grad is gradient and gradient._version == version
             for i, (_, gradient, version) in self._gradients.items()
         )
-        self._gradients, self._retried = {}, False
+        layout, refused = self._memory.layout, self._refused
+        if len(self._gradients) < len(layout.fields):
+            missing = (f for i, f in enumerate(layout.fields) if i not in self._gradients)
+            refused[NOT_READY] = sum(field.nbytes for field in missing)
+        blocked = refused and 2 * refused.total() > sum(field.nbytes for field in layout.fields)
+        self.blocked_by = refused.most_common(1)[0][0] if blocked else ""
+        self._gradients, self._retried, self._refused = {}, False, Counter()
 
     def before_step(self) -> None:
         """The optimizer is about to step."""

@@ -219,7 +219,7 @@ class NodeReduction:
         """Whether no hook of the program follows, which may read or change the gradient."""
         return compat.is_last(parameter, self.hooked.get(id(parameter)))
 
-    def is_late(self, parameter: torch.Tensor) -> bool:
+    def _is_late(self, parameter: torch.Tensor) -> bool:
         """Whether its gradient is not final before backward ends."""
         return self._final.is_late(parameter) or not self._is_last_hook(parameter)
 
@@ -241,7 +241,7 @@ class NodeReduction:
                 launched.error = error
                 return
             under_way.popleft()
-            listener.ready([p for _, p in launched.members if not self.is_late(p)])
+            listener.ready([p for _, p in launched.members if not self._is_late(p)])
 
     @staticmethod
     def _has_ended(launched: Launched) -> bool:

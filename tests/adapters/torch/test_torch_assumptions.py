@@ -209,15 +209,27 @@ def sets(key, value, *steps):
 def test_hyperparameters_and_step_counts_that_differ_are_named_once(me: Rank) -> None:
     last = me.size - 1
     for options in ({"method": "crossover"}, {"method": "allreduce"}):
-        with warned(me, "the learning rate", "has 0.1 and", f"rank {last} has 0.01", "after 6 "):
+        gossips = options["method"] == "crossover" and hvd.nodes() > 1
+
+        def named(*words, gossips=gossips):
+            """Ranks that share their gradients show it in their weights."""
+            return warned(me, *words if gossips else (f" and {last} ", "have different weights"))
+
+        with named("the learning rate", "has 0.1 and", f"rank {last} has 0.01", "after 6 "):
             # The step lies between two full reports.
-            model, _optimizer = train(me, between=sets("lr", 0.01, 5), steps=7, **options)
+            model, _optimizer = train(me, between=sets("lr", 0.01, 5), steps=8, **options)
         hvd.average_parameters(model)
         assert equal_everywhere(me, model[0].weight)
-        with warned(me, "momentum", "has 0.9 and", f"rank {last} has 0.5"):
+        with named("momentum", "has 0.9 and", f"rank {last} has 0.5"):
             train(me, between=sets("momentum", 0.5, *range(9)), steps=9, **options)
-        with warned(me, "the number of optimizer steps"):
+        with named("the number of optimizer steps"):
             train(me, between=lambda m, o, step: step == 2 and me.rank == last, **options)
+    if hvd.nodes() == 1:
+        with warned(me, "have different weights"):  # The merge compares what no step has.
+            model, _optimizer = train(me, between=sets("lr", 0.01, 5))
+            hvd.average_parameters(model)
+        assert equal_everywhere(me, model[0].weight)
+        return
     with warned(me):
         train(me, between=sets("lr", 0.01, 3, 4, 5), method="none")
     with warned(me):  # The program broadcasts its state after the first step.
@@ -256,7 +268,9 @@ def test_ranks_that_have_joined_are_not_compared(me: Rank) -> None:
                 optimizer.zero_grad()
                 loss_of(model, me, step).backward()
                 optimizer.step()
-            hvd.join()
+            last = hvd.join()
+            if method == "allreduce":  # As in Horovod, ranks that have joined take no steps.
+                hvd.broadcast_optimizer_state(optimizer, last)
 
 
 # Rank-local parameters ---------------------------------------------------------------------------
