@@ -11,6 +11,7 @@ from typing import Any
 
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.topology.sites import listed
 from gossip_hvd.transport.world import World
 from gossip_hvd.units import counted
 
@@ -34,12 +35,16 @@ def gpus() -> list[str]:
 
 
 def nodes_of(world: World, cluster: Cluster) -> list[dict[str, Any]]:
-    """Each node's host, ranks and GPUs; all ranks must call it."""
+    """Each node's host, ranks and GPUs, or each machine's and its site; all ranks must call it."""
     own = {"host": socket.gethostname(), "gpus": gpus() if world.local_rank == 0 else []}
     told = gather_values(world, own, "info")
     # The first rank of each host has looked for its GPUs.
     first = {host: told[rank] for rank, host in reversed(list(enumerate(world.hosts)))}
-    return [{**first[world.hosts[ranks[0]]], "ranks": list(ranks)} for ranks in cluster.nodes]
+    return [
+        {**first[world.hosts[ranks[0]]], "ranks": list(ranks)}
+        | ({"site": cluster.node_of(ranks[0])} if cluster.machines else {})
+        for ranks in cluster.flat.nodes
+    ]
 
 
 def this_machine() -> list[dict[str, Any]]:
@@ -50,13 +55,17 @@ def this_machine() -> list[dict[str, Any]]:
 def launch_lines(nodes: Sequence[dict[str, Any]]) -> list[str]:
     """The nodes as text; neighbours that differ in their ranks only share a line."""
     kinds = Counter((len(node["ranks"]), tuple(node["gpus"])) for node in nodes)
+    sites: dict[int, list[str]] = {}
+    for node in (node for node in nodes if "site" in node):
+        sites.setdefault(node["site"], []).append(node["host"])
+    kind = "machine" if sites else "node"
     lines = [
-        f"{counted(count, 'node')} of {counted(ranks, 'rank')}, {_cards(cards)}"
+        f"{counted(count, kind)} of {counted(ranks, 'rank')}, {_cards(cards)}"
         for (ranks, cards), count in kinds.items()
     ]
-    hosts = list(dict.fromkeys(node["host"] for node in nodes))
-    more = f" and {len(hosts) - 8} more" if len(hosts) > 8 else ""
-    return [*lines, f"on {', '.join(hosts[:8])}{more}"]
+    if sites:
+        return [*lines, *(f"node {n} is a site: {listed(hosts)}" for n, hosts in sites.items())]
+    return [*lines, f"on {listed([*dict.fromkeys(node['host'] for node in nodes)])}"]
 
 
 def _cards(names: Sequence[str]) -> str:

@@ -24,7 +24,7 @@ from gossip_hvd.job.environment import refuse_other_launchers, warn_if_bound
 from gossip_hvd.job.guard import end_if_uncaught, guarded
 from gossip_hvd.job.horovod import start_horovod
 from gossip_hvd.job.notices import Notices, one_node
-from gossip_hvd.job.sites import described, find_nodes
+from gossip_hvd.job.sites import ONE_SITE, described, find_nodes
 from gossip_hvd.job.workers import hand_down, inherited, refuse_in_worker
 from gossip_hvd.observe.observation import Wanted
 from gossip_hvd.settings import (
@@ -329,7 +329,7 @@ def _connected(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]) -> 
     world.divide(cluster)
     node_comm = world.split(cluster.node_of(world.rank))
     if len(cluster.nodes) == 1 and world.rank == 0:
-        log.warning("gossip_hvd: %s", one_node(world.size))
+        log.warning("gossip_hvd: %s", ONE_SITE if cluster.machines else one_node(world.size))
     watch.activity.node = cluster.node_of(world.rank)
     operations = Operations(world, watch)
     notices = Notices(world.rank, len(cluster.nodes))

@@ -19,6 +19,11 @@ from gossip_hvd.units import counted
 
 log = logging.getLogger("gossip_hvd")
 
+ONE_SITE = (
+    "all machines are in one site: they average their gradients as with Horovod, and there is "
+    "nobody to gossip with. Semicolons separate sites, as in 'a1,a2;b1'."
+)
+
 
 def find_nodes(world: World, node_size: int | None, wanted: Declared | str) -> Cluster:
     """The nodes of a job; all ranks must call, with equal arguments.

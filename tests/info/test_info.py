@@ -91,6 +91,11 @@ def test_equal_nodes_share_a_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         "1 node of 1 rank, no GPU that nvidia-smi sees",
         "on a0, a1, a2, b",
     ]
+    assert launch_lines([{**node, "site": i % 2} for i, node in enumerate(nodes)])[1:] == [
+        "1 machine of 1 rank, no GPU that nvidia-smi sees",
+        "node 0 is a site: a0, a2",
+        "node 1 is a site: a1, b",
+    ]
     fake.write_text("#!/bin/sh\necho the driver is gone; exit 9\n")
     assert gpus() == []
 
