@@ -28,6 +28,8 @@ from benchmarks.race.launch import Bench, ContenderError, launch
 from benchmarks.race.turns import in_turns
 from benchmarks.testbed import Testbed, TestbedError, exit_on_sigterm
 
+LINKS = ("0", "1000", "200", "1000@40", "500@20/2+2")
+
 FIGURES = {
     "cpu": "Processor time of a rank in a step, ms",
     "optimizer": "In optimizer.step(), ms",
@@ -39,14 +41,17 @@ FIGURES = {
 def main() -> None:
     """Measure, print the tables, and save them if that is asked for."""
     asked = _parser().parse_args()
+    flat_only = asked.one_far or asked.begin_with or asked.loss or asked.paired
+    usual = [read_link(link) for link in LINKS if not (flat_only and "/" in link)]
+    asked.rates = asked.rates or usual
     if asked.model:
         asked.megabytes, asked.compute = [REAL_MODELS[asked.model]], [0.0]
     sizes = [round(1e6 * megabytes) for megabytes in asked.megabytes]
     jobs = product(asked.rates, asked.compute, sizes, asked.layers)
     points = [Point(megabits, *job, trip, sites) for (megabits, trip, sites), *job in jobs]
     with_sites = any(point.sites for point in points)
-    if with_sites and (asked.one_far or asked.begin_with or asked.loss or asked.paired):
-        sys.exit("curve: sites take no --one-far, --begin-with, --loss or --paired: give --rates.")
+    if with_sites and flat_only:
+        sys.exit("curve: sites take no --one-far, --begin-with, --loss or --paired.")
     rows: list[Row] = []
     if asked.paired:
         rows += _paired(asked, points)
@@ -151,7 +156,6 @@ def _parser() -> argparse.ArgumentParser:
         "--rates",
         type=read_link,
         nargs="+",
-        default=[*map(read_link, ("0", "1000", "200", "1000@40", "500@20/2+2"))],
         metavar="MBIT[@MS][/SITES]",
         help="Mbit/s, 0 for no limit, and ms of a round trip; with sites, of their uplinks",
     )

@@ -1,0 +1,64 @@
+"""The tables of the benchmark between sites, from invented times."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from benchmarks.curve.points import RUNNERS, Point, read_link
+from benchmarks.curve.report import Curve, rows_of
+from benchmarks.curve.sites import ROWS, draw, series, tables
+from benchmarks.predictions import between_sites
+
+
+def point(name: str) -> Point:
+    megabits, round_trip, sites = read_link(name)
+    return Point(megabits, 0.6, 8_000_000, 8, round_trip, sites)
+
+
+def curve(*names: str) -> Curve:
+    """The slowest rank takes 0.8 s, or 1 s under DDP; 8.8 MB cross an uplink."""
+    alone = {"step": 0.61, "optimizer": 0.005, "exchange": 0.004, "mixing": 0.002, "cpu": 0.01}
+    rows = list(rows_of([(point(names[0]).job, "alone")], [{"results": [[alone]]}], 2))
+    for name in names:
+        for runner, step in (("backward", 0.8), ("ddp-4", 1.0)):
+            blocks = {"step": 0.7, "cpu": 0.1, "uplink": 8.8e6}, {"step": step, "cpu": 0.1}
+            found = rows_of([(point(name), runner)], [{"results": [[b]]} for b in blocks], 8)
+            rows += [row | {"single": 0.64} if runner == "backward" else row for row in found]
+    return Curve(row | {"cores": 2} for row in rows)
+
+
+@pytest.mark.parametrize(
+    ("sites", "runner", "copies"),
+    [
+        ("3+5", "backward", 1),
+        ("3x3", "backward", 1),
+        ("3x3", "ddp-fp16", 4 / 3 / 2),
+        ("3x3", "accurate", 4 / 3 * 7.5 / 32),
+        ("4+4", "decentralized", 4.125 / 32),
+        ("3x3", "decentralized", 2 * 4.125 / 32),
+    ],
+)
+def test_the_fewest_bytes_of_an_uplink(sites: str, runner: str, copies: float) -> None:
+    assert point(f"200@20/{sites}").least_bytes(RUNNERS[runner]) == pytest.approx(copies * 8e6)
+
+
+def test_the_tables_have_the_ratios_of_the_slowest_rank_and_the_bytes_of_the_first() -> None:
+    lines = [line for line in tables(curve("200@20/3+5")) if "sites 3+5" in line]
+    cells = [line.split(" | ")[4].rstrip(" |") for line in lines[1:]]
+    assert cells == ["1.25 ±0.00", "0.800 ±0.000 of ddp-4", "1.10 ±0.00", "0.50 ±0.00"]
+
+
+def test_the_plot_has_the_rows_that_differ_in_their_hosts_only(tmp_path: Path) -> None:
+    found = curve(*ROWS)
+    assert [one.sites for one in series(found)] == ["1+1", "2+2", "4+4", "8+8"]
+    pytest.importorskip("matplotlib")
+    draw(found, tmp_path / "plot.png")
+    assert (tmp_path / "plot.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_a_slow_uplink_is_predicted_to_take_forward_and_one_copy() -> None:
+    (row,) = between_sites(curve("20@2/3+5"))
+    assert row.measured == 0.8
+    assert row.predicted == pytest.approx(0.2 + 8e6 * 8 / 20e6 / 0.94, rel=0.03)
