@@ -157,13 +157,13 @@ def test_imports_go_down_only(path: Path) -> None:
 
 
 def test_imports_have_no_cycles() -> None:
-    """This includes imports within a unit, for which layers have no rule."""
+    """This includes imports within a unit, and in ``engine`` also those for annotations."""
     needs = {
         path: {
             file_of(one.module)
             for one in imports(path)
             if one.module.startswith("gossip_hvd.")
-            and not one.typing_only
+            and not (one.typing_only and unit(path) != "engine")
             and file_of(one.module) in FILES
         }
         - {path}

@@ -44,7 +44,7 @@ class FirstRounds:
         Returns:
             The sentence, once there were enough rounds and two of them have exchanged something.
         """
-        if engine.means and engine.number <= engine.means.reducer.warm_up:
+        if (vectors := engine.rounds.vectors) and engine.number <= vectors.reducer.warm_up:
             return None
         self._waits.append((since, time.monotonic()))
         ctx, sent = engine.ctx, engine.ctx.record.bytes_sent

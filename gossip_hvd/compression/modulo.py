@@ -28,7 +28,6 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import ClassVar
 
 import numpy as np
 
@@ -37,10 +36,10 @@ from gossip_hvd.buffer import mixing
 from gossip_hvd.buffer.compiled import load
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.compression.codec import CODECS, Codec, Side
-
-ROW = 512
-"""Values of one row; the last row of a chunk may be shorter."""
+from gossip_hvd.compression.codec import CODECS, Side
+from gossip_hvd.compression.relative import ROW as ROW
+from gossip_hvd.compression.relative import RelativeCodec
+from gossip_hvd.compression.relative import rows_of as rows_of
 
 BATCH = 32
 """Rows that NumPy works on at once, so that its scratch memory stays in the cache."""
@@ -63,16 +62,13 @@ FACTORS = np.random.SeedSequence(20021178).generate_state(ROW, np.uint32) | np.u
 
 
 @dataclass(frozen=True)
-class Modulo(Codec):
-    """Modulo quantization. Its key is 256 o, as ``shared_key`` draws it.
+class Modulo(RelativeCodec):
+    """Modulo quantization. Its key is 256 o, as ``key`` draws it.
 
     Attributes:
         bits: 8, 6 or 4.
-        margin: how many times the last difference of two nodes the next one may be. A larger margin
-            makes the steps larger, a smaller one makes more rows travel in full.
+        margin: a larger one makes the steps larger, a smaller one makes more rows travel in full.
     """
-
-    relative: ClassVar[bool] = True
 
     bits: int
     margin: float
@@ -119,6 +115,16 @@ class Modulo(Codec):
         heads, residues = self._parts(message, near.size)
         (_compiled() or _NumPy).read(heads, residues, near, self, side.key / 256, distances, out)
 
+    def key(self, seed: int, number: int, chunk: int) -> int:
+        """256 o."""
+        return draws.uniform_integer(256, seed, number, chunk, OFFSETS)
+
+    def coarsest(self, messages: Iterable[Bytes], size: int) -> Array:
+        """The largest step s of each row."""
+        steps = [self._parts(one, size)[0]["step"] for one in messages]
+        found: Array = np.max(steps, axis=0, where=np.isfinite(steps), initial=0)
+        return found
+
     def _parts(self, message: Bytes, size: int) -> tuple[Array, Bytes]:
         """The heads of the rows, and the residues."""
         middle = rows_of(size) * HEAD.itemsize
@@ -127,53 +133,6 @@ class Modulo(Codec):
 
 WIDTHS = {"int8": Modulo(8, 2.0), "int6": Modulo(6, 1.75), "int4": Modulo(4, 1.25)}
 CODECS.update(WIDTHS)
-
-
-def shared_key(seed: int, number: int, chunk: int) -> int:
-    """The key of a chunk in a round; all nodes agree."""
-    return draws.uniform_integer(256, seed, number, chunk, OFFSETS)
-
-
-def rows_of(size: int) -> int:
-    """How many rows ``size`` values have."""
-    return -(-size // ROW)
-
-
-def values_of(rows: Array, size: int) -> Array:
-    """Which of ``size`` values belong to the rows that are True."""
-    return np.repeat(rows, ROW)[:size]
-
-
-def completed(distances: Array, theirs: Array, mine: Array) -> Array:
-    """The distances that ``decode`` has found, and those of the rows that it could not read.
-
-    Args:
-        distances: of each row; infinite where it could not be read.
-        theirs: the peer's values; only those of the rows that could not be read matter.
-        mine: this node's.
-    """
-    with np.errstate(over="ignore", invalid="ignore"):
-        difference = np.abs(theirs - mine)
-    largest = np.maximum.reduceat(difference, np.arange(0, mine.size, ROW))
-    return np.where(np.isinf(distances), largest, distances)
-
-
-def coarsest(messages: Iterable[Bytes], size: int) -> Array:
-    """For each row of ``size`` values, the largest step of these messages; 0 if none rounds it."""
-    steps = [one[: rows_of(size) * HEAD.itemsize].view(HEAD)["step"] for one in messages]
-    found: Array = np.max(steps, axis=0, where=np.isfinite(steps), initial=0)
-    return found
-
-
-def raise_to(variance: Array, steps: Array) -> None:
-    """Let no second moment be smaller than the step of its row.
-
-    All values of a row are rounded by the same amount, and Adam's step is m/√v. So where v is
-    smaller than its rounding, the step would be noise divided by almost nothing. Raising it acts
-    like a larger ε. The mean over nodes stays exact for second moments above that step.
-    """
-    least = np.repeat(steps.astype(variance.dtype), ROW)[: variance.size]
-    np.maximum(variance, least, out=variance)
 
 
 class _Compiled:

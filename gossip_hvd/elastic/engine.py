@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -33,10 +33,11 @@ from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.buffer.mixing import mean
 from gossip_hvd.elastic.service import Membership
 from gossip_hvd.elastic.view import Position, View
-from gossip_hvd.engine.engine import Engine, FixedNodes
+from gossip_hvd.engine.engine import Engine
+from gossip_hvd.engine.membership import FixedNodes
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rank_context import RankContext
-from gossip_hvd.engine.scheduler import Order
+from gossip_hvd.engine.scheduler import Action
 from gossip_hvd.errors import ConfigError, NodeLostError
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.methods import Method
@@ -102,19 +103,12 @@ class ElasticNodes(FixedNodes):
         """After a loss, other ranks begin with a mean: they may have trained."""
         self.engine = engine
         if self._view.number > 0:
-            self._count_among(self._view, together=False)
+            engine.regroup(self._view.start.rounds)
         self._membership.position = self._position
 
     def _position(self) -> Position:
         rounds = self.engine.number if self._uncommitted is None else self._uncommitted
         return Position(max(rounds, self._rounds_begun), self.averages)
-
-    def _count_among(self, view: View, *, together: bool) -> None:
-        scheduler = self.engine.scheduler.among(view.start.rounds, together=together)
-        # Under all-reduce, nodes have never differed.
-        self.engine.scheduler = (
-            scheduler.levelled() if self.engine.method.needs.replicated else scheduler
-        )
 
     @property
     def steps_alike(self) -> bool:
@@ -203,7 +197,7 @@ class ElasticNodes(FixedNodes):
     def join_at(self, reductions: int, averages: int) -> None:
         """Take over the counters of the other nodes, before this node joins."""
         with self._membership.lock:
-            self.engine.scheduler = self.engine.scheduler.at(reductions)
+            self.engine.continue_at(reductions)
             self.averages = averages
 
     def reduced_alone(self) -> None:
@@ -219,7 +213,7 @@ class ElasticNodes(FixedNodes):
                 "state.check_host_updates() after each step."
             )
         with self._membership.lock:
-            self.engine.scheduler = self.engine.scheduler.at(self.engine.number + 1)
+            self.engine.continue_at(self.engine.number + 1)
 
     def average_with_new_nodes(self) -> Steps:
         """If nodes have joined at this commit, take the exact mean of all nodes."""
@@ -250,27 +244,27 @@ class ElasticNodes(FixedNodes):
         together = joined or self._begins_here
         if together:
             self._rounds_begun = self.reductions
-        self._count_among(view, together=together)
+        self.engine.regroup(view.start.rounds, together=together)
         self.engine.set_context(self._take(view, before.memory))
         self.engine.ctx.values.rates = before.rates
         return True
 
-    def run(self, order: Order, round_: Callable[[], Steps]) -> Steps:
+    def run(self, action: Action, round_: Callable[[], Steps]) -> Steps:
         """Run, level or skip a round, once all ranks agree on the nodes that take part."""
         engine = self.engine
         yield from self._agreed()
-        if engine.method.when(order.number) == "reduction" and order.action != "skip":
-            yield from self._committed(order.number, round_)
+        if engine.method.when(action.number) == "reduction" and action.kind != "skip":
+            yield from self._committed(action.number, round_)
             return
         # This round may become complete while the ranks agree on a new view. So from now on a new
         # view begins with a later round.
-        self._rounds_begun = order.number + 1
-        if order.action == "post":
+        self._rounds_begun = action.number + 1
+        if action.kind == "post":
             yield from round_()
             return
-        if order.action == "level":
+        if action.kind == "level":
             yield from self.level()
-        engine.scheduler = engine.scheduler.done(order)
+        engine.do(action)
 
     def _agreed(self) -> Steps:
         membership, rank = self._membership, self.engine.ctx.rank
@@ -305,7 +299,7 @@ class ElasticNodes(FixedNodes):
             if self._view.start.averages < wanted:
                 engine.ctx.values.memory.write(GRADIENTS, 0, nbytes, own)
                 engine.ctx.values.memory.save([GRADIENTS])
-                engine.scheduler = replace(engine.scheduler, posted=number, pending=pending)
+                engine.continue_at(number, pending=pending)
         self.averages, self._uncommitted = wanted, None
 
     def level(self) -> Steps:
@@ -318,12 +312,10 @@ class ElasticNodes(FixedNodes):
         slots = tuple(slot for slot in slots if slot != GRADIENTS)
         memory.load(slots)
         for slot in slots:
-            yield from self.engine.mean_of(ctx, slot, MeanOfTrained(trained=self._trained))
+            yield from self.engine.rounds.mean_of(ctx, slot, MeanOfTrained(trained=self._trained))
         memory.save(slots)
         self._trained = True
-        self.engine.scheduler = self.engine.scheduler.levelled()
-        if not self.engine.alone:
-            self.engine.do(Order("begin", self.engine.number))
+        self.engine.resynchronized()
 
     def _context_for_mean(self) -> RankContext:
         """This rank's context. If only one node is left, each of its ranks counts as a node.

@@ -1,7 +1,7 @@
-"""Turns a stage of a plan, in terms of nodes and units, into one rank's chunks.
+"""The chunks of one rank as they travel.
 
 From top to bottom: which codec a slot has, the size of a chunk's message (``ChunkFormat``), how far
-it has come in a stage (``ChunkState``), its peers (``Lowered``) and its staging memory (``Lane``).
+it has come in a stage (``ChunkState``), and its staging memory (``Buffers``).
 
 ``wire_dtype="int4"`` names the codec of the weights; the optimizer state then travels in 16 bits.
 ``"int4+int8"`` also names the codec of that state.
@@ -9,24 +9,21 @@ it has come in a stage (``ChunkState``), its peers (``Lowered``) and its staging
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from itertools import accumulate, product
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import ALIGN, LARGEST_MESSAGE, Chunk, Layout
-from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.buffer.layout import ALIGN, LARGEST_MESSAGE, Chunk, Layout, Span
+from gossip_hvd.buffer.memory import Bytes, PlainMemory
 from gossip_hvd.buffer.mixing import Array, accumulator, dtype_of
 from gossip_hvd.compression.codec import CODECS, Codec, Plain
 from gossip_hvd.errors import unknown
-from gossip_hvd.methods.plan import MOMENTUM, VARIANCE, WEIGHTS, Stage, Transfer
+from gossip_hvd.methods.plan import GRADIENTS, MOMENTUM, VARIANCE, WEIGHTS, Transfer
 from gossip_hvd.transport.exchange import Message
-
-if TYPE_CHECKING:
-    from gossip_hvd.engine.rank_context import RankContext
 
 Key = tuple[str, int]
 """A payload slot and the index of a chunk in the stage's grid."""
@@ -233,81 +230,6 @@ class ChunkMessage(Message):
         self.state.fetched()
 
 
-class Lowered:
-    """One rank's part of a stage.
-
-    Args:
-        ctx: the rank's.
-        stage: what its node sends and receives.
-        late: whether it is merged later, from a snapshot.
-        early: whether the change of a chunk is computed before it is merged.
-
-    Attributes:
-        cells: the slots that are exchanged of each chunk, by its index.
-        slots: those of all chunks, chunk by chunk.
-        incoming: bytes of memory to receive into, by slot and chunk.
-        outgoing: bytes of memory for copies of what is sent, by slot and chunk.
-    """
-
-    def __init__(self, ctx: RankContext, stage: Stage, *, late: bool, early: bool) -> None:
-        self._grid = stage.grid
-        self.cells: dict[int, list[ChunkState]] = {}
-        for transfer, state, peer in self._ends(ctx, stage, stage.receives):
-            state.sources.append((transfer, peer))
-        for _, state, peer in self._ends(ctx, stage, stage.sends):
-            state.destinations.append(peer)
-        self.slots = [state for states in self.cells.values() for state in states]
-        # Bytes to receive into, and for a copy of each chunk that cannot be sent in place.
-        self.incoming: dict[Key, int] = {}
-        self.outgoing: dict[Key, int] = {}
-        for state in self.slots:
-            cell = state.format
-            if state.sources:
-                change = cell.change if early else 0
-                self.incoming[state.key] = len(state.sources) * cell.room + change
-            if late or (
-                state.destinations
-                and (cell.rounded or not ctx.values.lies_in_place(state.slot, cell.place))
-            ):
-                self.outgoing[state.key] = aligned(cell.copied)
-
-    @property
-    def sources(self) -> list[int]:
-        """The other end of every message that is received."""
-        return [peer for state in self.slots for _, peer in state.sources]
-
-    @property
-    def destinations(self) -> list[int]:
-        """The other end of every message that is sent."""
-        return [peer for state in self.slots for peer in state.destinations]
-
-    def lies_as(self, other: Lowered) -> bool:
-        """Whether both use the same memory for the same chunks."""
-        return (
-            self._grid == other._grid
-            and self.incoming == other.incoming
-            and self.outgoing == other.outgoing
-        )
-
-    def _ends(
-        self, ctx: RankContext, stage: Stage, transfers: Iterable[Transfer]
-    ) -> Iterator[tuple[Transfer, ChunkState, int]]:
-        """Each chunk of each transfer, and the world rank at the other end."""
-        for transfer in transfers:
-            for cell in ctx.carried(stage, transfer.unit, transfer.slot):
-                state = self._state(cell, transfer.slot)
-                yield transfer, state, ctx.holder(stage.grid, cell.place, transfer.peer)
-
-    def _state(self, cell: ChunkFormat, slot: str) -> ChunkState:
-        """The record of a slot and chunk, made when it is first asked for."""
-        states = self.cells.setdefault(cell.place.index, [])
-        for state in states:
-            if state.slot == slot:
-                return state
-        states.append(ChunkState(slot, cell))
-        return states[-1]
-
-
 class Arena:
     """One block of memory with a place for each slot and chunk.
 
@@ -348,11 +270,47 @@ class Arena:
         return self._memory[start : start + self._sizes[key]]
 
 
-class Lane:
-    """The memory of one flight; flights that follow each other share one."""
+class RangeCopy(PlainMemory):
+    """A copy of some addresses of the gradients."""
+
+    def __init__(self, span: Span) -> None:
+        super().__init__({GRADIENTS: np.zeros(span.nbytes, np.uint8)})
+        self._start = span.start
+
+    def stretch(self, slot: str, start: int, stop: int) -> Bytes:
+        """The bytes of these addresses, which lie in its range."""
+        return self[slot][start - self._start : stop - self._start]
+
+    def read(self, slot: str, start: int, stop: int, out: Bytes) -> None:
+        """Copy from the range."""
+        out[...] = self.stretch(slot, start, stop)
+
+    def write(self, slot: str, start: int, stop: int, values: Bytes) -> None:
+        """Copy into the range."""
+        self.stretch(slot, start, stop)[...] = values
+
+    def of(self, chunk: Chunk) -> Bytes:
+        """The bytes of a chunk."""
+        return self.stretch(GRADIENTS, chunk.start, chunk.stop)
+
+
+class Buffers:
+    """The staging memory of one flight; flights that follow each other share it."""
 
     def __init__(self) -> None:
         self.incoming, self.outgoing = Arena(), Arena()
+        self._copy: RangeCopy | None = None
+
+    @cached_property
+    def second(self) -> Buffers:
+        """Those of a second stage that runs beside the first."""
+        return Buffers()
+
+    def copy_of(self, span: Span) -> RangeCopy:
+        """Memory for these addresses of the gradients, which are the same in every round."""
+        if self._copy is None:
+            self._copy = RangeCopy(span)
+        return self._copy
 
     def lay(self, incoming: Mapping[Key, int], outgoing: Mapping[Key, int]) -> None:
         """See ``Arena.lay``."""

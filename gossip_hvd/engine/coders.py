@@ -10,32 +10,25 @@ A flight asks the chunk's *coder*, and knows no codec. There is one for each way
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 from functools import cached_property, partial
-from itertools import product
 from threading import Lock
-from typing import TYPE_CHECKING
+from typing import cast
 
 import numpy as np
 
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.buffer.mixing import Array, dtype_of
+from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.numpy_compat import cast_into
-from gossip_hvd.compression import modulo
 from gossip_hvd.compression.codec import Side, key_of
-from gossip_hvd.compression.modulo import Modulo, rows_of, values_of
+from gossip_hvd.compression.relative import RelativeCodec, completed, raise_to, rows_of, values_of
 from gossip_hvd.engine.chunks import Arena, ChunkMessage, ChunkState, Key, Kind
+from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.methods.contract import Slots
 from gossip_hvd.methods.plan import SHARED_SLOTS, VARIANCE
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
-
-if TYPE_CHECKING:
-    from gossip_hvd.engine.rank_context import RankContext
-
-FORGETS = 0.9
-"""How much of an earlier distance is still expected after each round."""
 
 
 @dataclass
@@ -48,11 +41,12 @@ class Outbox:
         arena: memory for copies.
         seed: of the job.
         number: of the round.
-        late: whether the program changes the values before they are merged.
         instead: the method's ``message`` for a slot and unit; None if it always sends the values.
-        before: what a stopped job had sent of each chunk, and its message if that is known.
         final: whether the stage is the round's last, in which a mean sends its results.
-        read: gives the values of the next chunks of a late flight; None for those in memory.
+        late: whether the program changes the next chunks before they are merged.
+        read: gives their values; None for those in memory.
+        before: what a stopped job had sent of each chunk, and its message if that is known.
+        copied: the chunks whose last merge has left their values in the arena.
         merging: whether chunks are merged as they arrive.
     """
 
@@ -61,12 +55,13 @@ class Outbox:
     arena: Arena
     seed: int
     number: int
-    late: bool
     instead: Callable[[str, int, Slots], Array | None] | None
-    before: Mapping[Key, tuple[Bytes, Bytes | None]]
     final: bool
+    late: bool = False
     read: Callable[[Chunk, Bytes], None] | None = None
-    merging: bool = True
+    before: Mapping[Key, tuple[Bytes, Bytes | None]] = field(default_factory=dict)
+    copied: set[Key] = field(default_factory=set)
+    merging: bool = False
 
     @cached_property
     def key(self) -> int:
@@ -83,14 +78,14 @@ class Coder:
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
 
-    def put(self, state: ChunkState, *, copied: bool) -> Bytes:
-        """The message of a chunk; ``copied`` if the last merge has left its values in the arena.
+    def put(self, state: ChunkState) -> Bytes:
+        """The message of a chunk.
 
         Raises:
             FloatingPointError: if the wire would round a finite value to infinity.
         """
         box, form, place = self._outbox, state.format, state.format.place
-        memory, other = box.ctx.values.memory, self._other(state)
+        memory, other, copied = box.ctx.values.memory, self._other(state), state.key in box.copied
         lying = None if copied or box.late else memory.stretch(state.slot, place.start, place.stop)
         # From where the values lie; then their merge must wait until they are sent.
         unchanged = other is None and not box.late and not form.rounded
@@ -175,7 +170,7 @@ class Coder:
 class MeanCoder(Coder):
     """For a quantized all-reduce. The sender of a result takes what all others decode."""
 
-    def put(self, state: ChunkState, *, copied: bool) -> Bytes:
+    def put(self, state: ChunkState) -> Bytes:
         """See ``Coder``."""
         box, form, place = self._outbox, state.format, state.format.place
         message, values = box.arena[state.key][: form.nbytes], box.ctx.values
@@ -265,7 +260,7 @@ class Again(ChunkMessage):
 
 
 class RelativeCoder(EncodingCoder):
-    """For modulo quantization, which only a node whose values are near the sender's can decode.
+    """For a ``RelativeCodec``, which only a node whose values are near the sender's can decode.
 
     The receiver tries when a message arrives, and *answers* with one bit for each row: 1 if it has
     failed. The sender keeps its values until it has all answers, and sends these rows *again*, in
@@ -322,7 +317,8 @@ class RelativeCoder(EncodingCoder):
         if state.slot == VARIANCE:
             assert state.outgoing is not None
             _, own = state.format.parts(state.outgoing)
-            self._steps[state] = modulo.coarsest([own, *(data for _, data in state.received)], size)
+            messages = [own, *(data for _, data in state.received)]
+            self._steps[state] = self._codec(state).coarsest(messages, size)
         for i, (_, peer) in enumerate(state.sources):
             transfer, data = state.received[i]
             known = self._last.pop((state, peer), None)
@@ -330,19 +326,21 @@ class RelativeCoder(EncodingCoder):
             again = self._again.pop((state, peer), None)
             if again is not None:
                 values[again.where] = again.data.view(np.float32)
-                distances = modulo.completed(distances, values, mine)
+                distances = completed(distances, values, mine)
             found.append(distances)
             state.received[i] = transfer, values
 
     def mixed(self, state: ChunkState, now: Array | None) -> None:
         """Keep a second moment above its rounding, and learn how far apart the nodes are."""
         if now is not None and (steps := self._steps.pop(state, None)) is not None:
-            modulo.raise_to(now, steps)
+            raise_to(now, steps)
             state.renewed = False
         if found := self._found.pop(state):
-            codec = state.format.codec
-            assert isinstance(codec, Modulo)
-            self._distances.learn(state.slot, state.format.place, found, codec.margin)
+            self._distances.learn(state.slot, state.format.place, found, self._codec(state).margin)
+
+    @staticmethod
+    def _codec(state: ChunkState) -> RelativeCodec:
+        return cast(RelativeCodec, state.format.codec)
 
     def _own(self, state: ChunkState) -> Array:
         """What the peers get from this rank."""
@@ -395,7 +393,7 @@ class RelativeCoder(EncodingCoder):
             self._exchange.tell(Again(peer, *about, state=state, where=where), reported=True)
 
     def _key(self, state: ChunkState) -> int:
-        return modulo.shared_key(self._outbox.seed, self._outbox.number, state.key[1])
+        return self._codec(state).key(self._outbox.seed, self._outbox.number, state.key[1])
 
     def _about(self, kind: str, state: ChunkState, data: Bytes) -> tuple[int, Bytes, int]:
         """A message's tag, its data and the index of its chunk."""
@@ -418,36 +416,3 @@ CODERS: dict[Kind, type[Coder]] = {
 def coders_of(outbox: Outbox, states: Iterable[ChunkState]) -> dict[Kind, Coder]:
     """The coders that these chunks need, by ``ChunkFormat.kind``."""
     return {kind: CODERS[kind](outbox) for kind in {state.format.kind for state in states}}
-
-
-class Distances:
-    """How far other nodes' values may be from this node's, for each row of each chunk.
-
-    Args:
-        cells: those of this rank.
-        slots: those that have a relative codec.
-
-    Attributes:
-        rows: float32 distances of all rows; infinite where nothing has been received yet.
-    """
-
-    def __init__(self, cells: Iterable[Chunk], slots: Iterable[str]) -> None:
-        self._places: dict[tuple[str, int], slice] = {}
-        count = 0
-        for slot, cell in product(slots, cells):
-            rows = rows_of(cell.nbytes // dtype_of(cell.dtype).itemsize)
-            self._places[slot, cell.index] = slice(count, count + rows)
-            count += rows
-        self.rows = np.full(count, np.inf, np.float32)
-
-    def of(self, slot: str, cell: Chunk) -> Array:
-        """Those of one chunk; changes are kept."""
-        return self.rows[self._places[slot, cell.index]]
-
-    def learn(self, slot: str, cell: Chunk, found: Sequence[Array], margin: float) -> None:
-        """Expect at most ``margin`` times the distances that were found in this round."""
-        known = self.of(slot, cell)
-        with np.errstate(over="ignore"):
-            largest = np.float32(margin) * np.max(found, axis=0)
-        earlier = np.where(np.isfinite(known), np.float32(FORGETS) * known, 0)
-        known[...] = np.where(np.isnan(largest), np.inf, np.maximum(largest, earlier))

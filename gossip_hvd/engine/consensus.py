@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from copy import copy
-
 import numpy as np
 
 from gossip_hvd.buffer.memory import Bytes, Memory, PlainMemory
 from gossip_hvd.buffer.mixing import dtype_of, minus
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import Steps
-from gossip_hvd.engine.values import Values
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import WEIGHTS
 
@@ -28,9 +25,7 @@ def mean_over_nodes(engine: Engine, memory: Memory) -> Steps:
     """Replace the weights in ``memory``, a copy of this node's, by their mean over nodes."""
     assert not engine.in_flight, "drain first: its memory is in use"
     assert not engine.pending, "drain first: peers wait for a round"
-    ctx = copy(engine.ctx)
-    ctx.values = Values(memory, ctx.layout, ctx.share)
-    yield from engine.mean_of(ctx, WEIGHTS, Method())
+    yield from engine.rounds.mean_of(engine.ctx.on(memory), WEIGHTS, Method())
 
 
 def squared_distance(engine: Engine, mean: Bytes) -> float:

@@ -42,11 +42,10 @@ from gossip_hvd.buffer.mixing import (
 )
 from gossip_hvd.engine.chunks import ChunkState, Kind
 from gossip_hvd.engine.coders import Coder
-from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.engine.spec import RoundSpec
 from gossip_hvd.errors import ConfigError, NotFiniteError, PlanError
-from gossip_hvd.methods.contract import Arrival, Method, Slots, State
-from gossip_hvd.methods.over import Over
-from gossip_hvd.methods.plan import GRADIENTS, VARIANCE, Round, Stage, Transfer
+from gossip_hvd.methods.contract import Arrival, Slots
+from gossip_hvd.methods.plan import GRADIENTS, VARIANCE, Stage, Transfer
 
 log = logging.getLogger("gossip_hvd")
 
@@ -58,28 +57,14 @@ EXPONENT = {"float16": 0x7C00, "bfloat16": 0x7F80}
 """The bits of a 16-bit float that are all 1 where it is not finite."""
 
 
-def is_plain(method: Method) -> bool:
-    """Whether it sends the values themselves, and mixes by the rules that all methods have."""
-    calls = type(method).apply, type(method).message
-    if isinstance(method, Over) and type(method).delegate is Over.delegate:
-        return calls == (Over.apply, Over.message) and is_plain(method.delegate(0)[0])
-    return calls == (Method.apply, Method.message)
-
-
 class Merging:
     """The arithmetic of a stage.
 
     Args:
-        ctx: this rank's.
-        method: mixes what has arrived.
-        state: the method's.
-        round_: the round.
+        spec: of the round.
         stage: one of its stages.
         coders: decode what has arrived.
         notes: the peers' notes, filled as they arrive.
-        own_note: this node's note.
-        where: rank, node and round, for errors.
-        predicted: whether the chunks' copies are predictions of the present values.
 
     Attributes:
         plain: whether the stage is X ← W X, for which the method need not be asked.
@@ -87,24 +72,14 @@ class Merging:
 
     def __init__(
         self,
-        ctx: RankContext,
-        method: Method,
-        state: State,
-        round_: Round,
+        spec: RoundSpec,
         stage: Stage,
-        *,
         coders: Mapping[Kind, Coder],
         notes: Mapping[int, Array],
-        own_note: Array,
-        where: str,
-        predicted: bool = False,
     ) -> None:
-        self._ctx, self._method, self._state = ctx, method, state
-        self._round, self._stage, self._coders = round_, stage, coders
-        self._notes, self._own_note, self._where = notes, own_note, where
-        self._predicted = predicted
-        self._one_slot = predicted or is_plain(method)
-        self.plain = stage.rule == "mix" and self._one_slot
+        self._spec, self._ctx, self._stage = spec, spec.ctx, stage
+        self._coders, self._notes = coders, notes
+        self.plain = stage.rule == "mix" and spec.standard
 
     def prepare(self, chunk: ChunkState) -> None:
         """Compute the change of a chunk whose messages are complete."""
@@ -127,7 +102,7 @@ class Merging:
             self._merge(chunk, now, None, gathered)
             if gathered:
                 values.memory.write(chunk.slot, place.start, place.stop, now.view(np.uint8))
-        elif self._one_slot:
+        elif self._spec.standard:
             now = values.of(chunk.slot, place)
             self._merge(chunk, now, {chunk.slot: now}, False)
             if not values.lies_in_place(chunk.slot, place):
@@ -147,12 +122,14 @@ class Merging:
             passes = _add_change(chunk, now, chunk.change, sent if renews else None)
         elif slots is None:
             arrived = self._arrived(chunk, sent)
-            corrects = self._predicted and not chunk.format.rounded
+            corrects = self._spec.predicted and not chunk.format.rounded
             passes = (_mix_predicted if corrects else _mix_plainly)(now, sent, arrived)
         else:
             arrived, passes = self._arrived(chunk, sent), False
             with np.errstate(invalid="ignore"):  # the policy decides about what is not finite
-                self._method.apply(self._state, self._arrival(chunk, sent, arrived), slots)
+                self._spec.method.apply(
+                    self._spec.state, self._arrival(chunk, sent, arrived), slots
+                )
         raises = policy_of(self._ctx.nan_policy, chunk.slot) == "raise"
         if raises and not (passes or finite(now)):
             raise refusal(self.about(chunk), self._ctx.node, sent, arrived)
@@ -161,11 +138,11 @@ class Merging:
     def about(self, chunk: ChunkState) -> str:
         """Rank, node, round and segment, for errors."""
         unit = self._ctx.grid(self._stage.grid).units[chunk.format.place.unit]
-        return f"{self._where}, segment {unit!r}"
+        return f"{self._spec.where}, segment {unit!r}"
 
     @cached_property
     def _slots(self) -> tuple[str, ...]:
-        return self._round.slots
+        return self._spec.plan.slots
 
     def _read(self, chunk: ChunkState) -> Arrived:
         """The values in a chunk's messages, however they were written."""
@@ -176,7 +153,7 @@ class Merging:
         """The values that may be mixed."""
         arrived = self._read(chunk)
         if policy_of(self._ctx.nan_policy, chunk.slot) == "skip":
-            return healthy(self._where, self._stage, sent, arrived)
+            return healthy(self._spec.where, self._stage, sent, arrived)
         return arrived
 
     def _arrival(self, chunk: ChunkState, sent: Array, arrived: Arrived) -> Arrival:
@@ -189,8 +166,8 @@ class Merging:
             sent,
             [values for _, values in arrived],
             self._notes,
-            self._own_note,
-            self._round.number,
+            self._spec.note,
+            self._spec.plan.number,
         )
 
 

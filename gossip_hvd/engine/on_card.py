@@ -17,8 +17,8 @@ import numpy as np
 
 from gossip_hvd.buffer.card import Card, Peak, Terms
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.engine.chunks import ChunkState, Key, Lane
-from gossip_hvd.engine.merging import Arrived, Merging, is_plain, policy_of, refusal, too_large
+from gossip_hvd.engine.chunks import Arena, ChunkState, Key
+from gossip_hvd.engine.merging import Arrived, Merging, policy_of, refusal, too_large
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import VARIANCE
 
@@ -28,24 +28,24 @@ BEYOND_FLOAT16 = 65520.0
 
 def suits_a_card(method: Method) -> bool:
     """Whether a method's usual step needs no arithmetic of its own, which the host would do."""
-    return not method.hooks and (method.linear or is_plain(method))
+    return not method.hooks and (method.linear or method.standard_mixing)
 
 
 class OnCard(Merging):
     """Puts out and mixes the chunks of a stage on the card, as far as it can."""
 
     def fetches(self, *, again: bool) -> bool:
-        """Whether the card makes the next message; if not, the host may now write to the lane."""
+        """Whether the card makes the next message; if not, the host may now write to the arena."""
         on_host = self._stage.codec_name or (self._stage.rule == "mix" and not self._linear)
         if again or self._deferred or on_host:
             self._card.finish()  # a round that was ignored may still copy into it
             return False
         return True
 
-    def put_out(self, chunk: ChunkState, lane: Lane, *, late: bool) -> Bytes:
+    def put_out(self, chunk: ChunkState, arena: Arena) -> Bytes:
         """The chunk's message, whose copy from the card has begun."""
-        wire = chunk.format
-        outgoing = lane.outgoing.place(chunk.key, wire.copied)[: wire.copied]
+        wire, late = chunk.format, self._spec.late
+        outgoing = arena.place(chunk.key, wire.copied)[: wire.copied]
         copy, message = wire.parts(outgoing)
         if late or wire.rounded:
             chunk.copy, chunk.outgoing = copy, outgoing
@@ -68,7 +68,7 @@ class OnCard(Merging):
         """Begin to mix a chunk whose messages are complete; the memory's ``save`` waits for it."""
         chunk.fetched()
         place = chunk.format.place
-        if self._stage.rule == "copy" and is_plain(self._method):
+        if self._stage.rule == "copy" and self._spec.standard:
             ((_, mean),) = self._read(chunk)
             self._ctx.values.memory.write(chunk.slot, place.start, place.stop, mean.view(np.uint8))
         elif not self._mixes(chunk):
@@ -79,10 +79,10 @@ class OnCard(Merging):
 
     def _mix(self, chunk: ChunkState) -> None:
         arrived = chunk.received if chunk.copy is None else self._arrived(chunk, chunk.copy)
-        corrects, place = self._predicted and not chunk.format.rounded, chunk.format.place
+        corrects, place = self._spec.predicted and not chunk.format.rounded, chunk.format.place
         peak = self._card.mix(chunk.slot, place, chunk.copy, _terms(arrived), predicted=corrects)
         check = self._check(chunk, peak, arrived)
-        if chunk.copy is None or self._method.linear:
+        if chunk.copy is None or self._spec.method.linear:
             self._card.before_save(check)
         else:
             check()  # It may be late, and the next round about to take its memory.
@@ -107,8 +107,8 @@ class OnCard(Merging):
     @cached_property
     def _linear(self) -> bool:
         """Whether the stage is X ← W X, and no other stage takes its memory before ``save``."""
-        known = self.plain or (self._method.linear and self._stage.rule == "mix")
-        return known and len(self._round.stages) == 1
+        known = self.plain or (self._spec.method.linear and self._stage.rule == "mix")
+        return known and len(self._spec.plan.stages) == 1
 
     @cached_property
     def _changes(self) -> dict[Key, tuple[Any, Peak]]:

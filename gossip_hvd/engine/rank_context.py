@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from copy import copy
 from dataclasses import InitVar, dataclass, field, replace
 from typing import Any
 
 from gossip_hvd.buffer.layout import LARGE, LARGEST_MESSAGE, Chunk, ChunkGrid, Layout, owner
 from gossip_hvd.buffer.memory import Memory
+from gossip_hvd.compression.relative import Distances
 from gossip_hvd.engine.chunks import (
+    Buffers,
     ChunkFormat,
-    Lane,
     largest_cell,
     mean_codec,
     narrow_slots,
     on_wire,
 )
-from gossip_hvd.engine.coders import Distances
 from gossip_hvd.engine.values import Values
 from gossip_hvd.failures.events import Recorder
 from gossip_hvd.methods.plan import Stage
@@ -53,9 +54,10 @@ class RankContext:
         index: its place in the node.
         ranks: the number of ranks in the node.
         siblings: the other ranks of the node.
+        spread: whether they are on several machines.
         share: the bytes that this rank carries.
         values: the payload slots and the method's own arrays.
-        lanes: memory for as many flights as may be under way.
+        buffers: memory for as many flights as may be under way.
         distances: how far apart nodes are; empty unless the wire has 8 bits or less.
     """
 
@@ -82,9 +84,10 @@ class RankContext:
         self.index = self.cluster.node_rank(self.rank)
         self.ranks = sizes[self.node]
         self.siblings = [r for r in self.cluster.nodes[self.node] if r != self.rank]
+        self.spread = len(self.cluster.machine_of(self.rank)) < self.ranks
         self.share = self.layout.share(self.ranks, self.index)
         self.values = Values(memory, self.layout, self.share)
-        self.lanes = [Lane()]
+        self.buffers = [Buffers()]
         self._carried: dict[tuple[str, int, str, str, str | None], list[ChunkFormat]] = {}
         self.sending.follow(self.asking)
         dtypes = {field.dtype for field in self.layout.fields}
@@ -118,7 +121,13 @@ class RankContext:
         if all(getattr(self, name) == value for name, value in changes.items()):
             return self
         ctx = replace(self, memory=self.values.memory, **changes)
-        ctx.values, ctx.lanes = self.values, [Lane() for _ in self.lanes]
+        ctx.values, ctx.buffers = self.values, [Buffers() for _ in self.buffers]
+        return ctx
+
+    def on(self, memory: Memory) -> RankContext:
+        """This context with other values of the same layout."""
+        ctx = copy(self)
+        ctx.values = Values(memory, self.layout, self.share)
         return ctx
 
     def grid(self, name: str) -> ChunkGrid:

@@ -1,7 +1,7 @@
-"""Says which round runs when: events come in, orders come out; no I/O, no clock.
+"""Says which round runs when: events come in, actions come out; no I/O, no clock.
 
-``Scheduler.orders`` is the life of a step, from top to bottom. The engine, the simulation, and jobs
-that lose nodes carry its orders out, each in its own way.
+``Scheduler.actions`` is the life of a step, from top to bottom. The engine, the simulation, and
+jobs that lose nodes carry its actions out, each in its own way.
 """
 
 from __future__ import annotations
@@ -11,25 +11,25 @@ from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
 from gossip_hvd.methods.contract import Method
-from gossip_hvd.methods.plan import Round
+from gossip_hvd.methods.plan import DELAYED, Round, plain_name
 
 Event = Literal["reduced", "before_step", "after_step", "replaced"]
-"""What may happen; ``Scheduler.orders`` explains each."""
+"""What may happen; ``Scheduler.actions`` explains each."""
 
-Action = Literal[
-    "owe", "begin", "before_step", "after_step", "end_step", "post", "skip", "level", "forget"
+Kind = Literal[
+    "count", "begin", "before_step", "after_step", "end_step", "post", "skip", "level", "forget"
 ]
-"""What may follow; ``Order`` explains each."""
+"""What may follow; ``Action`` explains each."""
 
 ROUNDS = ("post", "skip", "level")
 """The actions by which a round is over for the scheduler; ranks may have to wait for each other."""
 
 
-class Order(NamedTuple):
+class Action(NamedTuple):
     """One thing to do for one round.
 
     Attributes:
-        action: ``"owe"``: count a reduction, whose round is still to be posted; ``"begin"``,
+        kind: ``"count"``: count a reduction, whose round is still to be posted; ``"begin"``,
             ``"before_step"``, ``"after_step"``, ``"end_step"``: call this function of the method;
             ``"post"``: merge the exchanges under way, except those that may stay late, and send the
             round; ``"level"``: give all nodes the mean of their weights in its place; ``"skip"``:
@@ -38,7 +38,7 @@ class Order(NamedTuple):
         patient: whether it waits for another step while an older exchange has not arrived.
     """
 
-    action: Action
+    kind: Kind
     number: int
     patient: bool = False
 
@@ -51,7 +51,7 @@ class Scheduler:
 
     Attributes:
         method: says before which rounds it begins, and which rounds the local step needs.
-        timing: ``"atc"``: a step waits for its round; ``"awc"``: it travels during the next one.
+        delayed: whether a round travels during the next step; otherwise its step waits for it.
         beside: how many older exchanges may be under way when a round is posted.
         credit: how many rounds may be pending when a step is over.
         posted: rounds so far; the next one has this number.
@@ -63,7 +63,7 @@ class Scheduler:
     """
 
     method: Method
-    timing: str = "atc"
+    delayed: bool = False
     beside: int = 0
     credit: int = 0
     posted: int = 0
@@ -75,9 +75,9 @@ class Scheduler:
 
     @classmethod
     def of(cls, method: Method, timing: str, staleness: int) -> Scheduler:
-        """The first day: a method whose rounds need no results sends the next one meanwhile."""
+        """Create the initial state. Linear methods may keep ``staleness`` rounds in flight."""
         beside = staleness if method.linear else 0
-        return cls(method, timing, beside, staleness - beside)
+        return cls(method, beside=beside, credit=staleness - beside).timed(timing)
 
     @property
     def reductions(self) -> int:
@@ -91,43 +91,43 @@ class Scheduler:
 
     def flies_late(self, plan: Round) -> bool:
         """Whether a round travels during the next step; else it merges now, after older ones."""
-        return self.timing == "awc" and self.method.overlaps(plan)
+        return self.delayed and self.method.overlaps(plan)
 
     def must_merge(self, number: int) -> bool:
         """Whether this round is too old to stay under way when the next one is posted."""
         return number < self.posted - self.beside
 
-    def orders(self, event: Event) -> Iterator[Order]:
+    def actions(self, event: Event) -> Iterator[Action]:
         """What follows from an event; a step has the first three, in this order.
 
         Gradients are averaged, and a round is pending. The optimizer steps. Then each round that is
-        due is posted: what is under way is merged, and the new weights are sent. Under ATC they are
-        merged at once; under AWC they travel until the next post.
+        due is posted: what is under way is merged, and the new weights are sent. They are merged at
+        once, or under delayed timing by the next post.
         """
         number = self.reductions
         match event:
             case "reduced":  # The node has averaged its gradients.
                 if not self.begun or self.method.begins(number):
-                    yield Order("begin", number)
-                yield Order("owe", number)
+                    yield Action("begin", number)
+                yield Action("count", number)
                 if self.method.when(number) == "reduction":  # The local step needs its result.
                     yield from replace(self, pending=self.pending + 1).due()
             case "before_step":  # The optimizer is about to change the weights.
-                yield Order("before_step", max(0, number - 1))
+                yield Action("before_step", max(0, number - 1))
             case "after_step" if self.stepping is not None:  # It has changed them.
                 rounds = tuple(self.due())
-                yield Order("after_step", self.stepping)
+                yield Action("after_step", self.stepping)
                 yield from rounds  # What is due is sent, and what has arrived is merged.
-                if all(order.action != "level" for order in rounds):
-                    yield Order("end_step", self.stepping)
+                if all(action.kind != "level" for action in rounds):
+                    yield Action("end_step", self.stepping)
             case "after_step":  # The step was left out.
                 yield from self.due()
             case "replaced":  # The program has set other weights.
-                yield Order("forget", self.posted)
+                yield Action("forget", self.posted)
                 if self.pending:  # This round comes before the next reduction.
-                    yield Order("begin", self.posted)
+                    yield Action("begin", self.posted)
 
-    def due(self, *, awaited: bool = False) -> Iterator[Order]:
+    def due(self, *, awaited: bool = False) -> Iterator[Action]:
         """The rounds to run now, the oldest first: all, if others may wait for them."""
         numbers = range(self.posted, self.reductions)
         needed = max((n for n in numbers if self.method.when(n) == "reduction"), default=-1)
@@ -135,33 +135,33 @@ class Scheduler:
         for number in numbers:
             patient = not awaited and number > needed and self.reductions - number <= self.credit
             if level:
-                yield Order("post", number, patient)
+                yield Action("post", number, patient)
             elif number < self.start:  # The others are further.
-                yield Order("skip", number)
+                yield Action("skip", number)
             elif patient:
                 # The ranks of a node may learn of these nodes in different steps, but must take the
                 # mean in the same one: later they vote on which rounds have arrived. None has begun
                 # this round before, so none has taken the step in which it can wait no longer.
                 return
             else:
-                yield Order("level", number)
+                yield Action("level", number)
                 level = True
 
-    def done(self, order: Order) -> Scheduler:
-        """The scheduler after an order."""
-        match order.action:
-            case "owe":
+    def done(self, action: Action) -> Scheduler:
+        """The scheduler after an action."""
+        match action.kind:
+            case "count":
                 return replace(self, pending=self.pending + 1)
             case "post" | "skip":
                 return replace(self, pending=self.pending - 1, posted=self.posted + 1)
             case "begin" | "forget":
-                return replace(self, begun=order.action == "begin")
+                return replace(self, begun=action.kind == "begin")
             case "before_step":
-                return replace(self, stepping=order.number)
+                return replace(self, stepping=action.number)
             case "end_step":
                 return self.between_steps()
             case "level":
-                return self.done(Order("skip", order.number)).levelled()
+                return self.done(Action("skip", action.number)).levelled()
         return self
 
     def between_steps(self) -> Scheduler:
@@ -174,19 +174,20 @@ class Scheduler:
 
     def timed(self, timing: str) -> Scheduler:
         """The scheduler with another timing; nothing may be under way."""
-        return replace(self, timing=timing)
+        return replace(self, delayed=plain_name(timing) == DELAYED)
 
-    def at(self, number: int, *, begun: bool = False) -> Scheduler:
+    def at(self, number: int, *, pending: int = 0, begun: bool = False) -> Scheduler:
         """The scheduler of a run that goes on with this round."""
-        return replace(self, posted=number, pending=0, begun=begun)
+        return replace(self, posted=number, pending=pending, begun=begun)
 
     def among(self, start: int, *, together: bool) -> Scheduler:
         """The scheduler among other nodes, whose first round is ``start``.
 
         Args:
             start: no rank has begun this round before.
-            together: whether all ranks are at the same commit. Some of them owe rounds, but new
-                ranks owe none, so all leave these rounds out.
+            together: whether all ranks are at the same commit. Some have pending rounds, but new
+                ranks have none, so all leave these rounds out.
         """
         now = self.at(self.reductions) if together else self
-        return replace(now, begun=False, stepping=None, start=start, level=False)
+        level = self.method.needs.replicated  # Under all-reduce, nodes have never differed.
+        return replace(now, begun=False, stepping=None, start=start, level=level)

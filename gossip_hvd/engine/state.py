@@ -10,11 +10,11 @@ A state whose meaning changes gets a new ``VERSION``; ``compat/state_v1.py`` rea
 
 from __future__ import annotations
 
-import copy
 import hashlib
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, is_dataclass
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -32,9 +32,10 @@ from gossip_hvd.engine.checking import (
     take,
 )
 from gossip_hvd.engine.choice import Choice
-from gossip_hvd.engine.chunks import Lowered, Posted
+from gossip_hvd.engine.chunks import Posted
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.engine.stage import chunks_of
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.methods.contract import Context, State, restored
 from gossip_hvd.methods.plan import Round
@@ -91,7 +92,7 @@ def plain_state(engine: Engine) -> dict[str, Any]:
     Call it where no round is pending.
     """
     assert not engine.pending, "run the pending rounds first: peers wait for a round"
-    ctx, values, posted = engine.ctx, engine.ctx.values, engine.posted
+    ctx, values, posted = engine.ctx, engine.ctx.values, engine.rounds.posted
     return {
         "version": VERSION,
         "method": engine.method.name,
@@ -103,7 +104,7 @@ def plain_state(engine: Engine) -> dict[str, Any]:
         "round": engine.number,
         **({"cell": ctx.cell} if ctx.cell else {}),
         **({"chosen": chosen._asdict()} if (chosen := _choice(engine)) else {}),
-        **({"split": engine.means.saved()} if engine.means else {}),
+        **({"split": engine.rounds.vectors.saved()} if engine.rounds.vectors else {}),
         **({"edits": engine.edits.saved()} if engine.edits else {}),
         "state": asdict(engine.state),
         "mass": engine.method.mass(engine.state, engine.number),
@@ -134,10 +135,10 @@ def plain_state(engine: Engine) -> dict[str, Any]:
 def set_state(engine: Engine, saved: Saved) -> None:
     """Continue a drained engine from a saved state; all ranks must call."""
     if engine.tuner:
-        engine.tuner.use(engine, saved.chosen)
-    engine.ctx = engine.ctx.recut(cell=saved.cell)
+        engine.tuner.use(engine.rounds, saved.chosen)
+    engine.rounds.ctx = engine.ctx.recut(cell=saved.cell)
     values = engine.ctx.values
-    engine.scheduler = engine.scheduler.at(saved.round, begun=saved.begun)
+    engine.continue_at(saved.round, begun=saved.begun)
     engine.state = saved.state
     engine.loss, values.rates = saved.loss, saved.rates
     for mine, theirs in ((values.arrays, saved.arrays), (values.replicas, saved.replicas)):
@@ -156,9 +157,8 @@ def set_state(engine: Engine, saved: Saved) -> None:
             np.copyto(deferred.then[slot], then)
             np.copyto(deferred.now[slot], now)
     if saved.posted is not None:
-        engine.post_again(saved.posted)
-    if engine.means:
-        engine.means.restore(saved.split, engine.state, engine.number, engine.next_sequence)
+        engine.rounds.post_again(saved.posted)
+    engine.rounds.restore_vectors(saved.split)
 
 
 def begin_at(engine: Engine, number: int) -> None:
@@ -166,7 +166,7 @@ def begin_at(engine: Engine, number: int) -> None:
     if type(number) is not int or not 0 <= number < LARGEST:
         raise CheckpointError(f"the saved state's round is {number!r:.40}.")
     state = engine.state
-    engine.scheduler = engine.scheduler.at(number)
+    engine.continue_at(number)
     engine.state = engine.method.start(state.nodes, state.segments, state.seed)
 
 
@@ -219,10 +219,7 @@ def checked(plain: Any, engine: Engine) -> Saved:
             f"a saved state of version {version}; this gossip_hvd reads versions 1 to {VERSION}."
         )
     if engine.tuner:  # Check it against a copy of the engine that has the saved choice.
-        tuner = copy.copy(engine.tuner)
-        engine = copy.copy(engine)
-        engine.tuner = tuner
-        tuner.use(engine, tuner.saved_in(plain))
+        engine = engine.with_choice(engine.tuner.saved_in(plain))
     ctx, method = engine.ctx, engine.method
     nodes = [list(ranks) for ranks in ctx.cluster.nodes]
     expected = {
@@ -309,9 +306,9 @@ def _arrays(plain: Mapping[str, Any], key: str, mine: Mapping[str, Bytes]) -> di
 
 def _split(plain: Mapping[str, Any], engine: Engine, *, own: bool) -> dict[str, Bytes]:
     """The entry ``split``, if both jobs have the timing ``"awc"`` and one memory format."""
-    if "split" not in plain or not engine.means:
+    if "split" not in plain or not engine.rounds.vectors:
         return {}
-    theirs, mine = take(plain, "split", Mapping), engine.means.saved()
+    theirs, mine = take(plain, "split", Mapping), engine.rounds.vectors.saved()
     if not np.array_equal(take(theirs, "axes", np.ndarray), mine["axes"]):
         return {}
     names = ["axes", "common", "sent", "stepped"] if own else ["common"]
@@ -323,7 +320,7 @@ def _edits(plain: Mapping[str, Any], engine: Engine) -> dict[str, Bytes]:
     """The entry ``edits``, which states of earlier versions lack."""
     if "edits" not in plain or engine.edits is None:
         return {}
-    if engine.means and not _split(plain, engine, own=True):
+    if engine.rounds.vectors and not _split(plain, engine, own=True):
         return {}
     theirs, sizes = take(plain, "edits", Mapping), engine.edits.sizes
     return {n: as_bytes(theirs[n], sizes[n], f"edits[{n!r}]") for n in sizes if n in theirs}
@@ -373,7 +370,7 @@ def _sent(entry: Mapping[str, Any], ctx: RankContext, plan: Round) -> dict[str, 
     """By slot, the values that were in flight."""
     sizes: dict[str, int] = {}
     for stage in plan.stages:
-        for state in Lowered(ctx, stage, late=True, early=False).slots:
+        for state in chain.from_iterable(chunks_of(ctx, stage).values()):
             sizes[state.slot] = sizes.get(state.slot, 0) + state.format.seen
     theirs = take(entry, "values", Mapping)
     if set(theirs) != set(sizes):

@@ -5,20 +5,18 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Generator, Mapping
 from statistics import median
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from gossip_hvd.engine.choice import AUTO, Choice, Times, choose, possible
 from gossip_hvd.engine.progress import Steps
+from gossip_hvd.engine.rounds import Rounds
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.failures.waits import Facts, Subject
 from gossip_hvd.methods.contract import Method
-from gossip_hvd.methods.plan import of_method
+from gossip_hvd.methods.plan import DELAYED, of_method, plain_name
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
-
-if TYPE_CHECKING:
-    from gossip_hvd.engine.engine import Engine
 
 TRIAL = 8
 """Rounds before the choice; twice as many each time that none of them has mixed."""
@@ -50,12 +48,12 @@ class AutoTuner:
         self._say, self._clock = say, clock
         self.chosen: Choice | None = None
 
-    def use(self, engine: Engine, chosen: Choice | None) -> None:
+    def use(self, rounds: Rounds, chosen: Choice | None) -> None:
         """Go on with this choice, or measure anew; all ranks must call, with nothing in flight."""
         self.chosen = chosen
         timing, wire_dtype = chosen or self._choices[0]
-        changes = timing == "awc" != self._choices[0].timing
-        engine.retime(self._method.delayed() if changes else self._method, timing, wire_dtype)
+        changes = plain_name(timing) == DELAYED != plain_name(self._choices[0].timing)
+        rounds.retime(self._method.delayed() if changes else self._method, timing, wire_dtype)
         self._began: float | None = None
         self._hidden: list[float] = []
         self._trial, self._ended = TRIAL, self._clock()
@@ -78,15 +76,15 @@ class AutoTuner:
         """The first gradient is ready, and the adapter could send it."""
         self._began = self._clock()
 
-    def timed(self, engine: Engine, number: int, round_: Steps) -> Steps:
+    def timed(self, rounds: Rounds, number: int, round_: Steps) -> Steps:
         """Run a round that has not begun yet; choose before it, if the trial is over."""
         if self.chosen is None and len(self._computed) == self._trial:
-            yield from self._choose(engine, number)
+            yield from self._choose(rounds, number)
         if self.chosen is not None:
             yield from round_
             return
-        nbytes = _mixed_bytes(engine, number)
-        if nbytes and (card := engine.ctx.values.card) is not None:
+        nbytes = _mixed_bytes(rounds, number)
+        if nbytes and (card := rounds.ctx.values.card) is not None:
             card.finish()  # The host is ahead of the GPU, and would take its work for a slow link.
         begin, began, self._began = self._clock(), self._began, None
         self._hidden.append(0.0 if began is None else begin - began)
@@ -96,17 +94,17 @@ class AutoTuner:
         if nbytes:
             self._exchanges.append((self._ended - begin, nbytes))
 
-    def _measured(self, engine: Engine) -> Times:
-        compute, fields = median(self._computed), engine.ctx.layout.fields
+    def _measured(self, rounds: Rounds) -> Times:
+        compute, fields = median(self._computed), rounds.ctx.layout.fields
         if not self._exchanges:
             return Times(compute, 0.0, 0.0, 0.0, 0.0)
         waited, nbytes = map(median, zip(*self._exchanges, strict=True))
         # After a warm-up more rounds mix than so far.
-        rounds = len(self._computed)
-        coming = sum(_mixed_bytes(engine, engine.number + i) > 0 for i in range(rounds))
-        part = max(len(self._exchanges), coming) / rounds
-        # A wait for a straggler is not the link's fault, and under AWC a wait shows a part only.
-        link, blocks = engine.ctx.asking.link, engine.timing == "atc"
+        count = len(self._computed)
+        coming = sum(_mixed_bytes(rounds, rounds.number + i) > 0 for i in range(count))
+        part = max(len(self._exchanges), coming) / count
+        # A wait for a straggler is not the link's fault, and a delay hides a part of it.
+        link, blocks = rounds.ctx.asking.link, not rounds.scheduler.delayed
         exchange = waited if blocks else waited + compute
         latency = link.round_trip / 2 if link.credit else 0.0
         if not (latency and blocks):  # Data that come unrequested seem too fast.
@@ -117,43 +115,43 @@ class AutoTuner:
         if not self._method.needs.replicated:
             return times
         # Both stages have a latency; only a part of the delayed mean is hidden.
-        bits = [_bits_of(one, engine) for one in (self._method, self._method.delayed())]
+        bits = [_bits_of(one, rounds) for one in (self._method, self._method.delayed())]
         values = sum(field.size for field in fields)
         return times._replace(values=values, latency=2 * latency, split=bits[1] / bits[0])
 
-    def _choose(self, engine: Engine, number: int) -> Steps:
-        yield from engine.merge_all()
-        times = yield from _largest(engine, self._measured(engine))
+    def _choose(self, rounds: Rounds, number: int) -> Steps:
+        yield from rounds.merge_all()
+        times = yield from _largest(rounds, self._measured(rounds))
         if not times.part:
             self._trial *= 2
             return
         chosen, reason = choose(self._choices, times)
-        self.use(engine, chosen)
-        other = f" and {engine.method}" if engine.method != self._method else ""
+        self.use(rounds, chosen)
+        other = f" and {rounds.method}" if rounds.method != self._method else ""
         self._say(f"{AUTO} has chosen {chosen}{other} from round {number} on: {reason}.")
 
 
-def _bits_of(method: Method, engine: Engine) -> int:
-    return method.plan(engine.state, 0, engine.ctx.node).stages[0].bits or 32
+def _bits_of(method: Method, rounds: Rounds) -> int:
+    return method.plan(rounds.state, 0, rounds.ctx.node).stages[0].bits or 32
 
 
-def _mixed_bytes(engine: Engine, number: int) -> int:
+def _mixed_bytes(rounds: Rounds, number: int) -> int:
     """What this rank will receive in a round; exact means of weights always block."""
-    if engine.method.needs.replicated:
-        pairs = ((stage, t) for stage in engine.plan(number).stages for t in stage.receives)
-        return sum(c.nbytes for s, t in pairs for c in engine.ctx.carried(s, t.unit, t.slot))
-    stages = [stage for stage in engine.plan(number).stages if stage.rule == "mix"]
-    cells = (c for s in stages for t in s.receives for c in engine.ctx.cells(s.grid, t.unit))
+    if rounds.method.needs.replicated:
+        pairs = ((stage, t) for stage in rounds.plan(number).stages for t in stage.receives)
+        return sum(c.nbytes for s, t in pairs for c in rounds.ctx.carried(s, t.unit, t.slot))
+    stages = [stage for stage in rounds.plan(number).stages if stage.rule == "mix"]
+    cells = (c for s in stages for t in s.receives for c in rounds.ctx.cells(s.grid, t.unit))
     return sum(cell.nbytes for cell in cells)
 
 
-def _largest(engine: Engine, mine: Times) -> Generator[Subject, None, Times]:
+def _largest(rounds: Rounds, mine: Times) -> Generator[Subject, None, Times]:
     """The largest of each number over all ranks: the lowest collects them, and answers."""
-    ctx, tag = engine.ctx, tag_of("vote", engine.sequence, 1)
+    ctx, tag = rounds.ctx, tag_of("vote", rounds.sequence, 1)
     root, *others = sorted(rank for node in ctx.nodes for rank in node)
     peers = tuple(others) if ctx.rank == root else (root,)
     rows = np.tile(np.array(mine, np.float64), (1 + len(peers), 1))
-    exchange = Exchange(ctx.wire, engine.sequence, 1, gated=False)
+    exchange = Exchange(ctx.wire, rounds.sequence, 1, gated=False)
     waits = Facts(f"rank {ctx.rank} waits until all ranks choose timing and wire", peers)
     for sends in (ctx.rank != root, ctx.rank == root):
         for peer, row in zip(peers, rows[1:], strict=True):

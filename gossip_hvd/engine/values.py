@@ -60,6 +60,30 @@ class Values:
         several = [rates] if isinstance(rates, int | float) else rates
         self.rates = float(several[0]) if len(set(several)) == 1 else several
 
+    def allocate(self, method: Method) -> None:
+        """Make the method's own arrays, unless they exist."""
+        for name in method.arrays:
+            self.arrays.setdefault(name, np.zeros(self._share.nbytes, np.uint8))
+        for name in method.replicas:
+            self.replicas.setdefault(name, np.zeros(self._layout.nbytes, np.uint8))
+
+    @property
+    def deferred(self) -> Deferred | None:
+        """The copy of the weights that rounds change since ``defer``; None if there is none."""
+        return self.memory if isinstance(self.memory, Deferred) else None
+
+    def defer(self, slots: Sequence[str]) -> None:
+        """From now on rounds change a copy of these slots."""
+        if self.deferred is None:
+            self.memory = Deferred(self.memory, self._layout, slots)
+
+    def undefer(self, *, commit: bool) -> None:
+        """Go on without the copy; its changes are committed or lost."""
+        if (deferred := self.deferred) is not None:
+            self.memory = deferred.under
+            if commit:
+                deferred.commit()
+
     def lies_in_place(self, slot: str, cell: Chunk) -> bool:
         """Whether a cell is one piece of memory, which can be sent and mixed where it lies."""
         return self.memory.stretch(slot, cell.start, cell.stop) is not None

@@ -1,17 +1,16 @@
-"""A node's agreement on which rounds have arrived, so that all its ranks merge the same."""
+"""Small agreements within a round: which flights have arrived, and whether a mean is valid."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Generator, Sequence
 
 import numpy as np
 
-from gossip_hvd.failures.waits import Facts
+from gossip_hvd.engine.flight import Flight
+from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.engine.stage import notes_to_receive, notes_to_send, rooms_for_notes
+from gossip_hvd.failures.waits import Facts, Subject
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
-
-if TYPE_CHECKING:
-    from gossip_hvd.engine.rank_context import RankContext
 
 
 class Vote:
@@ -57,3 +56,27 @@ class Vote:
             peers,
             key=ctx.record.key,
         )
+
+
+def all_nodes_agree(flight: Flight, yes: bool) -> Generator[Subject, None, bool]:
+    """Whether all ranks of a mean say yes; the flight goes on meanwhile.
+
+    The ranks of a node vote, and each tells its counterparts in all other nodes.
+    """
+    ctx, sequence, stage = flight.spec.ctx, flight.spec.sequence, flight.spec.plan.stages[0]
+    vote = Vote(ctx, sequence, [yes])
+    while not vote.poll():
+        flight.poll()
+        yield vote
+    mine, tag = np.array(vote.unanimous, np.float64), tag_of("note", sequence, 1, 1)
+    theirs = rooms_for_notes(stage, mine)
+    exchange = Exchange(ctx.wire, sequence, 1, gated=False)
+    for note in notes_to_receive(ctx, theirs, tag):
+        exchange.hear(note)
+    for message in notes_to_send(ctx, stage, mine, tag):
+        exchange.tell(message)
+    while not exchange.done:
+        flight.poll()
+        exchange.poll()
+        yield flight
+    return bool(np.all([mine, *theirs.values()]))

@@ -11,7 +11,7 @@ The calls in one training step (rounds whose ``when`` is ``"reduction"`` run bet
     3  the optimizer's own step
     4  after_step                               whole slots
     5  observe, plan, note, message             the round is posted (AWC: after the last one landed)
-    6  apply, once for each cell that arrived   the cell's owner
+    6  apply, once for each chunk that arrived   the chunk's owner
     7  finish                                   the new state
     8  end_step                                 whole slots
 
@@ -151,7 +151,7 @@ class Context:
 
 @dataclass(frozen=True, slots=True)
 class Arrival:
-    """One cell whose messages have all arrived.
+    """One chunk whose messages have all arrived.
 
     Attributes:
         stage: the stage it belongs to.
@@ -205,10 +205,10 @@ WAIT = None
 
 
 class Reducer(Protocol):
-    """Computes the gradient of a step from averages of flat vectors, in place of a planned round.
+    """Computes the gradient of a step from averages of flat vectors, in place of their own mean.
 
-    Like a method it does no I/O: it names the vectors to average, and the engine or the simulation
-    does that. An average for which it does not wait travels during the next step.
+    Like a method it does no I/O: it names the vectors, and each is averaged by an ordinary round.
+    An average for which it does not wait travels during the next step.
     """
 
     @property
@@ -253,6 +253,9 @@ class Method:
 
     Attributes:
         name: the name by which users choose the method.
+        standard_mixing: whether it sends the values themselves, and mixes them as ``apply`` does
+            here. Then the engine uses its own loops, also on a GPU and during backward. It is False
+            in a subclass that overrides ``message`` or ``apply``, unless that declares it again.
 
     Example:
         >>> from gossip_hvd.methods import Crossover, Method
@@ -262,6 +265,19 @@ class Method:
     """
 
     name: ClassVar[str] = ""
+    standard_mixing: ClassVar[bool] = True
+    _needs_cover_mixing: ClassVar[bool] = True
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        """As ``__eq__`` does to ``__hash__``, other arithmetic voids inherited declarations."""
+        super().__init_subclass__(**options)
+
+        def depth(*names: str) -> int:
+            return next(i for i, one in enumerate(cls.__mro__) if vars(one).keys() & names)
+
+        cls._needs_cover_mixing = depth("needs") <= depth("apply", "message")
+        if depth("standard_mixing") > depth("apply", "message", "delegate"):
+            cls.standard_mixing = False
 
     @property
     def needs(self) -> Needs:
@@ -299,11 +315,7 @@ class Method:
     @property
     def linear(self) -> bool:
         """Whether a round is X ← W X; a subclass that mixes in its own way must say so again."""
-        needs, *mixes = (
-            next(i for i, one in enumerate(type(self).__mro__) if name in vars(one))
-            for name in ("needs", "apply", "message")
-        )
-        return self.needs.linear and needs <= min(mixes)
+        return self.needs.linear and (self._needs_cover_mixing or self.standard_mixing)
 
     def when(self, number: int) -> Moment:
         """When the round runs: after the local step, or between the reduction and the step."""
@@ -404,11 +416,11 @@ class Method:
         return None
 
     def apply(self, state: State, arrival: Arrival, slots: Slots) -> None:
-        """Mix one cell that has arrived; change nothing but ``slots``.
+        """Mix one chunk that has arrived; change nothing but ``slots``.
 
-        Compute value by value: where cells end depends on the ranks and on ``chunk_bytes``.
+        Compute value by value: where chunks end depends on the ranks and on ``chunk_bytes``.
 
-        If this node sent a cell as a copy (late, rounded, or a ``message``) and receives nothing
+        If this node sent a chunk as a copy (late, rounded, or a ``message``) and receives nothing
         for it, the call has an empty ``arrival.received``: some methods must know what was sent.
 
         The rules ``"mean"`` and ``"copy"`` belong to exact averages. The user may request one at

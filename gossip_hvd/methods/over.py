@@ -78,6 +78,10 @@ class Over(Delegating):
         # Only rounds after the step are late below another method.
         return replace(needs, linear=self.inner.linear, late=needs.late and bool(needs.gossiped))
 
+    @property
+    def standard_mixing(self) -> bool:  # type: ignore[override]
+        return self.inner.standard_mixing
+
     def delegate(self, number: int) -> tuple[Method, int]:
         return self.inner, number
 

@@ -1,7 +1,7 @@
 """What one node sends and receives in one round, and when, as plain data.
 
 A method plans for nodes and *units* (segments of the model, or equal parts of it). The engine turns
-each transfer into messages between ranks (see ``engine/chunks.py``). Nothing here does I/O.
+each transfer into messages between ranks (see ``engine/stage.py``). Nothing here does I/O.
 """
 
 from __future__ import annotations
@@ -27,7 +27,9 @@ SHARED_SLOTS = (WEIGHTS, GRADIENTS, MOMENTUM, VARIANCE)
 BACKWARD = "backward"
 """Adapt-then-combine whose messages leave during backward; see ``engine/backward.py``."""
 
-PAPERS = {"blocking": "atc", "delayed": "awc"}
+BLOCKING, DELAYED = "blocking", "delayed"
+
+PAPERS = {BLOCKING: "atc", DELAYED: "awc"}
 """The papers' names of two timings: adapt-then-combine, and adapt-while-communicating."""
 
 TIMINGS = (BACKWARD, *PAPERS, *PAPERS.values())
@@ -110,6 +112,19 @@ class Round:
         """The payload slots that it exchanges."""
         transfers = (t for s in self.stages for t in (*s.receives, *s.sends))
         return tuple(dict.fromkeys(t.slot for t in transfers))
+
+    @property
+    def is_mean(self) -> bool:
+        """Whether each unit goes to one owner, which sends the mean back; see ``exact_mean``."""
+        if [stage.rule for stage in self.stages] != ["mean", "copy"]:
+            return False
+        there, back = self.stages
+        out, in_, back_in, back_out = (
+            sorted((t.unit, t.slot, t.peer) for t in transfers)
+            for transfers in (there.sends, there.receives, back.receives, back.sends)
+        )
+        others = {end[:2] for end in out} - {end[:2] for end in in_}
+        return (there.grid, out, in_) == (back.grid, back_in, back_out) and len(others) == len(out)
 
 
 def of_method(timing: str) -> str:

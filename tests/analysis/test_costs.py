@@ -60,7 +60,7 @@ def simulated(name: str, timing: str, wire: str | None, steps: int) -> Simulatio
         largest=planned.largest,
     )
     for engine in sim.engines:
-        engine.scheduler = engine.scheduler.at(LATE)
+        engine.continue_at(LATE)
 
     def change_nothing(slots: Mapping[str, Any]) -> None:
         pass
@@ -95,7 +95,7 @@ def test_predicted_bytes_messages_and_memory_equal_the_engines(name: str) -> Non
         ):  # a record keeps at most 4096 events
             assert found.messages == pytest.approx(len(across) / NODES / steps, rel=0.01)
         held = [
-            sum(a.nbytes for lane in e.ctx.lanes for a in (lane.incoming, lane.outgoing))
+            sum(a.nbytes for lane in e.ctx.buffers for a in (lane.incoming, lane.outgoing))
             + sum(a.nbytes for a in (*e.ctx.values.arrays.values(),))
             + sum(a.nbytes for a in (*e.ctx.values.replicas.values(),))
             for e in sim.engines
@@ -141,7 +141,7 @@ def test_predicted_agreement_equals_the_engines(name: str) -> None:
     sim = Simulation.of_vector(n, method, 16)
     sim.fill(np.eye(n, 16))
     for engine in sim.engines:
-        engine.scheduler = engine.scheduler.at(LATE)
+        engine.continue_at(LATE)
 
     def sgd(slots: Mapping[str, Any]) -> None:
         slots["weights"] -= np.float32(0.1) * slots["gradients"]

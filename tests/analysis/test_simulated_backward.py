@@ -12,6 +12,7 @@ from rows import ROWS, Quadratic, assert_ranks_agree, simulation, train, train_b
 
 from gossip_hvd.cli import main
 from gossip_hvd.engine import backward
+from gossip_hvd.engine.flight import Flight
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import Gossip
 from gossip_hvd.simulate import Simulation, VectorSimulation
@@ -24,13 +25,12 @@ WIRES = [("crossover", "bfloat16"), ("gossip ring", "int4")]
 def early(monkeypatch):
     """Counts the chunks that have left during backward, by the kind of their round."""
     counts = Counter()
-    for kind in (backward.PredictedGossip, backward.PipelinedMean):
 
-        def send(self, chunks, source, itself=kind._send):
-            counts[type(self).__name__] += len(chunks) if source else 0
-            itself(self, chunks, source)
+    def admit(self, chunks=None, read=None, itself=Flight.admit):
+        counts["mean" if self.spec.plan.is_mean else "gossip"] += len(chunks) if read else 0
+        itself(self, chunks, read)
 
-        monkeypatch.setattr(kind, "_send", send)
+    monkeypatch.setattr(Flight, "admit", admit)
     return counts
 
 
@@ -44,7 +44,7 @@ def test_without_clipping_it_has_the_bits_of_blocking(name, wire, early):
         train_both(sim, fast, row, task, t)
         train_both(other, blocking, row, task, t)
         assert sim.nodes().tobytes() == other.nodes().tobytes()
-    assert early["PipelinedMean" if row.method.needs.replicated else "PredictedGossip"]
+    assert early["mean" if row.method.needs.replicated else "gossip"]
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ def test_a_method_that_cannot_overlap_blocks(early):
         for sim in sims:
             train(sim, row, task, t)
     assert sims[0].nodes().tobytes() == sims[1].nodes().tobytes()
-    assert not early
+    assert not early.total()
 
 
 def sgd(arrays):

@@ -46,7 +46,7 @@ def test_rounded_and_late_values_are_those_of_the_engine(name: str, timing: str,
     task, start = Quadratic.draw(n, 1.0), np.random.default_rng(3).normal(size=(n, 1))
     sim = simulation(row, n, timing, start=start, **options)
     for engine in sim.engines:
-        engine._progress = Late()
+        engine.rounds.progress = Late()
     fast = vectorised(sim, row, timing, **options)
     for t in range(STEPS):
         train_both(sim, fast, row, task, t)

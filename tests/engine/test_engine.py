@@ -94,8 +94,8 @@ def total(sim: Simulation) -> Array:
 
 def until_arrived(engine: Engine) -> Steps:
     """Poll until all exchanges in flight have arrived, as progress threads do."""
-    for flight in tuple(engine._flying):
-        while not engine._progress.arrived(flight):
+    for flight in tuple(engine.rounds.flying):
+        while not engine.rounds.progress.arrived(flight):
             yield flight
 
 
@@ -415,7 +415,12 @@ def test_cells_that_arrive_before_the_step_give_the_same_bits(dtype: str, wire: 
             sim.step(update)
             if early:
                 sim.run([until_arrived(engine) for engine in sim.engines])
-                open_cells = [c for e in sim.engines for f in e._flying for c in f._open.values()]
+                open_cells = [
+                    c
+                    for e in sim.engines
+                    for f in e.rounds.flying
+                    for c in f.stages[0].open.values()
+                ]
                 assert all(cell.change is not None for cell in open_cells if cell.sources)
                 assert open_cells
         sim.drain()
@@ -437,7 +442,7 @@ def always_late(method: Method, rows: Array, staleness: int, **options: Any) -> 
     sim = simulation(equal_nodes(len(rows)), method, timing="awc", staleness=staleness, **options)
     sim.fill(rows)
     for engine in sim.engines:
-        engine._progress = AlwaysLate()
+        engine.rounds.progress = AlwaysLate()
     return sim
 
 
@@ -449,10 +454,10 @@ def test_staleness_sends_the_next_round_during_a_late_one_and_limits_the_delay()
         sim.step(descend)
         assert {(engine.number, engine.pending) for engine in sim.engines} == {(k + 1, 0)}
         for engine in sim.engines:
-            rounds = [flight.round.number for flight in engine._flying]
+            rounds = [flight.spec.plan.number for flight in engine.rounds.flying]
             assert rounds[-1] == k
             assert rounds[0] >= k - 2
-            assert len({id(flight.lane) for flight in engine._flying}) == len(rounds)
+            assert len({id(flight.buffers) for flight in engine.rounds.flying}) == len(rounds)
             under_way.append(len(rounds))
     assert min(under_way) == 1
     assert max(under_way) == 3
@@ -544,7 +549,7 @@ def test_an_exact_average_waits_for_all_rounds_in_flight() -> None:
     sim = always_late(GossipPGA(period=4), rows, 2)
     for k in range(8):
         sim.step(descend_in_all_digits)
-        assert [len(engine._flying) for engine in sim.engines] == [[1, 2, 3, 0][k % 4]] * 3
+        assert [len(engine.rounds.flying) for engine in sim.engines] == [[1, 2, 3, 0][k % 4]] * 3
         assert (len({row.tobytes() for row in sim.nodes()}) == 1) == (k % 4 == 3)
 
 
@@ -565,7 +570,7 @@ def test_the_next_round_stays_due_if_the_method_needs_the_last_result() -> None:
     sim = always_late(SGP("random_push"), rows, 2)
     for _ in range(5):
         sim.step()
-    assert [(engine.pending, len(engine._flying)) for engine in sim.engines] == [(2, 1)] * 4
+    assert [(engine.pending, len(engine.rounds.flying)) for engine in sim.engines] == [(2, 1)] * 4
     sim.drain()
     assert [engine.pending for engine in sim.engines] == [0] * 4
 
@@ -827,7 +832,7 @@ def test_extra_memory_is_at_most_two_shares(
     for engine in sim.engines:
         ctx, share = engine.ctx, engine.ctx.share.nbytes
         cells = len(ctx.grid("segments").cells)
-        for arena, shares in ((ctx.lanes[0].incoming, received), (ctx.lanes[0].outgoing, sent)):
+        for arena, shares in ((ctx.buffers[0].incoming, received), (ctx.buffers[0].outgoing, sent)):
             assert shares * share <= arena.nbytes <= shares * (share + cells * ALIGN)
 
 
@@ -840,8 +845,8 @@ def test_every_round_in_flight_has_its_own_memory(staleness: int) -> None:
     sim.drain()
     for engine in sim.engines:
         share, cells = engine.ctx.share.nbytes, len(engine.ctx.grid("segments").cells)
-        assert len(engine.ctx.lanes) == staleness + 1
-        for lane in engine.ctx.lanes:
+        assert len(engine.ctx.buffers) == staleness + 1
+        for lane in engine.ctx.buffers:
             for arena in (lane.incoming, lane.outgoing):
                 assert share <= arena.nbytes <= share + cells * ALIGN
 
@@ -1123,7 +1128,7 @@ def test_an_exchange_is_complete_before_the_end_of_the_step_that_hides_it() -> N
         for k in range(3):
             if k:  # this replaces forward and backward: it ends when the last round has arrived
                 record.wait_for_cells(3 * k)
-            record("update", engine.sequence, 0)
+            record("update", engine.rounds.sequence, 0)
             descend(rank, sim.values(rank))
             engine.reduced()
             drive(engine.after_step())

@@ -133,7 +133,7 @@ def test_extra_memory_is_what_the_documents_say(wire: str, timing: str) -> None:
     ctx = sim.engines[0].ctx
     share, cells = ctx.share.nbytes, len(ctx.grid("segments").cells)
     message = share * WIDTHS[wire].bits // 32 + 8 * rows_of(share // 4)
-    received, sent = ctx.lanes[0].incoming.nbytes, ctx.lanes[0].outgoing.nbytes
+    received, sent = ctx.buffers[0].incoming.nbytes, ctx.buffers[0].outgoing.nbytes
     changes = share if timing == "awc" else 0
     assert changes + message <= received <= changes + message + cells * (ALIGN + 8)
     assert share + message <= sent <= share + message + cells * (ALIGN + 8)

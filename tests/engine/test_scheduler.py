@@ -1,4 +1,4 @@
-"""The scheduler of rounds: tables of events and orders, and the engine's calls for each event.
+"""The scheduler of rounds: tables of events and actions, and the engine's calls for each event.
 
 ``PYTHONPATH=tests/helpers python tests/engine/test_calendar.py`` writes their golden file anew.
 """
@@ -60,16 +60,16 @@ class AlwaysLate(CallerProgress):
 def told(method: Method, log: list[str]) -> Method:
     """The method, which notes its calls."""
 
-    def noting(name: str, order: str) -> Any:
+    def noting(name: str, action: str) -> Any:
         def call(self: Any, *args: Any) -> Any:
             numbers = [getattr(arg, "number", arg) for arg in args[1:2]]
-            log.append(" ".join(map(str, (order, *numbers))))
+            log.append(" ".join(map(str, (action, *numbers))))
             return getattr(type(method), name)(self, *args)
 
         return call
 
     made = copy(method)
-    calls = {name: noting(name, order) for name, order in ORDERS.items()}
+    calls = {name: noting(name, action) for name, action in ORDERS.items()}
     object.__setattr__(made, "__class__", type("Told", (type(method),), calls))
     return made
 
@@ -108,16 +108,16 @@ def partner(engine: Engine) -> Iterator[Any]:
             yield from getattr(engine, event)()
 
 
-def orders(case: str) -> list[str]:
+def actions(case: str) -> list[str]:
     """For each event, the calls that follow from it."""
     name, timing, staleness = case.split(", ")
     sim = simulation(ROWS[name], 2, timing, staleness=int(staleness[-1]))
     sim.board.slowest = 0
     first, *others = sim.engines
     log: list[str] = []
-    first.method = told(first.method, log)
+    first.rounds.method = told(first.method, log)
     for engine in sim.engines:
-        engine._progress, engine.loss = AlwaysLate(), 1.0
+        engine.rounds.progress, engine.loss = AlwaysLate(), 1.0
         engine.learn(0.1)
     program = Program(first, [partner(engine) for engine in others], log)
     lines = []
@@ -139,18 +139,20 @@ def orders(case: str) -> list[str]:
 
 @pytest.mark.parametrize("case", CASES)
 def test_the_order_of_calls(case: str) -> None:
-    assert orders(case) == json.loads(GOLDEN.read_text())[case]
+    assert actions(case) == json.loads(GOLDEN.read_text())[case]
 
 
 def follow(scheduler: Scheduler, *events: Event) -> tuple[Scheduler, list[str]]:
-    """The orders of each event, where no exchange arrives before it must."""
+    """The actions of each event, where no exchange arrives before it must."""
     lines = []
     for event in events:
         under_way = scheduler.posted > 0
-        orders = [order for order in scheduler.orders(event) if not (order.patient and under_way)]
-        for order in orders:
-            scheduler = scheduler.done(order)
-        lines.append(", ".join(f"{order.action} {order.number}" for order in orders))
+        actions = [
+            action for action in scheduler.actions(event) if not (action.patient and under_way)
+        ]
+        for action in actions:
+            scheduler = scheduler.done(action)
+        lines.append(", ".join(f"{action.kind} {action.number}" for action in actions))
     return scheduler, lines
 
 
@@ -158,38 +160,38 @@ STEP: tuple[Event, ...] = ("reduced", "before_step", "after_step")
 
 
 @pytest.mark.parametrize(
-    ("method", "staleness", "events", "orders"),
+    ("method", "staleness", "events", "actions"),
     [
         (
             *(Crossover(), 0, STEP + STEP),
             [
-                *("begin 0, owe 0", "before_step 0", "after_step 0, post 0, end_step 0"),
-                *("owe 1", "before_step 1", "after_step 1, post 1, end_step 1"),
+                *("begin 0, count 0", "before_step 0", "after_step 0, post 0, end_step 0"),
+                *("count 1", "before_step 1", "after_step 1, post 1, end_step 1"),
             ],
         ),
         # A step is left out.
-        (Crossover(), 1, ("reduced", "after_step"), ["begin 0, owe 0", "post 0"]),
+        (Crossover(), 1, ("reduced", "after_step"), ["begin 0, count 0", "post 0"]),
         # The local step needs the mean gradient.
         (
             *(AllReduce(), 0, STEP),
-            ["begin 0, owe 0, post 0", "before_step 0", "after_step 0, end_step 0"],
+            ["begin 0, count 0, post 0", "before_step 0", "after_step 0, end_step 0"],
         ),
         # A method that needs the result of a round keeps the next one waiting.
         (
             *(SGP(), 1, ("reduced", "after_step") * 3),
-            ["begin 0, owe 0", "post 0", "owe 1", "", "owe 2", "post 1"],
+            ["begin 0, count 0", "post 0", "count 1", "", "count 2", "post 1"],
         ),
         # Not if the local step needs a later one.
         (
             *(Schedule({0: "sgp", 1: "allreduce"}), 2, ("reduced", "reduced")),
-            ["begin 0, owe 0", "begin 1, owe 1, post 0, post 1"],
+            ["begin 0, count 0", "begin 1, count 1, post 0, post 1"],
         ),
         # Other weights: the method begins anew.
-        (Crossover(), 0, ("reduced", "replaced"), ["begin 0, owe 0", "forget 0, begin 0"]),
+        (Crossover(), 0, ("reduced", "replaced"), ["begin 0, count 0", "forget 0, begin 0"]),
     ],
 )
-def test_orders(method: Method, staleness: int, events: Any, orders: list[str]) -> None:
-    assert follow(Scheduler.of(method, "awc", staleness), *events)[1] == orders
+def test_orders(method: Method, staleness: int, events: Any, actions: list[str]) -> None:
+    assert follow(Scheduler.of(method, "awc", staleness), *events)[1] == actions
 
 
 @pytest.mark.parametrize(
@@ -212,16 +214,16 @@ def test_what_is_merged_before_round_3_and_whether_it_flies_late(
 
 def test_a_node_that_is_behind_skips_rounds_up_to_the_mean_of_new_nodes() -> None:
     behind, _ = follow(Scheduler.of(Crossover(), "atc", 0), *STEP, "reduced")
-    now, orders = follow(behind.among(3, together=False), "after_step", *STEP, *STEP, *STEP)
-    assert orders == [
+    now, actions = follow(behind.among(3, together=False), "after_step", *STEP, *STEP, *STEP)
+    assert actions == [
         "skip 1",
-        *("begin 2, owe 2", "before_step 2", "after_step 2, skip 2, end_step 2"),
-        *("owe 3", "before_step 3", "after_step 3, level 3"),
-        *("owe 4", "before_step 4", "after_step 4, post 4, end_step 4"),
+        *("begin 2, count 2", "before_step 2", "after_step 2, skip 2, end_step 2"),
+        *("count 3", "before_step 3", "after_step 3, level 3"),
+        *("count 4", "before_step 4", "after_step 4, post 4, end_step 4"),
     ]
     assert (now.posted, now.pending, now.level) == (5, 0, True)
     assert behind.among(3, together=True).reductions == behind.reductions
 
 
 if __name__ == "__main__":
-    GOLDEN.write_text(json.dumps({case: orders(case) for case in CASES}, indent=1) + "\n")
+    GOLDEN.write_text(json.dumps({case: actions(case) for case in CASES}, indent=1) + "\n")

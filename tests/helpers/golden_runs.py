@@ -1,6 +1,6 @@
 """Short simulated training runs of every method, timing and wire, and digests of their results.
 
-``golden/training.json`` is what this program prints with commit 844b916 on PYTHONPATH. It
+``golden/training.json`` is what this program prints with commit 0f77ad4 on PYTHONPATH. It
 uses only the public ``Simulation``, so it runs with every release. Inputs are made from integers
 and the optimizer uses IEEE operations only, so nothing here depends on NumPy's version or libm.
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Iterator
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -55,6 +56,8 @@ class Case(NamedTuple):
 def cases(name: str) -> Iterator[Case]:
     for timing in method_of(name, **OPTIONS.get(name, {})).timings:
         yield from (Case(name, timing, wire) for wire in WIRES)
+    if name in ("crossover", "gossip") or name.endswith("allreduce"):
+        yield from (Case(name, "backward", wire) for wire in (None, "bfloat16", "int8"))
     if name == "crossover":
         yield from (Case(name, "awc", wire, staleness=1) for wire in (None, "int8"))
     for dtype in ("float64", "bfloat16"):
@@ -106,7 +109,10 @@ def trained(case: Case) -> Simulation:
             arrays["momentum"][...], arrays["variance"][...] = m, v
             arrays["weights"][...] = x - np.float32(rate) * m / (np.float32(1) + np.abs(v))
 
-        simulation.train(gradient, optimizer, rate, [(9 + n) / (3 + step) for n in range(4)])
+        losses = [(9 + n) / (3 + step) for n in range(4)]
+        # Every second prediction is wrong, as after clipping.
+        predict = partial(optimizer, rate=rate / (1 + step % 2))
+        simulation.train(gradient, optimizer, rate, losses, predict)
     simulation.drain()
     return simulation
 

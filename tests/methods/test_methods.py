@@ -248,7 +248,7 @@ def test_resumes_bit_by_bit_from_plain_values(name: str, timing: str) -> None:
         plain = json.loads(json.dumps(asdict(old.state)))
         new.state = restored(new.method.start(n, len(LAYOUT.segments), SEED), plain)
         assert new.state == old.state
-        new.scheduler = new.scheduler.at(old.number, begun=True)
+        new.continue_at(old.number, begun=True)
         for kind in ("arrays", "replicas"):
             for key, array in getattr(old.ctx.values, kind).items():
                 getattr(new.ctx.values, kind)[key][...] = array

@@ -20,8 +20,8 @@ from gossip_hvd.buffer.memory import PlainMemory
 from gossip_hvd.buffer.mixing import dtype_of
 from gossip_hvd.buffer.split import AGREEMENT, Split
 from gossip_hvd.costs import Job, Speeds, Study
-from gossip_hvd.engine.flat_means import BLOCKED
 from gossip_hvd.engine.state import checked, plain_state, set_state
+from gossip_hvd.engine.vectors import BLOCKED
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.methods import AllReduce, RoundedAllReduce, Schedule, SplitAllReduce
 from gossip_hvd.methods.plan import GRADIENTS
@@ -176,7 +176,9 @@ def test_a_value_whose_gradient_is_masked_stays_zero() -> None:
 
 def test_nodes_agree_again_on_directions_that_have_come_apart() -> None:
     sim = overlapping()
-    sides = [engine.means.reducer.split.matrices[0].directions.left for engine in sim.engines]
+    sides = [
+        engine.rounds.vectors.reducer.split.matrices[0].directions.left for engine in sim.engines
+    ]
     sides[-1].memory[...] += 1e-3 * np.random.default_rng(0).normal(size=sides[-1].memory.shape)
     for t in range(4, AGREEMENT):
         assert not np.array_equal(sides[0].memory, sides[-1].memory)

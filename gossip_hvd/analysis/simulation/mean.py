@@ -18,7 +18,6 @@ from gossip_hvd.buffer.layout import Chunk, ChunkGrid
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.compression.codec import Codec, key_of
 from gossip_hvd.engine.chunks import mean_codec
-from gossip_hvd.engine.merging import is_plain
 from gossip_hvd.methods.contract import Arrival
 from gossip_hvd.methods.plan import Round
 
@@ -152,7 +151,7 @@ class Mean:
         """Every node takes the parts of all others, several at once if the method allows it."""
         table = self.turn.table
         found = table[slot][self._owners, np.arange(len(self._owners))]
-        if is_plain(self.turn.method):
+        if self.turn.method.standard_mixing:
             table[slot][...] = found
             return
         for node in range(len(self.turn.states)):

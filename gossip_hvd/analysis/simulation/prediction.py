@@ -115,7 +115,7 @@ class Backward:
         if not engine.backward:
             return
         if not engine.method.needs.replicated:
-            self._early = gossips_early(engine.method, engine.plan(engine.number))
+            self._early = gossips_early(engine.method, engine.rounds.plan(engine.number))
             self._predictor.backward(self._slots[GRADIENTS][None])
             self._predictor.predict(self._slots, predict)
         for field in reversed(range(len(engine.ctx.layout.fields))):

@@ -20,7 +20,7 @@ from gossip_hvd.analysis.simulation.wire import Rounding
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.backward import gossips_early, why_it_blocks
 from gossip_hvd.engine.edits import Edits
-from gossip_hvd.engine.scheduler import Event, Order, Scheduler
+from gossip_hvd.engine.scheduler import Action, Event, Scheduler
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.contract import Context, Method, State
 from gossip_hvd.methods.plan import (
@@ -84,7 +84,7 @@ class VectorRounds:
         self.states = [method.start(nodes, len(layout.segments), seed)] * nodes
         self.sent = np.zeros(nodes, np.int64)
         self.losses: Sequence[float] | None = None
-        self.scheduler = Scheduler.of(method, timing, staleness)
+        self.scheduler, self._timing = Scheduler.of(method, timing, staleness), timing
         self._flying: list[VectorFlight] = []
         self._segments = layout.segment_grid(cluster.node_sizes)
         self._parts = layout.part_grid(nodes, cluster.node_sizes)
@@ -101,10 +101,10 @@ class VectorRounds:
         self._ignored: dict[VectorFlight, Array] = {}
 
     def follow(self, event: Event) -> None:
-        """Carry out what follows from an event; see ``Scheduler.orders``."""
+        """Carry out what follows from an event; see ``Scheduler.actions``."""
         if self._means and event == "after_step" and self.scheduler.stepping is not None:
             self._means.reducer.stepped()
-        orders = list(self.scheduler.orders(event))
+        actions = list(self.scheduler.actions(event))
         if event == "reduced":
             self._notice_edit()
             if self._restarts.any():
@@ -115,25 +115,25 @@ class VectorRounds:
             self._replace(np.ones_like(self._restarts))
             return
         elif self._edits:
-            if orders and orders[0].action == "after_step":
-                self._carry_out([orders.pop(0)])
+            if actions and actions[0].kind == "after_step":
+                self._carry_out([actions.pop(0)])
             self._edits.stepped(self._sample())
-        self._carry_out(orders)
+        self._carry_out(actions)
         if event == "after_step" and WEIGHTS in self.method.writes:
             self._note_mixing()
 
-    def _carry_out(self, orders: Iterable[Order]) -> None:
-        for order in orders:
-            if order.patient and self._flying:
+    def _carry_out(self, actions: Iterable[Action]) -> None:
+        for action in actions:
+            if action.patient and self._flying:
                 continue
-            if order.action == "post":
-                self._post(order)
+            if action.kind == "post":
+                self._post(action)
                 continue
-            self.scheduler = self.scheduler.done(order)
-            if order.action == "begin":
-                self._begin(order.number, np.ones_like(self._restarts))
-            elif order.action in self.method.hooks:
-                self._hook(order)
+            self.scheduler = self.scheduler.done(action)
+            if action.kind == "begin":
+                self._begin(action.number, np.ones_like(self._restarts))
+            elif action.kind in self.method.hooks:
+                self._hook(action)
 
     def drain(self) -> None:
         """Run every round that is pending, and merge those in flight."""
@@ -225,9 +225,9 @@ class VectorRounds:
 
     # One round -------------------------------------------------------------------------------
 
-    def _post(self, order: Order) -> None:
+    def _post(self, action: Action) -> None:
         """Merge the rounds that may not be later, and send the next one."""
-        method, number = self.method, order.number
+        method, number = self.method, action.number
         self._bring_in([f for f in self._flying if self.scheduler.must_merge(f.turn.number)])
         contexts = self._contexts()
         self.states = shared(once(lambda s, c: method.observe(s, number, c), self.states, contexts))
@@ -248,7 +248,7 @@ class VectorRounds:
             flight = VectorFlight(turn, plans, self._segments, late=late)
             self._sent(flight, late=late, early=predicted)
             self._flying.append(flight) if late else self._finish(flight)
-        self.scheduler = self.scheduler.done(order)
+        self.scheduler = self.scheduler.done(action)
 
     def _with_predictions(self, turn: Turn, plans: Sequence[Round]) -> tuple[Turn, Array | bool]:
         """The round with ŷ, and which nodes send all of it during backward."""
@@ -329,7 +329,7 @@ class VectorRounds:
 
     def _contexts(self) -> list[Context]:
         """What each node reports to the method."""
-        method, rates, timing = self.method, self.table.rates, self.scheduler.timing
+        method, rates, timing = self.method, self.table.rates, self._timing
         if self.losses is None or not method.needs_loss:
             return [Context.of(method, rates, None, timing)] * len(self.states)
         return [Context.of(method, rates, loss, timing) for loss in self.losses]
@@ -348,11 +348,11 @@ class VectorRounds:
             self._edits.begins(self._sample(), nodes)
         self._restarts = self._restarts & ~nodes
 
-    def _hook(self, order: Order) -> None:
+    def _hook(self, action: Action) -> None:
         """Call a hook of the method on the whole model of each node."""
         for node, state in enumerate(self.states if len(self.states) > 1 else ()):
             with self.table.node(node).whole() as parts:
-                getattr(self.method, order.action)(state, order.number, parts)
+                getattr(self.method, action.kind)(state, action.number, parts)
 
 
 def shared(states: Iterable[State]) -> list[State]:

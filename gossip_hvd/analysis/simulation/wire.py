@@ -10,11 +10,10 @@ import numpy as np
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.numpy_compat import cast_into
-from gossip_hvd.compression import modulo
 from gossip_hvd.compression.codec import Side, key_of
-from gossip_hvd.compression.modulo import Modulo, rows_of, values_of
+from gossip_hvd.compression.modulo import Modulo
+from gossip_hvd.compression.relative import Distances, completed, raise_to, rows_of, values_of
 from gossip_hvd.engine.chunks import ChunkFormat, narrow_slots, on_wire, wire_dtypes
-from gossip_hvd.engine.coders import Distances
 from gossip_hvd.errors import PlanError, unknown
 from gossip_hvd.methods.plan import VARIANCE
 
@@ -105,21 +104,21 @@ class Rounding:
                 key = key_of(self._seed, number, node)
                 values[node] = codec.quantized(values[node], key, cell.place.start)
             return found, more
-        key = modulo.shared_key(self._seed, number, cell.place.index)
+        key = codec.key(self._seed, number, cell.place.index)
         messages = {node: np.empty(cell.nbytes, np.uint8) for node in sources}
         for node, message in messages.items():
             own, known = values[node], self._known[node].of(slot, cell.place)
             codec.encode(own, message, Side(key, 0, own, known))
         for node, peers in sources.items():
             seen = (messages[one] for one in (node, *peers))
-            steps = modulo.coarsest(seen, cell.size) if slot == VARIANCE else None
+            steps = codec.coarsest(seen, cell.size) if slot == VARIANCE else None
             found[node] = Read([], codec.margin, steps)
             for peer in peers:
                 distances = np.empty(rows_of(cell.size), np.float32)
                 codec.measure(messages[peer], Side(key, 0, values[node], distances))
                 unread = np.isinf(distances)
                 if unread.any():
-                    distances = modulo.completed(distances, values[peer], values[node])
+                    distances = completed(distances, values[peer], values[node])
                     more[peer] += 4 * np.count_nonzero(values_of(unread, cell.size))
                 found[node].distances.append(distances)
             more[node] += len(peers) * -(-rows_of(cell.size) // 8)
@@ -131,4 +130,4 @@ class Rounding:
             if distances:
                 self._known[node].learn(slot, cell, distances, margin)
             if steps is not None:
-                modulo.raise_to(mixed[node], steps)
+                raise_to(mixed[node], steps)

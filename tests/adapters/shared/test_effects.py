@@ -174,7 +174,7 @@ def test_skipping_nans_changes_the_outcome_or_is_named_once(name: str) -> None:
 def compressed(name: str, **options: Any) -> Simulation:
     sim: Simulation = made(Simulation, name, **options)
     for engine in sim.engines:
-        engine.ctx = engine.ctx.recut(fp16=True)
+        engine.rounds.ctx = engine.ctx.recut(fp16=True)
     return sim
 
 

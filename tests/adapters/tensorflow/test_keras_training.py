@@ -442,7 +442,7 @@ class Waits(LAYERS.Layer):
 
     def look(self) -> np.ndarray:
         engine = self.gossip.engine if self.gossip and self.gossip.begun else None
-        for flight in () if engine is None else engine._flying:
+        for flight in () if engine is None else engine.rounds.flying:
             until = time.monotonic() + 20.0
             while not flight.arrived and time.monotonic() < until:
                 time.sleep(0.001)

@@ -53,7 +53,7 @@ class Run:
         for _ in range(steps):
             self.optimizer.zero_grad()
             (backward or (lambda run: run.loss().backward()))(self)
-            early = self.optimizer.gossip.engine._early
+            early = self.optimizer.gossip.engine.rounds.early
             self.early.append(early is not None and not early.flight.held)
             if between:
                 between(self)
@@ -208,7 +208,7 @@ def test_buffers_take_at_most_one_shard_more_than_blocking(rank: Rank) -> None:
         held = []
         for timing in "backward", "blocking":
             ctx = Run(rank, timing=timing, **options).train(3).optimizer.gossip.engine.ctx
-            held.append(sum(lane.incoming.nbytes + lane.outgoing.nbytes for lane in ctx.lanes))
+            held.append(sum(lane.incoming.nbytes + lane.outgoing.nbytes for lane in ctx.buffers))
         assert 0 < held[0] - held[1] <= ctx.share.nbytes, options
 
 
@@ -320,7 +320,7 @@ def test_a_step_with_a_closure_is_predicted(rank: Rank) -> None:
     def step(run):
         def closure():
             run.loss().backward()
-            early = run.optimizer.gossip.engine._early
+            early = run.optimizer.gossip.engine.rounds.early
             sent.append(early is not None and not early.flight.held)
 
         run.optimizer.step(closure)

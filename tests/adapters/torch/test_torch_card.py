@@ -182,7 +182,7 @@ def test_auto_counts_queued_work_as_computation() -> None:
     nodes.sim.engines[0] = engine
     ctx.values.card._streams.here(lambda: seconds.append(1.0))
     nodes.train(1)
-    assert tuner._measured(engine)[:2] == (1.0, 0.0)
+    assert tuner._measured(engine.rounds)[:2] == (1.0, 0.0)
 
 
 class Allocations(TorchDispatchMode):

@@ -1,0 +1,48 @@
+"""Which nodes take part in an engine's rounds, if they never change."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+from gossip_hvd.engine.progress import Steps
+from gossip_hvd.engine.scheduler import Action
+
+
+class FixedNodes:
+    """The membership of an engine whose nodes never change; ``elastic/engine.py`` has the other."""
+
+    def attach(self, engine: Any) -> None:
+        """The engine has been made."""
+
+    def newest(self) -> AbstractContextManager[None]:
+        """Within it the engine has the newest nodes, and they stay."""
+        return nullcontext()
+
+    def may_start(self, number: int) -> bool:
+        """Whether this round may start now, before it is due."""
+        return True
+
+    def guard(self, steps: Steps, rest: Callable[[], Steps] | None = None) -> Steps:
+        """Run an operation of the engine; if nodes change meanwhile, ``rest`` in its place."""
+        return steps
+
+    def run(self, action: Action, round_: Callable[[], Steps]) -> Steps:
+        """Run a round that is due."""
+        return round_()
+
+    def together(self, operation: Callable[[], Steps]) -> Steps:
+        """Run an operation that all nodes have to complete."""
+        return operation()
+
+    def level(self) -> Steps:
+        """Give all nodes the mean of their weights, after nodes have changed."""
+        return iter(())
+
+    def average_with_new_nodes(self) -> Steps:
+        """Begin to train with nodes that have just joined."""
+        return iter(())
+
+    def reduced_alone(self) -> None:
+        """The node has averaged its gradients, and no round follows."""

@@ -1,0 +1,417 @@
+"""The rounds of one model on one rank: starts each, admits its chunks, and finishes it.
+
+``Rounds.run`` does so for every timing and method. A round may have been started during backward,
+and a delayed one is finished by a later call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable, Sequence
+
+import numpy as np
+
+from gossip_hvd.buffer.layout import LARGE_IF_ROUNDED
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.engine.backward import (
+    ReadyChunks,
+    Source,
+    gossips_early,
+    pipelined_chunk,
+    why_it_blocks,
+)
+from gossip_hvd.engine.chunks import Buffers, Posted
+from gossip_hvd.engine.flight import Flight
+from gossip_hvd.engine.progress import CallerProgress, Progress, Steps
+from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.engine.scheduler import Action, Scheduler
+from gossip_hvd.engine.spec import RoundSpec
+from gossip_hvd.engine.vectors import Vectors
+from gossip_hvd.engine.vote import Vote, all_nodes_agree
+from gossip_hvd.failures.waits import Subject
+from gossip_hvd.methods.contract import WAIT, Context, Method, State
+from gossip_hvd.methods.plan import (
+    BACKWARD,
+    BLOCKING,
+    DELAYED,
+    GRADIENTS,
+    Round,
+    damped,
+    damping,
+    exact_mean,
+    halved,
+    of_method,
+    weighted,
+)
+
+
+class Rounds:
+    """Plans and runs rounds; see ``Engine`` for the arguments.
+
+    Attributes:
+        ctx: this rank's.
+        state: the method's.
+        scheduler: which rounds have run, and what follows from an event.
+        sequence: the number of the last flight, equal on all ranks.
+        flying: the flights that travel while the program computes, the oldest first.
+        early: admits the chunks of the round that has started during backward; else None.
+        vectors: what the method averages in place of the gradients; None if it has no ``Reducer``.
+        unpruned: whether this step has yet to clear the method's arrays where weights are zero.
+    """
+
+    def __init__(
+        self,
+        ctx: RankContext,
+        method: Method,
+        seed: int,
+        timing: str,
+        staleness: int,
+        progress: Progress | None,
+    ) -> None:
+        self.method, self.staleness, self._seed, self._timing = method, staleness, seed, timing
+        self.scheduler = Scheduler.of(method, timing, staleness)
+        self.progress = progress or CallerProgress()
+        self.flying: list[Flight] = []
+        self.early: ReadyChunks | None = None
+        self.set_context(ctx)
+
+    def set_context(self, ctx: RankContext) -> None:
+        """Set this rank's context and reset the method's state; flights are dropped."""
+        for flight in self.flying:
+            self.progress.release(flight)
+        if early := self._take_early():
+            early.close()
+        method = self.method
+        if method.needs.replicated:
+            large = LARGE_IF_ROUNDED if method.needs.quantized else ctx.large
+            ctx = ctx.recut(large=large, largest_in_mean=pipelined_chunk(ctx.layout))
+        ctx.values.allocate(method)
+        ctx.buffers += [Buffers() for _ in range(self.scheduler.beside + 1 - len(ctx.buffers))]
+        self.ctx, self.flying, self.sequence, self.unpruned = ctx, [], 0, False
+        self.state = method.start(len(ctx.cluster.nodes), len(ctx.layout.segments), self._seed)
+        self.vectors = Vectors.of(ctx, method, self.timing, self.staleness)
+
+    def retime(self, method: Method, timing: str, wire_dtype: str | None) -> None:
+        """Go on with another timing and wire; all ranks must call, with nothing in flight."""
+        reduced_late = self.method.reduces_late(self.timing)
+        self.method, self._timing, self.scheduler = method, timing, self.scheduler.timed(timing)
+        self.ctx = self.ctx.recut(wire_dtype=wire_dtype)
+        if method.reduces_late(self.timing) != reduced_late:
+            self.vectors = Vectors.of(self.ctx, method, self.timing, self.staleness)
+
+    @property
+    def timing(self) -> str:
+        """By the name that methods and stored states use."""
+        return of_method(self._timing)
+
+    @property
+    def backward(self) -> bool:
+        """Whether rounds start during backward; equal on all ranks."""
+        return self._timing == BACKWARD and not why_it_blocks(self.method)
+
+    @property
+    def number(self) -> int:
+        """Rounds posted so far; the next one has this number."""
+        return self.scheduler.posted
+
+    @property
+    def alone(self) -> bool:
+        """True with one node whose ranks have equal weights: nothing is exchanged."""
+        return len(self.ctx.cluster.nodes) == 1 and self.scheduler.level
+
+    def plan(self, number: int, state: State | None = None) -> Round:
+        """What this node sends and receives in a round; by default from the present state."""
+        plan = self.method.plan(state or self.state, number, self.ctx.node)
+        if not self.method.needs.replicated:  # Otherwise the adapter has scaled the gradient.
+            plan = weighted(plan, self.ctx.cluster.shares, self.ctx.node)
+        return damped(halved(plan) if self.ctx.fp16 else plan, damping(self.scheduler.beside))
+
+    # One round -------------------------------------------------------------------------------
+
+    def run(self, context: Context) -> Steps:
+        """Run the round that is due; a delayed one is left in flight."""
+        if self.vectors:
+            yield from self._average_vectors(self.vectors)
+            return
+        # Start, unless backward has. All ranks of a mean must start it in the same way.
+        early = self._take_early()
+        if not early and self.backward and self.method.needs.replicated:
+            early = self._start_early(context, None)
+        plan, ahead = yield from self._prepare(context, early.flight.spec if early else None)
+        timing = DELAYED if self.scheduler.flies_late(plan) else BLOCKING
+        flight = early.flight if early else self._start(plan, timing, context)
+        # Admit the chunks that are left; behind a delayed round, each when that has merged it.
+        if early:
+            early.admit_rest()
+        if early and plan.is_mean and not (yield from all_nodes_agree(flight, early.intact)):
+            yield from self._abandon(flight)  # Some gradient has changed since it was sent.
+            flight = self._start(plan, timing, context)
+        if ahead:
+            yield from self._merge(ahead, flight)
+        flight.admit()
+        # Finish it, or else the delayed round before it.
+        if timing == DELAYED:
+            self._leave(flight)
+            yield from self._finish(ahead) if ahead else ()
+        else:
+            flight.land()
+            yield from self._finish(flight)
+        if early:
+            early.close()
+
+    def _prepare(
+        self, context: Context, started: RoundSpec | None
+    ) -> Generator[Subject, None, tuple[Round, Flight | None]]:
+        """Merge older rounds, plan and count the next one, and load its values.
+
+        Returns:
+            The plan, and the delayed flight that is still being merged; None if there is none.
+        """
+        method, number = self.method, self.number
+        ahead = yield from self._land_older()
+        self.state = started.state if started else method.observe(self.state, number, context)
+        plan = started.plan if started else self.plan(number)
+        self.scheduler = self.scheduler.done(Action("post", number))
+        if not self.scheduler.flies_late(plan):  # It needs all older rounds in the weights.
+            yield from self._bring_in(self.flying)
+            yield from self._finish(ahead) if ahead else ()
+            ahead = None
+        self.ctx.values.memory.load((*(() if ahead else method.writes), *method.reads))
+        self._prune(plan)
+        return plan, ahead
+
+    def _start(
+        self,
+        plan: Round,
+        timing: str,
+        context: Context | None = None,
+        *,
+        state: State | None = None,
+        on: tuple[RankContext, Method] | None = None,
+    ) -> Flight:
+        """Start a flight without a chunk; ``on`` other values than the model's, if given."""
+        (ctx, method), state = on or (self.ctx, self.method), state or self.state
+        note = np.asarray(method.note(state, plan.number, context or Context()), np.float64)
+        self.sequence += 1
+        taken = [flight.buffers for flight in self.flying]
+        free = next(buffers for buffers in ctx.buffers if buffers not in taken)
+        return Flight(RoundSpec(ctx, method, state, plan, self.sequence, timing, note), free)
+
+    def _leave(self, flight: Flight) -> None:
+        """Let a flight travel while the program computes."""
+        self.flying.append(flight)
+        self.progress.take(flight)
+
+    def _land(self, flight: Flight) -> Flight:
+        """Take over a flight that has travelled meanwhile, and start to merge its chunks."""
+        self.progress.release(flight)
+        self.flying.remove(flight)
+        if flight.spec.late:
+            self.ctx.values.memory.load(self.method.writes)
+            self._prune(flight.spec.plan)
+            flight.land()
+        return flight
+
+    def _merge(self, flight: Flight, following: Flight | None = None) -> Steps:
+        """Wait until this rank's shard is merged; the next flight follows chunk by chunk."""
+        if following:
+            following.follow(flight)
+        while not (flight.poll() or flight.merged):
+            self.poll()
+            if following:
+                following.follow(flight)
+                following.poll()
+            yield flight
+        if following:
+            following.follow(flight)
+        self._report(flight)
+
+    def _finish(self, flight: Flight) -> Steps:
+        """Wait until a flight is merged, and the ranks of the node have each other's shards."""
+        while not flight.poll():
+            self.poll()
+            yield flight
+        self._report(flight)
+        if flight.touches_model:
+            flight.spec.ctx.values.memory.save(flight.spec.plan.slots)
+
+    def _report(self, flight: Flight) -> None:
+        """Pass the notes to the method, once."""
+        spec = flight.spec
+        if not (flight.reported or spec.ignored):
+            flight.reported = True
+            self.state = self.method.finish(self.state, spec.plan, spec.note, flight.notes)
+
+    def _prune(self, plan: Round) -> None:
+        """Before the first exchange or merge of a step; the weights are loaded."""
+        if self.unpruned and plan.stages and self.scheduler.stepping is not None:
+            self.unpruned = False
+            self.ctx.values.prune()
+
+    # During backward ---------------------------------------------------------------------------
+
+    def start_early(self, context: Context, source: Source) -> None:
+        """Start the next round, if it can travel during backward."""
+        self.early = self._start_early(context, source)
+        if self.early:
+            self.progress.take(self.early)
+
+    def _start_early(self, context: Context, source: Source | None) -> ReadyChunks | None:
+        method = self.method
+        state = method.observe(self.state, self.number, context)
+        plan = self.plan(self.number, state)
+        if plan.is_mean if method.needs.replicated else gossips_early(method, plan):
+            return ReadyChunks(self._start(plan, BACKWARD, context, state=state), source)
+        return None
+
+    def admit_ready(self, fields: Iterable[int]) -> None:
+        """The gradients of these fields are final."""
+        if self.early:
+            self.early.add(fields)
+            self.progress.wake()
+            self.poll()
+
+    def end_of_backward(self) -> None:
+        """Read what is ready now, before the program may change it."""
+        if self.early:
+            self.progress.release(self.early)
+            self.early.poll()
+            self.progress.take(self.early)
+
+    def _take_early(self) -> ReadyChunks | None:
+        """The round that has started during backward, which the caller polls from now on."""
+        early, self.early = self.early, None
+        if early:
+            self.progress.release(early)
+        return early
+
+    def _abandon(self, flight: Flight) -> Steps:
+        """Complete a flight's messages, and change nothing."""
+        flight.spec.ignored = flight.spec.apart = True
+        flight.admit()
+        flight.land()
+        yield from self._finish(flight)
+
+    # Flights that travel while the program computes --------------------------------------------
+
+    def poll(self) -> None:
+        """Poll them once, unless a thread does it."""
+        if isinstance(self.progress, CallerProgress):
+            for one in (*self.flying, *filter(None, [self.early])):
+                self.progress.arrived(one)
+
+    @property
+    def unmerged(self) -> list[Flight]:
+        """Those that will change the weights."""
+        flights = [*self.flying, *([self.early.flight] if self.early else [])]
+        return [flight for flight in flights if flight.spec.late]
+
+    def forget(self) -> None:
+        """Merge nothing of them, nor what has been merged into a copy: the weights are replaced."""
+        self.ctx.values.undefer(commit=False)
+        for flight in self.unmerged:
+            flight.spec.ignored = True
+        self.state = self.method.levelled(self.state)
+
+    def arrived(self) -> Generator[Subject, None, list[Flight]]:
+        """Those that have arrived on all ranks of the node."""
+        found = [self.progress.arrived(flight) for flight in self.flying]
+        if self.ctx.siblings and self.flying:
+            vote = Vote(self.ctx, self.sequence + 1, found)
+            while not vote.poll():
+                self.poll()
+                yield vote
+            found = vote.unanimous
+        return [flight for flight, yes in zip(self.flying, found, strict=True) if yes]
+
+    def _land_older(self) -> Generator[Subject, None, Flight | None]:
+        """Merge all that may not stay in flight; returns one that the next round can follow."""
+        if self.scheduler.beside:
+            arrived, must_merge = (yield from self.arrived()), self.scheduler.must_merge
+            due = [f for f in self.flying if f in arrived or must_merge(f.spec.plan.number)]
+            yield from self._bring_in(due)
+        if self.scheduler.beside or not self.flying:
+            return None
+        ahead = self._land(self.flying[0])
+        if ahead.spec.note.size:  # The next plan may depend on notes.
+            yield from self._merge(ahead)
+        self._report(ahead)
+        return ahead
+
+    def _bring_in(self, flights: Sequence[Flight]) -> Steps:
+        for flight in tuple(flights):
+            yield from self._finish(self._land(flight))
+
+    def merge_all(self) -> Steps:
+        """Complete all that is in flight; all ranks must call."""
+        if early := self._take_early():  # It is not due, so its backward has raised.
+            if early.flight.copy is None:
+                self.ctx.values.memory.load(self.method.writes)
+                early.admit_rest()
+            yield from self._abandon(early.flight)
+            early.close()
+        yield from self._bring_in(self.flying)
+
+    @property
+    def posted(self) -> Posted | None:
+        """What the newest delayed round has sent; None if none is in flight."""
+        spec = self.flying[-1].spec if self.flying else None
+        return self.flying[-1].posted if spec and spec.late and not spec.ignored else None
+
+    def post_again(self, posted: Posted) -> None:
+        """Send again what the last round of a stopped job had sent; all ranks must call."""
+        assert not self.flying, "drain first"
+        self.ctx.values.memory.load((*self.method.writes, *self.method.reads))
+        plan, self.sequence = self.plan(self.number - 1), self.sequence + 1
+        spec = RoundSpec(
+            self.ctx, self.method, self.state, plan, self.sequence, DELAYED, posted.note
+        )
+        flight = Flight(spec, self.ctx.buffers[0])
+        for stage in flight.stages:
+            stage.repeat(posted)
+        flight.admit()
+        self._leave(flight)
+
+    # Means of other values than the model's ----------------------------------------------------
+
+    def mean_of(self, ctx: RankContext, slot: str, method: Method) -> Steps:
+        """Replace a slot of the context's memory by its mean over nodes; drain first."""
+        plan = exact_mean(self.number, ctx.node, len(ctx.cluster.nodes), slot)
+        flight = self._start_mean(ctx, method, weighted(plan, ctx.cluster.shares, ctx.node))
+        while not flight.poll():
+            yield flight
+
+    def _start_mean(self, ctx: RankContext, method: Method, plan: Round) -> Flight:
+        flight = self._start(plan, BLOCKING, on=(ctx, method))
+        flight.reported = True  # It is no round of the method.
+        flight.admit()
+        flight.land()
+        return flight
+
+    def _start_vector(self, vectors: Vectors, key: str, number: int) -> None:
+        ctx, (method, _) = vectors.contexts[key], vectors.reducer.vectors[key]
+        self.flying.append(self._start_mean(ctx, method, method.plan(self.state, number, ctx.node)))
+
+    def _average_vectors(self, vectors: Vectors) -> Steps:
+        """A round in which the method computes the gradient from the means of its vectors."""
+        memory, number = self.ctx.values.memory, self.number
+        self.scheduler = self.scheduler.done(Action("post", number))
+        memory.load([GRADIENTS])
+        for key in vectors.reducer.round(number, [memory], vectors.values):
+            if key is not WAIT:
+                self._start_vector(vectors, key, number)
+                continue
+            flights = [self._land(flight) for flight in tuple(self.flying)]
+            while waiting := [flight for flight in flights if not flight.poll()]:
+                yield waiting[0]
+        memory.save([GRADIENTS])
+        for flight in self.flying:
+            self.progress.take(flight)
+        vectors.count(overlaps=bool(self.flying))
+
+    def restore_vectors(self, saved: dict[str, Bytes]) -> None:
+        """Go on from ``Vectors.saved``, and send again what was in flight; all ranks must call."""
+        if vectors := self.vectors:
+            for key in vectors.reducer.restore(saved, vectors.values):
+                if self.number:
+                    self._start_vector(vectors, key, self.number - 1)
+                    self.progress.take(self.flying[-1])

@@ -1,0 +1,55 @@
+"""What a flight, its stages and their arithmetic all know of a round."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.methods.contract import Method, State
+from gossip_hvd.methods.plan import BACKWARD, DELAYED, GRADIENTS, Round
+
+
+@dataclass(eq=False)
+class RoundSpec:
+    """One round of one method on one rank; how it is run follows from plan, method and timing.
+
+    Attributes:
+        ctx: has the values that it exchanges.
+        method: mixes what arrives.
+        state: the method's, before the round.
+        plan: what to exchange.
+        sequence: counts flights, equal on all ranks.
+        timing: ``"blocking"``, ``"backward"`` or ``"delayed"``.
+        note: this node's.
+        ignored: whether the weights were replaced meanwhile. Then the messages still arrive, since
+            peers need theirs, but nothing is mixed.
+        apart: whether the ranks of the node may have different weights, as before a broadcast of
+            what one has loaded. Then none takes the others' shards.
+        predicted: whether it sends predictions of the values that it is merged into.
+        late: whether it sends a snapshot, and is merged in difference form after a local step.
+        standard: whether the method's ``message`` and ``apply`` are those of ``Method``.
+        pipelined: whether its two stages run at the same time. Only a mean of gradients may be
+            received in place; any other would take one more shard of memory for this.
+    """
+
+    ctx: RankContext
+    method: Method
+    state: State
+    plan: Round
+    sequence: int
+    timing: str
+    note: Array
+    ignored: bool = False
+    apart: bool = False
+
+    def __post_init__(self) -> None:
+        self.predicted = self.timing == BACKWARD and not self.plan.is_mean
+        self.late = self.predicted or self.timing == DELAYED
+        self.standard = self.predicted or self.method.standard_mixing
+        self.pipelined = self.standard and self.plan.is_mean and self.plan.slots == (GRADIENTS,)
+
+    @property
+    def where(self) -> str:
+        """Rank, node and round, for errors."""
+        return f"rank {self.ctx.rank} (node {self.ctx.node}), round {self.plan.number}"

@@ -1,0 +1,295 @@
+"""One stage of a round on one rank: requests, sends and mixes its chunks, each when it can."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+import numpy as np
+
+from gossip_hvd.buffer.layout import Chunk
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.engine.chunks import Buffers, ChunkMessage, ChunkState, Key, Posted, aligned
+from gossip_hvd.engine.coders import Outbox, coders_of
+from gossip_hvd.engine.merging import Merging, too_large
+from gossip_hvd.engine.on_card import OnCard
+from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.engine.spec import RoundSpec
+from gossip_hvd.methods.plan import DELAYED, SHARED_SLOTS, Stage, Transfer
+from gossip_hvd.transport.exchange import Exchange, Message, tag_of
+
+Read = Callable[[Chunk, Bytes], None]
+"""Writes the values of a chunk that are to be sent."""
+
+Final = Iterator[ChunkState]
+"""Does some work, and yields each chunk as soon as the stage will not change it any more."""
+
+
+def chunks_of(ctx: RankContext, stage: Stage) -> dict[int, list[ChunkState]]:
+    """This rank's part of a stage: by index, the slots of each chunk with the ranks they visit."""
+    found: dict[int, list[ChunkState]] = {}
+    known: dict[Key, ChunkState] = {}
+
+    def ends(transfers: Iterable[Transfer]) -> Iterator[tuple[Transfer, ChunkState, int]]:
+        for transfer in transfers:
+            for form in ctx.carried(stage, transfer.unit, transfer.slot):
+                if (state := known.get(key := (transfer.slot, form.place.index))) is None:
+                    state = known[key] = ChunkState(transfer.slot, form)
+                    found.setdefault(form.place.index, []).append(state)
+                yield transfer, state, ctx.holder(stage.grid, form.place, transfer.peer)
+
+    for transfer, state, peer in ends(stage.receives):
+        state.sources.append((transfer, peer))
+    for _, state, peer in ends(stage.sends):
+        state.destinations.append(peer)
+    return found
+
+
+class StageRun:
+    """The messages of one stage, and how far each chunk is.
+
+    Args:
+        spec: of the round.
+        index: of the stage.
+        buffers: for what is received, and for copies of what is sent.
+        notes: of peers, from earlier stages.
+
+    Attributes:
+        chunks: see ``chunks_of``.
+        states: those of all chunks.
+        waiting: the chunks that have not been admitted.
+        open: what is still to be mixed.
+        notes: of all peers so far, by node; filled as they arrive.
+        exchange: carries the messages.
+    """
+
+    def __init__(
+        self, spec: RoundSpec, index: int, buffers: Buffers, notes: Mapping[int, Array]
+    ) -> None:
+        ctx, stage = spec.ctx, spec.plan.stages[index]
+        self.index, self._spec, self._buffers = index, spec, buffers
+        self.chunks = chunks_of(ctx, stage)
+        self.states = [state for states in self.chunks.values() for state in states]
+        self.waiting = dict(self.chunks)
+        self.open: dict[Key, ChunkState] = {}
+        # A chunk's change is computed on arrival, unless the merge needs ŷ and r apart, or the
+        # changes would take one more shard of a sharded model.
+        apart = spec.predicted if ctx.wire_dtype is None else ctx.sharded
+        self._precomputes = spec.late and spec.method.linear and stage.rule == "mix" and not apart
+        self._sizes, self._laid = self._needed(), False
+        # Notes travel first: the merge of a chunk needs those of its senders.
+        rooms, tag = rooms_for_notes(stage, spec.note), tag_of("note", spec.sequence, index)
+        self.notes, self._missing_notes = {**notes, **rooms}, set(rooms)
+        notes_in = notes_to_receive(ctx, rooms, tag)
+        notes_out = notes_to_send(ctx, stage, spec.note, tag)
+        self.exchange = Exchange(
+            *(ctx.wire, spec.sequence, index),
+            [*(m.peer for m in notes_in), *(peer for s in self.states for _, peer in s.sources)],
+            [*(m.peer for m in notes_out), *(peer for s in self.states for peer in s.destinations)],
+            purpose=(spec.plan.number, stage.rule),
+            ordered=spec.predicted,
+            asking=ctx.asking,
+            sending=ctx.sending,
+            record=ctx.record,
+        )
+        self.exchange.receive(notes_in)
+        self.exchange.send(notes_out)
+        own = stage.rule == "mix" and not spec.standard
+        self._outbox = Outbox(
+            *(ctx, self.exchange, buffers.outgoing, spec.state.seed, spec.plan.number),
+            instead=partial(spec.method.message, spec.state, spec.plan.number) if own else None,
+            final=index == len(spec.plan.stages) - 1,
+        )
+        self._coders = coders_of(self._outbox, self.states)
+        if (card := ctx.values.card) is not None:
+            buffers.incoming.allocate = buffers.outgoing.allocate = card.pinned
+        merging = Merging if card is None else OnCard
+        self._merging = merging(spec, stage, self._coders, self.notes)
+
+    @property
+    def done(self) -> bool:
+        """Whether all is sent and mixed."""
+        return self._outbox.merging and self.exchange.done and not self.open
+
+    def request(self, indices: Iterable[int]) -> None:
+        """Tell peers that they may send these chunks."""
+        states = [s for i in indices for s in self.waiting.get(i, ()) if s.key not in self.open]
+        if states and not self._laid:  # Until now the buffers may have been another flight's.
+            self._buffers.lay(*self._sizes)
+            self._laid = True
+        self.exchange.receive([message for state in states for message in self._receives(state)])
+
+    def admit(self, indices: Sequence[int], read: Read | None = None) -> Final:
+        """Exchange these chunks from now on; ``read`` gives their values, if not memory."""
+        # Peers learn that they may send before this rank copies what it sends itself.
+        self.request(indices)
+        states = [state for index in indices for state in self.waiting.pop(index, ())]
+        # What backward has not predicted is admitted after the step, and needs no snapshot.
+        self._outbox.read = read
+        self._outbox.late = self._spec.timing == DELAYED or read is not None
+        self.exchange.send([message for state in states for message in self._sends(state)])
+        for state in states:
+            if state.key not in self.open:
+                yield state
+            elif self._outbox.merging and not state.missing:
+                yield self._mix(state)
+
+    def land(self) -> Final:
+        """Mix what has arrived now, and the rest as it arrives."""
+        self._outbox.merging = True
+        for coder in self._coders.values():
+            coder.land()
+        for state in [state for state in self.open.values() if not state.missing]:
+            yield self._mix(state)
+
+    def poll(self) -> Final:
+        """Move the messages, and mix the chunks that are complete."""
+        for what, message in self.exchange.poll():
+            for state in self._waiting_for(what, message):
+                state.missing -= 1
+                if state.missing:
+                    continue
+                if self._outbox.merging:
+                    yield self._mix(state)
+                else:
+                    self._merging.prepare(state)
+
+    def freed_by(self, ahead: StageRun) -> list[int]:
+        """The waiting chunks that a stage with the same buffers has sent and merged."""
+        grids = {one._spec.plan.stages[one.index].grid for one in (self, ahead)}
+        if len(grids) > 1 or self._sizes != ahead._sizes:
+            return []
+        free = [i for i in self.waiting if not any(s.pending for s in ahead.chunks[i])]
+        copied = {state.key for i in free for state in ahead.chunks[i] if state.renewed}
+        self._outbox.copied |= copied
+        return free
+
+    @property
+    def posted(self) -> Posted:
+        """What it has sent of a snapshot."""
+        for state in self.states:
+            self._coders[state.format.kind].finish(state)
+        return Posted.of(self._spec.note, self.states)
+
+    def repeat(self, posted: Posted) -> None:
+        """Let ``admit`` send what a stopped job had sent."""
+        self._outbox.before = posted.by_cell(self.states)
+
+    def _needed(self) -> tuple[dict[Key, int], dict[Key, int]]:
+        """Bytes to receive into, and for a copy of each chunk that cannot be sent in place."""
+        incoming, outgoing, spec = {}, {}, self._spec
+        means_arrive = self.index > 0 and spec.pipelined
+        for state in self.states:
+            form = state.format
+            in_place = partial(spec.ctx.values.lies_in_place, state.slot, form.place)
+            if state.sources and not (means_arrive and not form.rounded and in_place()):
+                change = form.change if self._precomputes else 0
+                incoming[state.key] = len(state.sources) * form.room + change
+            if spec.late or (state.destinations and (form.rounded or not in_place())):
+                outgoing[state.key] = aligned(form.copied)
+        return incoming, outgoing
+
+    def _receives(self, state: ChunkState) -> list[Message]:
+        if not state.sources:
+            return []
+        self.open[state.key] = state
+        form = state.format
+        if state.key in self._sizes[0]:
+            memory = self._buffers.incoming[state.key]
+        else:  # No mean can arrive before this rank's values of the chunk have left.
+            memory = self._spec.ctx.values.of(state.slot, form.place).view(np.uint8)
+        messages: list[Message] = []
+        for i, (transfer, peer) in enumerate(state.sources):
+            data = memory[i * form.room :][: form.nbytes]
+            state.received.append((transfer, self._coders[form.kind].room(state, data)))
+            # The merge needs the note of each node that the values come from.
+            state.missing += 1 + (transfer.peer in self._missing_notes)
+            messages.append(ChunkMessage(peer, self._tag(state), data, state.key[1], state=state))
+        if self._precomputes and (form.rounded or not self._spec.predicted):
+            room = memory[len(state.sources) * form.room :] if form.change else memory
+            state.room = room[: form.size * form.wide.itemsize].view(form.wide)
+        return messages
+
+    def _sends(self, state: ChunkState) -> list[Message]:
+        messages, coder = [], self._coders[state.format.kind]
+        if state.destinations or self._spec.late or coder.needs_copy:
+            data, tag = self._put_out(state), self._tag(state)
+            messages = [coder.message(state, peer, tag, data) for peer in state.destinations]
+            if state.copy is not None:
+                self.open[state.key] = state
+            if state.in_place:
+                state.missing += len(messages)
+        state.pending += len(messages) + (state.key in self.open)
+        return messages
+
+    def _put_out(self, state: ChunkState) -> Bytes:
+        """The message to send: in place if nothing changes it meanwhile, otherwise a copy."""
+        merging, box = self._merging, self._outbox
+        if isinstance(merging, OnCard) and not box.read and merging.fetches(again=bool(box.before)):
+            return merging.put_out(state, box.arena)
+        try:
+            return self._coders[state.format.kind].put(state)
+        except FloatingPointError:
+            raise too_large(merging.about(state), box.ctx.wire_dtype) from None
+
+    def _tag(self, state: ChunkState) -> int:
+        slot, index = state.key
+        return tag_of("data", self._spec.sequence, self.index, index, SHARED_SLOTS.index(slot))
+
+    def _waiting_for(self, what: str, message: Message) -> list[ChunkState]:
+        """Count a complete message; returns the chunks whose merge has waited for it."""
+        if isinstance(message, NoteMessage):
+            node = message.node
+            self._missing_notes.remove(node)
+            return [s for s in self.open.values() if any(t.peer == node for t, _ in s.received)]
+        if not isinstance(message, ChunkMessage):
+            return []
+        state = message.state
+        if not self._coders[state.format.kind].completed(what, message):
+            return []
+        state.pending -= what == "send"
+        return [state] if what != "send" or state.in_place else []
+
+    def _mix(self, state: ChunkState) -> ChunkState:
+        del self.open[state.key]
+        state.pending -= 1
+        if not self._spec.ignored:
+            self._merging.merge(state)
+        self._spec.ctx.record("mixed", self._spec.sequence, self.index, state.key[1])
+        return state
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class NoteMessage(Message):
+    """The note of a node, which every rank of a peer node gets from the rank in its place."""
+
+    node: int
+
+
+def rooms_for_notes(stage: Stage, like: Array) -> dict[int, Array]:
+    """A buffer for the note of each node that sends, by node; none if notes are empty."""
+    nodes = dict.fromkeys(t.peer for t in stage.receives) if like.size else ()
+    return {node: np.empty_like(like) for node in nodes}
+
+
+def notes_to_receive(ctx: RankContext, notes: dict[int, Array], tag: int) -> list[NoteMessage]:
+    """A message from one rank of each of these nodes."""
+    nodes = ctx.cluster.nodes
+    return [
+        NoteMessage(nodes[node][ctx.index % len(nodes[node])], tag, note.view(np.uint8), node=node)
+        for node, note in notes.items()
+    ]
+
+
+def notes_to_send(ctx: RankContext, stage: Stage, note: Array, tag: int) -> list[Message]:
+    """This node's note, unless it is empty, to the ranks that are paired with this one."""
+    if not note.size:
+        return []
+    return [
+        Message(peer, tag, note.view(np.uint8))
+        for node in dict.fromkeys(t.peer for t in stage.sends)
+        for place, peer in enumerate(ctx.cluster.nodes[node])
+        if place % ctx.ranks == ctx.index
+    ]

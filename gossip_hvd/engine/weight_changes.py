@@ -1,0 +1,116 @@
+"""Keeps a method's state in step with weights that change from outside: edits, loads, broadcasts.
+
+The rule is in ``methods/contract.py``; ``edits.py`` has the heuristics by which an edit is noticed.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from gossip_hvd.buffer.layout import Chunk
+from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.engine.edits import Edits, PruningNotice, RestartNotice, sample_of
+from gossip_hvd.engine.rounds import Rounds
+from gossip_hvd.methods.plan import WEIGHTS
+
+log = logging.getLogger("gossip_hvd")
+
+
+class WeightChanges:
+    """Is told whenever the optimizer or the library changes the weights, and notices all else."""
+
+    def __init__(self, rounds: Rounds) -> None:
+        self._rounds, self._pruning, self._restarts = rounds, PruningNotice(), RestartNotice()
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget all weights that have been seen."""
+        rounds = self._rounds
+        self._vectors, masks = rounds.vectors, rounds.vectors is not None
+        watched = rounds.method.anchored or masks
+        self._edits = Edits(rounds.ctx.layout, masks=masks) if watched else None
+        self._overwritten: list[tuple[Chunk, Array]] = []
+
+    @property
+    def edits(self) -> Edits | None:
+        """Follows a sample of the weights; None if the method keeps only differences of nodes."""
+        if self._vectors is not self._rounds.vectors:  # The tuner has chosen another method.
+            self.reset()
+        return self._edits
+
+    @property
+    def edited(self) -> bool:
+        """Whether the method's state may belong to other weights than this rank has now."""
+        if self.edits is None or not self._rounds.scheduler.begun:
+            return True
+        now = self._sample()
+        if now is None or not self.edits.known:
+            return self._rounds.method.anchored
+        return bool(self.edits.found(now, surely=False)[0])
+
+    def notice_edit(self) -> bool:
+        """Whether the program has edited the weights, so that the method must start again."""
+        if not (self.edits and (now := self._sample()) is not None and self.edits.notice(now)[0]):
+            return False
+        ctx, method, number = (
+            self._rounds.ctx,
+            self._rounds.method,
+            self._rounds.scheduler.reductions,
+        )
+        log.info(
+            "gossip_hvd: rank %d: the program has changed the weights before round %d, so "
+            "method %r starts again from them.",
+            *(ctx.rank, number, method.name),
+        )
+        self._restarts.restarted(ctx, method, number)
+        return True
+
+    def begun(self) -> None:
+        """The method's state has begun with the present weights."""
+        if self.edits and (now := self._sample()) is not None:
+            self.edits.begins(now)
+
+    def reduced(self) -> None:
+        """Training goes on."""
+        if self._rounds.ctx.wire_dtype:
+            self._pruning.reduced(self._rounds.ctx)
+
+    def stepped(self) -> None:
+        """The optimizer has changed the weights."""
+        if self.edits and (now := self._sample()) is not None:
+            self.edits.stepped(now)
+
+    def mixed(self, *, or_back: bool = False) -> None:
+        """Rounds have changed them; ``or_back`` if the program may put the old ones back."""
+        if self.edits and (now := self._sample()) is not None:
+            self.edits.mixed(now, or_back=or_back)
+
+    def made_equal(self, *, or_back: bool = False) -> None:
+        """An average or a broadcast has given all nodes the same weights."""
+        self.mixed(or_back=or_back)
+        self._pruning.levelled(self._rounds.ctx, self._rounds.method)
+
+    def before_broadcast(self, *, goes_on: bool) -> None:
+        """Keep the old weights for a method whose arrays go on."""
+        values, self._overwritten = self._rounds.ctx.values, []
+        if goes_on and self._rounds.method.arrays:
+            values.memory.load([WEIGHTS])
+            self._overwritten = [(c, values.of(WEIGHTS, c).copy()) for c in values.shard_chunks()]
+
+    def after_broadcast(self) -> None:
+        """Show the method old and new weights, as an average does."""
+        rounds, old, self._overwritten = self._rounds, self._overwritten, []
+        if old:
+            rounds.ctx.values.memory.load([WEIGHTS])
+            rounds.ctx.values.overwritten(old, rounds.method, rounds.state, rounds.number)
+        self.made_equal()
+
+    def _sample(self) -> Array | None:
+        """Of the program's weights, as one row; None if no edits are looked for now."""
+        ctx, edits = self._rounds.ctx, self.edits
+        if edits is None or self._rounds.alone:
+            return None
+        if (found := sample_of(ctx.values.memory, ctx.layout, edits.places)) is None:
+            edits.restore({})
+            return None
+        return found[None]
