@@ -116,6 +116,11 @@ class RankContext:
         """All ranks of every node, whichever shards they hold."""
         return (self.sharded or self.cluster).nodes
 
+    @property
+    def lanes(self) -> list[Buffers]:
+        """The former name of ``buffers``."""
+        return self.buffers
+
     def recut(self, **changes: Any) -> RankContext:
         """This context with another ``wire_dtype``, or other cells; nothing may be in flight."""
         if all(getattr(self, name) == value for name, value in changes.items()):
