@@ -8,7 +8,8 @@ weight 1/L.
 
 Some values have no valid mean (``means``), and others mean something only together with them, as a
 scale with its codes. So such a layer, or such an optimizer, is the first rank's as a whole. A
-single vector of length 1 is the first rank's too, but the rest of its layer is averaged.
+single vector of length 1 is the first rank's too, but the rest of its layer is averaged. The same
+holds for buffers that are no running statistics, such as a codebook.
 """
 
 from __future__ import annotations
@@ -128,6 +129,7 @@ class Merge:
         make: Callable[[Tensor], Any],
         layer_of: Callable[[str], str],
         but: Collection[str] = (),
+        buffers: Collection[str] = (),
     ) -> Any:
         """A model's state, averaged over the nodes layer by layer.
 
@@ -137,6 +139,7 @@ class Merge:
             make: converts a tensor to the framework's type.
             layer_of: the name of the layer to which a key of the model's state belongs.
             but: keys that are not averaged; they get the first rank's values.
+            buffers: keys that are not known to have a mean; likewise, but ``warn`` names them.
 
         Raises:
             CheckpointError: if the nodes have different tensors there.
@@ -153,7 +156,15 @@ class Merge:
                 self._unmerged.append(f"{name or 'the model itself'} ({why})")
                 for keys in its:
                     del means[keys]
+        for keys in [keys for keys, mean in means.items() if mean.averaged and keys[0] in buffers]:
+            layer = layer_of(keys[0]) or "the model itself"
+            self._unmerged.append(f"{layer} (the buffer {keys[0]} is no running statistic)")
+            del means[keys]
         return self._state(where, means, make)
+
+    def unlike(self, where: Sequence[str]) -> set[str]:
+        """The keys of a branch whose tensors the ranks do not all have with one dtype and shape."""
+        return {keys[0] for keys in self._odd(where)}
 
     def optimizer(self, where: Sequence[str], make: Callable[[Tensor], Any]) -> Any:
         """An optimizer's state: the mean if it is kept element by element, else the first rank's.
@@ -206,12 +217,15 @@ class Merge:
 
     def _mismatch(self, where: Sequence[str], but: Collection[str] = ()) -> str:
         """Which tensor the ranks do not all have with one dtype and shape; empty if none."""
+        odd = self._odd(where, but)
+        return f"{'/'.join(min(odd))} is not of one dtype and shape on all nodes" if odd else ""
+
+    def _odd(self, where: Sequence[str], but: Collection[str] = ()) -> list[Keys]:
         first, *others = (
             {(keys, self._readers[node].header.places[name].kind) for keys, name in names.items()}
             for node, names in self._tensors(where, but)
         )
-        odd = [keys for theirs in others for keys, _ in first ^ theirs]
-        return f"{'/'.join(min(odd))} is not of one dtype and shape on all nodes" if odd else ""
+        return [keys for theirs in others for keys, _ in first ^ theirs]
 
     def _other_numbers(self, where: Sequence[str]) -> str:
         """Which plain number of a parameter's state differs, such as a scale; empty if none."""

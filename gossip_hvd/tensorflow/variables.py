@@ -5,11 +5,12 @@ It serves Keras on every backend, so it does not import TensorFlow.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
+from gossip_hvd.adapter import buffers as rule
 from gossip_hvd.adapter import same_variables as compared
 from gossip_hvd.adapter.checks.checks import drifted_in_one_node
 from gossip_hvd.adapter.local_parameters import warn_of_local
@@ -19,6 +20,7 @@ from gossip_hvd.adapter.variables_front import VariablesGossip, front_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import digest, gather_values
+from gossip_hvd.tensorflow.buffers import buffers_among
 
 
 def broadcast_variables(
@@ -60,14 +62,18 @@ def broadcast_with_state(
 
     with broadcasting(world, "finish exchanges", root_rank, sent), current.steady():
         for variable in variables:
-            values = np.array(_values(variable), copy=True, order="C")
-            world.broadcast(values.reshape(-1).view(np.uint8), root_rank, "broadcast_variables")
-            variable.assign(values)
+            _broadcast(variable, root_rank, "broadcast_variables")
     _renew_constants(variables)
     for training in trainings(running()):
         training.made_equal(variables)
     current.notices.levels()
     wait_for_receivers(world, "broadcast_variables")
+
+
+def _broadcast(variable: Any, root_rank: int, what: str) -> None:
+    values = np.array(_values(variable), copy=True, order="C")
+    session.current().world.broadcast(values.reshape(-1).view(np.uint8), root_rank, what)
+    variable.assign(values)
 
 
 def average_variables(variables: Sequence[Any]) -> None:
@@ -80,9 +86,13 @@ def average_variables(variables: Sequence[Any]) -> None:
     Variables that a plain optimizer trains, beside those of a distributed one, are local to their
     rank, like sharded embedding tables. They stay as they are, with a warning if they differ.
 
+    A layer's non-trainable weights that are no running statistics, such as a codebook, get the
+    values of rank 0, with a warning. To average them, give them without any trainable variable.
+    If their shapes differ between ranks, each rank keeps those of that layer.
+
     Args:
         variables: Keras's or TensorFlow's, such as ``model.variables``; the same in the same order
-            on all ranks. Integers stay as they are.
+            on all ranks. Other integers stay as they are.
 
     Raises:
         ConfigError: on every rank, if names, shapes or dtypes differ between ranks.
@@ -94,7 +104,9 @@ def average_variables(variables: Sequence[Any]) -> None:
     """
     current = session.current()
     variables = without_tables(variables)
-    require_same_variables("average_variables", variables)
+    given, buffers = variables, buffers_among(variables)
+    variables = [v for i, v in enumerate(given) if i not in buffers]
+    require_same_variables("average_variables", variables, **{"the buffers": sorted(buffers)})
     current.notices.knows()
     every = trainings(everywhere(current.world, "average_variables"))
     trainers = [one for one in every if any(map(one.trains, variables))]
@@ -109,8 +121,32 @@ def average_variables(variables: Sequence[Any]) -> None:
     rest = [v for v in variables if not any(training.trains(v) for training in trainers)]
     for variable in _without_local(rest) if trainers and rest else rest:
         _average(variable, by_node=bool(trainers))
+    if buffers:
+        _merge_buffers(given, buffers, by_node=bool(trainers))
     _renew_constants(variables)
     current.notices.levels()
+
+
+def _merge_buffers(variables: Sequence[Any], layers: Mapping[int, int], *, by_node: bool) -> None:
+    """Apply the rule of ``adapter.buffers`` at the positions in ``layers``; all ranks must call."""
+    current, call, mine = session.current(), "average_variables", {}
+    for i, layer in layers.items():  # By position: Keras numbers the names of layers.
+        values = np.asarray(_values(variables[i]))
+        if values.dtype.kind not in "OSU":
+            kind = f"{values.shape} {values.dtype}"
+            mine[f"{i}"] = rule.Buffer(f"{layer}", kind, digest([values.tobytes()]))
+    differing, unlike = (
+        [variables[int(i)] for i in s] for s in rule.differences(current, call, mine)
+    )
+    rule.warn_of_unlike(current, call, [*map(_path, unlike)])
+    copying = any(getattr(v, "trainable", True) for v in variables)
+    for variable in differing:
+        if copying:
+            _broadcast(variable, 0, call)
+        else:
+            _average(variable, by_node)
+    floats = [_path(v) for v in differing if copying and "float" in dtype_name(v)]
+    rule.warn_of_copied(current, call, floats, f"call hvd.{call} with them alone, before the merge")
 
 
 LOCAL = "_gossip_hvd_local"

@@ -29,6 +29,7 @@ from accelerate.utils import DataLoaderConfiguration, DistributedType, recursive
 from torch.utils.data import RandomSampler
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.torch.buffers import broadcast_model
 from gossip_hvd.torch.distributed import init_process_group, wait_for_all
 
 log = logging.getLogger("gossip_hvd")
@@ -100,7 +101,7 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         """Prepare a model without ``DistributedDataParallel``, and load the weights of rank 0."""
         # All that the evaluation mode leaves out is the wrapper.
         prepared = super().prepare_model(model, *args[:1], **{**kwargs, "evaluation_mode": True})
-        hvd.broadcast_parameters(model.state_dict(), root_rank=0)
+        broadcast_model(model)
         return prepared
 
     def prepare_optimizer(

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import logging
 from collections import deque
+from collections.abc import Container
+from typing import Literal
 
 import torch
 
 from gossip_hvd.adapter.checks.checks import drifted_in_one_node
-from gossip_hvd.adapter.local_parameters import warn_of_local
+from gossip_hvd.adapter.local_parameters import listed, warn_of_local
 from gossip_hvd.adapter.registry import everywhere
 from gossip_hvd.collectives.named import Handle
+from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
+from gossip_hvd.torch.buffers import to_average, to_merge
 from gossip_hvd.torch.operations import dtensors
 from gossip_hvd.torch.operations.tensors import array_of, overwrite
 from gossip_hvd.torch.training.events import trainings
@@ -23,9 +27,15 @@ log = logging.getLogger("gossip_hvd")
 AT_ONCE = 1 << 24
 """Values that are averaged at the same time, so that tensors share their round trips."""
 
+FAR = 0.3
+"""Values that the mean moves by this part of its norm were no replicas of each other."""
+
 
 def average_parameters(
-    model: torch.nn.Module, *, buffers: bool = False, check_masks: bool = True
+    model: torch.nn.Module,
+    *,
+    buffers: bool | Literal["auto", "statistics"] = False,
+    check_masks: bool = True,
 ) -> None:
     """Replace a model's weights by their exact mean, in place; all ranks must call this.
 
@@ -41,8 +51,11 @@ def average_parameters(
 
     Args:
         model: the model; its parameters must have the same shapes on all ranks.
-        buffers: whether to average floating-point buffers too. For the statistics of batch norm
-            ``recalibrate_batch_norm`` is better.
+        buffers: False leaves each rank its own. ``"statistics"`` averages running statistics,
+            such as ``running_mean``; ``recalibrate_batch_norm`` is better. ``"auto"`` also gives
+            all ranks rank 0's other persistent buffers, as ``DistributedDataParallel`` does. True
+            averages all floating-point buffers, which ruins a codebook. A layer whose buffers have
+            other shapes on other ranks always keeps its own.
         check_masks: whether to compare pruning masks; the same on all ranks. Set it to False if
             a tensor of zeros and ones has the shape of a weight, but is no mask.
 
@@ -54,6 +67,8 @@ def average_parameters(
         >>> hvd.average_parameters(model)
     """
     current = session.current()
+    if isinstance(buffers, str) and buffers not in ("auto", "statistics"):
+        raise ConfigError(f"buffers={buffers!r}: expected False, True, 'auto' or 'statistics'.")
     dtensors.reshard(model.modules())
     parameters = list(model.parameters())
     dtensors.refuse_fsdp1(parameters)
@@ -72,7 +87,11 @@ def average_parameters(
     for training in trainers:
         with training.projections.averaging(training.parameters.names):
             training.model.run(training.model.engine.average())
-    rest.update(model.named_buffers() if buffers else ())
+    frozen = {t: n for n, t in rest.items() if trainers and t.dim() > 1 and not t.requires_grad}
+    if isinstance(buffers, str):
+        rest.update(to_merge(model, copying=buffers == "auto"))
+    elif buffers:
+        rest.update(to_average(model))
     current.notices.knows()
     current.notices.levels()
     weight, parts = 1.0, current.world.size
@@ -82,7 +101,14 @@ def average_parameters(
     if shards := [(n, floats.pop(n)) for n in [*floats] if dtensors.is_dtensor(floats[n])]:
         dtensors.require_node_meshes("average_parameters", named.items())
         dtensors.average_shards((tensor for _, tensor in shards), "average_parameters")
-    _average(_different([*floats.values()]), weight, parts)
+    moved = _average(_different([*floats.values()]), weight, parts, frozen)
+    if (far := [frozen[t] for t in moved]) and current.reports is not None:
+        current.reports.warn(
+            "far from the mean",
+            f"average_parameters: no distributed optimizer trains {listed(far)}, and the ranks' "
+            "values were far from their mean. If forward updates it, as a codebook, the mean is "
+            "not valid: make it a buffer.",
+        )
 
 
 def _different(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
@@ -99,19 +125,29 @@ def _different(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
 
 
 @torch.no_grad()
-def _average(tensors: list[torch.Tensor], weight: float, parts: int) -> None:
-    """tensor ← Σ weight · tensor / parts over all ranks, summed in double precision."""
-    under_way: deque[tuple[Handle, torch.Tensor, torch.Tensor]] = deque()
+def _average(
+    tensors: list[torch.Tensor], weight: float, parts: int, watched: Container[torch.Tensor]
+) -> list[torch.Tensor]:
+    """tensor ← Σ weight · tensor / parts over all ranks, summed in double precision.
+
+    Returns those of ``watched`` that have moved far.
+    """
+    moved = []
+    under_way: deque[tuple[Handle, torch.Tensor, torch.Tensor, torch.Tensor]] = deque()
     values = 0
     for i, tensor in enumerate(tensors, 1):
         target = torch.view_as_real(tensor.data) if tensor.is_complex() else tensor.data
         work = target.to("cpu", torch.float64, copy=True).contiguous().mul_(weight)
         flat, submit = array_of(work), session.current().operations.submit
         handle = submit("allreduce", None, [flat], [work.shape], [flat], op="sum")
-        under_way.append((handle, target, work))
+        under_way.append((handle, tensor, target, work))
         values += work.numel()
         while under_way and (values > AT_ONCE or i == len(tensors)):
-            handle, target, work = under_way.popleft()
+            handle, whole, target, work = under_way.popleft()
             handle.wait()
-            overwrite(target, work.div_(parts).to(target.dtype))
+            mean = work.div_(parts)
+            if whole in watched and torch.dist(target.cpu().double(), mean) > FAR * mean.norm():
+                moved.append(whole)
+            overwrite(target, mean.to(target.dtype))
             values -= work.numel()
+    return moved

@@ -21,6 +21,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from gossip_hvd.adapter.buffers import is_statistic, warn_of_unlike
 from gossip_hvd.adapter.local_parameters import listed
 from gossip_hvd.adapter.registry import running
 from gossip_hvd.checkpoint import job
@@ -31,7 +32,8 @@ from gossip_hvd.checkpoint.merge import Merge
 from gossip_hvd.checkpoint.together import load_newest, with_all_ranks
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.torch.operations.dtensors import SHARDING, as_shards, load_shards
+from gossip_hvd.torch.buffers import saved_buffers
+from gossip_hvd.torch.operations.dtensors import SHARDING, as_shards, load_shards, state_of
 from gossip_hvd.torch.operations.values import KINDS
 from gossip_hvd.torch.saved import FORMAT, from_saved
 from gossip_hvd.torch.training.events import trainings
@@ -118,8 +120,8 @@ def save_checkpoint(
     def content() -> Content:
         state = {
             # Earlier versions can read plain dictionaries only.
-            "model": {name: as_shards(dict(one.state_dict())) for name, one in models.items()},
-            "optimizer": {name: as_shards(one.state_dict()) for name, one in optimizers.items()},
+            "model": {name: as_shards(dict(state_of(one))) for name, one in models.items()},
+            "optimizer": {name: as_shards(state_of(one)) for name, one in optimizers.items()},
             "gossip": gossip,
             "random": _generators(),
             "extra": extra,
@@ -147,9 +149,10 @@ def restore(
 
     Create model and optimizer as before, including ``DistributedOptimizer``. If the nodes are the
     same, the job continues exactly where it was. Otherwise every node starts from the mean of the
-    old nodes' weights and of their optimizers' states, and the method starts again. Parameters
-    that a plain optimizer trains on each rank, beside a distributed one, are not averaged: each
-    rank gets its own, or keeps its present values if the number of ranks has changed.
+    old nodes' weights and of their optimizers' states, and the method starts again. Buffers
+    are those of rank 0, except that running statistics are averaged. Parameters that a plain
+    optimizer trains on each rank, beside a distributed one, are not averaged: each rank gets its
+    own, or keeps its present values if the number of ranks has changed.
 
     Args:
         directory: the folder that was given to ``save_checkpoint``.
@@ -233,7 +236,7 @@ def _mean(found: Found, models: Mapping[str, Any], optimizers: Mapping[str, Any]
         local = {name: _local(files, name, model) for name, model in models.items()}
         tensors = {p for its in local.values() for p in its.values()}
         state = {
-            "model": {n: _merged_model(files, n, masses, local[n]) for n in models},
+            "model": {n: _merged_model(files, n, m, masses, local[n]) for n, m in models.items()},
             "optimizer": {
                 n: _merged_optimizer(files, n, o, tensors) for n, o in optimizers.items()
             },
@@ -251,7 +254,7 @@ def _mean(found: Found, models: Mapping[str, Any], optimizers: Mapping[str, Any]
 def _local(files: Merge, name: str, model: Model) -> dict[str, torch.Tensor]:
     """By their keys, the rank-local parameters of a model whose saved values differ."""
     replicas = (p for one in trainings(running()) for p in one.parameters.names)
-    state = model.state_dict(keep_vars=True)
+    state = state_of(model, keep_vars=True)
     named = {key: p for key, p in state.items() if isinstance(p, torch.nn.Parameter)}
     local = local_among(named, replicas, search=True)
     return {key: p for key, p in local.items() if files.differs(["model", name, key])}
@@ -264,10 +267,18 @@ def _own_part(files: Merge, where: list[str], present: Callable[[], Any]) -> Any
 
 
 def _merged_model(
-    files: Merge, name: str, masses: list[float], local: Mapping[str, torch.Tensor]
+    files: Merge, name: str, model: Model, masses: list[float], local: Mapping[str, torch.Tensor]
 ) -> Any:
     shard, ranks = _of_shard(files, ["model", name])
-    state = shard.model(["model", name], masses[ranks], from_saved, _layer_of, but=local)
+    buffers = saved_buffers(model)
+    odd = shard.unlike(["model", name])
+    layers = {key.rpartition(".")[0] for key in odd & buffers.keys()}
+    unlike = {key: t for key, t in buffers.items() if key.rpartition(".")[0] in layers}
+    copied = {key for key in buffers if not is_statistic(key)}
+    but = {*local, *unlike}
+    state = shard.model(["model", name], masses[ranks], from_saved, _layer_of, but, copied)
+    state.update(as_shards(unlike))
+    warn_of_unlike(session.current(), "restore", unlike)
     for key, parameter in local.items():
         state[key] = _own_part(files, ["model", name, key], parameter.detach)
     return state

@@ -13,7 +13,6 @@ import inspect
 import math
 import sys
 import time
-import traceback
 from collections.abc import Callable, Sequence
 from functools import wraps
 from typing import Any, NoReturn
@@ -22,7 +21,6 @@ import horovod.torch as horovod
 import torch
 from torch import distributed as dist
 
-from gossip_hvd.adapter.registry import running
 from gossip_hvd.errors import ConfigError, OperationError
 from gossip_hvd.failures.waits import while_waiting
 from gossip_hvd.failures.watch import Patience
@@ -192,8 +190,6 @@ class JobGroup(ProcessGroup):  # type: ignore[misc]
 
     def gather(self, outputs: list[Tensors], inputs: Tensors, opts: Any) -> Any:
         """Write the tensors of all ranks into the root's list."""
-        if any(one.model.sharded for one in running()) and _in_dcp_save():
-            session.current().notices.saves_shards()
         rows = self._run("allgather", inputs[0].unsqueeze(0))
         if self.rank() == opts.rootRank:
             for output, row in zip(outputs[0], rows, strict=True):
@@ -315,12 +311,6 @@ def _destroy() -> None:
     """Destroy the default group if it is ours."""
     if isinstance(dist.group.WORLD, JobGroup):
         dist.destroy_process_group()
-
-
-def _in_dcp_save() -> bool:
-    """Whether ``torch.distributed.checkpoint.save`` has called, which has no hook."""
-    modules = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(None))
-    return "torch.distributed.checkpoint.state_dict_saver" in modules
 
 
 def _write(tensor: torch.Tensor, values: torch.Tensor) -> None:

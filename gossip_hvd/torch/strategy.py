@@ -14,6 +14,7 @@ import torch
 from lightning_utilities.core.rank_zero import rank_zero_only
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.torch.buffers import broadcast_model
 from gossip_hvd.torch.distributed import init_process_group, wait_for_all
 from gossip_hvd.torch.synced_layers import SyncedLayers
 
@@ -46,7 +47,7 @@ class Gossiping:
         horovod_scope: argument of ``hvd.init``, which is called if that has not happened yet.
         node_size: argument of ``hvd.init``.
         merge_on_fit_end: whether to replace the weights by their mean over nodes when training
-            ends.
+            ends. Running statistics are averaged too, and other buffers are those of rank 0.
         options: arguments of ``DistributedOptimizer``, such as ``method`` and ``timing``.
 
     Example:
@@ -204,7 +205,7 @@ class Gossiping:
         self.model_to_device()
         assert self.model is not None
         self.model = self.precision_plugin.convert_module(self.model)
-        hvd.broadcast_parameters(self.model.state_dict(), root_rank=0)
+        broadcast_model(self.model)
         if fitting:
             self.setup_optimizers(trainer)
             for optimizer in self.optimizers:
@@ -227,7 +228,7 @@ class Gossiping:
     def on_train_end(self) -> None:
         """Replace the weights by their mean over nodes, unless ``merge_on_fit_end`` is off."""
         if self._merge and self.lightning_module is not None:
-            hvd.average_parameters(self.lightning_module)
+            hvd.average_parameters(self.lightning_module, buffers="auto")
 
     def teardown(self) -> None:
         """Move the model back to the host; MPI and Horovod keep running for the next ``fit``."""

@@ -23,6 +23,7 @@ from accelerate.utils import DistributedType
 import gossip_hvd.torch as hvd
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.torch.accelerate import GossipAccelerator, in_two_turns, job_in_states
+from gossip_hvd.torch.buffers import broadcast_model
 from gossip_hvd.torch.distributed import wait_for_all
 
 REFUSED = {
@@ -75,12 +76,13 @@ class TrainingArguments(transformers.TrainingArguments):  # type: ignore[misc]
 class _Merging(transformers.TrainerCallback):  # type: ignore[misc]
     """Knows whether the replicas differ, and merges them; the first of a trainer's callbacks."""
 
-    def __init__(self) -> None:
+    def __init__(self, args: TrainingArguments) -> None:
         self.replicas_differ = False
+        self._copies_buffers = args.ddp_broadcast_buffers is not False
 
     def merge(self, model: torch.nn.Module) -> None:
         if self.replicas_differ:
-            hvd.average_parameters(model, buffers=True)
+            hvd.average_parameters(model, buffers="auto" if self._copies_buffers else "statistics")
             self.replicas_differ = False
 
     def on_step_end(self, *_: Any, **__: Any) -> None:
@@ -94,7 +96,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     """Hugging Face's ``Trainer``, with one exchange for each step of the optimizer.
 
     The replicas are merged before each evaluation and checkpoint, and when training ends. So what
-    is measured and saved is one model.
+    is measured and saved is one model. Running statistics are averaged, and other buffers are those
+    of rank 0, unless ``ddp_broadcast_buffers`` is False.
 
     Args:
         model: as for Hugging Face's ``Trainer``.
@@ -122,7 +125,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
                 f"here: from {__name__} import Trainer, TrainingArguments"
             )
         self._gossip_options = gossip
-        self._merging = _Merging()
+        self._merging = _Merging(args)
         super().__init__(model, args, *more, **named)
         self.callback_handler.callbacks.insert(0, self._merging)
 
@@ -181,4 +184,4 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         self._merging.merge(self.model)
         super()._load_best_model()
         # Other hosts may not see rank 0's folder.
-        hvd.broadcast_parameters(self.model.state_dict(), root_rank=0)
+        broadcast_model(self.model)

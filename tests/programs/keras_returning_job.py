@@ -40,6 +40,7 @@ class Checks(keras.callbacks.Callback):
 
     def on_epoch_end(self, epoch: int, logs: object = None) -> None:
         adam_steps = int(adam.iterations.numpy())
+        hvd.allgather_object(None)  # After it, all ranks know of the same losses.
         own = state.epoch, adam.gossip.round, adam_steps, hvd.size()
         positions = hvd.allgather_object(own)
         assert len(positions) == hvd.size(), positions

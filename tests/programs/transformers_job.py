@@ -106,6 +106,25 @@ def evaluates_and_saves_the_merged_model() -> None:
     assert trainer.evaluate()["eval_loss"] == pytest.approx(trainer.state.best_metric)
 
 
+def merges_buffers_as_ddp_does() -> None:
+    for broadcast in (None, False):
+        trainer = trainer_of("buffers", ddp_broadcast_buffers=broadcast)
+        model = trainer.model
+        for name in ("codes", "running_mean"):
+            model.register_buffer(name, torch.zeros(2))
+        model.register_buffer("cache", torch.zeros(0), persistent=False)
+
+        def update(module: Any, _: Any) -> None:
+            module.codes.fill_(1 + hvd.rank())
+            module.running_mean.fill_(hvd.rank())
+            module.cache = torch.ones(3 + hvd.rank())
+
+        model.register_forward_pre_hook(update)
+        trainer.train()
+        assert model.codes[0] == 1 + hvd.rank() * (broadcast is False)
+        assert (model.running_mean[0], len(model.cache)) == (0.5, 3 + hvd.rank())
+
+
 def the_example_learns() -> None:
     base, text, tuned = FOLDER / "base", FOLDER / "text", FOLDER / "tuned"
     if hvd.rank() == 0:
@@ -145,6 +164,7 @@ def refuses_by_name() -> None:
 if __name__ == "__main__":
     learns_and_resumes_as_one_process()
     evaluates_and_saves_the_merged_model()
+    merges_buffers_as_ddp_does()
     the_example_learns()
     knows_that_it_is_distributed()
     refuses_by_name()

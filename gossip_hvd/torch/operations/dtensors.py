@@ -11,6 +11,7 @@ import json
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, TypeGuard
 
 import torch
@@ -176,6 +177,19 @@ def average_shards(tensors: Iterable[torch.Tensor], what: str) -> None:
 # Saved state -------------------------------------------------------------------------------------
 
 
+own_state: ContextVar[bool] = ContextVar("own_state", default=False)
+"""Whether this library has called the ``state_dict`` that runs."""
+
+
+def state_of(owner: torch.nn.Module | torch.optim.Optimizer, **options: Any) -> dict[str, Any]:
+    """Its ``state_dict``, for a use in which the shards of nodes are kept apart."""
+    token = own_state.set(True)
+    try:
+        return owner.state_dict(**options)
+    finally:
+        own_state.reset(token)
+
+
 def as_shards(state: Any) -> Any:
     """A ``state_dict`` with each DTensor replaced by its local shard and a description."""
     if is_dtensor(state):
@@ -220,7 +234,7 @@ def load_shards(target: torch.nn.Module | torch.optim.Optimizer, saved: Any) -> 
                 "state": {i: as_dtensors(s, like[i]) for i, s in saved["state"].items()},
             }
     elif has_shards(saved):
-        like = target.state_dict()
+        like = state_of(target)
         saved = {key: as_dtensors(value, like.get(key)) for key, value in saved.items()}
     elif isinstance(target, torch.nn.Module) and any(map(is_dtensor, target.parameters())):
         raise ValueError("it was not sharded. Restore it before the model is sharded.")

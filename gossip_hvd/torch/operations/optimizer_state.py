@@ -46,7 +46,8 @@ def _broadcast(
     if sharded := any(dtensors.is_dtensor(p) for _, p in named):  # Each rank of its node sends.
         dtensors.require_node_meshes(name, ((f"parameter {i}", p) for i, p in named))
         is_root = current.node == (node := dtensors.root_node(root_rank, name))
-    text, tensors = _encoded(dtensors.as_shards(optimizer.state_dict())) if is_root else (b"", [])
+    state = dtensors.as_shards(dtensors.state_of(optimizer)) if is_root else None
+    text, tensors = _encoded(state) if is_root else (b"", [])
     if sharded:
         with dtensors.counterparts() as ranks:
             header = json.loads(ranks.allgather(text, name)[node])

@@ -73,10 +73,11 @@ def _is_mask(name: str, tensor: torch.Tensor) -> bool:
 
 def digests_of_ranks(tensors: Mapping[str, torch.Tensor]) -> list[dict[str, str]]:
     """Every rank's hashes of its tensors, by name; all must call."""
-    mine = {name: digest([_bits(tensor)]) for name, tensor in tensors.items()}
+    mine = {name: digest_of(tensor) for name, tensor in tensors.items()}
     return gather_values(session.current().world, mine, "average_parameters")
 
 
-def _bits(tensor: torch.Tensor) -> memoryview:
+def digest_of(tensor: torch.Tensor) -> str:
+    """A hash of this rank's values."""
     values = local(tensor).detach().cpu().resolve_conj().contiguous()
-    return values.as_strided((values.numel(),), (1,)).view(torch.uint8).numpy().data
+    return digest([values.as_strided((values.numel(),), (1,)).view(torch.uint8).numpy().data])

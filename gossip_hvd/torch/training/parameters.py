@@ -77,7 +77,7 @@ class TrainedParameters:
         self._optimizer = optimizer
         self.names = {p: name for name, p in named}
         self.known = set(map(id, self.names))
-        self.sharding = Sharding(model, named) if model.sharded else None
+        self.sharding = Sharding(model, named, optimizer.itself) if model.sharded else None
         self._part = self.sharding.part if self.sharding else whole
         self.polling: dict[int, Any] = {}
         self._polls = threading.Lock()

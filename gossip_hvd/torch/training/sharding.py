@@ -7,15 +7,18 @@ each exchanges some of the rows, and they gather them afterwards. So every byte 
 
 from __future__ import annotations
 
+import gc
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 import horovod.torch as horovod
 import torch
 
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.torch.operations import dtensors
@@ -52,11 +55,14 @@ def require_shardable(model: Model, op: object, copies: Sequence[str]) -> None:
 class Sharding:
     """Which part of each parameter this rank exchanges; all ranks make it together."""
 
-    def __init__(self, model: Model, named: Sequence[Named]) -> None:
+    def __init__(
+        self, model: Model, named: Sequence[Named], optimizer: torch.optim.Optimizer
+    ) -> None:
         self._session = model.session
         self._replicas: dict[torch.Tensor, list[int]] = {}
         self._modules: list[weakref.ref[torch.nn.Module]] = []
         self.update(named)
+        optimizer.register_state_dict_pre_hook(partial(_saves_optimizer, weakref.ref(model)))
 
     def update(self, named: Sequence[Named]) -> None:
         """These are the optimizer's parameters now; all ranks must call."""
@@ -70,6 +76,9 @@ class Sharding:
                 self._replicas[p] = ranks
         own, modules = {p for _, p in named}, dtensors.fsdp_modules()
         self._modules = [weakref.ref(m) for m in modules if not own.isdisjoint(m.parameters())]
+        for module in _holders(own):
+            if _saves_model not in module._state_dict_pre_hooks.values():
+                module.register_state_dict_pre_hook(_saves_model)  # type: ignore[no-untyped-call]
 
     def part(self, parameter: torch.Tensor, tensor: torch.Tensor) -> torch.Tensor:
         """This rank's part of a parameter, of its gradient or of its state, in the same memory."""
@@ -114,6 +123,35 @@ class Sharding:
                 if rank != self._me and rows.numel():
                     data = bytearray(every[rank][start : read[rank]])
                     rows.copy_(torch.frombuffer(data, dtype=rows.dtype).view(rows.shape))
+
+
+def _holders(parameters: set[torch.Tensor]) -> list[torch.nn.Module]:
+    """The modules whose own they are; nothing leads from a parameter to its module."""
+    modules = (one for one in gc.get_objects() if issubclass(type(one), torch.nn.Module))
+    return [
+        m for m in modules if not parameters.isdisjoint(vars(m).get("_parameters", {}).values())
+    ]
+
+
+def _saves_model(*_: object) -> None:
+    """Saving begins with ``state_dict``, whichever process group and format follow."""
+    if session.is_initialized() and not dtensors.own_state.get():
+        session.current().notices.saves_shards()
+
+
+def _saves_optimizer(held: weakref.ref[Model], _: object) -> None:
+    model = held()
+    if model is None or model.ended or dtensors.own_state.get() or not model.method.needs.drifts:
+        return
+    current = model.session
+    apart = model.engine.number and len(current.cluster.nodes) > 1
+    if apart and current.reports is not None and current.world.rank == 0:
+        current.reports.warn(
+            "sharded optimizer",
+            "state_dict() of a sharded optimizer: its state differs between nodes, also after a "
+            "merge. torch.distributed.checkpoint saves each shard from any one node, so it would "
+            "mix their states. Resume by hvd.save_checkpoint.",
+        )
 
 
 def _rows(tensor: torch.Tensor, count: int) -> Sequence[torch.Tensor]:

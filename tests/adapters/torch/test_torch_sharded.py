@@ -358,6 +358,32 @@ def test_loading_evaluating_and_saving_as_fsdp_scripts_do(me: Rank):
 
 
 @fsdp2
+@on_ranks(NODES, bare=True)
+def test_unmerged_shards_are_named_in_any_process_group(me: Rank):
+    for shard in (fully, tensor_parallel):
+        hvd.init(node_size=2)
+        with a_folder(me) as folder, mock.patch.object(log, "warning") as warning:
+            if shard is fully:
+                with mock.patch.dict("os.environ", GLOO_SOCKET_IFNAME="lo"):
+                    dist.init_process_group(
+                        "gloo", f"file://{folder}/s", rank=me.rank, world_size=4
+                    )
+            run = Run(shard, reader=hvd.node(), method="local_sgd").train(1)
+            hvd.save_checkpoint(f"{folder}/job", model=run.model, optimizer=run.optimizer)
+            hvd.restore(f"{folder}/job", model=run.model, optimizer=run.optimizer)
+            hvd.broadcast_optimizer_state(run.optimizer, 0)
+            hvd.average_parameters(run.model)
+            dcp.save(run.model.state_dict(), checkpoint_id=f"{folder}/merged")
+            assert "any one node" not in str(warning.mock_calls)
+            state = state_dict.get_state_dict(run.train(1).model, run.optimizer)
+            dcp.save({"model": state[0], "optimizer": state[1]}, checkpoint_id=f"{folder}/apart")
+            for words in ("mixes their models", "mix their states") * (me.rank == 0):
+                assert words in str(warning.mock_calls)
+            dist.destroy_process_group()
+        hvd.shutdown()
+
+
+@fsdp2
 @on_ranks(NODES)
 def test_refusals_name_the_way_out(me: Rank):
     def by_columns(parameter):

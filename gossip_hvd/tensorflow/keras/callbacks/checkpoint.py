@@ -8,7 +8,7 @@ numbers. ``gossip_hvd.checkpoint`` writes the files.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -24,6 +24,7 @@ from gossip_hvd.checkpoint.merge import Merge
 from gossip_hvd.checkpoint.together import load_newest, with_all_ranks
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
+from gossip_hvd.tensorflow.buffers import buffers_among
 from gossip_hvd.tensorflow.keras.callbacks.base import (
     Callback,
     built,
@@ -232,7 +233,7 @@ class GossipCheckpoint(Callback):
         loaded = load_newest(
             self.directory,
             own=_state,
-            mean=lambda found: _mean(found, self._layers()),
+            mean=lambda found: _mean(found, self._layers(), buffers_among(self._variables())),
             load=lambda state, found: self._load(state["variables"], found),
         )
         if loaded is None:
@@ -303,7 +304,7 @@ def _foreign(found: Found) -> CheckpointError:
     return CheckpointError(f"{found.path} was not written by GossipCheckpoint.")
 
 
-def _mean(found: Found, layers: Mapping[str, str]) -> dict[str, Any]:
+def _mean(found: Found, layers: Mapping[str, str], buffers: Iterable[int]) -> dict[str, Any]:
     """The mean of all saved states, for nodes other than those that saved."""
     files = Merge(found)
     try:
@@ -314,7 +315,13 @@ def _mean(found: Found, layers: Mapping[str, str]) -> dict[str, Any]:
         state = {
             "epoch": files.first(["epoch"], from_saved),
             "gossip": gossip[0],
-            "variables": files.model(["variables"], masses, from_saved, lambda i: layers.get(i, i)),
+            "variables": files.model(
+                ["variables"],
+                masses,
+                from_saved,
+                lambda i: layers.get(i, i),
+                buffers={*map(str, buffers)},
+            ),
         }
         if "monitors" in files.plain([])[0]:
             state["monitors"] = files.first(["monitors"], from_saved)

@@ -25,6 +25,9 @@ class GossipCallback(Callback):
     - ``gossip_seconds``: by which exchanges made the training steps longer;
     - ``gossip_period``: steps between exact averages, for methods that have one.
 
+    A merge is that of ``average_variables``: of the non-trainable weights it averages running
+    statistics, and takes rank 0's values of all others.
+
     If the job is observed (``hvd.observe``), the logs of each epoch are part of the observation.
 
     Args:
