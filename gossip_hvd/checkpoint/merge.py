@@ -4,7 +4,7 @@
 
 Every rank reads all files and adds in the same order in double precision, so all ranks get the same
 bits. Numbers and integer tensors are those of the first rank. In a node of L ranks, each rank has
-weight 1/L.
+weight 1/L. If the nodes were sites, all ranks have equal weights.
 
 Some values have no valid mean (``means``), and others mean something only together with them, as a
 scale with its codes. So such a layer, or such an optimizer, is the first rank's as a whole. A
@@ -50,7 +50,8 @@ class Merge:
     """
 
     def __init__(self, found: Found, kinds: Kinds = COMMON) -> None:
-        nodes = found.whole.nodes
+        nodes, self._has_sites = found.whole.writers, bool(found.whole.machines)
+        self._order = [rank for ranks in nodes for rank in ranks]
         self._kinds = kinds
         self._unmerged: list[str] = []
         self._sizes = [len(ranks) for ranks in nodes]
@@ -111,7 +112,7 @@ class Merge:
 
     def of_rank(self, rank: int, where: Sequence[str], make: Callable[[Tensor], Any]) -> Any:
         """A part of one rank's state; the other arguments are those of ``first``."""
-        node, tree, names = self._ranks[rank]
+        node, tree, names = self._ranks[self._order.index(rank)]
         part = _part(tree, where)
         return unflatten(part, len(names), lambda i: make(self._read(node, names[i])), self._kinds)
 
@@ -248,7 +249,8 @@ class Merge:
             raise CheckpointError(f"the nodes' {' '.join(where).strip()} cannot be merged: {why}.")
         weights: dict[Keys, dict[tuple[int, str], float]] = {}
         for (node, names), mass in zip(self._tensors(where, but), masses, strict=True):
-            weight = mass / (self._sizes[node] * len(self._sizes))
+            ranks = self.ranks if self._has_sites else self._sizes[node] * len(self._sizes)
+            weight = mass / ranks
             for keys, name in names.items():
                 its = weights.setdefault(keys, {})
                 its[node, name] = its.get((node, name), 0.0) + weight

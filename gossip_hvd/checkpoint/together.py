@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -49,7 +48,7 @@ def load_newest(
 
     def read(party: Party, found: Found) -> tuple[Any, bool]:
         if own is None or not found.whole.same_as(party.cluster):
-            return mean(replace(found, whole=replace(found.whole, nodes=found.whole.writers))), True
+            return mean(found), True
         return session.current().read_checkpoint(
             found.whole.nodes, lambda: (own(party, found), False), lambda: (mean(found), True)
         )

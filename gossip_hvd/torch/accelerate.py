@@ -29,6 +29,7 @@ from accelerate.utils import DataLoaderConfiguration, DistributedType, recursive
 from torch.utils.data import RandomSampler
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch.buffers import broadcast_model
 from gossip_hvd.torch.distributed import init_process_group, wait_for_all
 
@@ -50,6 +51,7 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
     Args:
         horovod_scope: argument of ``hvd.init``, which is called if that has not happened yet.
         node_size: argument of ``hvd.init``.
+        sites: argument of ``hvd.init``.
         gossip: arguments of ``DistributedOptimizer``, such as ``{"method": "crossover"}``.
         arguments: arguments of ``Accelerator``.
 
@@ -70,11 +72,12 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         *,
         horovod_scope: str | None = None,
         node_size: int | None = None,
+        sites: Sites | None = None,
         gossip: dict[str, Any] | None = None,
         **arguments: Any,
     ) -> None:
         if not hvd.is_initialized():
-            hvd.init(horovod_scope=horovod_scope, node_size=node_size)
+            hvd.init(horovod_scope=horovod_scope, node_size=node_size, sites=sites)
         self._gossip = dict(gossip or {})
         arguments["dataloader_config"] = _loader_config(arguments.get("dataloader_config"))
         for name in SHARDING:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Container
+from collections.abc import Container, Iterator
+from itertools import accumulate
 from typing import Literal
 
 import torch
@@ -21,6 +22,7 @@ from gossip_hvd.torch.operations.tensors import array_of, overwrite
 from gossip_hvd.torch.training.events import trainings
 from gossip_hvd.torch.training.local_parameters import local_among
 from gossip_hvd.torch.training.masks import digests_of_ranks, require_equal_masks
+from gossip_hvd.transport.uplinks import Uplinks
 
 log = logging.getLogger("gossip_hvd")
 
@@ -29,6 +31,9 @@ AT_ONCE = 1 << 24
 
 FAR = 0.3
 """Values that the mean moves by this part of its norm were no replicas of each other."""
+
+Means = Iterator[tuple[torch.Tensor, torch.Tensor]]
+"""Tensors, each with its mean on the host."""
 
 
 def average_parameters(
@@ -41,6 +46,7 @@ def average_parameters(
 
     Afterwards the weights are equal on all ranks, bit by bit. If a distributed optimizer trains the
     model, the mean is over nodes, also for weights that it does not train; otherwise over ranks.
+    Sites count by their numbers of ranks.
     What is not trained and equal on all ranks, such as a frozen base, is not sent. Trained rows
     that have length 1 on all nodes keep it, with a warning: see ``after_mixing``.
 
@@ -95,7 +101,7 @@ def average_parameters(
     current.notices.knows()
     current.notices.levels()
     weight, parts = 1.0, current.world.size
-    if trainers:
+    if trainers and not current.cluster.machines:  # Sites count by their ranks.
         weight, parts = 1.0 / len(current.node_ranks), len(current.cluster.nodes)
     floats = {n: t for n, t in rest.items() if t.is_floating_point() or t.is_complex()}
     if shards := [(n, floats.pop(n)) for n in [*floats] if dtensors.is_dtensor(floats[n])]:
@@ -132,22 +138,45 @@ def _average(
 
     Returns those of ``watched`` that have moved far.
     """
-    moved = []
-    under_way: deque[tuple[Handle, torch.Tensor, torch.Tensor, torch.Tensor]] = deque()
+    moved, uplinks = [], session.current().world.uplinks
+    means = _across_sites(tensors, uplinks) if uplinks else _summed(tensors, weight, parts)
+    for tensor, mean in means:
+        target = _real(tensor)
+        if tensor in watched and (target.cpu().double() - mean).norm() > FAR * mean.double().norm():
+            moved.append(tensor)
+        overwrite(target, mean.to(target.dtype))
+    return moved
+
+
+def _real(tensor: torch.Tensor) -> torch.Tensor:
+    return torch.view_as_real(tensor.data) if tensor.is_complex() else tensor.data
+
+
+def _summed(tensors: list[torch.Tensor], weight: float, parts: int) -> Means:
+    under_way: deque[tuple[Handle, torch.Tensor, torch.Tensor]] = deque()
     values = 0
     for i, tensor in enumerate(tensors, 1):
-        target = torch.view_as_real(tensor.data) if tensor.is_complex() else tensor.data
-        work = target.to("cpu", torch.float64, copy=True).contiguous().mul_(weight)
+        work = _real(tensor).to("cpu", torch.float64, copy=True).contiguous().mul_(weight)
         flat, submit = array_of(work), session.current().operations.submit
         handle = submit("allreduce", None, [flat], [work.shape], [flat], op="sum")
-        under_way.append((handle, tensor, target, work))
+        under_way.append((handle, tensor, work))
         values += work.numel()
         while under_way and (values > AT_ONCE or i == len(tensors)):
-            handle, whole, target, work = under_way.popleft()
+            handle, whole, work = under_way.popleft()
             handle.wait()
-            mean = work.div_(parts)
-            if whole in watched and torch.dist(target.cpu().double(), mean) > FAR * mean.norm():
-                moved.append(whole)
-            overwrite(target, mean.to(target.dtype))
+            yield whole, work.div_(parts)
             values -= work.numel()
-    return moved
+
+
+def _across_sites(tensors: list[torch.Tensor], uplinks: Uplinks) -> Means:
+    """Means over ranks that cross the uplinks in their own dtype, not in double precision."""
+    batches: dict[tuple[torch.dtype, int], list[torch.Tensor]] = {}
+    for tensor, end in zip(tensors, accumulate(t.numel() for t in tensors), strict=True):
+        batches.setdefault((_real(tensor).dtype, end // AT_ONCE), []).append(tensor)
+    for batch in batches.values():
+        work = torch.cat([_real(tensor).cpu().reshape(-1) for tensor in batch])
+        if work.element_size() < 2:  # NumPy has no floats of 8 bits.
+            work = work.half()
+        uplinks.mean(array_of(work), "average_parameters")
+        for tensor, mean in zip(batch, work.split([_real(t).numel() for t in batch]), strict=True):
+            yield tensor, mean.view(_real(tensor).shape)

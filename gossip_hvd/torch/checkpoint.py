@@ -297,7 +297,8 @@ def _of_shard(files: Merge, where: list[str]) -> tuple[Merge, slice]:
     if not files.has_key(where, SHARDING):
         return files, slice(None)
     current = session.current()
-    index, size = current.cluster.node_rank(current.world.rank), len(current.node_ranks)
+    machine = current.cluster.machine_of(current.world.rank)
+    index, size = machine.index(current.world.rank), len(machine)
     return files.of_shard(index, size), slice(index, None, size)
 
 

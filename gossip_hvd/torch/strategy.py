@@ -14,6 +14,7 @@ import torch
 from lightning_utilities.core.rank_zero import rank_zero_only
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch.buffers import broadcast_model
 from gossip_hvd.torch.distributed import init_process_group, wait_for_all
 from gossip_hvd.torch.synced_layers import SyncedLayers
@@ -46,6 +47,7 @@ class Gossiping:
         precision_plugin: as for every strategy of Lightning.
         horovod_scope: argument of ``hvd.init``, which is called if that has not happened yet.
         node_size: argument of ``hvd.init``.
+        sites: argument of ``hvd.init``.
         merge_on_fit_end: whether to replace the weights by their mean over nodes when training
             ends. Running statistics are averaged too, and other buffers are those of rank 0.
         options: arguments of ``DistributedOptimizer``, such as ``method`` and ``timing``.
@@ -84,6 +86,7 @@ class Gossiping:
         *,
         horovod_scope: str | None = None,
         node_size: int | None = None,
+        sites: Sites | None = None,
         merge_on_fit_end: bool = True,
         **options: Any,
     ) -> None:
@@ -93,7 +96,7 @@ class Gossiping:
             precision_plugin=precision_plugin,
         )
         if not hvd.is_initialized():
-            hvd.init(horovod_scope=horovod_scope, node_size=node_size)
+            hvd.init(horovod_scope=horovod_scope, node_size=node_size, sites=sites)
         rank_zero_only.rank = hvd.rank()
         self._merge, self._options = merge_on_fit_end, options
         self._synced: Any = None

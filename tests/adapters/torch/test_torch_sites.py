@@ -223,3 +223,19 @@ def test_a_resumed_job_gets_no_other_sites_silently(me: Rank) -> None:
             run = restarted(sites)
             assert hvd.restore(folder, **run.state).merged
             torch.testing.assert_close(run.weights(), mean)
+
+
+@on_ranks([Job(3, node_size=None, sites="1;2,0")])
+def test_a_merged_checkpoint_counts_ranks_and_returns_their_own_parameters(me: Rank) -> None:
+    run = Run(method="none").train(2)
+    run.model.own = torch.nn.Parameter(torch.full((2,), me.rank + 2.0))
+    plain = torch.optim.SGD([run.model.own], 0.0)
+    run.model.own.sum().backward()
+    plain.step()
+    mean = hvd.allreduce(run.weights())
+    with disks(me) as folders:
+        hvd.save_checkpoint(folders[me.node], **run.state)
+        run.model.own.data.zero_()
+        hvd.restore(folders[me.node], **run.state, merge=True)
+    torch.testing.assert_close(run.weights(), mean)
+    assert run.model.own.tolist() == [me.rank + 2.0] * 2
