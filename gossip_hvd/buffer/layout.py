@@ -104,6 +104,7 @@ class Chunk:
         start: first byte.
         stop: byte after the last.
         dtype: NumPy name of its elements.
+        first: the node whose values come first in its exact mean; None for its own part's.
     """
 
     index: int
@@ -111,6 +112,7 @@ class Chunk:
     start: int
     stop: int
     dtype: str
+    first: int | None = None
 
     @property
     def nbytes(self) -> int:
@@ -226,21 +228,28 @@ class Layout:
         node_sizes: Iterable[int],
         large: int = LARGE,
         largest: int = LARGEST_MESSAGE,
+        stripe: int | None = None,
     ) -> ChunkGrid:
-        """The cells of ``parts`` equal parts; part j is spread evenly over all shares.
+        """The chunks of ``parts`` equal parts; part j is spread evenly over all shards.
 
-        Each part has a piece in every share of the largest node, so that all ranks of the node
-        that reduces it take part. A field of ``large`` bytes shares no cell with another, and
-        its cells are cut to about ``largest`` bytes.
+        Each part has a piece in every shard of the largest node, so that all ranks of the node
+        that reduces it take part. A field of ``large`` bytes shares no chunk with another, and
+        its chunks are cut to about ``largest`` bytes.
+
+        With ``stripe``, parts are interleaved in stripes of at most so many bytes, so that the
+        gradients of any layers load all links. Two parts load both links anyway. The terms of an
+        exact sum keep the order that they have without stripes, and so its bits.
         """
         sizes = set(node_sizes)
-        cuts = even_cuts(self.nbytes, parts * max(sizes, default=1))
-        spans = [Span(a, b) for a, b in pairwise(cuts)]
-        units = [i % parts for i in range(len(spans))]
-        grid = self._grid(spans, units, sizes, LARGEST_MESSAGE, large)
+        pieces = parts * max(sizes, default=1)
+        each = max(1, -(-self.nbytes // (pieces * stripe))) if stripe and parts > 2 else 1
+        spans = [Span(a, b) for a, b in pairwise(even_cuts(self.nbytes, pieces * each))]
+        grid = self._grid(spans, range(len(spans)), sizes, LARGEST_MESSAGE, large)
+        # Alignment may make a stripe a little longer.
+        cut = self._cut(grid.cells, largest + ALIGN * (each > 1))
         cells = (
-            Chunk(i, cell.unit, start, stop, cell.dtype)
-            for i, (cell, start, stop) in enumerate(self._cut(grid.cells, largest))
+            Chunk(i, c.unit % parts, a, b, c.dtype, c.unit // each % parts if each > 1 else None)
+            for i, (c, a, b) in enumerate(cut)
         )
         return ChunkGrid(tuple(cells), tuple(f"part {j}" for j in range(parts)))
 

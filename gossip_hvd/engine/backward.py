@@ -65,6 +65,11 @@ def gossips_early(method: Method, plan: Round) -> bool:
     return method.overlaps(plan) and [stage.rule for stage in plan.stages] == ["mix"]
 
 
+def interleaves(method: Method) -> bool:
+    """Whether the parts of its means are interleaved; under every timing, to have the same bits."""
+    return method.needs.replicated and method.standard_mixing
+
+
 def pipelined_chunk(layout: Layout) -> int:
     """Bytes of an all-reduce's largest chunk: its second stage lags behind the first by one."""
     return max(1 << 20, layout.nbytes // 64)

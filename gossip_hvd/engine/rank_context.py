@@ -47,6 +47,7 @@ class RankContext:
         cell: bytes in memory of the largest cell, if a resumed job had smaller ones; else None.
         large: bytes from which a field has cells of its own in a mean.
         largest_in_mean: bytes in memory to which the cells of such a field are cut.
+        interleaved: whether the parts of a mean are interleaved in stripes of that size.
         fp16: whether an exact mean of gradients travels as float16.
         sharded: for a sharded model, the nodes with all their ranks; ``cluster`` then has the one
             rank of each that holds the same shards as this one.
@@ -75,6 +76,7 @@ class RankContext:
     cell: int | None = None
     large: int = LARGE
     largest_in_mean: int = LARGEST_MESSAGE
+    interleaved: bool = False
     fp16: bool = False
     sharded: Cluster | None = None
 
@@ -95,9 +97,12 @@ class RankContext:
             (largest_cell(self.largest, dtype, self.wire_dtype) for dtype in dtypes),
             default=self.largest,
         )
+        stripe = self.largest_in_mean if self.interleaved else None
         self._grids = {
             "segments": self.layout.segment_grid(sizes, min(cell, self.cell or cell)),
-            "parts": self.layout.part_grid(len(sizes), sizes, self.large, self.largest_in_mean),
+            "parts": self.layout.part_grid(
+                len(sizes), sizes, self.large, self.largest_in_mean, stripe
+            ),
         }
         self._owners = {
             name: {

@@ -16,6 +16,7 @@ from gossip_hvd.engine.backward import (
     ReadyChunks,
     Source,
     gossips_early,
+    interleaves,
     pipelined_chunk,
     why_it_blocks,
 )
@@ -83,12 +84,19 @@ class Rounds:
         method = self.method
         if method.needs.replicated:
             large = LARGE_IF_ROUNDED if method.needs.quantized else ctx.large
-            ctx = ctx.recut(large=large, largest_in_mean=pipelined_chunk(ctx.layout))
+            largest = pipelined_chunk(ctx.layout)
+            ctx = ctx.recut(large=large, largest_in_mean=largest, interleaved=interleaves(method))
         ctx.values.allocate(method)
         ctx.buffers += [Buffers() for _ in range(self.scheduler.beside + 1 - len(ctx.buffers))]
         self.ctx, self.flying, self.sequence, self.unpruned = ctx, [], 0, False
         self.state = method.start(len(ctx.cluster.nodes), len(ctx.layout.segments), self._seed)
         self.vectors = Vectors.of(ctx, method, self.timing, self.staleness)
+
+    def recut(self, cell: int | None, *, interleaved: bool) -> None:
+        """Go on with the chunks of a saved state; see ``RankContext``."""
+        before, self.ctx = self.ctx, self.ctx.recut(cell=cell, interleaved=interleaved)
+        if interleaved != before.interleaved:
+            self.vectors = Vectors.of(self.ctx, self.method, self.timing, self.staleness)
 
     def retime(self, method: Method, timing: str, wire_dtype: str | None) -> None:
         """Go on with another timing and wire; all ranks must call, with nothing in flight."""

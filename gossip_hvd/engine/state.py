@@ -22,6 +22,7 @@ import numpy as np
 from gossip_hvd.buffer.layout import ALIGN, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.compat.state_v1 import completed, is_first, posted_of
+from gossip_hvd.engine.backward import interleaves
 from gossip_hvd.engine.checking import (
     LARGEST,
     as_bytes,
@@ -66,6 +67,8 @@ class Saved:
             next step takes them over.
         chosen: what ``"auto"`` had chosen; None if nothing.
         cell: see ``RankContext``; a narrow wire rounds cell by cell, so a job goes on with its own.
+        interleaved: see ``RankContext``; the owner of a chunk does not quantize its own values,
+            so a quantized all-reduce goes on with the parts that it has had.
         split: what ``Reducer.saved`` returned, as far as it is of use here.
         edits: what ``Edits.saved`` returned; empty if that is not known.
     """
@@ -82,6 +85,7 @@ class Saved:
     deferred: dict[str, tuple[Bytes, Bytes]]
     chosen: Choice | None
     cell: int | None
+    interleaved: bool
     split: dict[str, Bytes]
     edits: dict[str, Bytes]
 
@@ -103,6 +107,7 @@ def plain_state(engine: Engine) -> dict[str, Any]:
         "layout": fingerprint(ctx.layout),
         "round": engine.number,
         **({"cell": ctx.cell} if ctx.cell else {}),
+        **({"interleaved": True} if ctx.interleaved else {}),
         **({"chosen": chosen._asdict()} if (chosen := _choice(engine)) else {}),
         **({"split": engine.rounds.vectors.saved()} if engine.rounds.vectors else {}),
         **({"edits": engine.edits.saved()} if engine.edits else {}),
@@ -136,7 +141,7 @@ def set_state(engine: Engine, saved: Saved) -> None:
     """Continue a drained engine from a saved state; all ranks must call."""
     if engine.tuner:
         engine.tuner.use(engine.rounds, saved.chosen)
-    engine.rounds.ctx = engine.ctx.recut(cell=saved.cell)
+    engine.rounds.recut(saved.cell, interleaved=saved.interleaved)
     values = engine.ctx.values
     engine.continue_at(saved.round, begun=saved.begun)
     engine.state = saved.state
@@ -253,6 +258,7 @@ def checked(plain: Any, engine: Engine) -> Saved:
         _deferred(plain, engine),
         _choice(engine),
         _cell(plain) or (posted.cell if posted else None),
+        _interleaved(plain, engine),
         _split(plain, engine, own=own),
         _edits(plain if own else {}, engine),
     )
@@ -338,6 +344,13 @@ def _cell(plain: Mapping[str, Any]) -> int | None:
     if cell is not None and (cell <= 0 or cell % ALIGN):
         raise CheckpointError(f"the saved cell is {cell}.")
     return cell
+
+
+def _interleaved(plain: Mapping[str, Any], engine: Engine) -> bool:
+    """The entry ``interleaved``, which states of earlier releases lack; exact means need none."""
+    saved = "interleaved" in plain and take(plain, "interleaved", bool)
+    quantized = engine.method.needs.quantized or engine.ctx.fp16
+    return interleaves(engine.method) and (saved or not quantized)
 
 
 def _posted(

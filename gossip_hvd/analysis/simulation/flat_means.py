@@ -21,16 +21,19 @@ class FlatMeans:
         cluster: the nodes.
         reducer: one for all of them.
         clock: is told what is sent, and what a step waits for.
+        stripe: see ``Layout.part_grid``.
     """
 
-    def __init__(self, cluster: Cluster, reducer: Reducer, clock: Clock | None) -> None:
+    def __init__(
+        self, cluster: Cluster, reducer: Reducer, clock: Clock | None, stripe: int | None
+    ) -> None:
         self.reducer, self._clock, nodes = reducer, clock, len(cluster.nodes)
         self._tables = {
             key: Table(flat_layout(size), nodes, method, [GRADIENTS])
             for key, (method, size) in reducer.vectors.items()
         }
         self._parts = {
-            key: table.layout.part_grid(nodes, cluster.node_sizes)
+            key: table.layout.part_grid(nodes, cluster.node_sizes, stripe=stripe)
             for key, table in self._tables.items()
         }
 

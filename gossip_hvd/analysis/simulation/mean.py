@@ -19,7 +19,7 @@ from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.compression.codec import Codec, key_of
 from gossip_hvd.engine.chunks import mean_codec
 from gossip_hvd.methods.contract import Arrival
-from gossip_hvd.methods.plan import Round
+from gossip_hvd.methods.plan import GRADIENTS, Round
 
 LIMIT = 1 << 22
 """Elements of all nodes that are summed in one call."""
@@ -58,14 +58,16 @@ class Mean:
     def __init__(self, turn: Turn, plan: Round, grid: ChunkGrid) -> None:
         nodes, size = len(turn.states), turn.table.dtype.itemsize
         self.turn, self.plans = turn, [plan] * nodes
+        names, layout = [stage.codec_name for stage in plan.stages], turn.table.layout
+        there, back = ({c: mean_codec(name, [c], layout) for c in grid.cells} for name in names)
+        if plan.slots == (GRADIENTS,) and not names[0]:  # Only the order of the terms matters.
+            chunks = (c if c.first is None else replace(c, unit=c.first) for c in grid.cells)
+            grid = replace(grid, cells=tuple(chunks))
         self._plan, self._grid = plan, grid
         self._heard = dict(enumerate(turn.notes)) if turn.notes[0].size else {}
         self._owners = np.concatenate(
             [np.full(cell.nbytes // size, cell.unit) for cell in grid.cells]
         )
-        layout = turn.table.layout
-        names = [stage.codec_name for stage in plan.stages]
-        there, back = ({c: mean_codec(name, [c], layout) for c in grid.cells} for name in names)
         for slot in plan.slots:
             if whole := mean_codec(names[0], grid.cells, layout):
                 self._round_others(slot, whole)

@@ -18,7 +18,7 @@ from gossip_hvd.analysis.simulation.table import Table
 from gossip_hvd.analysis.simulation.together import Together
 from gossip_hvd.analysis.simulation.wire import Rounding
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.backward import gossips_early, why_it_blocks
+from gossip_hvd.engine.backward import gossips_early, interleaves, pipelined_chunk, why_it_blocks
 from gossip_hvd.engine.edits import Edits
 from gossip_hvd.engine.scheduler import Action, Event, Scheduler
 from gossip_hvd.errors import ConfigError
@@ -87,13 +87,14 @@ class VectorRounds:
         self.scheduler, self._timing = Scheduler.of(method, timing, staleness), timing
         self._flying: list[VectorFlight] = []
         self._segments = layout.segment_grid(cluster.node_sizes)
-        self._parts = layout.part_grid(nodes, cluster.node_sizes)
+        stripe = pipelined_chunk(layout) if interleaves(method) else None
+        self._parts = layout.part_grid(nodes, cluster.node_sizes, stripe=stripe)
         self._rounding = Rounding(wire_dtype, self._segments.cells, nodes, seed)
         self.shares = cluster.shares
         self._together, self._ranks = Together(method), np.array(cluster.node_sizes)
         late = method.reduces_late(timing)
         reducer = method.reducer(layout, nodes, staleness, held=nodes) if late else None
-        self._means = FlatMeans(cluster, reducer, clock) if reducer else None
+        self._means = FlatMeans(cluster, reducer, clock, stripe) if reducer else None
         watched = (method.anchored or reducer is not None) and nodes > 1
         self._edits = Edits(layout, nodes, masks=reducer is not None) if watched else None
         self._starts = np.array(layout.offsets) // table.dtype.itemsize

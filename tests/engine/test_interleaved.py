@@ -1,0 +1,109 @@
+"""The parts of an all-reduce are interleaved: all links work, and exact means keep their bits."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+
+import numpy as np
+import pytest
+from golden_runs import noise
+
+from gossip_hvd.buffer.layout import Field, Layout
+from gossip_hvd.engine.state import checked, plain_state, set_state
+from gossip_hvd.methods import method_of
+from gossip_hvd.methods.plan import GRADIENTS
+from gossip_hvd.simulate import Simulation, VectorSimulation
+from gossip_hvd.topology.nodes import Cluster
+
+SHAPES = ((1024, 1200), (48,), (400, 640), (100, 160), (600, 800))
+LAYOUT = Layout.blocks(
+    [Field(f"p{i}", "float32", int(np.prod(s)), 4, f"b{i}", s) for i, s in enumerate(SHAPES)]
+)
+SIZE, CLUSTER = LAYOUT.nbytes // 4, Cluster(((0,), (1, 2), (3,)))
+
+RELEASED = {
+    "allreduce": "1cf5fcc5bdfd",
+    "rounded_allreduce": "11a257e6ea49",
+    "rotated_allreduce": "283dab684a24",
+}
+"""Digests of ``reduced`` at 0f77ad4."""
+
+
+def gradients():
+    """Two nodes cancel and the third is tiny, so even in float64 the order of a sum shows."""
+    rows = np.stack([noise(SIZE, node) for node in range(3)])
+    rows[0, ::2], rows[1, ::2] = -rows[2, ::2], rows[1, ::2] * np.float32(2.0**-50)
+    return rows
+
+
+def simulation(name, timing="blocking", **options):
+    return Simulation(CLUSTER, method_of(name, **options), LAYOUT, timing=timing)
+
+
+def reduced(sim):
+    rows = gradients()
+    sim.train(lambda node, _: rows[node], lambda _: None)
+    return hashlib.sha256(sim.nodes(GRADIENTS).tobytes()).hexdigest()[:12]
+
+
+def restored(sim, states):
+    for engine, state in zip(sim.engines, states, strict=True):
+        set_state(engine, checked(state, engine))
+    return sim
+
+
+@pytest.mark.parametrize(("nodes", "ranks"), [(3, 1), (4, 2), (5, 1)])
+def test_every_stretch_of_backward_loads_all_nodes_alike(nodes, ranks):
+    layout = Layout.blocks([Field(f"p{i}", "float32", 3_000_000, 4) for i in range(40)])
+    stripe = layout.nbytes // 64
+    chunks = layout.part_grid(nodes, [ranks], largest=stripe, stripe=stripe).cells
+    loads = Counter(dict.fromkeys(range(nodes), 0))
+    for chunk in reversed(chunks):
+        loads[chunk.unit] += chunk.nbytes
+        assert max(loads.values()) - min(loads.values()) < 1.01 * stripe
+    assert max(loads.values()) < 1.0001 * min(loads.values())
+    assert len(chunks) <= len(layout.part_grid(nodes, [ranks], largest=stripe).cells) + 24
+
+
+@pytest.mark.parametrize("timing", ["blocking", "backward"])
+def test_an_exact_mean_has_the_bits_of_the_release(timing):
+    sim = simulation("allreduce", timing)
+    assert any(c.first not in (None, c.unit) for c in sim.engines[0].ctx.grid("parts").cells)
+    assert reduced(sim) == RELEASED["allreduce"]
+
+
+@pytest.mark.parametrize("name", ["rounded_allreduce", "rotated_allreduce"])
+def test_a_quantized_mean_keeps_its_error_and_an_old_state_its_bits(name):
+    new, old = simulation(name), simulation(name)
+    states = [plain_state(engine) for engine in old.engines]
+    assert reduced(restored(simulation(name), states)) == reduced(new) != RELEASED[name]
+    restored(old, [{k: v for k, v in state.items() if k != "interleaved"} for state in states])
+    again = restored(simulation(name), [plain_state(engine) for engine in old.engines])
+    assert reduced(old) == reduced(again) == RELEASED[name]
+    exact = gradients().mean(axis=0, dtype=np.float64)
+    errors = [np.std(sim.values(0, GRADIENTS) - exact) for sim in (new, old)]
+    assert errors[0] == pytest.approx(errors[1], rel=0.02)
+
+
+@pytest.mark.parametrize("name", RELEASED)
+def test_both_simulators_agree(name):
+    sim, fast = simulation(name), VectorSimulation(CLUSTER, method_of(name), LAYOUT)
+    reduced(sim)
+    fast.train(lambda _: gradients(), lambda _: None)
+    assert fast.values(GRADIENTS).tobytes() == sim.nodes(GRADIENTS).tobytes()
+
+
+def test_the_delayed_mean_is_interleaved_in_both_simulators_unless_its_state_is_old():
+    options = {"warm_up": 1, "directions": 2}
+    sim, old = (simulation("split_allreduce", "delayed", **options) for _ in range(2))
+    states = [plain_state(engine) for engine in old.engines]
+    restored(old, [{k: v for k, v in state.items() if k != "interleaved"} for state in states])
+    for one, interleaved in ((sim, True), (old, False)):
+        chunks = one.engines[0].rounds.vectors.contexts["late"].grid("parts").cells
+        assert (chunks[0].first is not None) == interleaved
+    fast = VectorSimulation(CLUSTER, sim.engines[0].method, LAYOUT, timing="delayed")
+    for _ in range(2):
+        reduced(sim)
+        fast.train(lambda _: gradients(), lambda _: None)
+    assert fast.values(GRADIENTS).tobytes() == sim.nodes(GRADIENTS).tobytes()
