@@ -1,6 +1,6 @@
 """Counts the files, classes and lines of the package that a training step passes through.
 
-    python benchmarks/step_path.py [--timing awc] [--wire-dtype int8] [--list]
+    python benchmarks/step_path.py [--timing delayed] [--wire-dtype int8] [--list]
 
 It sets up a ``Simulation`` of four nodes with two ranks each and takes three steps of ``crossover``
 under ``sys.setprofile``. A file counts if one of its functions runs; imports do not count. So this
@@ -39,7 +39,7 @@ def train(timing: str, wire_dtype: str | None) -> None:
 def main() -> None:
     """Print the counts."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--timing", default="atc")
+    parser.add_argument("--timing", default="backward")
     parser.add_argument("--wire-dtype")
     parser.add_argument("--list", action="store_true", help="name the files")
     asked = parser.parse_args()

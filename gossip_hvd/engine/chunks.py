@@ -354,7 +354,7 @@ class Posted:
         together = {slot: np.concatenate(parts) for slot, parts in values.items()}
         return cls(note.copy(), together, starts_of(states), np.concatenate(written))
 
-    def by_cell(self, states: Iterable[ChunkState]) -> dict[Key, tuple[Bytes, Bytes | None]]:
+    def by_chunk(self, states: Iterable[ChunkState]) -> dict[Key, tuple[Bytes, Bytes | None]]:
         """For each state the values to send, and their message if it was written for its chunk."""
         ordered = in_order(states)
         encoded = [state for state in ordered if state.format.encoded]

@@ -31,9 +31,9 @@ def mean_over_nodes(engine: Engine, memory: Memory) -> Steps:
 def squared_distance(engine: Engine, mean: Bytes) -> float:
     """This rank's share of ‖x − mean‖², in float64."""
     total, ctx = 0.0, engine.ctx
-    for cell in ctx.values.shard_chunks():
-        with ctx.values.opened(cell) as slots:
-            common = mean[cell.start : cell.stop].view(dtype_of(cell.dtype))
+    for chunk in ctx.values.shard_chunks():
+        with ctx.values.opened(chunk) as slots:
+            common = mean[chunk.start : chunk.stop].view(dtype_of(chunk.dtype))
             apart = minus(slots[WEIGHTS], common, np.float64)
         total += float(apart @ apart)
     return total

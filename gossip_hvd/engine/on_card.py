@@ -1,8 +1,8 @@
 """The chunks of a stage whose values lie on a card: who waits for which copy, and what mixes there.
 
-    ATC   fetch x ─► send         receive r ─► mix                      all inside the step
-    AWC   fetch a snapshot ─► send, receive r ─► change                 while the program computes
-          add                                                           inside the next step
+    blocking   fetch x ─► send, receive r ─► mix                  all inside the step
+    delayed    fetch a snapshot ─► send, receive r ─► change      while the program computes
+               add                                                inside the next step
 
 The card knows X ← W X only. All other arithmetic is that of ``Merging``, on a copy of the chunk.
 """

@@ -39,14 +39,14 @@ class RankContext:
         layout: of the address space.
         wire: to the other ranks.
         wire_dtype: how values are rounded on the wire, or None.
-        largest: bytes of the largest cell, as its weights travel.
+        largest: bytes of the largest chunk, as its weights travel.
         asking: limits what this rank requests at once.
         sending: limits what it sends at once of what others have requested.
         nan_policy: one of ``merging.NAN_POLICIES``.
         record: the last events.
-        cell: bytes in memory of the largest cell, if a resumed job had smaller ones; else None.
-        large: bytes from which a field has cells of its own in a mean.
-        largest_in_mean: bytes in memory to which the cells of such a field are cut.
+        saved_chunk: bytes in memory of the largest chunk, if a resumed job had smaller ones.
+        large: bytes from which a field has chunks of its own in a mean.
+        largest_in_mean: bytes in memory to which the chunks of such a field are cut.
         interleaved: whether the parts of a mean are interleaved in stripes of that size.
         fp16: whether an exact mean of gradients travels as float16.
         sharded: for a sharded model, the nodes with all their ranks; ``cluster`` then has the one
@@ -73,7 +73,7 @@ class RankContext:
     sending: Traffic = field(default_factory=Traffic)
     nan_policy: str = "raise"
     record: Recorder = field(default_factory=Recorder)
-    cell: int | None = None
+    saved_chunk: int | None = None
     large: int = LARGE
     largest_in_mean: int = LARGEST_MESSAGE
     interleaved: bool = False
@@ -93,28 +93,28 @@ class RankContext:
         self._carried: dict[tuple[str, int, str, str, str | None], list[ChunkFormat]] = {}
         self.sending.follow(self.asking)
         dtypes = {field.dtype for field in self.layout.fields}
-        cell = min(
+        most = min(
             (largest_cell(self.largest, dtype, self.wire_dtype) for dtype in dtypes),
             default=self.largest,
         )
         stripe = self.largest_in_mean if self.interleaved else None
         self._grids = {
-            "segments": self.layout.segment_grid(sizes, min(cell, self.cell or cell)),
+            "segments": self.layout.segment_grid(sizes, min(most, self.saved_chunk or most)),
             "parts": self.layout.part_grid(
                 len(sizes), sizes, self.large, self.largest_in_mean, stripe
             ),
         }
         self._owners = {
             name: {
-                ranks: [owner(cell, self.layout.nbytes, ranks) for cell in grid.cells]
+                ranks: [owner(chunk, self.layout.nbytes, ranks) for chunk in grid.cells]
                 for ranks in set(sizes)
             }
             for name, grid in self._grids.items()
         }
 
         units = range(len(self.layout.segments))
-        cells = (cell for unit in units for cell in self.cells("segments", unit))
-        self.distances = Distances(cells, narrow_slots(self.wire_dtype))
+        chunks = (chunk for unit in units for chunk in self.chunks("segments", unit))
+        self.distances = Distances(chunks, narrow_slots(self.wire_dtype))
 
     @property
     def nodes(self) -> tuple[tuple[int, ...], ...]:
@@ -127,7 +127,7 @@ class RankContext:
         return self.buffers
 
     def recut(self, **changes: Any) -> RankContext:
-        """This context with another ``wire_dtype``, or other cells; nothing may be in flight."""
+        """This context with another ``wire_dtype``, or other chunks; nothing may be in flight."""
         if all(getattr(self, name) == value for name, value in changes.items()):
             return self
         ctx = replace(self, memory=self.values.memory, **changes)
@@ -141,31 +141,31 @@ class RankContext:
         return ctx
 
     def grid(self, name: str) -> ChunkGrid:
-        """The cells of ``"segments"`` or ``"parts"``."""
+        """The chunks of ``"segments"`` or ``"parts"``."""
         return self._grids[name]
 
-    def holder(self, grid: str, cell: Chunk, node: int) -> int:
-        """The world rank in ``node`` whose share holds ``cell``."""
+    def holder(self, grid: str, chunk: Chunk, node: int) -> int:
+        """The world rank in ``node`` whose share holds ``chunk``."""
         ranks = self.cluster.nodes[node]
-        return ranks[self._owners[grid][len(ranks)][cell.index]]
+        return ranks[self._owners[grid][len(ranks)][chunk.index]]
 
-    def cells(self, grid: str, unit: int) -> Iterable[Chunk]:
-        """The cells of a unit that this rank carries."""
+    def chunks(self, grid: str, unit: int) -> Iterable[Chunk]:
+        """The chunks of a unit that this rank carries."""
         owners = self._owners[grid][self.ranks]
         return (c for c in self._grids[grid].by_unit[unit] if owners[c.index] == self.index)
 
     def carried(self, stage: Stage, unit: int, slot: str) -> list[ChunkFormat]:
-        """The same cells, as one of their slots travels in a stage."""
+        """The same chunks, as one of their slots travels in a stage."""
         key = stage.grid, unit, stage.rule, slot, stage.codec_name
         if key not in self._carried:
             self._carried[key] = [
-                ChunkFormat(cell, codec, in_mean=True)
-                if (codec := mean_codec(stage.codec_name, [cell], self.layout))
-                else self.on_wire(cell, stage.rule, slot)
-                for cell in self.cells(stage.grid, unit)
+                ChunkFormat(chunk, codec, in_mean=True)
+                if (codec := mean_codec(stage.codec_name, [chunk], self.layout))
+                else self.on_wire(chunk, stage.rule, slot)
+                for chunk in self.chunks(stage.grid, unit)
             ]
         return self._carried[key]
 
-    def on_wire(self, cell: Chunk, rule: str, slot: str) -> ChunkFormat:
-        """One slot of the cell as it travels; exact means are never rounded on the wire."""
-        return on_wire(cell, slot, self.wire_dtype if rule == "mix" else None)
+    def on_wire(self, chunk: Chunk, rule: str, slot: str) -> ChunkFormat:
+        """One slot of the chunk as it travels; exact means are never rounded on the wire."""
+        return on_wire(chunk, slot, self.wire_dtype if rule == "mix" else None)

@@ -92,9 +92,12 @@ class Rounds:
         self.state = method.start(len(ctx.cluster.nodes), len(ctx.layout.segments), self._seed)
         self.vectors = Vectors.of(ctx, method, self.timing, self.staleness)
 
-    def recut(self, cell: int | None, *, interleaved: bool) -> None:
+    def recut(self, saved_chunk: int | None, *, interleaved: bool) -> None:
         """Go on with the chunks of a saved state; see ``RankContext``."""
-        before, self.ctx = self.ctx, self.ctx.recut(cell=cell, interleaved=interleaved)
+        before, self.ctx = (
+            self.ctx,
+            self.ctx.recut(saved_chunk=saved_chunk, interleaved=interleaved),
+        )
         if interleaved != before.interleaved:
             self.vectors = Vectors.of(self.ctx, self.method, self.timing, self.staleness)
 

@@ -175,7 +175,7 @@ class StageRun:
 
     def repeat(self, posted: Posted) -> None:
         """Let ``admit`` send what a stopped job had sent."""
-        self._outbox.before = posted.by_cell(self.states)
+        self._outbox.before = posted.by_chunk(self.states)
 
     def _needed(self) -> tuple[dict[Key, int], dict[Key, int]]:
         """Bytes to receive into, and for a copy of each chunk that cannot be sent in place."""

@@ -66,7 +66,7 @@ class Saved:
         deferred: by slot, the values before and after the rounds that ran outside of a step; the
             next step takes them over.
         chosen: what ``"auto"`` had chosen; None if nothing.
-        cell: see ``RankContext``; a narrow wire rounds cell by cell, so a job goes on with its own.
+        cell: ``RankContext.saved_chunk``; a wire quantizes by chunk, so a job keeps its own.
         interleaved: see ``RankContext``; the owner of a chunk does not quantize its own values,
             so a quantized all-reduce goes on with the parts that it has had.
         split: what ``Reducer.saved`` returned, as far as it is of use here.
@@ -106,7 +106,7 @@ def plain_state(engine: Engine) -> dict[str, Any]:
         "rank": ctx.rank,
         "layout": fingerprint(ctx.layout),
         "round": engine.number,
-        **({"cell": ctx.cell} if ctx.cell else {}),
+        **({"cell": ctx.saved_chunk} if ctx.saved_chunk else {}),
         **({"interleaved": True} if ctx.interleaved else {}),
         **({"chosen": chosen._asdict()} if (chosen := _choice(engine)) else {}),
         **({"split": engine.rounds.vectors.saved()} if engine.rounds.vectors else {}),

@@ -141,8 +141,8 @@ def _mixed_bytes(rounds: Rounds, number: int) -> int:
         pairs = ((stage, t) for stage in rounds.plan(number).stages for t in stage.receives)
         return sum(c.nbytes for s, t in pairs for c in rounds.ctx.carried(s, t.unit, t.slot))
     stages = [stage for stage in rounds.plan(number).stages if stage.rule == "mix"]
-    cells = (c for s in stages for t in s.receives for c in rounds.ctx.cells(s.grid, t.unit))
-    return sum(cell.nbytes for cell in cells)
+    chunks = (c for s in stages for t in s.receives for c in rounds.ctx.chunks(s.grid, t.unit))
+    return sum(chunk.nbytes for chunk in chunks)
 
 
 def _largest(rounds: Rounds, mine: Times) -> Generator[Subject, None, Times]:

@@ -84,40 +84,40 @@ class Values:
             if commit:
                 deferred.commit()
 
-    def lies_in_place(self, slot: str, cell: Chunk) -> bool:
-        """Whether a cell is one piece of memory, which can be sent and mixed where it lies."""
-        return self.memory.stretch(slot, cell.start, cell.stop) is not None
+    def lies_in_place(self, slot: str, chunk: Chunk) -> bool:
+        """Whether a chunk is one piece of memory, which can be sent and mixed where it lies."""
+        return self.memory.stretch(slot, chunk.start, chunk.stop) is not None
 
-    def of(self, slot: str, cell: Chunk) -> Array:
-        """One slot of a cell, to be read: a copy if it lies in several pieces of memory."""
-        found = self.memory.stretch(slot, cell.start, cell.stop)
+    def of(self, slot: str, chunk: Chunk) -> Array:
+        """One slot of a chunk, to be read: a copy if it lies in several pieces of memory."""
+        found = self.memory.stretch(slot, chunk.start, chunk.stop)
         if found is None:
-            found = self._copy(slot, cell.start, cell.stop)
-        return found.view(dtype_of(cell.dtype))
+            found = self._copy(slot, chunk.start, chunk.stop)
+        return found.view(dtype_of(chunk.dtype))
 
-    def unpadded(self, slot: str, cell: Chunk) -> tuple[Array, bool]:
+    def unpadded(self, slot: str, chunk: Chunk) -> tuple[Array, bool]:
         """As ``of``, and whether it is a copy. Padding is left out if only it would need one."""
-        start, stop, layout = cell.start, cell.stop, self._layout
+        start, stop, layout = chunk.start, chunk.stop, self._layout
         found = self.memory.stretch(slot, start, stop)
         if found is None:
             last = bisect_left(layout.offsets, stop) - 1
-            if (begin := layout.offsets[last]) <= start:  # the cell's only field
+            if (begin := layout.offsets[last]) <= start:  # the chunk's only field
                 end = begin + layout.fields[last].nbytes
                 found = self.memory.stretch(slot, start, min(end, stop))
         values = self._copy(slot, start, stop) if found is None else found
-        return values.view(dtype_of(cell.dtype)), found is None
+        return values.view(dtype_of(chunk.dtype)), found is None
 
     @contextmanager
-    def opened(self, cell: Chunk, writes: Iterable[str] = ()) -> Iterator[Views]:
-        """The cell's part of every slot and array.
+    def opened(self, chunk: Chunk, writes: Iterable[str] = ()) -> Iterator[Views]:
+        """The chunk's part of every slot and array.
 
         Args:
-            cell: one of this rank's.
+            chunk: one of this rank's.
             writes: the slots that may change; those that were gathered are written back at the end.
         """
-        views = self._gathered(cell.start, cell.stop, cell.dtype)
-        a, b = cell.start - self._share.start, cell.stop - self._share.start
-        dtype = dtype_of(cell.dtype)
+        views = self._gathered(chunk.start, chunk.stop, chunk.dtype)
+        a, b = chunk.start - self._share.start, chunk.stop - self._share.start
+        dtype = dtype_of(chunk.dtype)
         views.update((k, m[a:b].view(dtype)) for k, m in self.arrays.items())
         yield views
         self._scatter(views, writes)

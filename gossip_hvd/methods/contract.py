@@ -10,7 +10,7 @@ The calls in one training step (rounds whose ``when`` is ``"reduction"`` run bet
     2  before_step                              whole slots, every rank of the node
     3  the optimizer's own step
     4  after_step                               whole slots
-    5  observe, plan, note, message             the round is posted (AWC: after the last one landed)
+    5  observe, plan, note, message             the round is posted, after an older one has landed
     6  apply, once for each chunk that arrived   the chunk's owner
     7  finish                                   the new state
     8  end_step                                 whole slots
@@ -25,6 +25,8 @@ it, and a method needs no code for it (docs/methods.md, "When weights change fro
     the weights get new values   a load or an edit. The method starts again from them: arrays are
                                  zero, then ``levelled`` and ``begin``; nothing late arrives.
     a weight is set to zero      a mask. Its entry of every array is zero before the next exchange.
+    nodes are lost or join       ``start`` makes a new state for them, all take the mean of the
+                                 slots that rounds change, arrays are zero, and ``begin`` follows.
 """
 
 from __future__ import annotations

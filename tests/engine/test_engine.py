@@ -1218,6 +1218,6 @@ def test_a_context_has_its_node_its_index_and_its_chunks() -> None:
         (2, 2, 3),
     ]
     for ranks in UNEVEN.nodes:
-        carried = [contexts[r].cells("segments", u) for r in ranks for u in range(len(CUTS))]
+        carried = [contexts[r].chunks("segments", u) for r in ranks for u in range(len(CUTS))]
         indices = [cell.index for cells in carried for cell in cells]
         assert sorted(indices) == list(range(len(contexts[0].grid("segments").cells)))
