@@ -195,7 +195,8 @@ def test_cutting_large_tensors_for_the_pipeline_changes_no_bit(name, dtype, monk
         rows[:, end // itemsize : -(-end // 64) * 64 // itemsize] = 0
 
     def mean(largest):
-        monkeypatch.setattr("gossip_hvd.engine.engine.pipelined_chunk", lambda _: largest)
+        monkeypatch.setattr("gossip_hvd.engine.rounds.pipelined_chunk", lambda _: largest)
+        monkeypatch.setattr("gossip_hvd.engine.rounds.interleaves", lambda _: False)  # same owners
         simulation = Simulation(Cluster.grouped(3, 1), method_of(name), layout, timing="backward")
         simulation.train(lambda node, _: rows[node], lambda arrays: None)
         chunks = simulation.engines[0].ctx.grid("parts").cells
