@@ -121,11 +121,6 @@ class RankContext:
         """All ranks of every node, whichever shards they hold."""
         return (self.sharded or self.cluster).nodes
 
-    @property
-    def lanes(self) -> list[Buffers]:
-        """The former name of ``buffers``."""
-        return self.buffers
-
     def recut(self, **changes: Any) -> RankContext:
         """This context with another ``wire_dtype``, or other chunks; nothing may be in flight."""
         if all(getattr(self, name) == value for name, value in changes.items()):

@@ -175,7 +175,7 @@ def test_quantized_wires(me: Rank):
     # Each shard of a matrix has its own sketch.
     compare(me, fully, method="split_allreduce", warm_up=1, timing="delayed", atol=5e-3, more=0.2)
     run = compare(me, partly, wire_dtype="int8", timing="delayed", atol=5e-3)
-    (lane,) = run.gossip.engine.ctx.lanes
+    (lane,) = run.gossip.engine.ctx.buffers
     assert lane.incoming.nbytes + lane.outgoing.nbytes < 1.6 * run.gossip.layout.nbytes
     compare(me, fully, wire_dtype="bfloat16", atol=2e-2)
 
