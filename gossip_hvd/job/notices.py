@@ -159,12 +159,13 @@ class Notices:
         self._apart = False
 
     def saves_shards(self) -> None:
-        """Warn once if PyTorch takes the shards of nodes that differ for replicas."""
+        """Warn once that PyTorch would take the shards of nodes that differ for replicas."""
         if self._apart and not (self._said or self._rank):
             self._said = True
             log.warning(
-                "gossip_hvd: torch.distributed.checkpoint saves each shard from any one node, and "
-                "the nodes' weights differ, so this checkpoint mixes their models. Call "
+                "gossip_hvd: state_dict() of a sharded model whose nodes have different weights: "
+                "if torch.distributed.checkpoint saves it, each shard comes from any one node, so "
+                "this checkpoint mixes their models. Call "
                 "hvd.average_parameters(model) first, or resume by hvd.save_checkpoint."
             )
 

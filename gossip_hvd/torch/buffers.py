@@ -78,7 +78,7 @@ def _differing(model: torch.nn.Module, buffers: Mapping[str, torch.Tensor]) -> T
 
 
 def _described(name: str, tensor: torch.Tensor, *, values: bool) -> rule.Buffer:
-    lazy = torch.nn.parameter.is_lazy(tensor)  # type: ignore[no-untyped-call]
+    lazy = torch.nn.parameter.is_lazy(tensor)
     kind = "lazy" if lazy else f"{tuple(tensor.shape)} {tensor.dtype}"
     digest = digest_of(tensor) if values and not lazy else ""
     return rule.Buffer(name.rpartition(".")[0], kind, digest)

@@ -68,7 +68,7 @@ def node_mesh(device_type: str | None = None) -> Any:
         init_process_group()
         backend = BACKENDS[device_type]
         if isinstance(dist.group.WORLD, JobGroup):
-            group = _node_group(current, backend)
+            group = _node_group(current, backend, f"node-{device_type}")
         else:
             nodes = [list(ranks) for ranks in current.cluster.nodes]
             on_one_host = all(len({current.world.hosts[r] for r in node}) == 1 for node in nodes)
@@ -80,7 +80,7 @@ def node_mesh(device_type: str | None = None) -> Any:
     return _meshes[device_type, dist.group.WORLD]
 
 
-def _node_group(current: Session, backend: str) -> Any:
+def _node_group(current: Session, backend: str, name: str) -> Any:
     """A native group of the node's ranks, which meet in a folder that only their user can read."""
     siblings, ranks, hosts = current.siblings, list(current.node_ranks), current.world.hosts
     if any(len({hosts[rank] for rank in node}) > 1 for node in current.cluster.nodes):
@@ -93,7 +93,7 @@ def _node_group(current: Session, backend: str) -> Any:
     with _on_loopback():
         # Not new_group: it would take the default group's store, and ours has none.
         group, _ = c10d._new_process_group_helper(
-            *(len(ranks), siblings.rank, ranks, dist.Backend(backend), store, f"node-{backend}"),
+            *(len(ranks), siblings.rank, ranks, dist.Backend(backend), store, name),
             timeout=c10d._get_default_timeout(dist.Backend(backend)),
         )
     c10d._world.pg_group_ranks[group] = {rank: i for i, rank in enumerate(ranks)}
