@@ -185,8 +185,8 @@ class _Distributed:
         averaged = average_existing(training.average, filled, variables)
         for i, gradient in zip(of_variables, averaged, strict=True):
             flat[i] = gradient
-        training.exchange()
         taped(training, averaged, variables)
+        training.exchange()
         return tf.nest.pack_sequence_as(sources, flat)
 
     def get_local_and_global_gradients(self, target: Any, sources: Any, *a: Any, **k: Any) -> Any:

@@ -279,16 +279,21 @@ def require_same_variables(
     compared.require_same_variables(session.current().world, what, names, kinds, **arguments)
 
 
-def finish_exchanges(variables: Sequence[Any] = ()) -> None:
+def finish_exchanges(variables: Sequence[Any] = (), root_rank: int = 0) -> None:
     """Finish all exchanges in flight, because a graph is about to set weights.
 
     Args:
         variables: those that it will set. A method with state for them starts again.
+        root_rank: whose values they get.
     """
-    for training in trainings(everywhere(session.current().world, "finish exchanges")):
-        training.model.drain()
-        if training.model.engine.edits and any(training.among(variables)):
-            training.model.replaced()
+    world, what = session.current().world, "finish exchanges"
+    for training in trainings(everywhere(world, what)):
+        model, sent = training.model, any(training.among(variables))
+        if sent and model.first_meeting.before_broadcast(model.engine, world, root_rank, what):
+            model.run(model.engine.before_broadcast(edited=True, whole=True))
+        model.drain()
+        if model.engine.edits and sent:
+            model.replaced()
 
 
 def wait_for_receivers(world: Any, what: str) -> None:

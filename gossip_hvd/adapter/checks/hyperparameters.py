@@ -16,8 +16,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
 
-from gossip_hvd.adapter.checks.sampling import spread as spread
-
 PERIOD = 32
 """Reductions between two full reports."""
 

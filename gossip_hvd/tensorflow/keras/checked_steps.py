@@ -1,11 +1,12 @@
 """Reads from Keras's optimizers and variables what ``adapter.checks`` compares.
 
-In a graph every step hands a few numbers to one Python function, which decides what is due.
+In a graph every step hands a few numbers to a Python function, which decides what is due.
 """
 
 from __future__ import annotations
 
 import functools
+import math
 import weakref
 from collections.abc import Callable, Sequence
 from importlib import import_module
@@ -18,7 +19,8 @@ import numpy as np
 from gossip_hvd.adapter.checks import hyperparameters, rare_rows, shared_updates
 from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.checks.hyperparameters import Details, Reading
-from gossip_hvd.adapter.checks.shared_updates import VALUES, Probe
+from gossip_hvd.adapter.checks.sampling import VALUES, Sample, is_sampled, places_in, spread
+from gossip_hvd.adapter.checks.shared_updates import Probe
 from gossip_hvd.adapter.registry import running
 from gossip_hvd.adapter.variables import VariablesTraining, trainings
 from gossip_hvd.job import session
@@ -38,18 +40,21 @@ _inner: weakref.WeakKeyDictionary[Any, list[Any]] = weakref.WeakKeyDictionary()
 
 
 def taped(training: VariablesTraining, grads: Sequence[Any], variables: Sequence[Any]) -> None:
-    """A tape has averaged these gradients; the optimizer's step comes later."""
+    """A tape has averaged these gradients; the round and the optimizer's step come later."""
     checks = training.checks
     if not checks.enabled:
         return
-    count, sampled = _counted(training)
+    with checks:
+        sampled, count = _sampled(training, ahead=1), _counter(training)
 
-    def on_host(values: dict[str, Any]) -> None:
-        count()
-        _from_tapes[checks] = values.get("gradient")
+        def on_host(values: dict[str, Any]) -> bool:
+            _from_tapes[checks] = values.get("gradient")
+            count()
+            checks.stepping()  # No optimizer may follow.
+            return checks.weighing
 
-    found = {"gradient": _sample_gradients(sampled, grads, variables)} if sampled else {}
-    _call(on_host, found)
+        found = {"gradient": _sample_gradients(sampled, grads, variables)} if sampled else {}
+        _weigh_if(_call(checks, on_host, found), training)
 
 
 def checked(
@@ -70,33 +75,70 @@ def checked(
         variables: those of this step.
         own: this rank's gradients before the average, which may have made sparse ones dense.
     """
-    checks = training.checks
-    if not checks.enabled or _in_xla():
-        return update()
-    of_tape = training.owner == "tape"
-    count, sampled = _counted(training, counts=not of_tape)
+    checks, after_update = training.checks, None
+    if checks.enabled and not _in_xla():
+        with checks:
+            due = _before_update(training, optimizer)
+            after_update = _probe(training, optimizer, grads, variables, own or grads)
+    result = update()
+    if after_update is not None:
+        with checks:
+            after_update(due)
+    return result
+
+
+def _before_update(training: VariablesTraining, optimizer: Any) -> Any:
+    """Count the step, and compare hyperparameters and weights; returns whether more is due."""
+    checks, of_tape = training.checks, training.owner == "tape"
+    count, found = _counter(training), {}
     leaves, scaled = _leaves(optimizer)
-    own_rates = (version_of(one).rate(one) for one in leaves)
-    found = {f"rate {i}": 0.0 if rate is None else rate for i, rate in enumerate(own_rates)}
-    found["steps"] = ops.convert_to_tensor(leaves[0].iterations)
-    tables = _tables(training, grads, variables, own or grads, found)
+    kept = [weakref.ref(one) for one in leaves]
+    which = [f" of inner optimizer {i}" * (len(kept) > 1) for i in range(len(kept))]
+    if checks.reads_hyperparameters:
+        for words, one in zip(which, leaves, strict=True):
+            if (rate := version_of(one).rate(one)) is not None:
+                found[f"the learning rate{words}"] = rate
+        found["steps"] = ops.convert_to_tensor(leaves[0].iterations)
+    elif of_tape:
+        return True
+
+    def on_host(values: dict[str, Any]) -> bool:
+        if not of_tape:
+            count()
+        reading = None
+        if values:
+            details = functools.partial(_details, kept, which, int(values.pop("steps")), scaled)
+            reading = Reading({name: float(rate) for name, rate in values.items()}, details)
+        checks.stepping(reading)
+        return checks.weighing or checks.probing or checks.rows.watching
+
+    due = _call(checks, on_host, found)
+    if not of_tape:
+        _weigh_if(due, training)
+    return due
+
+
+def _probe(
+    training: VariablesTraining,
+    optimizer: Any,
+    grads: Sequence[Any],
+    variables: Sequence[Any],
+    own: Sequence[Any],
+) -> Callable[[Any], None] | None:
+    """Sample what an update begins with; returns what to call after it, if anything is due."""
+    checks, of_tape, sampled = training.checks, training.owner == "tape", _sampled(training)
+    found: dict[str, Any] = {}
+    tables = _tables(training, grads, variables, own, found)
+    if not (sampled or tables or checks.rows.watching):
+        return None
     if sampled:
         found["used"] = _sample_gradients(sampled, grads, variables)
         found["before"] = _sample(sampled, [v for v, _ in sampled.values()])
-    result = update()
-    if sampled:
-        found["after"] = _sample(sampled, [v for v, _ in sampled.values()])
-    names = list(sampled)
+    names, (leaves, _) = list(sampled), _leaves(optimizer)
     epsilons = [float(ml_dtypes.finfo(_dtype(v)).eps) for v, _ in sampled.values()]  # type: ignore[no-untyped-call]
-    kept = [weakref.ref(one) for one in leaves]
     kind = type(leaves[0] if len(leaves) == 1 else optimizer).__name__
 
-    def on_host(values: dict[str, Any]) -> None:
-        count()
-        which = [f" of inner optimizer {i}" * (len(kept) > 1) for i in range(len(kept))]
-        rates = {f"the learning rate{w}": float(values[f"rate {i}"]) for i, w in enumerate(which)}
-        details = functools.partial(_details, kept, which, int(values["steps"]), scaled)
-        checks.stepping(Reading(rates, details))
+    def on_host(values: dict[str, Any]) -> bool:
         gradient = _from_tapes.pop(checks, None) if of_tape else values.get("used")
         if names and gradient is not None and checks.probing:
             rows = (values[row] for row in ("used", "before", "after"))
@@ -108,9 +150,46 @@ def checked(
                 used = squares != 0
                 checks.rows.see(name, shape, rows_used[used], squares[used], kind, sparse=sparse)
             checks.rows.seen()
+        return False
 
-    _call(on_host, found)
-    return result
+    def after_update(due: Any) -> None:
+        if sampled:
+            found["after"] = _sample(sampled, [v for v, _ in sampled.values()])
+        _call_if(due, checks, on_host, lambda: found)
+
+    return after_update
+
+
+def _weigh_if(due: Any, training: VariablesTraining) -> None:
+    """Give the checks a sample of all weights, in those steps in which they want one."""
+    checks, names = training.checks, list[str]()
+    checks.sample = functools.partial(_weights_now, weakref.ref(training))
+
+    def rows() -> dict[str, Any]:
+        names[:], values = _weights(training)
+        return {"weights": values} if names else {}
+
+    def on_host(values: dict[str, Any]) -> bool:
+        if checks.weighing and values:
+            checks.weighed(Sample(names, values["weights"]))
+        return False
+
+    _call_if(due, checks, on_host, rows)
+
+
+def _weights(training: VariablesTraining) -> tuple[list[str], Any]:
+    """The names and a sample of all variables but the scales of float8, which are a rank's own."""
+    sampled = {
+        name: (variable, places_in(math.prod(shape)))
+        for name, shape in _shapes(training).items()
+        if not getattr(variable := training.named[name], "overwrite_with_gradient", False)
+    }
+    return [*sampled], _sample(sampled, [v for v, _ in sampled.values()]) if sampled else None
+
+
+def _weights_now(training: Callable[[], VariablesTraining | None]) -> Sample | None:
+    names, values = _weights(alive) if (alive := training()) else ([], None)
+    return Sample(names, ops.convert_to_numpy(values)) if names else None
 
 
 def follow_plain_steps(kind: type, name: str) -> None:
@@ -145,22 +224,25 @@ Sampled = dict[str, tuple[Any, Any]]
 """By name, a variable and the flat indices of its sample."""
 
 
-def _counted(
-    training: VariablesTraining, *, counts: bool = True
-) -> tuple[Callable[[], None], Sampled]:
-    """Count a reduction now, or return what does so in the graph; and what has to be sampled."""
-    checks, model, graph = training.checks, weakref.ref(training.model), framework().tracing()
+def _counter(training: VariablesTraining) -> Callable[[], object]:
+    """What counts a reduction."""
+    checks, model = training.checks, weakref.ref(training.model)
+    return lambda: (alive := model()) and checks.reduced(alive.engine.scheduler.reductions)
 
-    def count() -> None:
-        if counts and (alive := model()) is not None:
-            checks.reduced(alive.engine.scheduler.reductions)
 
-    if not graph:
-        count()
-    named = training.named if (checks.probes if graph else checks.probing) else {}
-    shapes = {name: tuple(v.shape) for name, v in named.items() if "float" in dtype_name(v)}
-    sampled = {name: (named[name], at) for name, at in shared_updates.sampled(shapes).items()}
-    return count if graph else lambda: None, sampled
+def _shapes(training: VariablesTraining) -> dict[str, tuple[int, ...]]:
+    """Of the real variables that are not empty, by name."""
+    shapes = {n: tuple(v.shape) for n, v in training.named.items() if "float" in dtype_name(v)}
+    return {name: shape for name, shape in shapes.items() if all(shape)}
+
+
+def _sampled(training: VariablesTraining, ahead: int = 0) -> Sampled:
+    """What a probe samples now, or so many reductions ahead; a graph does so in every step."""
+    checks = training.checks
+    if not (checks.probes and (framework().tracing() or is_sampled(checks.count + ahead))):
+        return {}
+    places = shared_updates.sampled(_shapes(training))
+    return {name: (training.named[name], at) for name, at in places.items()}
 
 
 def _leaves(optimizer: Any) -> tuple[list[Any], bool]:
@@ -171,7 +253,7 @@ def _leaves(optimizer: Any) -> tuple[list[Any], bool]:
         scaled = any(is_optimizer(one, "LossScaleOptimizer") for one in every)
         held = "_gossip_hvd_held_by" in vars(optimizer)
         held = held or getattr(optimizer, "_is_wrapped_by_loss_scale_optimizer", False)
-        chosen = hyperparameters.spread(leaves, hyperparameters.GROUPS)
+        chosen = spread(leaves, hyperparameters.GROUPS)
         _inner[optimizer] = [scaled or held, *map(weakref.ref, chosen)]
     scaled, *kept = _inner[optimizer]
     return [alive for one in kept if (alive := one()) is not None] or [optimizer], scaled
@@ -239,20 +321,43 @@ def _backend() -> Any:
     return SimpleNamespace(reshape=tf.reshape, stack=tf.stack, sum=tf.reduce_sum, take=tf.gather)
 
 
-def _call(function: Callable[[dict[str, Any]], None], tensors: dict[str, Any]) -> None:
+def _call(
+    checks: Checks, function: Callable[[dict[str, Any]], bool], tensors: dict[str, Any]
+) -> Any:
     """Call a function with the values of tensors, now or whenever the graph comes here."""
     names = list(tensors)
     if not framework().tracing():
-        function({name: ops.convert_to_numpy(tensor) for name, tensor in tensors.items()})
-        return
+        return function({name: ops.convert_to_numpy(tensor) for name, tensor in tensors.items()})
 
-    def body(*arrays: Any) -> list[Any]:
-        function(dict(zip(names, arrays, strict=True)))
-        return []
+    def body(*arrays: Any) -> np.bool_:
+        result = False
+        with checks:
+            result = checks.enabled and function(dict(zip(names, arrays, strict=True)))
+        return np.bool_(result)
 
     tf = import_module("tensorflow")
     with tf.device("/cpu:0"):
-        tf.numpy_function(body, list(tensors.values()), [], stateful=True)
+        result = tf.numpy_function(body, list(tensors.values()), tf.bool, stateful=True)
+    return tf.ensure_shape(result, ())
+
+
+def _call_if(
+    due: Any,
+    checks: Checks,
+    function: Callable[[dict[str, Any]], bool],
+    tensors: Callable[[], dict[str, Any]],
+) -> None:
+    """``_call`` if a result of ``_call`` is true, so that most steps leave the graph only once."""
+    if isinstance(due, bool):
+        if due:
+            _call(checks, function, tensors())
+        return
+    tf = import_module("tensorflow")
+    done = tf.cond(due, lambda: _call(checks, function, tensors()), lambda: tf.constant(False))
+    # A branch that reads variables keeps its order only with their writes. This stateful operation
+    # makes later calls of Python wait for it too.
+    with tf.control_dependencies([done]), tf.device("/cpu:0"):
+        tf.timestamp()
 
 
 def _in_xla() -> bool:

@@ -137,7 +137,7 @@ def broadcast_variables(
 
     def prepare(*_: Any) -> Any:
         eager.require_same_variables("broadcast_variables", variables, root_rank=root_rank)
-        eager.finish_exchanges(variables)
+        eager.finish_exchanges(variables, root_rank)
         return np.int32(0)
 
     # The graph runs this after all that it has done to the variables so far, because it reads them.

@@ -26,10 +26,10 @@ def test_ranks_with_different_rates_are_named_and_not_merged(me: Rank) -> None:
     with warned(me):
         model.fit(*data(me.rank), batch_size=8, verbose=0)
     assert optimizer.gossip.merged
-    with warned(me, "the learning rate", "rank 0 has 0.1 and rank 1 has 0.01", "drift apart"):
+    with warned(me, "ranks 0 and 1", "still have different weights", "a learning rate"):
         if me.rank == 1:
             optimizer.learning_rate = 0.01
-        model.fit(*data(me.rank), batch_size=16, verbose=0)
+        model.fit(*data(me.rank), batch_size=8, verbose=0)
     assert not equal_everywhere(me, model.weights)
     assert not optimizer.gossip.merged
     hvd.average_variables(model.weights)
@@ -74,7 +74,7 @@ def test_a_tape_is_checked_too(me: Rank) -> None:
     with warned(me):
         taped_steps(me, sgd(0.1), owners, recipe="accurate")
         taped_steps(me, keras.optimizers.Adam(0.1, clipnorm=0.1), **gossip)
-    with warned(me, "momentum", "0.5", "0.75"):
+    with warned(me, "still have different weights", "hyperparameter"):
         weights = taped_steps(me, sgd(0.1, 0.5 + me.rank / 4), traced=True, method="allreduce")
     assert not hvd_tf.gossip_of(weights).merged
 

@@ -1,0 +1,93 @@
+"""Replicas are equal when they first meet, under Keras and the tape; see the tests of PyTorch."""
+
+from __future__ import annotations
+
+import numpy as np
+from any_keras import keras
+from keras_models import BOTH, on
+from rank import Rank
+from ranks import Job, on_ranks
+from warned import warned
+
+import gossip_hvd.keras as hvd
+
+BEGAN = "ranks 0 and 1 began training with different weights"
+
+
+def drawn(rank):
+    return np.random.default_rng(rank).normal(size=(5, 4)).astype("float32")
+
+
+def taped(me, *, traced, broadcasts, steps=3, **options):
+    """Horovod's idiom; returns the weight after the first step, and that step's gradient."""
+    import tensorflow as tf
+
+    import gossip_hvd.tensorflow as hvd_tf
+
+    weight, optimizer = tf.Variable(drawn(me.rank), name="w"), keras.optimizers.SGD(0.01)
+    optimizer.build([weight])
+
+    def step(first):
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_sum((weight - float(me.rank)) ** 2)
+        (gradient,) = hvd_tf.DistributedGradientTape(tape, **options).gradient(loss, [weight])
+        optimizer.apply_gradients([(gradient, weight)])
+        if first and broadcasts:
+            hvd_tf.broadcast_variables([weight], root_rank=0)
+        return gradient
+
+    step = tf.function(step) if traced else step
+    gradient, first = step(True).numpy(), weight.numpy()
+    for _ in range(steps - 1):
+        step(False)
+    hvd_tf.average_variables([weight])
+    return first, me.gather(gradient.tolist())[0]
+
+
+@on_ranks([Job(2, adapter="tensorflow"), Job(3, "node", 2, "tensorflow")])
+def test_a_broadcast_after_a_tapes_first_step_starts_from_the_roots_weights(me: Rank) -> None:
+    for traced, options in (
+        (False, {"method": "crossover"}),
+        (True, {"method": "crossover"}),
+        (True, {"method": "crossover", "timing": "delayed"}),
+        (True, {"method": "allreduce"}),
+    ):
+        with warned(me):
+            first, gradient = taped(me, traced=traced, broadcasts=True, **options)
+        np.testing.assert_allclose(first, drawn(0) - 0.01 * np.array(gradient), atol=1e-6)
+
+
+@on_ranks([Job(2, adapter="tensorflow")])
+def test_a_tape_without_a_broadcast_is_named(me: Rank) -> None:
+    for traced in (False, True):
+        with warned(me, BEGAN, "'w"):
+            taped(me, traced=traced, broadcasts=False, method="crossover")
+        with warned(me, "still have different weights", "not broadcast"):
+            taped(me, traced=traced, broadcasts=False, method="allreduce")
+
+
+@on_ranks(on(BOTH, [Job(2)]))
+def test_a_model_that_its_first_batch_builds_starts_from_the_roots_weights(me: Rank) -> None:
+    class Lazy(keras.Model):
+        def build(self, shape):
+            start = keras.initializers.Constant(drawn(me.rank))
+            self.kernel = self.add_weight(name="kernel", shape=(5, 4), initializer=start)
+
+        def call(self, points):
+            return points @ self.kernel
+
+    def fitted(*callbacks):
+        model = Lazy()
+        model.compile(
+            hvd.DistributedOptimizer(keras.optimizers.SGD(0.0), method="crossover"), "mse"
+        )
+        points = np.ones((12, 5), "float32")
+        callbacks = [*callbacks, hvd.callbacks.GossipCallback()]
+        model.fit(points, points[:, :4], batch_size=4, callbacks=callbacks, verbose=0)
+        return np.array(model.kernel.numpy())
+
+    with warned(me):
+        found = fitted(hvd.callbacks.BroadcastGlobalVariablesCallback(0))
+    np.testing.assert_allclose(found, drawn(0), atol=1e-6)
+    with warned(me, BEGAN, "BroadcastGlobalVariablesCallback"):
+        fitted()
