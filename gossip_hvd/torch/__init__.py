@@ -11,6 +11,7 @@ from gossip_hvd.errors import (
 )
 from gossip_hvd.torch import compression as compression, elastic as elastic, mpi_ops as mpi_ops
 from gossip_hvd.torch.averaging import average_parameters as average_parameters
+from gossip_hvd.torch.balanced import BalancedDataLoader as BalancedDataLoader
 from gossip_hvd.torch.checkpoint import (
     Restored as Restored,
     restore as restore,

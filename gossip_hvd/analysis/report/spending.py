@@ -65,7 +65,10 @@ def suggestion(part: str, model: Mapping[str, Any], slow_rank: int | None, slow_
     if part == MIXING:
         return "Exchange less often, as method='local_sgd' does; if you set chunk_bytes, raise it."
     if slow_rank is not None:
-        return f"Others wait for rank {slow_rank}, which is slow: look at its machine and its data."
+        return (
+            f"Others wait for rank {slow_rank}, which is slow: look at its machine and its data. "
+            "hvd.BalancedDataLoader gives a slower machine fewer samples (Keras: weigh_by_samples)."
+        )
     if part == GRADIENTS:
         return "Try compression=hvd.Compression.fp16, or a larger backward_passes_per_step."
     if slow_pair:

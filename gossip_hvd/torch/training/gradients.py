@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -95,7 +95,7 @@ class AveragedGradients:
     an accumulated pass. A tensor that a reduction has left there is recognised; any other is new.
 
     Args:
-        scale: what each gradient is multiplied by once.
+        scales: says whether each gradient is multiplied by a factor, once.
 
     Attributes:
         weighed: parameters whose gradient has been multiplied, or whose hook has done so.
@@ -103,8 +103,8 @@ class AveragedGradients:
         grown: whether a backward pass has added to them without averaging.
     """
 
-    def __init__(self, scale: float) -> None:
-        self._scale = scale
+    def __init__(self, scales: Callable[[], bool]) -> None:
+        self._scales = scales
         self.weighed: set[int] = set()
         self.absent: set[int] = set()
         self.grown = False
@@ -123,7 +123,7 @@ class AveragedGradients:
         if key in self.absent:
             self.absent.remove(key)
             # No rank of the node had one, so one that the program sets later is new.
-            if self._scale != 1.0 and sparse.is_zero(gradient):
+            if self._scales() and sparse.is_zero(gradient):
                 self.weighed.discard(key)
 
     def replaced(self, parameters: Iterable[torch.Tensor]) -> bool:
@@ -138,7 +138,7 @@ class AveragedGradients:
         """The optimizer has used the gradients; a second step may use the same ones."""
         self.grown = False
         self._stepped.clear()
-        if self._scale != 1.0:
+        if self._scales():
             for key, left in self._left.items():
                 if (gradient := left()) is not None:
                     self._stepped[key] = left, gradient._version
@@ -162,7 +162,7 @@ class AveragedGradients:
 
     def is_weighed(self, key: int, gradient: torch.Tensor) -> bool:
         """Whether this gradient has been multiplied already."""
-        if self._scale == 1.0 or key in self.weighed:
+        if key in self.weighed or not self._scales():
             return True
         if key not in self._stepped:
             return False
@@ -177,16 +177,19 @@ class Weighing:
 
     Args:
         parameter: it requires a gradient.
-        scale: the factor.
+        scale: gives the factor.
         known: the parameter's id is added to it when a gradient has been multiplied.
     """
 
-    def __init__(self, parameter: torch.Tensor, scale: float, known: set[int]) -> None:
+    def __init__(
+        self, parameter: torch.Tensor, scale: Callable[[], float], known: set[int]
+    ) -> None:
         key = id(parameter)
 
         def weigh(gradients: Sequence[torch.Tensor | None]) -> tuple[torch.Tensor | None, ...]:
             known.add(key)
-            return tuple(None if one is None else one * scale for one in gradients)
+            factor = scale()
+            return tuple(one if one is None or factor == 1.0 else one * factor for one in gradients)
 
         # Whoever hooks this node must keep it, since the parameter does not.
         self._node = compat.accumulator_of(parameter)

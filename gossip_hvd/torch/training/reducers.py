@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -10,6 +11,7 @@ import horovod.torch as horovod
 import torch
 
 from gossip_hvd.adapter.model import Model
+from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Calls, Facts
 from gossip_hvd.torch.operations.handles import watched
 
@@ -37,7 +39,7 @@ class Reducers:
 
     Attributes:
         process_set: Horovod's; None for a node of one rank, which has nothing to reduce.
-        scale: what every gradient is multiplied by (see ``Model.gradient_scale``).
+        weight: of this rank's samples.
         sharded: whether PyTorch reduces some of the gradients.
         prefix: makes operation names unique among optimizers.
         calls: counts the reductions, for the watch.
@@ -47,13 +49,36 @@ class Reducers:
         session = self._session = model.session
         self._ranks: Sequence[int] = session.node_ranks
         self.process_set = session.process_sets["torch"]
-        self.scale = model.gradient_scale(summed=op == horovod.Sum)
+        summed = op == horovod.Sum
+        self._of_node = functools.partial(model.gradient_scale, summed=summed)
+        self._fixed = None if session.scale_changes(summed=summed) else self._of_node()
+        self.weight = session.sample_weight
         self.sharded = model.sharded
         if model.delegated:
             self._ranks = range(session.world.size)
             self.process_set = horovod.global_process_set
         self.prefix, self.calls = model.key, Calls(f"{model.key} gradients")
         session.watch.activity.calls.add(self.calls)
+
+    def scale(self) -> float:
+        """What this rank's gradients are multiplied by now; see ``Model.gradient_scale``."""
+        return (self._fixed or self._of_node()) * self.weight.value
+
+    def scales(self) -> bool:
+        """Whether that may be other than 1."""
+        return self._fixed != 1.0 or bool(self.weight.user)
+
+    def refuse_weights(self) -> None:
+        """Raise ConfigError if ranks have weights of their own, which FSDP would not respect."""
+        if self.sharded and self.weight.user:
+            raise ConfigError(
+                f"{self.weight.user} does not work with a sharded model, whose gradients PyTorch "
+                "averages before they can be weighted. Give all ranks batches of one size."
+            )
+
+    def backward_ended(self) -> None:
+        """This rank has computed its gradients."""
+        self.weight.backward_ended(self._session.reports)
 
     def awaited(self, what: str) -> Facts:
         """Describe a wait of this rank for the others."""

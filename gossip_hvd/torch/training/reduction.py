@@ -81,10 +81,10 @@ class NodeReduction:
         listener: Listener,
     ) -> None:
         self.options, self._reducers = options, reducers
-        self._process_set, self._scale = reducers.process_set, reducers.scale
+        self._process_set = reducers.process_set
         self._arguments = {**options.arithmetic, "process_set": reducers.process_set}
         self._reduced: dict[int, torch.Tensor] = {}
-        self._averaged = AveragedGradients(reducers.scale)
+        self._averaged = AveragedGradients(reducers.scales)
         self._final = FinalGradients()
         self._complete = False  # whether what is in ``grad`` has been reduced
         self.passes = options.backward_passes_per_step
@@ -102,6 +102,7 @@ class NodeReduction:
         self._begun = False  # whether the listener knows of this reduction
         self._ending: Callable[[], object | None] = lambda: None
         self.hook_new()
+        reducers.weight.hooked.add(self)
 
     def add(self, named: Sequence[Named]) -> None:
         """Reduce the gradients of these parameters too, from now on."""
@@ -119,8 +120,11 @@ class NodeReduction:
             self._unknown.update(key for key, p in new.items() if not is_dtensor(p))
         for key, p in new.items():
             self.hooked[key] = compat.after_accumulating(p, weakly(self._on_gradient))
-            if self._scale != 1.0:
-                self.weighing[key] = Weighing(p, self._scale, self._averaged.weighed)
+        if self._reducers.scales() and len(self.weighing) < len(self.hooked):
+            self._reducers.refuse_weights()
+            for _, p in (member for bundle in self._bundles for member in bundle.members):
+                if p.requires_grad and id(p) not in self.weighing:
+                    self.weighing[id(p)] = Weighing(p, self._reducers.scale, self._averaged.weighed)
         self._unhooked = [p for p in self._unhooked if id(p) not in self.hooked]
 
     def drop(self, ids: set[int]) -> None:
@@ -258,6 +262,7 @@ class NodeReduction:
     def _at_end_of_backward(self) -> None:
         self._ending = lambda: None
         self._done_passes += 1
+        self._reducers.backward_ended()
         if self._done_passes >= self.passes:
             self._reduce()
         else:
@@ -421,7 +426,7 @@ class NodeReduction:
             )
         if not self._averaged.is_weighed(key, gradient):
             with torch.no_grad():
-                gradient.mul_(self._scale)
+                gradient.mul_(self._reducers.scale())
             self._averaged.weighed.add(key)
         if gradient.is_sparse:
             self._sparse[key] = gradient.sparse_dim()
@@ -473,7 +478,7 @@ class NodeReduction:
             gradient: Any = parameter.grad
             if self.options.op == hvd.Sum:
                 self._reduced[id(parameter)] = gradient
-            if self._process_set is not None or self._scale != 1.0:
+            if self._process_set is not None or self._reducers.scales():
                 self._averaged.leave(id(parameter), gradient)
 
     def _zeros(self, parameter: torch.Tensor) -> torch.Tensor:

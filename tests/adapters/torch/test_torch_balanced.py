@@ -1,0 +1,245 @@
+"""``BalancedDataLoader`` on real ranks: gradients, samples, measured speeds, resuming, mistakes."""
+
+from __future__ import annotations
+
+import itertools
+import tempfile
+import threading
+import time
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+import torch
+from academic import mlp, sgd
+from rank import Rank
+from ranks import Job, on_ranks
+from torch.utils.data import DataLoader, TensorDataset
+from warned import warned
+
+import gossip_hvd.torch as hvd
+from gossip_hvd.failures import waits
+from gossip_hvd.torch import balanced
+
+JOBS = [Job(2), Job(2, "world"), Job(3, "node", 2)]
+
+
+def dataset(length: int) -> TensorDataset:
+    random = torch.Generator().manual_seed(1)
+    x, y = (torch.randn(length, n, generator=random, dtype=torch.float64) for n in (5, 3))
+    return TensorDataset(x, y, torch.arange(length))
+
+
+def flat(model: torch.nn.Module) -> torch.Tensor:
+    return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
+
+
+def train(model, optimizer, batches, passes: int = 1) -> None:
+    for k, (x, y, _) in enumerate(batches, 1):
+        (model(x) - y).square().mean().backward()
+        if k % passes == 0:
+            optimizer.step()
+            optimizer.zero_grad()
+
+
+def noting(loader, notes: list):
+    """Its batches; notes the samples of each that count."""
+    for batch in loader:
+        notes.append(batch[2].tolist() if loader.weight else [])
+        yield batch
+
+
+def undivided(me: Rank, notes: list) -> list[list[int]]:
+    return [[i for part in parts for i in part] for parts in zip(*me.gather(notes), strict=True)]
+
+
+def assert_as_undivided(me: Rank, model, data, notes: list, passes: int = 1) -> None:
+    alone = mlp()
+    train(alone, sgd(alone), (data[batch] for batch in undivided(me, notes)), passes)
+    torch.testing.assert_close(flat(model), flat(alone), rtol=1e-10, atol=1e-12)
+
+
+@on_ranks([Job(1), *JOBS])
+def test_allreduce_has_the_gradient_of_the_undivided_batch(me: Rank) -> None:
+    """The last batch has one sample, so some rank has none; accumulation spans two epochs."""
+    data = dataset(49)
+    for passes, workers in ((1, 0), (2, me.rank % 2)):
+        model, notes = mlp(), []
+        how = {"method": "allreduce", "backward_passes_per_step": passes}
+        optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters(), **how)
+        loader = hvd.BalancedDataLoader(data, 12, speed=1 + me.rank, num_workers=workers)
+        assert loader.shares == {1: (12,), 2: (4, 8), 3: (2, 4, 6)}[me.size]
+        epochs = itertools.chain(noting(loader, notes), noting(loader, notes))
+        train(model, optimizer, epochs, passes)
+        batches = undivided(me, notes)
+        assert [len(batch) for batch in batches] == [12, 12, 12, 12, 1] * 2
+        assert len(loader) == 5
+        first, second = ([i for b in half for i in b] for half in (batches[:5], batches[5:]))
+        assert first != second
+        assert sorted(first) == sorted(second) == list(range(49))
+        assert_as_undivided(me, model, data, notes, passes)
+
+
+@on_ranks([Job(2), Job(3, "node", 2)])
+def test_gradients_that_the_program_sets_and_batches_that_it_makes_are_weighted(me: Rank) -> None:
+    data, model, notes = dataset(24), mlp(), []
+    loader = hvd.BalancedDataLoader(data, 12, speed=1 + me.rank, max_batch_size=7)
+    assert max(loader.shares) <= 7
+    optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters(), method="allreduce")
+    for x, y, _ in noting(loader, notes):
+        optimizer.zero_grad()
+        gradients = torch.autograd.grad((model(x) - y).square().mean(), list(model.parameters()))
+        for parameter, gradient in zip(model.parameters(), gradients, strict=True):
+            parameter.grad = gradient
+        optimizer.step()
+    optimizer.zero_grad()
+    for declares, size in enumerate((3, 1 + 2 * me.rank)):  # After the loop its weight is gone.
+        notes.append(list(range(6 * me.rank, 6 * me.rank + size)))
+        if declares:
+            hvd.weigh_by_samples(size)
+        train(model, optimizer, [data[notes[-1]]])
+    assert_as_undivided(me, model, data, notes)
+
+
+@on_ranks([Job(3), Job(3, "node", 2)])
+def test_under_gossip_the_mean_of_the_nodes_takes_the_undivided_step_of_sgd(me: Rank) -> None:
+    data, model, notes = dataset(12), mlp(), []
+    optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters())
+    train(model, optimizer, noting(hvd.BalancedDataLoader(data, 12, speed=1 + me.rank), notes))
+    hvd.average_parameters(model)
+    assert_as_undivided(me, model, data, notes)
+
+
+@on_ranks([Job(2), Job(3, "node", 2)])
+def test_all_ranks_follow_measured_speeds_at_the_same_batch(me: Rank) -> None:
+    """By a clock that counts real waits, and one second for a sample; two on the slow rank."""
+    data, model, notes, shares, worked = dataset(30 * 8), mlp(), [], [], [0.0]
+    optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters(), method="allreduce")
+    loader = hvd.BalancedDataLoader(data, 30, num_workers=me.rank % 2)
+
+    def batches(slow: int):
+        for batch in noting(loader, notes):
+            shares.append(loader.shares)
+            worked[0] += len(batch[0]) * (2 if me.rank == slow else 1)
+            yield batch
+            waits._Waited.seconds += 1000.0 * me.rank
+
+    clock = SimpleNamespace(monotonic=lambda: worked[0] + waits.seconds_waited())
+    with mock.patch.object(balanced, "time", clock):
+        for slow in (0, 0, 1, 1, 1):
+            train(model, optimizer, batches(slow))
+    assert all(theirs == shares for theirs in me.gather(shares))
+    expected = {2: [(15, 15), (10, 20), (20, 10)], 3: [(10, 10, 10), (6, 12, 12), (12, 6, 12)]}
+    assert [shares[13], shares[14], shares[-1]] == expected[me.size]
+    batches_of_all = undivided(me, notes)
+    for k in range(0, 40, 8):
+        assert sorted(i for batch in batches_of_all[k : k + 8] for i in batch) == list(range(240))
+    assert_as_undivided(me, model, data, notes)
+    again = hvd.BalancedDataLoader(data, 30)
+    again.load_state_dict(loader.state_dict())
+    next(iter(again))
+    assert again.shares == shares[-1]
+
+
+@on_ranks([Job(2), Job(2, "node", 2)])
+def test_the_wait_for_a_slow_rank_is_counted_as_a_wait(me: Rank) -> None:
+    model = mlp()
+    optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters())
+    me.settle()
+    before, start = waits.seconds_waited(), time.monotonic()
+    time.sleep(0.5 * me.rank)
+    train(model, optimizer, [dataset(4)[:]])
+    waited = waits.seconds_waited() - before
+    assert 0 <= waited <= time.monotonic() - start - 0.5 * me.rank
+    assert waited > 0 or me.rank
+
+
+def test_waits_count_once_and_not_in_threads_of_the_library() -> None:
+    def wait() -> None:
+        with waits.waiting(waits.Facts("outer")), waits.waiting(waits.Facts("inner")):
+            time.sleep(0.01)
+
+    for name, counts in (("gossip-operations", False), ("autograd", True)):
+        before, start = waits.seconds_waited(), time.monotonic()
+        thread = threading.Thread(target=wait, name=name)
+        thread.start()
+        thread.join()
+        waited = waits.seconds_waited() - before
+        assert 0.01 <= waited <= time.monotonic() - start if counts else waited == 0
+
+
+@on_ranks([Job(2)])
+def test_a_run_resumes_in_the_middle_of_an_epoch_with_the_same_bits(me: Rank) -> None:
+    def run(folder: str, stop: int | None) -> torch.Tensor:
+        model = torch.nn.Sequential(mlp(), torch.nn.Dropout(0.2))
+        optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters())
+        loader = hvd.BalancedDataLoader(dataset(40), 9, speed=1 + me.rank, num_workers=me.rank)
+        if found := hvd.restore(folder, model=model, optimizer=optimizer):
+            loader.load_state_dict(found.extra)
+        step = found.rounds[""] if found else 0
+        for epoch in range(loader.epoch, 2):
+            loader.set_epoch(epoch)
+            for batch in loader:
+                train(model, optimizer, [batch])
+                if (step := step + 1) == stop:
+                    state = loader.state_dict()
+                    hvd.save_checkpoint(folder, model=model, optimizer=optimizer, extra=state)
+                    return flat(model)
+        assert step == 10
+        return flat(model)
+
+    with tempfile.TemporaryDirectory() as mine:
+        folder = me.gather(mine)[0]
+        whole = run(folder, None)
+        for stop in (2, 5, 8):
+            run(folder, stop)
+        assert torch.equal(run(folder, None), whole)
+        me.settle()
+
+
+@on_ranks([Job(2)])
+def test_a_look_at_a_batch_begins_no_epoch_and_a_loop_left_early_ends_it(me: Rank) -> None:
+    loader = hvd.BalancedDataLoader(range(23), 4, drop_last=True)
+    if me.rank:
+        next(iter(loader))
+    assert (loader.epoch, loader.state_dict()["samples"], len(loader)) == (0, 0, 5)
+    first = [batch.tolist() for batch in itertools.islice(loader, 2)]
+    # Another batch size goes on at the same sample.
+    other = hvd.BalancedDataLoader(range(23), 5)
+    other.load_state_dict(loader.state_dict())
+    rest = [batch.tolist() for batch in other]
+    assert sorted(i for batch in undivided(me, first + rest) for i in batch) == list(range(23))
+    assert len(list(loader)) == 5
+    assert loader.epoch == 2
+
+
+@on_ranks([Job(2)])
+def test_mistakes_are_named_on_every_rank(me: Rank) -> None:
+    for arguments, message in (
+        ({"batch_size": 4 + me.rank}, "batch_size"),
+        ({"batch_size": 0}, "1 sample or more"),
+        ({"speed": me.rank or None}, "rank 0 has no speed"),
+        ({"speed": 1 - me.rank}, "on rank 1: speed=0"),
+        ({"speed": "fast"}, "positive number"),
+        ({"max_batch_size": 1 + me.rank}, "add up to 3"),
+        ({"sampler": range(3)}, "no sampler"),
+    ):
+        with pytest.raises(hvd.ConfigError, match=message):
+            hvd.BalancedDataLoader(range(9), **{"batch_size": 4, **arguments})
+    with pytest.raises(hvd.ConfigError, match=r"weigh_by_samples\(0\) on rank 0"):
+        hvd.weigh_by_samples(me.rank)
+    loader = hvd.BalancedDataLoader(dataset(80), 4)
+    with pytest.raises(hvd.ConfigError, match="another loader"):
+        list(DataLoader(loader.dataset, batch_sampler=loader.batch_sampler))
+    with pytest.raises(hvd.CheckpointError, match="'length': 9"):
+        loader.load_state_dict(hvd.BalancedDataLoader(range(9), 4).state_dict())
+    with pytest.raises(hvd.ConfigError, match="second loop"):
+        list(zip(loader, loader, strict=True))
+    model = mlp()
+    optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters())
+    with warned(me, "2 batches of a BalancedDataLoader"):
+        batches = iter(loader)
+        train(model, optimizer, [[next(batches), next(batches)][0]])
+    loader.set_epoch(me.rank)
+    with pytest.raises(hvd.ConfigError, match="different places"):
+        list(loader)
