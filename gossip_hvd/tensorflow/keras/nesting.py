@@ -38,7 +38,7 @@ def rate_of(optimizer: Any) -> Any:
     return rates[0] if len(rates) == 1 else None
 
 
-def variables_of(optimizer: Any, *, as_listed: bool = True) -> list[Any]:
+def variables_of(optimizer: Any, *, as_listed: bool = False) -> list[Any]:
     """An optimizer's variables, followed by those of inner ones that it does not list itself.
 
     Args:

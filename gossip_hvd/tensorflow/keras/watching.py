@@ -39,12 +39,14 @@ from gossip_hvd.tensorflow.keras.nesting import nested
 from gossip_hvd.tensorflow.keras.scored import with_scored_weights
 from gossip_hvd.tensorflow.keras.train_function import forget_train_function
 from gossip_hvd.tensorflow.keras.unaveraged import check_step
+from gossip_hvd.tensorflow.keras.uneven import report_length
 from gossip_hvd.tensorflow.keras.versions import (
     MULTI,
     Keras2,
     Keras3,
     for_each_version,
     is_optimizer,
+    ops,
     version_of,
 )
 
@@ -72,6 +74,7 @@ def _watch(version: Keras3) -> None:
     for name in USES:
         _wrap(model, name, before=functools.partial(_notice, f"model.{name}"))
     _wrap(model, "fit", before=_before_fit)
+    _wrap(version.keras.callbacks.CallbackList, "on_train_begin", after=_report_length)
     _wrap(model, "load_weights", after=_replaced)
     _wrap(model, "set_weights", after=_set)
     _wrap(model, "compile", after=_keep_outside_xla)
@@ -265,6 +268,15 @@ def _before_fit(model: Any, *args: Any, **kwargs: Any) -> None:
             "BackupAndRestore: all ranks would write one file, and none would save its gossip. "
             "Use hvd.callbacks.GossipCheckpoint(directory), which saves every rank's state."
         )
+
+
+@diagnosing("whether all ranks have equally many batches")
+def _report_length(callbacks: Any, *args: Any, **kwargs: Any) -> None:
+    optimizer = _distributed_in(getattr(callbacks, "model", None))
+    steps = (getattr(callbacks, "params", None) or {}).get("steps")
+    if optimizer is not None and steps and hasattr(optimizer, "gossip"):
+        begun = int(ops.convert_to_numpy(optimizer.iterations))
+        report_length(training_of(optimizer.gossip), begun, int(steps))
 
 
 @diagnosing("the order of the callbacks")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from any_keras import keras
-from keras_models import BOTH, LAYERS, assert_nodes_agree, backend, on, values
+from keras_models import BOTH, LAYERS, assert_nodes_agree, backend, lines, on, values
 from launch import launch
 from rank import Rank
 from ranks import Job, on_ranks
@@ -40,7 +40,9 @@ def dense():
 
 @on_ranks(on(BOTH, [Job(3, "node", 2)]))
 def test_every_batch_counts_once(me: Rank) -> None:
-    joined(me, dense())
+    with lines() as said:
+        joined(me, dense())
+    assert sum("batches in an epoch of fit" in line for line in said) == (me.rank == 0), said
     joined(me, dense(), eagerly=True, method="allreduce")
     joined(me, dense(), eagerly=True, backward_passes_per_step=2)
     if backend() == "tensorflow":

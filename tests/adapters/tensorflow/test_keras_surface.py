@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import tempfile
 from unittest.mock import patch
 
 import numpy as np
 import pytest
 import tensorflow as tf
 from any_keras import apply, keras
-from keras_models import FEATURES, LAYERS, compiled, data, lines, on, sgd, small, trained
+from keras_models import FEATURES, LAYERS, compiled, data, lines, on, sgd, small, trained, values
 from rank import Rank
 from ranks import Job, on_ranks
 
 import gossip_hvd.keras as hvd
 import gossip_hvd.tensorflow as adapter
 from gossip_hvd.tensorflow.keras import steps, unaveraged
+from gossip_hvd.tensorflow.keras.nesting import variables_of
 
 TWO, THREE = (on(["tensorflow"], [job]) for job in (Job(2), Job(3, "node", 2)))
 
@@ -59,6 +61,29 @@ def test_fit_averages_once_and_a_sum_is_named(me: Rank) -> None:
     with lines() as said:
         sgd(method="allreduce", op=hvd.Sum).compute_gradients(lambda: 2 * weight, [weight])
     assert any("global_clipnorm" in line for line in said) == (me.rank == 0)
+
+
+@pytest.mark.keras2
+@on_ranks(TWO)
+def test_a_legacy_optimizer_that_rank_0_has_restored_is_broadcast(me: Rank) -> None:
+    def made():
+        model = small()
+        adam = hvd.DistributedOptimizer(keras.optimizers.legacy.Adam(0.01), method="allreduce")
+        model.compile(adam, "mse", run_eagerly=True)
+        return model
+
+    model, resumed, (x, _) = made(), made(), data(me.rank)
+    model.train_on_batch(x, x[:, :3])
+    if me.rank == 0:
+        with tempfile.TemporaryDirectory() as folder:
+            model.save_weights(f"{folder}/saved")
+            resumed.load_weights(f"{folder}/saved")
+            variables_of(resumed.optimizer)  # Restores the step count while the files exist.
+            assert resumed.optimizer.iterations == 1
+    model.train_on_batch(x, x[:, :3])
+    callbacks = [hvd.callbacks.BroadcastGlobalVariablesCallback(0)]
+    resumed.fit(x, x[:, :3], shuffle=False, callbacks=callbacks, verbose=0)
+    np.testing.assert_allclose(values(resumed), values(model), atol=1e-7)
 
 
 @pytest.mark.keras2

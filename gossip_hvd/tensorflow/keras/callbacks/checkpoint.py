@@ -278,7 +278,8 @@ class GossipCheckpoint(Callback):
 
     def _variables(self) -> list[Any]:
         """Every variable of model and optimizer once, in a fixed order."""
-        every = [*without_tables(self.model.variables), *variables_of(self.model.optimizer)]
+        state = variables_of(self.model.optimizer, as_listed=True)
+        every = [*without_tables(self.model.variables), *state]
         return list({id(v): v for v in every}.values())
 
     def _layers(self) -> dict[str, str]:
