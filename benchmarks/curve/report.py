@@ -181,7 +181,8 @@ class Curve:
         for name, colour in COLOURS.items():
             if all(name in self.turns[point] for point in points):
                 steps = [self.mean(point, name) for point in points]
-                axes.plot(rates, steps, "o-", color=colour, label=RUNNERS[name].title, markersize=4)
+                style, label = "o--" if RUNNERS[name].bits == 16 else "o-", RUNNERS[name].title
+                axes.plot(rates, steps, style, color=colour, label=label, markersize=4)
         limits = [self.limit(point, "awc") for point in points]
         bound = "bare TCP, one model in float32" if distant else "lower bound in float32"
         axes.plot(rates, limits, "k:", label=bound)

@@ -108,7 +108,10 @@ class AutoTuner:
         exchange = waited if blocks else waited + compute
         latency = link.round_trip / 2 if link.credit else 0.0
         if not (latency and blocks):  # Data that come unrequested seem too fast.
-            exchange = min(exchange, latency + nbytes / max(link.rate, 1.0))
+            # A rank's best rate may be that of the whole uplink, which all of its site share.
+            cluster = rounds.ctx.sharded or rounds.ctx.cluster
+            sharing = cluster.node_sizes[rounds.ctx.node] if cluster.machines else 1
+            exchange = min(exchange, latency + sharing * nbytes / max(link.rate, 1.0))
         itemsize = sum(field.nbytes for field in fields) / sum(field.size for field in fields)
         times = Times(compute, exchange, part, nbytes / itemsize, 8 * itemsize, latency)
         times = times._replace(hidden=median(self._hidden) if blocks else 0.0)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 import numpy as np
 import pytest
 from test_engine import UNEVEN, all_ranks_equal, descend, descended, simulation, total
@@ -11,6 +13,7 @@ from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.state import checked, plain_state, set_state
 from gossip_hvd.engine.tuner import TRIAL, AutoTuner
 from gossip_hvd.methods import LocalSGD, Schedule
+from gossip_hvd.topology.nodes import Cluster
 
 BOTH = Choice("auto", "auto")
 
@@ -96,6 +99,26 @@ def test_a_saved_job_keeps_its_choice_on_other_links():
         set_state(new, saved)
     assert np.array_equal(train(first, 12).nodes(), train(second, 12).nodes())
     assert not said
+
+
+class Bursts(AutoTuner):
+    """A round takes 1 s; in a burst each rank has once had a rate of eight of its shards in 1 s."""
+
+    def _measured(self, rounds):
+        rounds.ctx.asking.link.rate = 8 * self._exchanges[0][1]
+        self.times = super()._measured(rounds)
+        return self.times
+
+
+@pytest.mark.parametrize(("in_sites", "seconds"), [(False, 1 / 8), (True, 4 / 8)])
+def test_the_ranks_of_a_site_share_the_rate_that_one_has_seen(in_sites, seconds):
+    flat = Cluster.grouped(8, 4)
+    made = simulation(Cluster.grouped(8, 1).in_sites(flat.nodes) if in_sites else flat)
+    made.engines = [
+        Engine(one.ctx, one.method, tuner=Bursts(one.method, BOTH, len, itertools.count().__next__))
+        for one in made.engines
+    ]
+    assert train(made, TRIAL + 1).engines[0].tuner.times.exchange == pytest.approx(seconds)
 
 
 def test_exact_means_leave_nothing_to_choose():
