@@ -178,9 +178,8 @@ class Model:
         chosen = self.options
 
         def make_context(cluster: Cluster, rank: int, wire: Wire, memory: Memory) -> RankContext:
-            index = cluster.node_rank(rank)
             return RankContext(
-                Cluster(tuple((n[index],) for n in cluster.nodes)) if self.sharded else cluster,
+                cluster.counterparts(rank) if self.sharded else cluster,
                 rank,
                 layout,
                 wire,

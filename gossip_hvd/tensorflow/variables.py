@@ -193,8 +193,14 @@ def _average(variable: Any, by_node: bool) -> None:
     values = np.asarray(_values(variable))
     if values.dtype.kind not in "fc" and dtype_name(variable) != "bfloat16":
         return
-    wide = values.astype(np.complex128 if values.dtype.kind == "c" else np.float64, order="C")
     current = session.current()
+    if current.world.uplinks:  # Sites count by their ranks.
+        values = values.copy(order="C")
+        current.world.uplinks.mean(values.reshape(-1), "average_variables")
+        variable.assign(values)
+        return
+    wide = values.astype(np.complex128 if values.dtype.kind == "c" else np.float64, order="C")
+    by_node = by_node and not current.cluster.machines
     wide /= len(current.node_ranks) if by_node else 1
     current.world.reduce(wide.reshape(-1), "SUM", "average_variables")
     # Counted after the sum: a node may have been lost before it.

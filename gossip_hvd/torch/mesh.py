@@ -38,6 +38,9 @@ def node_mesh(device_type: str | None = None) -> Any:
     default group of all ranks over MPI, and the node a group with gloo, and NCCL for GPUs.
     Neither needs an address or a port.
 
+    If nodes are sites, it is the mesh of this rank's machine. The machines of a site then hold the
+    same shards, and the optimizer averages their gradients.
+
     Args:
         device_type: ``"cuda"`` or ``"cpu"``; by default ``"cuda"`` if there is a GPU. Choose this
             rank's GPU first, with ``torch.cuda.set_device(hvd.local_rank())``.
@@ -70,7 +73,7 @@ def node_mesh(device_type: str | None = None) -> Any:
         if isinstance(dist.group.WORLD, JobGroup):
             group = _node_group(current, backend, f"node-{device_type}")
         else:
-            nodes = [list(ranks) for ranks in current.cluster.nodes]
+            nodes = [list(ranks) for ranks in current.cluster.flat.nodes]
             on_one_host = all(len({current.world.hosts[r] for r in node}) == 1 for node in nodes)
             with _on_loopback() if on_one_host else nullcontext():
                 group, _ = dist.new_subgroups_by_enumeration(nodes, backend=backend)
@@ -82,8 +85,9 @@ def node_mesh(device_type: str | None = None) -> Any:
 
 def _node_group(current: Session, backend: str, name: str) -> Any:
     """A native group of the node's ranks, which meet in a folder that only their user can read."""
-    siblings, ranks, hosts = current.siblings, list(current.node_ranks), current.world.hosts
-    if any(len({hosts[rank] for rank in node}) > 1 for node in current.cluster.nodes):
+    siblings, hosts = current.machine, current.world.hosts
+    ranks = list(current.cluster.machine_of(current.world.rank))
+    if any(len({hosts[rank] for rank in node}) > 1 for node in current.cluster.flat.nodes):
         raise ConfigError(f"{NAME}: a node has ranks on several hosts. {OWN_GROUP}")
     folder = "" if siblings.rank else tempfile.mkdtemp(prefix="gossip_hvd-")
     if folder:  # NCCL uses the store at its first collective.

@@ -1,7 +1,8 @@
 """Tensors that are sharded inside a node (DTensor): their local shards, and operations on them.
 
 A rank's *counterparts* are the ranks with its position in the other nodes; they hold the same
-shards. Nothing here computes with a DTensor itself, which could start a collective of PyTorch.
+shards. If nodes are sites, each machine takes the place of a node here. Nothing here computes with
+a DTensor itself, which could start a collective of PyTorch.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import torch
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import digest, gather_values, require_agreement
+from gossip_hvd.torch.operations.tensors import array_of
 from gossip_hvd.transport.world import Part
 
 MODULE = "torch.distributed.tensor"
@@ -111,17 +113,20 @@ def require_node_meshes(what: str, named: Iterable[tuple[str, torch.Tensor]]) ->
     sharded: dict[str, Any] = {name: tensor for name, tensor in named if is_dtensor(tensor)}
     # The program's own torch.distributed may number the ranks in another way.
     mine = torch.distributed.get_rank() if sharded else None
-    node = set(gather_values(current.siblings, mine, what))
+    node = set(gather_values(current.machine, mine, what))
+    kind, sizes = "machine" if current.cluster.machines else "node", current.cluster.flat.node_sizes
     meshes = {name: set(t.device_mesh.mesh.flatten().tolist()) for name, t in sharded.items()}
-    wrong = [f"the device mesh of {n!r} spans nodes" for n, m in meshes.items() if m - node]
+    wrong = [f"the device mesh of {n!r} spans {kind}s" for n, m in meshes.items() if m - node]
     if meshes and node not in meshes.values():
-        wrong.append("no device mesh has all ranks of the node, so none averages their gradients")
-    if len(set(current.cluster.node_sizes)) > 1:
-        wrong.append(f"nodes of {list(current.cluster.node_sizes)} ranks have different meshes")
+        wrong.append(
+            f"no device mesh has all ranks of the {kind}, so none averages their gradients"
+        )
+    if len(set(sizes)) > 1:
+        wrong.append(f"{kind}s of {list(sizes)} ranks have different meshes")
     for rank, theirs in enumerate(gather_values(current.world, wrong[:1], what)):
         if theirs:
             raise ConfigError(f"{what}: DTensor on rank {rank}: {theirs[0]}. {WAY_OUT}")
-    indices = gather_values(current.siblings, [*map(shard_index, sharded.values())], what)
+    indices = gather_values(current.machine, [*map(shard_index, sharded.values())], what)
     facts = {f"the device mesh of {name!r}": _sharding(t) for name, t in sharded.items()}
     facts["the order of ranks in the device meshes"] = digest([repr(indices).encode()])
     require_agreement(current.world, what, facts, WAY_OUT)
@@ -135,9 +140,14 @@ def _sharding(tensor: Any) -> Any:
 def counterparts() -> Iterator[Part]:
     """This rank and its counterparts, in the order of their nodes; all ranks must call."""
     current = session.current()
-    index = current.cluster.node_rank(current.world.rank)
-    comm: Any = current.world.comm.Split(index, current.node)
-    yield current.world.part(comm, [ranks[index] for ranks in current.cluster.nodes])
+    flat, rank = current.cluster.flat, current.world.rank
+    comm: Any = current.world.comm.Split(index := flat.node_rank(rank), flat.node_of(rank))
+    part = current.world.part(comm, [ranks[index] for ranks in flat.nodes])
+    part.divide(current.cluster)
+    yield part
+    if part.uplinks:
+        part.barrier("the end of a transfer of shards")  # No site may leave while one receives.
+        part.uplinks.free()
     comm.Free()
 
 
@@ -147,7 +157,7 @@ def root_node(root_rank: int, what: str) -> int:
     require_agreement(current.world, what, {"root_rank": root_rank})
     if root_rank not in range(current.world.size):
         raise ConfigError(f"{what}: root_rank={root_rank}: expected 0 to {current.world.size - 1}.")
-    return current.cluster.node_of(root_rank)
+    return current.cluster.flat.node_of(root_rank)
 
 
 @torch.no_grad()
@@ -169,7 +179,12 @@ def average_shards(tensors: Iterable[torch.Tensor], what: str) -> None:
         for shard in map(local, tensors):
             target = torch.view_as_real(shard) if shard.is_complex() else shard
             work = target.to("cpu", torch.float64, copy=True).contiguous()
-            if len(set(ranks.allgather(digest([work.numpy().tobytes()]).encode(), what))) > 1:
+            if len(set(ranks.allgather(digest([work.numpy().tobytes()]).encode(), what))) == 1:
+                continue
+            if ranks.uplinks:
+                ranks.uplinks.mean(array_of(work := work.to(target.dtype)), what)
+                target.copy_(work)
+            else:
                 ranks.reduce(work.numpy(), "SUM", what)
                 target.copy_(work.div_(ranks.size))
 

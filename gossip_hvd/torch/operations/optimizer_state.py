@@ -45,7 +45,8 @@ def _broadcast(
     named = [*enumerate(p for group in optimizer.param_groups for p in group["params"])]
     if sharded := any(dtensors.is_dtensor(p) for _, p in named):  # Each rank of its node sends.
         dtensors.require_node_meshes(name, ((f"parameter {i}", p) for i, p in named))
-        is_root = current.node == (node := dtensors.root_node(root_rank, name))
+        node = dtensors.root_node(root_rank, name)
+        is_root = current.world.rank in current.cluster.flat.nodes[node]
     state = dtensors.as_shards(dtensors.state_of(optimizer)) if is_root else None
     text, tensors = _encoded(state) if is_root else (b"", [])
     if sharded:

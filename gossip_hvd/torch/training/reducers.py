@@ -41,6 +41,7 @@ class Reducers:
         process_set: Horovod's; None for a node of one rank, which has nothing to reduce.
         weight: of this rank's samples.
         sharded: whether PyTorch reduces some of the gradients.
+        shard_set: Horovod's set of this site's ranks with the same shards; None if there is one.
         prefix: makes operation names unique among optimizers.
         calls: counts the reductions, for the watch.
     """
@@ -53,7 +54,7 @@ class Reducers:
         self._of_node = functools.partial(model.gradient_scale, summed=summed)
         self._fixed = None if session.scale_changes(summed=summed) else self._of_node()
         self.weight = session.sample_weight
-        self.sharded = model.sharded
+        self.sharded, self.shard_set = model.sharded, session.shard_set
         if model.delegated:
             self._ranks = range(session.world.size)
             self.process_set = horovod.global_process_set

@@ -17,7 +17,7 @@ import torch
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.torch.operations import compat
-from gossip_hvd.torch.operations.dtensors import is_dtensor
+from gossip_hvd.torch.operations.dtensors import is_dtensor, local
 from gossip_hvd.torch.operations.handles import countable, watched
 from gossip_hvd.torch.training import cuda, sparse
 from gossip_hvd.torch.training.final_gradients import FinalGradients, changed_while_reduced
@@ -82,7 +82,7 @@ class NodeReduction:
     ) -> None:
         self.options, self._reducers = options, reducers
         self._process_set = reducers.process_set
-        self._arguments = {**options.arithmetic, "process_set": reducers.process_set}
+        self._arguments = options.arithmetic
         self._reduced: dict[int, torch.Tensor] = {}
         self._averaged = AveragedGradients(reducers.scales)
         self._final = FinalGradients()
@@ -123,7 +123,7 @@ class NodeReduction:
         if self._reducers.scales() and len(self.weighing) < len(self.hooked):
             self._reducers.refuse_weights()
             for _, p in (member for bundle in self._bundles for member in bundle.members):
-                if p.requires_grad and id(p) not in self.weighing:
+                if p.requires_grad and id(p) not in self.weighing and not is_dtensor(p):
                     self.weighing[id(p)] = Weighing(p, self._reducers.scale, self._averaged.weighed)
         self._unhooked = [p for p in self._unhooked if id(p) not in self.hooked]
 
@@ -205,6 +205,8 @@ class NodeReduction:
             # FSDP reduces its last gradients in such a function, which may be queued later.
             last = functools.partial(at_end_of_backward, ending)
             at_end_of_backward(last if self._reducers.sharded else ending)
+        if is_dtensor(parameter):  # It is weighed as a whole: the factor's mean over nodes is 1.
+            self._averaged.weighed.discard(id(parameter))
         if self._done_passes + 1 < self.passes:
             return
         bundle = self._bundle_of[id(parameter)]
@@ -215,6 +217,8 @@ class NodeReduction:
         elif is_dtensor(parameter.grad):  # FSDP has added to it; a round may have read it.
             compat.increment_versions([parameter.grad])
         complete = len(bundle.ready) == len(bundle.members)
+        if is_dtensor(parameter) and (self._reducers.shard_set or self._reducers.scales()):
+            complete = False  # FSDP may add to it again after it has been weighed or sent.
         if complete and not bundle.launched and not bundle.ready & self._unknown:
             self._launch(bundle)
         self._announce(wait=False)
@@ -373,16 +377,23 @@ class NodeReduction:
         self, members: list[Named], prepared: list[tuple[torch.Tensor, Any]]
     ) -> tuple[Any, ...]:
         """Hand gradients to Horovod; returns its handles."""
-        if self._process_set is None or is_dtensor(members[0][1]):
+        if (ranks := self._set_of(members[0][1])) is None:
             return ()
         name, tensor = f"{self._reducers.prefix}.{members[0][0]}", prepared[0][0]
         if tensor.is_sparse:
             return sparse.begin(tensor, name, self._process_set)
         # With version counters of their own, so that only the program's writes count as changes.
         tensors = [tensor.data for tensor, _ in prepared]
+        how = {**self._arguments, "process_set": ranks}
         if len(tensors) == 1:
-            return (hvd.allreduce_async_(tensors[0], name=name, **self._arguments),)
-        return (hvd.grouped_allreduce_async_(tensors, name=name, **self._arguments),)
+            return (hvd.allreduce_async_(tensors[0], name=name, **how),)
+        return (hvd.grouped_allreduce_async_(tensors, name=name, **how),)
+
+    def _set_of(self, parameter: torch.Tensor) -> Any:
+        """Horovod's set of the ranks that average this gradient; None if nobody else has it."""
+        if not is_dtensor(parameter):
+            return self._process_set
+        return self._reducers.shard_set if local(parameter).numel() else None
 
     def _prepare(self, name: str, parameter: torch.Tensor) -> tuple[torch.Tensor, Any]:
         """What Horovod reduces in place for one gradient."""
@@ -400,8 +411,9 @@ class NodeReduction:
             with torch.no_grad():
                 gradient = cast(Any, gradient).redistribute(placements=parameter.placements)
             parameter.grad = gradient
-        if self._process_set is None or is_dtensor(parameter):
+        if self._set_of(parameter) is None:
             return gradient, None
+        gradient = local(gradient)
         tensor = torch.view_as_real(gradient) if gradient.is_complex() else gradient
         if tensor.dtype not in NATIVE:  # Horovod has no bfloat16
             tensor = tensor.float()
@@ -454,7 +466,8 @@ class NodeReduction:
                 divisor = self._process_set.size() if self.options.op == hvd.Average else 1
                 gradient = parameter.grad = sparse.added(indices, values, divisor, parameter)
             elif launched.handles and tensor is not gradient:
-                target = torch.view_as_real(gradient) if gradient.is_complex() else gradient
+                shard = local(gradient)
+                target = torch.view_as_real(shard) if shard.is_complex() else shard
                 result = self.options.compression.decompress(tensor, context)
                 if result.data_ptr() != target.data_ptr():
                     target.copy_(result)

@@ -3,6 +3,9 @@
 Rank i of a node exchanges its shards with rank i of other nodes, so its engine sees nodes of one
 rank. Where several ranks of a node hold the same values, as of a parameter that is not sharded,
 each exchanges some of the rows, and they gather them afterwards. So every byte travels once.
+
+If nodes are sites, each machine holds the whole model. The engine's node is then rank i of every
+machine of the site, and these divide their shard again.
 """
 
 from __future__ import annotations
@@ -67,7 +70,7 @@ class Sharding:
     def update(self, named: Sequence[Named]) -> None:
         """These are the optimizer's parameters now; all ranks must call."""
         dtensors.require_node_meshes("DistributedOptimizer", named)
-        siblings = self._session.siblings
+        siblings = self._session.machine
         mine = [dtensors.shard_index(p) for _, p in named]
         every, self._me = gather_values(siblings, mine, WHAT), siblings.rank
         for i, (_, p) in enumerate(named):
@@ -103,7 +106,7 @@ class Sharding:
         """
         replicated = [p for p in parameters if p in self._replicas]
         if replicated:
-            slots = set().union(*gather_values(self._session.siblings, sorted(slots), WHAT))
+            slots = set().union(*gather_values(self._session.machine, sorted(slots), WHAT))
         for slot in sorted(slots):
             found = [(p, tensor) for p in replicated if (tensor := find(slot, p)) is not None]
             for batch in _batches(found):
@@ -113,7 +116,7 @@ class Sharding:
 
     def _gather(self, batch: Sequence[Pair]) -> None:
         mine = b"".join(_bytes(self.part(*pair)) for pair in batch)
-        every = self._session.siblings.allgather(mine, WHAT)
+        every = self._session.machine.allgather(mine, WHAT)
         read: dict[int, int] = defaultdict(int)
         for parameter, tensor in batch:
             ranks = self._replicas[parameter]
