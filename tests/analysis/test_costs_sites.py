@@ -41,6 +41,14 @@ def test_a_slow_network_inside_a_site_costs_its_ring_and_its_gather() -> None:
     assert found.seconds == pytest.approx(1.0 + gather, rel=1e-3)
 
 
+def test_a_site_gathers_a_mean_of_gradients_during_backward_in_a_whole_copy() -> None:
+    fast = replace(speeds(1e8), bandwidth=1e15)
+    sites, gather = job((4, 4), 1e8), 3 / 4 * 0.1
+    mean, gossip = (predict(one, sites, fast, "backward") for one in (AllReduce(), Crossover()))
+    assert gossip.waiting > gather > 10 * mean.waiting
+    assert mean.memory - predict(AllReduce(), sites, fast, "blocking").memory == pytest.approx(1e7)
+
+
 def test_the_link_of_a_single_machine_limits_its_uplink() -> None:
     slow = job((1, 1), 5e6)
     assert predict(Crossover(), slow, speeds(5e6)).seconds == pytest.approx(2.3, rel=1e-3)

@@ -20,6 +20,7 @@ from gossip_hvd.analysis.costs.rounds import Course
 from gossip_hvd.analysis.costs.speeds import (
     Speeds,
     exchange_seconds,
+    gather_seconds,
     latency_seconds,
     merge_seconds,
     quantizing_seconds,
@@ -283,7 +284,9 @@ def beat_of(
     """
     if not loads:
         return Beat(0.0)
-    merging = merge_seconds(loads[-1], job, speeds)
+    gather = gather_seconds(loads[-1], job, speeds)
+    beside = early and loads[-1].exact  # A site passes on a mean of gradients as it arrives.
+    merging = merge_seconds(loads[-1], job, speeds) + (0.0 if beside else gather)
     seconds = latency = 0.0
     for load in loads:
         work = exchange_seconds(load, job, speeds) + quantizing_seconds(load, job, wire_dtype)
@@ -292,6 +295,7 @@ def beat_of(
         seconds += max(link, work)
         latency += latency_seconds(load, speeds, wire_dtype)
     if early:
+        seconds = max(seconds, gather) if beside else seconds
         overlap = job.compute * (1 - FORWARD) * (1 - 1 / LAYERS)
         return Beat(max(seconds - overlap, seconds / LAYERS + merging) + latency)
     follows = hidden and speeds.far and len(loads) == 1

@@ -109,11 +109,14 @@ def merge_seconds(load: Load, job: Job, speeds: Speeds) -> float:
     """Seconds of processor time in which each rank mixes its share and gets the others' shares.
 
     It mixes C cells, sends each to its L − 1 siblings, and receives as many from each of them.
-    In a site this crosses the network: each rank receives all but its own machine's shards.
     """
     cells, siblings = load.cells / job.ranks, job.ranks - 1
-    work = cells * (1 + 2 * siblings) * speeds.message + load.touched / speeds.mixing
+    return cells * (1 + 2 * siblings) * speeds.message + load.touched / speeds.mixing
+
+
+def gather_seconds(load: Load, job: Job, speeds: Speeds) -> float:
+    """Seconds in which each rank of a site receives the shards of all its other machines."""
     if not (job.sites and speeds.site) or (most := max(job.sites)) == 1:
-        return work
+        return 0.0
     gathered = job.local * load.touched * (most - 1) / most
-    return work + gathered / speeds.site.bandwidth + speeds.site.latency
+    return gathered / speeds.site.bandwidth + speeds.site.latency
