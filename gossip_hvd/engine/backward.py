@@ -16,15 +16,13 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict, deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Protocol
 
 from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.engine.flight import Flight
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import WEIGHTS, Round
-from gossip_hvd.transport import Wire
 
 BATCH = 1 << 21
 """Bytes of small chunks that are sent together, so that the transport can fuse their messages."""
@@ -35,10 +33,6 @@ this part is left after each step."""
 
 SHARDED = 2 / 3
 """The part of a sharded model that is predicted, so that its buffers stay below two shards."""
-
-_unfinished: dict[int, Wire] = {}
-"""The wires of early rounds. One whose optimizer is deleted before the step keeps receives posted,
-so it must stay alive, or the next optimizer would be given its communicator."""
 
 
 def why_it_blocks(method: Method) -> str:
@@ -90,50 +84,47 @@ class Source(Protocol):
 
 
 class ReadyChunks:
-    """Admits each chunk to a flight when all its gradients are ready; any thread may poll it.
+    """Finds the chunks whose gradients are all ready.
 
     Args:
-        flight: has started before it is due.
-        source: None if backward has told nothing.
+        layout: of the model.
+        chunks: those that this rank sends.
+        source: knows the gradients.
+        budget: bytes of the fields that may be sent during backward.
+
+    Attributes:
+        fields: those that are ready and have not been looked at; any thread may add to them.
     """
 
-    def __init__(self, flight: Flight, source: Source | None) -> None:
-        self.flight, self._source, ctx = flight, source, flight.spec.ctx
-        self._layout, self._ready = ctx.layout, deque[int]()
+    def __init__(
+        self, layout: Layout, chunks: Iterable[Chunk], source: Source, budget: float
+    ) -> None:
+        self.source, self.fields = source, deque[int]()
+        self._layout, self._budget = layout, budget
         self._chunks_of: dict[int, list[Chunk]] = defaultdict(list)
         self._missing: dict[int, int] = {}
-        limited = ctx.sharded and flight.spec.predicted
-        self._budget = SHARDED * ctx.layout.nbytes if limited else math.inf
-        for chunk in flight.held:
-            pieces = ctx.layout.pieces(chunk.start, chunk.stop)
+        for chunk in chunks:
+            pieces = layout.pieces(chunk.start, chunk.stop)
             self._missing[chunk.index] = len(pieces)
             for field, _, _ in pieces:
                 self._chunks_of[field].append(chunk)
-        _unfinished[id(flight)] = ctx.wire
-        ctx.record.early = flight.spec.sequence
 
-    def add(self, fields: Iterable[int]) -> None:
-        """The gradients of these fields are final; the next ``poll`` admits their chunks."""
-        self._ready.extend(fields)
-
-    def poll(self) -> bool:
-        """Admit the chunks that are complete, and move the messages."""
-        read = self._source.read if self._source else None
+    def batches(self) -> Iterator[list[Chunk]]:
+        """The chunks that have become complete, about ``BATCH`` bytes at a time."""
         batch: list[Chunk] = []
         room = BATCH
-        while self._ready:
-            for chunk in self._completed_by(self._ready.popleft()):
+        while self.fields:
+            for chunk in self._completed_by(self.fields.popleft()):
                 batch.append(chunk)
                 if (room := room - chunk.nbytes) <= 0:
-                    self.flight.admit(batch, read)
-                    self.flight.poll()
+                    yield batch
                     batch, room = [], BATCH
-        self.flight.admit(batch, read)
-        return self.flight.poll()
+        if batch:
+            yield batch
 
     def _completed_by(self, field: int) -> list[Chunk]:
         chunks = self._chunks_of.pop(field, [])
-        if not (chunks and self._source and self._source.accepts(field)):
+        if not (chunks and self.source.accepts(field)):
             return []
         self._budget -= self._layout.fields[field].nbytes
         if self._budget < 0:
@@ -141,33 +132,3 @@ class ReadyChunks:
         for chunk in chunks:
             self._missing[chunk.index] -= 1
         return [chunk for chunk in chunks if not self._missing[chunk.index]]
-
-    def admit_rest(self) -> None:
-        """The round is due: admit the other chunks as they are in memory now."""
-        self.poll()
-        self.flight.spec.ctx.record.early = None
-        self.flight.admit()
-
-    @property
-    def intact(self) -> bool:
-        """Whether the gradients are still those that were read."""
-        return self._source is None or self._source.intact
-
-    @property
-    def arrived(self) -> bool:
-        """Whether there is nothing more to poll for."""
-        return self.flight.arrived
-
-    @property
-    def idle(self) -> bool:
-        """Whether it waits for gradients only."""
-        return not self._ready and self.flight.idle
-
-    def retire(self) -> bool:
-        """Its engine has been deleted: nobody will admit the rest."""
-        return False
-
-    def close(self) -> None:
-        """Its messages are complete, or its wire is closed."""
-        _unfinished.pop(id(self.flight), None)
-        self.flight.spec.ctx.record.early = None

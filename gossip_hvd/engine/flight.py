@@ -15,6 +15,7 @@ Before it lands, a flight changes nothing of the model.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
@@ -22,12 +23,14 @@ from dataclasses import replace
 from gossip_hvd.buffer.layout import Chunk, Span
 from gossip_hvd.buffer.memory import PlainMemory
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.engine.backward import SHARDED, ReadyChunks, Source
 from gossip_hvd.engine.chunks import Buffers, Posted, RangeCopy
 from gossip_hvd.engine.gather import Gather
 from gossip_hvd.engine.spec import RoundSpec
 from gossip_hvd.engine.stage import Final, Read, StageRun
 from gossip_hvd.failures.waits import Facts
-from gossip_hvd.methods.plan import BACKWARD, GRADIENTS
+from gossip_hvd.methods.plan import BACKWARD, DELAYED, GRADIENTS
+from gossip_hvd.transport import Wire
 from gossip_hvd.transport.exchange import Message
 
 VERBS = {
@@ -39,6 +42,10 @@ VERBS = {
     "request": "waits for the request of",
 }
 
+_unfinished: dict[int, Wire] = {}
+"""The wires of early rounds. One whose optimizer is deleted before the step keeps receives posted,
+so it must stay alive, or the next optimizer would be given its communicator."""
+
 
 class Flight:
     """A round in progress.
@@ -46,15 +53,17 @@ class Flight:
     Args:
         spec: of the round.
         buffers: its staging memory, which flights that follow each other share.
+        source: of its chunks during backward; None if there is none.
 
     Attributes:
         stages: those that have begun.
+        ready: the chunks of the source, which ``poll`` admits.
         copy: the gradients that it averages in place of the model's; None for all other rounds.
         done: whether nothing is left to do.
         reported: whether the method has had its notes.
     """
 
-    def __init__(self, spec: RoundSpec, buffers: Buffers) -> None:
+    def __init__(self, spec: RoundSpec, buffers: Buffers, source: Source | None = None) -> None:
         self.spec = self._work = spec
         self.buffers, ctx = buffers, spec.ctx
         self.stages: list[StageRun] = []
@@ -76,6 +85,10 @@ class Flight:
         if spec.predicted and ctx.wire.fragment and ctx.wire_dtype is None:
             # With latency a later request would queue behind bulk data, and the link pause.
             self.stages[0].request(sorted(self.stages[0].waiting, reverse=True))
+        budget = SHARDED * ctx.layout.nbytes if ctx.sharded and spec.predicted else math.inf
+        self.ready = ReadyChunks(ctx.layout, self.held, source, budget) if source else None
+        if spec.timing == BACKWARD:
+            _unfinished[id(self)], ctx.record.early = ctx.wire, spec.sequence
 
     @property
     def held(self) -> list[Chunk]:
@@ -83,10 +96,21 @@ class Flight:
         waiting = self.stages[0].waiting.values() if self.stages else ()
         return [states[0].format.place for states in waiting]
 
-    def admit(self, chunks: Sequence[Chunk] | None = None, read: Read | None = None) -> None:
-        """Exchange these chunks, or all that are held; ``read`` may give their values."""
-        if not (chunks := self.held if chunks is None else chunks):
-            return
+    def admit(self) -> None:
+        """The round is due: exchange all chunks that are held, as they are in memory now."""
+        self._admit_ready()
+        self.spec.ctx.record.early = None
+        if held := self.held:
+            self._enter(held)
+
+    def _admit_ready(self) -> None:
+        if self.ready:
+            for batch in self.ready.batches():
+                self._enter(batch, self.ready.source.read)
+                self._move()
+
+    def _enter(self, chunks: Sequence[Chunk], read: Read | None = None) -> None:
+        """Give chunks to the first stage; ``read`` has their values, if not memory."""
         if self.copy is not None:
             for chunk in () if self.spec.ignored else chunks:
                 if read:
@@ -122,8 +146,17 @@ class Flight:
 
     def poll(self) -> bool:
         """Move the messages, and pass on the chunks that are complete; True once it is done."""
-        if self.done:
-            return True
+        if not self.done:
+            self._admit_ready()
+            self._move()
+        return self.done
+
+    def close(self) -> None:
+        """Its messages are complete, or its wire is closed."""
+        if _unfinished.pop(id(self), None) is not None:
+            self.spec.ctx.record.early = None
+
+    def _move(self) -> None:
         for stage in self.stages:
             if not stage.done:
                 self._pass_on(stage, stage.poll())
@@ -141,7 +174,7 @@ class Flight:
         if merged and (self._gather is None or self._gather.done):
             self.done = True
             self.spec.ctx.record("done", self.spec.sequence, len(self.stages))
-        return self.done
+            self.close()
 
     def _begin_stage(self, buffers: Buffers) -> StageRun:
         stage = StageRun(self._work, len(self.stages), buffers, self.notes)
@@ -205,6 +238,7 @@ class Flight:
     def idle(self) -> bool:
         """Whether nothing will happen until more chunks are admitted."""
         waits = self.spec.timing == BACKWARD and self._gather is None
+        waits = waits and not (self.ready and self.ready.fields)
         return waits and all(stage.exchange.idle for stage in self.stages)
 
     @property
@@ -219,9 +253,9 @@ class Flight:
 
     def retire(self) -> bool:
         """Its engine has been deleted; returns whether to poll it to its end, since peers wait."""
-        if self.spec.late:  # It sends copies, so the tensors may be freed.
+        if self.spec.timing == DELAYED:  # It sends copies, so the tensors may be freed.
             self.spec.ctx.values.memory = PlainMemory()
-        return True
+        return self.spec.timing != BACKWARD  # Nobody will admit the rest.
 
     def moved(self) -> int:
         """A number that changes with every event."""

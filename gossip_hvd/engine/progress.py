@@ -33,7 +33,7 @@ NOTHING = Facts("an exchange is being prepared")
 
 
 class Polled(Protocol):
-    """A flight, or a round that has started during backward."""
+    """A flight."""
 
     @property
     def arrived(self) -> bool:

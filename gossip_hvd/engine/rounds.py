@@ -13,7 +13,6 @@ import numpy as np
 from gossip_hvd.buffer.layout import LARGE_IF_ROUNDED
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.backward import (
-    ReadyChunks,
     Source,
     gossips_early,
     interleaves,
@@ -27,7 +26,7 @@ from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.scheduler import Action, Scheduler
 from gossip_hvd.engine.spec import RoundSpec
 from gossip_hvd.engine.vectors import Vectors
-from gossip_hvd.engine.vote import Vote, all_nodes_agree
+from gossip_hvd.engine.vote import Vote, intact_everywhere
 from gossip_hvd.failures.waits import Subject
 from gossip_hvd.methods.contract import WAIT, Context, Method, State
 from gossip_hvd.methods.plan import (
@@ -54,7 +53,7 @@ class Rounds:
         scheduler: which rounds have run, and what follows from an event.
         sequence: the number of the last flight, equal on all ranks.
         flying: the flights that travel while the program computes, the oldest first.
-        early: admits the chunks of the round that has started during backward; else None.
+        early: the flight that has started during backward, until it is due; else None.
         vectors: what the method averages in place of the gradients; None if it has no ``Reducer``.
         unpruned: whether this step has yet to clear the method's arrays where weights are zero.
     """
@@ -72,15 +71,14 @@ class Rounds:
         self.scheduler = Scheduler.of(method, timing, staleness)
         self.progress = progress or CallerProgress()
         self.flying: list[Flight] = []
-        self.early: ReadyChunks | None = None
+        self.early: Flight | None = None
         self.set_context(ctx)
 
     def set_context(self, ctx: RankContext) -> None:
         """Set this rank's context and reset the method's state; flights are dropped."""
-        for flight in self.flying:
+        for flight in self._in_flight:
             self.progress.release(flight)
-        if early := self._take_early():
-            early.close()
+            flight.close()
         method = self.method
         if method.needs.replicated:
             large = LARGE_IF_ROUNDED if method.needs.quantized else ctx.large
@@ -88,7 +86,7 @@ class Rounds:
             ctx = ctx.recut(large=large, largest_in_mean=largest, interleaved=interleaves(method))
         ctx.values.allocate(method)
         ctx.buffers += [Buffers() for _ in range(self.scheduler.beside + 1 - len(ctx.buffers))]
-        self.ctx, self.flying, self.sequence, self.unpruned = ctx, [], 0, False
+        self.ctx, self.flying, self.early, self.sequence, self.unpruned = ctx, [], None, 0, False
         self.state = method.start(len(ctx.cluster.nodes), len(ctx.layout.segments), self._seed)
         self.vectors = Vectors.of(ctx, method, self.timing, self.staleness)
 
@@ -144,21 +142,20 @@ class Rounds:
             yield from self._average_vectors(self.vectors)
             return
         # Start, unless backward has. All ranks of a mean must start it in the same way.
+        if not self.early and self.backward and self.method.needs.replicated:
+            self.start_early(context, None)
         early = self._take_early()
-        if not early and self.backward and self.method.needs.replicated:
-            early = self._start_early(context, None)
-        plan, ahead = yield from self._prepare(context, early.flight.spec if early else None)
+        plan, ahead = yield from self._prepare(context, early.spec if early else None)
         timing = DELAYED if self.scheduler.flies_late(plan) else BLOCKING
-        flight = early.flight if early else self._start(plan, timing, context)
+        flight = early or self._start(plan, timing, context)
         # Admit the chunks that are left; behind a delayed round, each when that has merged it.
-        if early:
-            early.admit_rest()
-        if early and plan.is_mean and not (yield from all_nodes_agree(flight, early.intact)):
-            yield from self._abandon(flight)  # Some gradient has changed since it was sent.
-            flight = self._start(plan, timing, context)
         if ahead:
             yield from self._merge(ahead, flight)
         flight.admit()
+        if flight.copy is not None and not (yield from intact_everywhere(flight)):
+            yield from self._abandon(flight)
+            flight = self._start(plan, timing, context)
+            flight.admit()
         # Finish it, or else the delayed round before it.
         if timing == DELAYED:
             self._leave(flight)
@@ -166,8 +163,6 @@ class Rounds:
         else:
             flight.land()
             yield from self._finish(flight)
-        if early:
-            early.close()
 
     def _prepare(
         self, context: Context, started: RoundSpec | None
@@ -198,6 +193,7 @@ class Rounds:
         *,
         state: State | None = None,
         on: tuple[RankContext, Method] | None = None,
+        source: Source | None = None,
     ) -> Flight:
         """Start a flight without a chunk; ``on`` other values than the model's, if given."""
         (ctx, method), state = on or (self.ctx, self.method), state or self.state
@@ -205,7 +201,9 @@ class Rounds:
         self.sequence += 1
         taken = [flight.buffers for flight in self.flying]
         free = next(buffers for buffers in ctx.buffers if buffers not in taken)
-        return Flight(RoundSpec(ctx, method, state, plan, self.sequence, timing, note), free)
+        return Flight(
+            RoundSpec(ctx, method, state, plan, self.sequence, timing, note), free, source
+        )
 
     def _leave(self, flight: Flight) -> None:
         """Let a flight travel while the program computes."""
@@ -260,24 +258,19 @@ class Rounds:
 
     # During backward ---------------------------------------------------------------------------
 
-    def start_early(self, context: Context, source: Source) -> None:
+    def start_early(self, context: Context, source: Source | None) -> None:
         """Start the next round, if it can travel during backward."""
-        self.early = self._start_early(context, source)
-        if self.early:
-            self.progress.take(self.early)
-
-    def _start_early(self, context: Context, source: Source | None) -> ReadyChunks | None:
         method = self.method
         state = method.observe(self.state, self.number, context)
         plan = self.plan(self.number, state)
         if plan.is_mean if method.needs.replicated else gossips_early(method, plan):
-            return ReadyChunks(self._start(plan, BACKWARD, context, state=state), source)
-        return None
+            self.early = self._start(plan, BACKWARD, context, state=state, source=source)
+            self.progress.take(self.early)
 
     def admit_ready(self, fields: Iterable[int]) -> None:
         """The gradients of these fields are final."""
-        if self.early:
-            self.early.add(fields)
+        if self.early and self.early.ready:
+            self.early.ready.fields.extend(fields)
             self.progress.wake()
             self.poll()
 
@@ -288,7 +281,7 @@ class Rounds:
             self.early.poll()
             self.progress.take(self.early)
 
-    def _take_early(self) -> ReadyChunks | None:
+    def _take_early(self) -> Flight | None:
         """The round that has started during backward, which the caller polls from now on."""
         early, self.early = self.early, None
         if early:
@@ -304,17 +297,20 @@ class Rounds:
 
     # Flights that travel while the program computes --------------------------------------------
 
+    @property
+    def _in_flight(self) -> list[Flight]:
+        return [*self.flying, self.early] if self.early else self.flying
+
     def poll(self) -> None:
         """Poll them once, unless a thread does it."""
         if isinstance(self.progress, CallerProgress):
-            for one in (*self.flying, *filter(None, [self.early])):
-                self.progress.arrived(one)
+            for flight in self._in_flight:
+                self.progress.arrived(flight)
 
     @property
     def unmerged(self) -> list[Flight]:
         """Those that will change the weights."""
-        flights = [*self.flying, *([self.early.flight] if self.early else [])]
-        return [flight for flight in flights if flight.spec.late]
+        return [flight for flight in self._in_flight if flight.spec.late]
 
     def forget(self) -> None:
         """Merge nothing of them, nor what has been merged into a copy: the weights are replaced."""
@@ -355,11 +351,9 @@ class Rounds:
     def merge_all(self) -> Steps:
         """Complete all that is in flight; all ranks must call."""
         if early := self._take_early():  # It is not due, so its backward has raised.
-            if early.flight.copy is None:
+            if early.spec.predicted:
                 self.ctx.values.memory.load(self.method.writes)
-                early.admit_rest()
-            yield from self._abandon(early.flight)
-            early.close()
+            yield from self._abandon(early)
         yield from self._bring_in(self.flying)
 
     @property

@@ -58,13 +58,13 @@ class Vote:
         )
 
 
-def all_nodes_agree(flight: Flight, yes: bool) -> Generator[Subject, None, bool]:
-    """Whether all ranks of a mean say yes; the flight goes on meanwhile.
+def intact_everywhere(flight: Flight) -> Generator[Subject, None, bool]:
+    """Whether all ranks still have the gradients that they have copied; the flight goes on.
 
     The ranks of a node vote, and each tells its counterparts in all other nodes.
     """
     ctx, sequence, stage = flight.spec.ctx, flight.spec.sequence, flight.spec.plan.stages[0]
-    vote = Vote(ctx, sequence, [yes])
+    vote = Vote(ctx, sequence, [flight.ready is None or flight.ready.source.intact])
     while not vote.poll():
         flight.poll()
         yield vote
