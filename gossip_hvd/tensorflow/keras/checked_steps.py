@@ -224,10 +224,15 @@ Sampled = dict[str, tuple[Any, Any]]
 """By name, a variable and the flat indices of its sample."""
 
 
-def _counter(training: VariablesTraining) -> Callable[[], object]:
+def _counter(training: VariablesTraining) -> Callable[[], None]:
     """What counts a reduction."""
     checks, model = training.checks, weakref.ref(training.model)
-    return lambda: (alive := model()) and checks.reduced(alive.engine.scheduler.reductions)
+
+    def count() -> None:
+        if (alive := model()) is not None:
+            checks.reduced(alive.engine.scheduler.reductions)
+
+    return count
 
 
 def _shapes(training: VariablesTraining) -> dict[str, tuple[int, ...]]:

@@ -318,7 +318,7 @@ def _square(gradient: torch.Tensor) -> torch.Tensor:
     """Of its norm."""
     values = gradient.detach()
     if values.is_cpu and values.numel() > BLOCK and values.is_contiguous():  # A GPU sums in a tree.
-        return torch.stack([*map(_square, values.view(-1).split(BLOCK))]).double().sum()
+        return torch.stack([*map(_square, torch.split(values.view(-1), BLOCK))]).double().sum()
     if values.dtype == torch.float32 and values.is_contiguous():
         return torch.dot(line := values.view(-1), line)  # several times as fast
     wide = torch.promote_types(values.dtype, torch.float32)
