@@ -59,7 +59,8 @@ class Restore:
             self._other_sites(whole)
         needed = [party.node] if same else range(len(whole.files))
         path = self.directory / folder.name_of(number)
-        names = set(os.listdir(path) if party.leads and os.access(path, os.R_OK) else ())
+        readable = party.leads and os.path.isdir(path) and os.access(path, os.R_OK)
+        names = set(os.listdir(path) if readable else ())
         has = [node for node in range(len(whole.files)) if file_of(node) in names]
         lacks = [node for node in needed if party.leads and file_of(node) not in names]
         every = gather_values(party.world, [has, lacks], RESTORE)

@@ -178,5 +178,6 @@ def _across_sites(tensors: list[torch.Tensor], uplinks: Uplinks) -> Means:
         if work.element_size() < 2:  # NumPy has no floats of 8 bits.
             work = work.half()
         uplinks.mean(array_of(work), "average_parameters")
-        for tensor, mean in zip(batch, work.split([_real(t).numel() for t in batch]), strict=True):
+        means = torch.split(work, [_real(tensor).numel() for tensor in batch])
+        for tensor, mean in zip(batch, means, strict=True):
             yield tensor, mean.view(_real(tensor).shape)
