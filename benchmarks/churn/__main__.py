@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import os
 import random
+import shutil
 import signal
 import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from benchmarks.churn.plot import plot
 from benchmarks.churn.summary import summarize
-from benchmarks.testbed import Testbed, exit_on_sigterm
+from benchmarks.testbed import Sites, Testbed, exit_on_sigterm, site_sizes
 from gossip_hvd.elastic.launching.launch import INCOMPLETE
 
 PROGRAM = Path(__file__).with_name("training.py")
@@ -28,6 +31,12 @@ FAULTS = ("kill", "stop", "cut")
 
 FAULT_SECONDS = (8.0, 20.0)
 """A node is stopped or disconnected for a time in this range. The others exclude it earlier."""
+
+OF_A_SITE = ("kill site", "cut uplink")
+"""Further faults with sites: ``kill`` on all hosts of a site, and its uplink off for some time."""
+
+SITE_FAULT_SECONDS = (30.0, 45.0)
+"""With sites a fault lasts longer, so that a site trains without its host before that returns."""
 
 WHILE_STARTING = ("nice", "-n", "15")
 """A node that starts on a cluster takes no processor time from the others. Here all nodes share one
@@ -54,6 +63,7 @@ class Churn:
         self._bed, self._draw, self._interval = bed, random.Random(seed), 3600.0 / rate
         self._file = (folder / "driver.jsonl").open("a")
         self._folder = folder
+        self._sites, self._kinds = bed.sites, itertools.cycle((*reversed(FAULTS), *OF_A_SITE))
         # When a fault ends, its kind and its host.
         self._current: list[tuple[float, str, str]] = []
         self.write("look")
@@ -70,9 +80,12 @@ class Churn:
             time.sleep(1.0)
             self.write("look")
             self._end_faults(time.time())
+            if self._sites and not all(map(self._trains, self._bed.hosts)):
+                # One fault at a time: some site must keep the state.
+                next_fault = max(next_fault, time.time() + RECENT)
             if time.time() > next_fault:
                 next_fault += self._draw.uniform(0.5, 1.5) * self._interval
-                self._cause_fault()
+                self._cause_site_fault() if self._sites else self._cause_fault()
         self._end_faults(float("inf"))
 
     def _cause_fault(self) -> None:
@@ -81,15 +94,34 @@ class Churn:
         if len(training) < 3:
             return
         host, what = self._draw.choice(training), self._draw.choice(FAULTS)
-        seconds = self._draw.uniform(*FAULT_SECONDS)
-        self.write(what, host=host)
-        print(f"{what} {host}", file=sys.stderr)
+        self._begin(what, [host], self._draw.uniform(*FAULT_SECONDS))
+
+    def _cause_site_fault(self) -> None:
+        """Cause each kind of fault in turn; of two sites the older is never lost as a whole."""
+        what, victims = next(self._kinds), []
+        for host in self._bed.hosts:
+            site = self._sites[self._site_of(host)]
+            hosts = site if what in OF_A_SITE else [host]
+            is_oldest = any(line["node"] == 0 for line in self._last_steps(host))
+            if not (len(self._sites) == 2 and hosts == site and is_oldest):
+                victims.append(hosts)
+        self._begin(what, self._draw.choice(victims), self._draw.uniform(*SITE_FAULT_SECONDS))
+
+    def _site_of(self, host: str) -> int:
+        return next(number for number, site in enumerate(self._sites) if host in site)
+
+    def _begin(self, what: str, hosts: list[str], seconds: float) -> None:
+        self.write(what, host=hosts[0], others=hosts[1:])
+        print(what, *hosts, file=sys.stderr)
         if what == "cut":
-            self._bed.cut(host)
+            self._bed.cut(hosts[0])
+        elif what == "cut uplink":
+            self._bed.cut_uplink(self._site_of(hosts[0]))
         else:
-            self._signal(host, signal.SIGKILL if what == "kill" else signal.SIGSTOP)
-        if what != "kill":
-            self._current.append((time.time() + seconds, what, host))
+            for host in hosts:
+                self._signal(host, signal.SIGSTOP if what == "stop" else signal.SIGKILL)
+        if not what.startswith("kill"):
+            self._current.append((time.time() + seconds, what, hosts[0]))
 
     def _end_faults(self, now: float) -> None:
         """End the faults whose time is over."""
@@ -99,24 +131,37 @@ class Churn:
             self.write("return", host=host)
             if what == "cut":
                 self._bed.mend(host)
+            elif what == "cut uplink":
+                self._bed.mend_uplink(self._site_of(host))
             else:
                 self._signal(host, signal.SIGCONT)
 
     def _trains(self, host: str) -> bool:
         """Whether the node on a host takes steps and has no fault now."""
-        if any(host == other for _, _, other in self._current):
-            return False
+        return all(host != other for _, _, other in self._current) and any(self._last_steps(host))
+
+    def _last_steps(self, host: str) -> Iterator[dict[str, Any]]:
+        """The line of the last step of each rank that trains on a host."""
         for path in self._folder.glob(f"{host}-*.jsonl"):
             pid = int(path.stem.rpartition("-")[2])
             recent = time.time() - path.stat().st_mtime < RECENT
-            if recent and pid in self._bed.pids(host) and '"step"' in path.read_text():
-                return True
-        return False
+            if recent and pid in self._bed.pids(host):
+                steps = [line for line in path.read_text().split("\n")[:-1] if '"loss"' in line]
+                yield from map(json.loads, steps[-1:])
 
     def _signal(self, host: str, number: signal.Signals) -> None:
         for pid in self._bed.pids(host):
             with suppress(ProcessLookupError):
                 os.kill(pid, number)
+
+
+def on_the_switch(bed: Testbed) -> list[str]:
+    """The start of a command that runs between the sites, and reaches their hosts by name."""
+    switch, names = f"{bed.name}-switch", Path("/etc/netns")
+    address = bed.subnet.replace(".0/", ".1/")
+    subprocess.run(["ip", "-n", switch, "addr", "add", address, "dev", "br0"], check=True)
+    shutil.copytree(names / bed.hosts[0], names / switch)
+    return ["ip", "netns", "exec", switch]
 
 
 def main() -> int:
@@ -125,9 +170,10 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=30.0, help="how long to train (30)")
     parser.add_argument("--seed", type=int, default=1, help="decides the faults (1)")
     parser.add_argument("--hosts", type=int, default=4, help="hosts, with one node on each (4)")
-    parser.add_argument("--ranks", type=int, default=1, help="ranks of each node (1)")
+    parser.add_argument("--sites", type=site_sizes, help="hosts of each site instead, such as 2+3")
+    parser.add_argument("--ranks", type=int, default=1, help="ranks of each host (1)")
     parser.add_argument("--rate", type=float, default=120.0, help="faults in an hour (120)")
-    parser.add_argument("--link", default="200mbit", help="rate of each host's link (200mbit)")
+    parser.add_argument("--link", default="200mbit", help="rate of a link or uplink (200mbit)")
     parser.add_argument(
         "--patience", type=float, default=1.0, help="seconds that a node may be silent (1)"
     )
@@ -140,13 +186,18 @@ def main() -> int:
     exit_on_sigterm()
     folder = asked.out or Path(tempfile.mkdtemp(prefix="churn-"))
     folder.mkdir(parents=True, exist_ok=True)
-    with Testbed(
-        asked.hosts, asked.link, name="churn", network=78, round_trip=asked.round_trip
-    ) as bed:
+    links: dict[str, Any] = (
+        {"sites": Sites(asked.sites, asked.link, asked.round_trip)}
+        if asked.sites
+        else {"hosts": asked.hosts, "rate": asked.link, "round_trip": asked.round_trip}
+    )
+    with Testbed(name="churn", network=78, **links) as bed:
         churn = Churn(bed, folder, asked.seed, asked.rate)
         until = time.time() + 60 * asked.minutes
         launch = [*(sys.executable, "-m", "gossip_hvd", "launch", "--restart", "1000")]
         launch += ["--hosts", ",".join(bed.hosts), "--ranks", str(asked.ranks)]
+        if asked.sites:
+            launch = [*on_the_switch(bed), *launch, "--sites", bed.declaration]
         program = [*WHILE_STARTING, sys.executable, str(PROGRAM), str(folder), str(until)]
         program += filter(None, [asked.recipe])
         environ = {**os.environ, **bed.environment(), "OMP_NUM_THREADS": "1"}

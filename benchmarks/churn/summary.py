@@ -82,7 +82,8 @@ def summarize(folder: Path, *, ended: bool) -> Summary:
     faults = [line for line in driver if line["what"] not in ("look", "return")]
     hits: dict[str, list[float]] = defaultdict(list)
     for fault in faults:
-        hits[fault["host"]].append(clock(fault["time"]))
+        for host in (fault["host"], *fault.get("others", ())):
+            hits[host].append(clock(fault["time"]))
     wrong, lives = 0, []
     for path in sorted(folder.glob("*-*.jsonl")):
         lines = _lines(path)

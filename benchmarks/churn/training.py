@@ -67,7 +67,8 @@ def main() -> None:
             (loss * math.log(2)).backward()
             optimizer.step()
             state.step += 1
-            log.write("step", step=state.step, loss=loss.item(), nodes=hvd.nodes())
+            place = {"node": hvd.node(), "nodes": hvd.nodes(), "ranks": hvd.size()}
+            log.write("step", step=state.step, loss=loss.item(), **place)
             if state.step % CHECK == 0:
                 state.over = check_sum(log, state.step, time.time() > until)
             state.check_host_updates()

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+import numpy as np
+
+from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.checkpoint.job import RESTORE, Found, Party, newest
 from gossip_hvd.checkpoint.sites import Restore
 from gossip_hvd.job import session
@@ -55,16 +59,21 @@ def load_newest(
 
     def attempt(party: Party) -> tuple[Party, Found, Any, bool] | None:
         current = session.current()
-        if current.arguments["on_node_loss"] == "continue":  # Files cannot follow a loss of ranks.
-            found = newest(party, directory)
-        else:
-            declared = current.arguments["sites"] != AUTO
-            restore = Restore(party, directory, current.world.broadcast, own is None, declared)
-            found = newest(party, directory, restore.prepare)
+        tolerant = current.arguments["on_node_loss"] == "continue"  # It starts from the mean.
+        broadcast = partial(_by_gathering, party) if tolerant else current.world.broadcast
+        declared = current.arguments["sites"] != AUTO
+        restore = Restore(party, directory, broadcast, tolerant or own is None, declared)
+        found = newest(party, directory, restore.prepare)
         if found is None:
             return None
         state, merged = party.together(RESTORE, lambda: read(party, found))
         party.together(RESTORE, lambda: load(state, found))
         return party, found, state, merged
 
-    return with_all_ranks(attempt)
+    return None if session.current().joins_sites else with_all_ranks(attempt)
+
+
+def _by_gathering(party: Party, data: Bytes, root: int, what: str) -> None:
+    """A broadcast after which all ranks begin again together if one of them was lost."""
+    every = party.world.allgather(data.tobytes() if party.world.rank == root else b"", what)
+    data[:] = np.frombuffer(every[root], np.uint8)

@@ -7,16 +7,20 @@ import secrets
 import shlex
 import shutil
 import sys
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 
 from gossip_hvd.commands.arguments import PROCESSES, home_path, whole
 from gossip_hvd.elastic.launching.hosts import Host, ranks_of, read_hostfile, read_hosts
-from gossip_hvd.elastic.launching.launch import Launch, Node
+from gossip_hvd.elastic.launching.launch import Launch, Node, listed, settings_of
+from gossip_hvd.elastic.launching.sites import Member, Site, grouped
 from gossip_hvd.elastic.launching.survey import addresses, survey
+from gossip_hvd.elastic.new_nodes import timeout
 from gossip_hvd.elastic.transport.connect import Address
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.settings import PREFIX, VARIABLES, refuse_unknown
+from gossip_hvd.settings import VARIABLES, refuse_unknown, setting
+from gossip_hvd.topology import sites
 
 NAME = "launch"
 HELP = "start a program on several nodes that train on if one of them is lost"
@@ -25,11 +29,12 @@ EXAMPLE = "python -m gossip_hvd launch --hosts a,b,c --ranks 2 python train.py"
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's arguments."""
-    where = parser.add_mutually_exclusive_group(required=True).add_argument
+    where = parser.add_mutually_exclusive_group().add_argument
     where("-H", "--hosts", "--host", help="one for each node, such as a,user@b or a:4,b:4")
     where("--hostfile", type=home_path, metavar="FILE", help="a host a line, such as: a slots=4")
     add = parser.add_argument
-    add("--ranks", type=whole(most=PROCESSES), help="processes of each node (default 1)")
+    add("--sites", help="hosts that form one node, such as 'a1,a2;b1'; --hosts may be left out")
+    add("--ranks", type=whole(most=PROCESSES), help="processes of each host (default 1)")
     add("--port", type=whole(most=65_535), help="the first port; by default a random one")
     add("--restart", type=whole(0), default=0, metavar="N", help="start a lost node again, N times")
     add("--join", metavar="JOB", help="join a running job, whose launch has printed this option")
@@ -42,25 +47,71 @@ def run(given: argparse.Namespace) -> int:
     """Start all nodes, and wait for them; 0 if all have come to their end without an error."""
     refuse_unknown()
     program, hosts = _program(given), _hosts(given)
-    ranks = ranks_of(hosts, given.ranks)
     job, running = (secrets.randbits(62), ()) if given.join is None else _running(given.join)
+    declared = setting("SITES", None if given.sites is None else sites.read(given.sites))
+    if isinstance(declared, str):
+        nodes = _nodes(given, program, hosts, job, running)
+    else:
+        nodes = _sites(given, program, hosts, job, running, declared)
+    return Launch(nodes, job, joins=bool(running)).run()
+
+
+def _nodes(
+    given: argparse.Namespace,
+    program: list[str],
+    hosts: list[Host],
+    job: int,
+    running: Sequence[Address],
+) -> list[Node]:
+    """A node on each host."""
+    ranks = ranks_of(hosts, given.ranks)
     command = [*(["mpirun", "-np", f"{ranks}"] if ranks > 1 else []), *program]
     answers = survey(hosts, [program[0], command[0]])
     places = addresses(hosts, answers, ranks, given.port, running)
     if not running:
-        print(
-            "gossip_hvd: a node joins this job with: python -m gossip_hvd launch --join "
-            f"{shlex.quote(f'{job}@{_listed(places)}')} --hosts HOST --ranks {ranks} …",
-            file=sys.stderr,
-        )
+        _say_how_to_join(job, places, f"--hosts HOST --ranks {ranks}")
     nodes = []
     for i, (host, place) in enumerate(zip(hosts, places, strict=True)):
         others = [*running, *places[:i], *places[i + 1 :]]
-        again = _settings(job, i, NODES=_listed([place]), JOIN=_listed(others))
-        first = again if running else _settings(job, i, NODES=_listed(places))
+        again = settings_of(job, i, NODES=listed([place]), JOIN=listed(others))
+        first = again if running else settings_of(job, i, NODES=listed(places))
         of_ranks = [(place[0], place[1] + rank) for rank in range(ranks)]
         nodes.append(Node(i, host, command, first, again, given.restart, of_ranks))
-    return Launch(nodes, job, joins=bool(running)).run()
+    return nodes
+
+
+def _sites(
+    given: argparse.Namespace,
+    program: list[str],
+    hosts: list[Host],
+    job: int,
+    running: Sequence[Address],
+    declared: sites.Declared,
+) -> list[Node]:
+    """A node for each site; hosts and sites may differ in size."""
+    ranks, since = [ranks_of([host], given.ranks) for host in hosts], time.monotonic()
+    answers = survey(hosts, [program[0], "mpirun"])
+    patience = timeout() + 2 * (time.monotonic() - since)
+    groups = grouped(declared, hosts, ranks, [answers[host].machine for host in hosts])
+    places = addresses(hosts, answers, max(ranks), given.port, running)
+    if not running:
+        _say_how_to_join(job, places, "--sites HOST,HOST")
+    members = [
+        Member(host, tuple((name, port + rank) for rank in range(count)))
+        for host, count, (name, port) in zip(hosts, ranks, places, strict=True)
+    ]
+    every = [[members[i] for i in group] for group in groups]
+    return [
+        Site(i, every, program, job, running, given.restart, patience) for i in range(len(every))
+    ]
+
+
+def _say_how_to_join(job: int, places: Sequence[Address], where: str) -> None:
+    print(
+        "gossip_hvd: a node joins this job with: python -m gossip_hvd launch --join "
+        f"{shlex.quote(f'{job}@{listed(places)}')} {where} …",
+        file=sys.stderr,
+    )
 
 
 def _program(given: argparse.Namespace) -> list[str]:
@@ -81,7 +132,11 @@ def _hosts(given: argparse.Namespace) -> list[Host]:
     options += [] if given.ssh_identity_file is None else ["-i", f"{given.ssh_identity_file}"]
     if given.hostfile:
         return read_hostfile(given.hostfile, options)
-    return read_hosts(given.hosts, options)
+    if given.hosts is None and (given.sites is None or isinstance(sites.read(given.sites), str)):
+        raise ConfigError("launch: name the hosts by --hosts, --hostfile or --sites.")
+    return read_hosts(
+        given.sites.replace(";", ",") if given.hosts is None else given.hosts, options
+    )
 
 
 def _running(text: str) -> tuple[int, Sequence[Address]]:
@@ -92,15 +147,4 @@ def _running(text: str) -> tuple[int, Sequence[Address]]:
     raise ConfigError(
         f"launch --join {text}: expected what the job's own launch has printed, such as "
         "123@a:20000,b:20000."
-    )
-
-
-def _settings(job: int, node: int, **more: str) -> dict[str, str]:
-    named = {"ON_NODE_LOSS": "continue", "JOB": f"{job}", "NODE": f"{node}", **more}
-    return {PREFIX + name: value for name, value in named.items()}
-
-
-def _listed(places: Sequence[Address]) -> str:
-    return ",".join(
-        f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in places
     )

@@ -14,7 +14,7 @@ An older ballot may already have been decided when a new one begins. Then the ne
 older proposal among the promises, and proposes it again. So all ranks that continue have the same
 view, whichever ranks are lost in the meantime, and however many ranks start ballots at once.
 
-Paxos needs answers from a majority. Here a smaller group may also decide if all other processes
+Paxos needs answers from a majority. Here a smaller group may also decide if all other nodes
 have ended (see ``may_continue``); so a single node can continue. For this, a rank ignores the
 decision of a ballot that is older than its last promise: since then, the sender of the decision may
 have ended, and the others may have decided without it.

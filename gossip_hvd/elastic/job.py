@@ -5,6 +5,7 @@ Each node is an MPI job of its own, since MPI ends a whole job when one of its p
 
 from __future__ import annotations
 
+import itertools
 import logging
 import threading
 import time
@@ -25,9 +26,10 @@ from gossip_hvd.elastic.service import Membership
 from gossip_hvd.elastic.transport.connect import connect_all, listen
 from gossip_hvd.elastic.transport.sockets import SocketPost, SocketWire
 from gossip_hvd.elastic.view import View
-from gossip_hvd.errors import ConfigError, OperationError
+from gossip_hvd.errors import ConfigError, NodeLostError, OperationError
 from gossip_hvd.failures.memberships import Change, write_change
 from gossip_hvd.failures.output import say
+from gossip_hvd.failures.waits import current_waits
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.support import why_no_node_loss
 from gossip_hvd.settings import PREFIX, VARIABLES, compared, setting, stall_limits
@@ -53,7 +55,7 @@ SHUFFLES = 1 << 40
 BUSY_PAUSE, IDLE_PAUSE = 1e-3, 2e-2
 """Seconds between two polls of the thread, while operations are under way and otherwise."""
 
-PER_NODE = ("NODE", "NODES", "JOIN")
+PER_NODE = ("NODE", "NODES", "NODE_RANKS", "SITES", "JOIN")
 """Settings that may differ between nodes."""
 
 
@@ -94,6 +96,18 @@ class LastingJob:
             self._wire.close()
         self._wire = self.links.wire(ROUNDS + view.number)
         return self._wire
+
+    def machines(self, view: View) -> list[tuple[int, ...]]:
+        """The ranks of each machine; two nodes on one host count as two machines."""
+        addresses = self.connector.addresses
+        by_host = (itertools.groupby(node, lambda rank: addresses[rank][0]) for node in view.nodes)
+        return [tuple(ranks) for hosts in by_host for _, ranks in hosts]
+
+    def cluster(self, view: View, *, renumbered: bool = False) -> Cluster:
+        """The nodes of a view with their machines; as users count ranks, if ``renumbered``."""
+        number = view.order.index if renumbered else int
+        flat = Cluster(tuple(tuple(map(number, ranks)) for ranks in self.machines(view)))
+        return flat.in_sites(map(number, node) for node in view.nodes)
 
     def new_shuffle_wire(self) -> SocketWire:
         """Make the wire for one epoch of a sample shuffle; all ranks have the same ``shuffles``."""
@@ -136,10 +150,18 @@ class LastingJob:
             self.membership.report_moved(self.links.moved(OPERATIONS) + self.links.moved(STATES))
             self.membership.poll()
             self.operations.poll()
+            self._end_waits()
             view = self.membership.view
             if view is not previous and self.links.rank == min(view.ranks, default=-1):
                 _report(previous, view)
             previous = view
+
+    def _end_waits(self) -> None:
+        """A site that cannot go on must not wait in Horovod for a host that it has lost."""
+        membership = self.membership
+        if membership.failure and self.connector.has_sites and not membership.joining:
+            for wait in current_waits():
+                wait.over = wait.over or NodeLostError(membership.failure)
 
 
 def _report(previous: View, view: View) -> None:
@@ -169,7 +191,6 @@ class LastingWorld(World):
         ranks = range(comm.Get_size())
         self._node = Part(mpi, comm.Dup(), ranks, comm.Get_rank())
         self.comm, self.calls, self._mpi = self._node.comm, self._node.calls, mpi
-        self.local_rank, self.local_size = comm.Get_rank(), comm.Get_size()
         self._closing = False
         self.enter(lasting.membership.view)
         links = lasting.links
@@ -180,12 +201,14 @@ class LastingWorld(World):
         """Number the ranks and nodes of this view from 0."""
         me, ranks = self._lasting.links.rank, view.order
         self.rank, self.size = ranks.index(me), len(ranks)
-        addresses = self._lasting.connector.addresses
-        # Two nodes may be on one host, so the name of a node also has its first rank.
-        hosts = {rank: f"{addresses[node[0]][0]} {node[0]}" for node in view.nodes for rank in node}
+        addresses, machines = self._lasting.connector.addresses, self._lasting.machines(view)
+        # Two nodes may be on one host, so the name of a machine also has its first rank.
+        hosts = {rank: f"{addresses[rank][0]} {some[0]}" for some in machines for rank in some}
         self.hosts = [hosts[rank] for rank in ranks]
-        self.cross_size = len(view.nodes)
-        self.cross_rank = next(i for i, node in enumerate(view.nodes) if me in node)
+        mine = next(some for some in machines if me in some)
+        self.local_rank, self.local_size = mine.index(me), len(mine)
+        cross = [some for some in machines if len(some) > self.local_rank]
+        self.cross_rank, self.cross_size = cross.index(mine), len(cross)
 
     def allgather(self, data: bytes, what: str) -> list[bytes]:
         """See ``Part.allgather``."""
@@ -269,7 +292,8 @@ def start_lasting(comm: MPI.Intracomm, arguments: dict[str, Any]) -> LastingJob:
         PeerLostError: if other ranks do not answer.
     """
     hosts, node, running = setting("NODES"), setting("NODE"), setting("JOIN")
-    if hosts is None or node is None or (running is None and node >= len(hosts)):
+    sizes = setting("NODE_RANKS")
+    if hosts is None or node is None or (running is None and node >= len(sizes or hosts)):
         raise ConfigError(
             "with on_node_loss='continue' each node must be an MPI job of its own. Start the job "
             "with `python -m gossip_hvd launch --hosts a,b,c python train.py`."
@@ -279,19 +303,28 @@ def start_lasting(comm: MPI.Intracomm, arguments: dict[str, Any]) -> LastingJob:
             "on_node_loss='continue' needs horovod_scope='node', and does not work with node_size "
             "or comm."
         )
-    if not isinstance(arguments["sites"], str):
-        raise ConfigError("on_node_loss='continue' does not work with sites (GOSSIP_HVD_SITES).")
+    if not (sizes or isinstance(arguments["sites"], str)):
+        raise ConfigError(
+            "with on_node_loss='continue' each site must be one MPI job, so the launcher must know "
+            "the sites: give them by `launch --sites` or GOSSIP_HVD_SITES, not only to init."
+        )
     size, patience, job = comm.Get_size(), min(stall_limits()[1], 3600.0), setting("JOB")
-    addresses = [(host, port + i) for host, port in hosts for i in range(size)]
+    addresses = hosts if sizes else [(host, port + i) for host, port in hosts for i in range(size)]
+    if sizes and (sum(sizes), sizes[0 if running else node]) != (len(hosts), size):
+        raise ConfigError(
+            f"this site has {size} ranks, which {PREFIX}NODE_RANKS and {PREFIX}NODES do not say. "
+            "Give launch the program itself, without mpirun."
+        )
     if running is not None:
         connector = connect_new_node(comm, addresses, running, job, patience, MEMBERSHIP)
         return LastingJob(connector)
-    rank = node * size + comm.Get_rank()
+    firsts = itertools.accumulate(sizes or [size] * len(hosts), initial=0)
+    view = View(0, tuple(tuple(range(a, b)) for a, b in itertools.pairwise(firsts)))
+    rank = view.nodes[node][comm.Get_rank()]
     listener = listen(rank, addresses[rank])
     links = connect_all(rank, addresses, job, patience, listener, complete=False, timeout=timeout())
-    view = View(0, Cluster.grouped(len(addresses), size).nodes)
     membership = Membership(links.wire(MEMBERSHIP), view, pace=pace())
-    return LastingJob(Connector(links, membership, dict(enumerate(addresses)), job))
+    return LastingJob(Connector(links, membership, dict(enumerate(addresses)), job, bool(sizes)))
 
 
 def facts_of(mpi: Any) -> dict[str, object]:

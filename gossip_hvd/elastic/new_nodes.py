@@ -1,7 +1,7 @@
 """Connects new nodes with the ranks of a running job.
 
-A new node asks any rank of the job which ranks take part. Then it asks the lowest of them for a
-node number, which is higher than all numbers so far. Then each rank of the new node connects to
+A new node asks any rank of the job which ranks take part. Then it asks the lowest of them for
+numbers for its own ranks, higher than all so far. Then each rank of the new node connects to
 every rank of the job. The node takes part only after it has joined (see ``elastic/joining.py``).
 """
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 WHO, NUMBER, ENTER = "who takes part", "who takes part, and which number may I have", "enter"
-"""Kinds of requests: for the ranks of the job; for these and a node number; for a connection."""
+"""Kinds of requests: for the ranks of the job; for these and new numbers; for a connection."""
 
 MAX_WAIT = 60.0
 """Seconds after which a new node gives up if no rank of the job answers: the job has ended."""
@@ -44,11 +44,13 @@ class Connector:
         membership: of this rank.
         addresses: of the ranks that this one knows; addresses of new ranks are added.
         job: a number that only the ranks of this job know.
+        has_sites: whether nodes may span hosts and differ in size.
 
     Attributes:
         links: as given.
         membership: as given.
         addresses: as given.
+        has_sites: as given.
     """
 
     def __init__(
@@ -57,10 +59,12 @@ class Connector:
         membership: Membership,
         addresses: dict[int, Address],
         job: int,
+        has_sites: bool = False,
     ) -> None:
         self.links, self.membership, self.addresses = links, membership, addresses
-        self._job, self._ranks_per_node = job, len(membership.view.nodes[0])
-        self._last_number = -1
+        self._job, self.has_sites = job, has_sites
+        self._ranks_per_node = 0 if has_sites else len(membership.view.nodes[0])
+        self._highest = -1  # of the numbers that this rank has given to new ranks
         links.answer_others = self._answer
 
     def connect(self) -> bool:
@@ -117,6 +121,7 @@ class Connector:
         if membership.joining or membership.failure or membership.leaving or self.links.far is None:
             return {}
         answer = {
+            "rank": me,
             "view": view.number,
             "nodes": view.nodes,
             "places": [[rank, *self.addresses[rank]] for rank in sorted(view.ranks)],
@@ -129,8 +134,10 @@ class Connector:
             and me == min(view.ranks)
             and len(view.nodes) < membership.room
         ):
-            highest = max(self.links.peers | view.ranks) // self._ranks_per_node
-            self._last_number = answer["number"] = max(highest, self._last_number) + 1
+            answer["first"] = max(self._highest, *self.links.peers, *view.ranks) + 1
+            if self._ranks_per_node:  # Only some ranks of an earlier node may have connected.
+                answer["first"] += -answer["first"] % self._ranks_per_node
+            self._highest = answer["first"] + (self._ranks_per_node or request["size"]) - 1
         return answer
 
     def _admit(self, request: Mapping[str, Any]) -> bool:
@@ -182,15 +189,16 @@ def connect_new_node(
         NoJobError: if no rank of the job answers, or the job has its maximum number of nodes.
     """
     me, size = comm.Get_rank(), comm.Get_size()
-    answer = _broadcast(comm, _ask_job(running, job, min(MAX_WAIT, patience)) if me == 0 else {})
+    answer = _ask_job(running, job, size, min(MAX_WAIT, patience)) if me == 0 else {}
+    answer = _broadcast(comm, answer)
     if "error" in answer:
         raise NoJobError(answer["error"])
-    if answer["ranks"] != size:
+    if answer["ranks"] not in (0, size):
         raise ConfigError(
             f"the nodes of the job have {answer['ranks']} ranks each, and this one has {size}: "
             f"start it with --ranks {answer['ranks']}."
         )
-    first = answer["number"] * size
+    first = answer["first"]
     listener = listen(first + me, addresses[me])
     links = connect_all(me, addresses, job, patience, listener, first, timeout=timeout())
     links.far = bool(answer["far"])
@@ -199,13 +207,13 @@ def connect_new_node(
     known = _addresses_in(answer) | dict(zip(own, addresses, strict=True))
     # The membership begins with the ranks of this node. ``connect`` adds all others.
     membership = Membership(links.wire(channel), view, pace=pace(), room=answer["room"], own=own)
-    connector = Connector(links, membership, known, job)
+    connector = Connector(links, membership, known, job, has_sites=not answer["ranks"])
     connector.connect()
     return connector
 
 
-def _ask_job(running: Sequence[Address], job: int, patience: float) -> dict[str, Any]:
-    """Ask the lowest rank of the job for a node number.
+def _ask_job(running: Sequence[Address], job: int, size: int, patience: float) -> dict[str, Any]:
+    """Ask the lowest rank of the job for the numbers of so many ranks.
 
     Returns:
         Its answer; or an ``error``, if there was no such answer in time.
@@ -214,11 +222,11 @@ def _ask_job(running: Sequence[Address], job: int, patience: float) -> dict[str,
     addresses, full = list(running), False
     while time.monotonic() < deadline:
         for address in addresses:
-            found = ask(address, job, {"what": NUMBER}, timeout())
+            found = ask(address, job, {"what": NUMBER, "size": size}, timeout())
             if found is None or not 0 < found[0].get("room", 0) <= MAX_RANKS:
                 continue
             answer = found[0]
-            if "number" in answer:
+            if "first" in answer:
                 return answer
             # Only the lowest rank gives numbers. If this is the lowest rank, the job is full.
             lowest = _addresses_in(answer)[min(map(min, answer["nodes"]))]

@@ -26,6 +26,7 @@ from gossip_hvd.job.context import Commits, MakeContext, ProgramState, Session, 
 from gossip_hvd.job.notices import Notices
 from gossip_hvd.job.reports import Reports
 from gossip_hvd.job.shuffle import RingShuffle
+from gossip_hvd.job.sites import described
 from gossip_hvd.methods import Method
 from gossip_hvd.observe.observation import Observation, Wanted
 from gossip_hvd.topology.nodes import Cluster
@@ -53,6 +54,15 @@ class LastingSession(Session):
         """Others may join."""
         return math.inf
 
+    @property
+    def joins_sites(self) -> bool:
+        """Until it has joined."""
+        return self.job.connector.has_sites and self.job.membership.joining
+
+    def scale_changes(self, *, summed: bool) -> bool:
+        """It depends on the sizes of all sites, and for a sum on the number of nodes."""
+        return summed or self.job.connector.has_sites
+
     def add_model(self, method: Method, nan_policy: str) -> Callable[..., Engine]:
         """Its engine takes a new context in every view."""
         job = self.job
@@ -63,7 +73,7 @@ class LastingSession(Session):
         def make(make_context: MakeContext, memory: Memory, **options: Any) -> Engine:
             def take(view: View, memory: Memory) -> RankContext:
                 job.operations.show(view)
-                return make_context(view.cluster, job.links.rank, job.new_wire(view), memory)
+                return make_context(job.cluster(view), job.links.rank, job.new_wire(view), memory)
 
             self.nodes = nodes = ElasticNodes(job.membership, take)
             return Engine(nodes.first_context(memory), method, membership=nodes, **options)
@@ -178,7 +188,7 @@ class LastingSession(Session):
     def enter(self, view: View) -> None:
         """Count the ranks and nodes of this view from 0, also in this rank's record."""
         self.world.enter(view)
-        self.cluster = view.renumbered
+        self.cluster = self.job.cluster(view, renumbered=True)
         activity = self.watch.activity
         activity.rank, activity.size = self._place[0], max(view.ranks) + 1
         activity.node = self.node
@@ -186,7 +196,7 @@ class LastingSession(Session):
     @property
     def _place(self) -> tuple[int, Cluster]:
         """This rank and the nodes, by the numbers with which messages are sent."""
-        return self.job.links.rank, self.job.membership.view.cluster
+        return self.job.links.rank, self.job.cluster(self.job.membership.view)
 
 
 def lasting_session(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]) -> Session:
@@ -195,7 +205,7 @@ def lasting_session(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]
     world = LastingWorld(MPI, comm, job)
     _require_equal(world, job, {**versions(BENEATH), **facts_of(MPI)})
     view = job.operations.program_view  # A node may be lost before all have started.
-    cluster = view.renumbered
+    cluster = job.cluster(view, renumbered=True)
     session = LastingSession(
         world,
         watch,
@@ -209,6 +219,8 @@ def lasting_session(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]
         Terminator(world.rank, world.size, watch.mailbox),
         job=job,
     )
+    if cluster.machines and not session.joins_sites:
+        session.notices.tells(f"{described(cluster)}.")
     session.enter(view)
     job.operations.listeners.append(session.enter)
     return session

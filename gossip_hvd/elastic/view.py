@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass
+from fractions import Fraction
 from functools import cached_property
 
 from gossip_hvd.topology.nodes import Cluster
@@ -66,11 +67,6 @@ class View:
         """The nodes, for the engine."""
         return Cluster(self.nodes)
 
-    @property
-    def renumbered(self) -> Cluster:
-        """The nodes with ranks 0, 1, 2, … without gaps, as users see them."""
-        return Cluster(tuple(tuple(map(self.order.index, node)) for node in self.nodes))
-
     def followed_by(
         self, ranks: Collection[int], start: Position, new_node: tuple[int, ...] = ()
     ) -> View:
@@ -83,18 +79,19 @@ class View:
 def may_continue(view: View, ranks: Collection[int], ended: Collection[int]) -> bool:
     """Whether these ranks of a view may decide about the next view.
 
-    Two groups of ranks that cannot reach each other must never both decide. Two majorities always
-    have a rank in common. If a group is exactly one half, it must contain the lowest rank. A
-    process that has ended decides nothing. So if all other processes have certainly ended, the
-    remaining ranks may decide, however few they are.
+    Two groups of ranks that cannot reach each other must never both decide. Each node has one
+    vote, which its ranks share, and two majorities always have a rank in common. If a group has
+    exactly one half, it must contain the lowest rank. A node of which a rank has ended takes no
+    more steps, whatever has become of its other ranks. So if that is certain of all other nodes,
+    the remaining ones may decide, however few they are.
 
     Args:
         view: the current one.
         ranks: those that have answered.
         ended: those whose end is confirmed; a rank that is silent or disconnected may still work.
     """
-    answered = view.ranks.intersection(ranks)
-    if view.ranks - answered <= set(ended):
+    answered, ended = view.ranks.intersection(ranks), set(ended)
+    if all(answered.issuperset(node) or ended.intersection(node) for node in view.nodes):
         return True
-    twice = 2 * len(answered)
-    return twice > len(view.ranks) or (twice == len(view.ranks) and min(view.ranks) in answered)
+    twice = 2 * sum(Fraction(len(answered.intersection(node)), len(node)) for node in view.nodes)
+    return twice > len(view.nodes) or (twice == len(view.nodes) and min(view.ranks) in answered)

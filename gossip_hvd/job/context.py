@@ -184,6 +184,11 @@ class Session:
         """The largest number of nodes that a round of this job may have."""
         return len(self.cluster.nodes)
 
+    @property
+    def joins_sites(self) -> bool:
+        """Whether this node gets its state from running sites, whose checkpoints it cannot see."""
+        return False
+
     def scale_changes(self, *, summed: bool) -> bool:
         """Whether the factor for a node's gradient may change while the job runs."""
         return False

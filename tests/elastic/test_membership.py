@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import partial
-from itertools import chain, combinations
+from itertools import chain, combinations, product
 
 import losses
 import losses_training
@@ -50,6 +50,21 @@ def test_a_single_node_continues_if_all_others_have_certainly_ended() -> None:
     assert not may_continue(view, {3}, {0, 1})
     assert may_continue(view, {0, 3}, ())
     assert not may_continue(view, {2, 3}, ())
+
+
+def test_sites_have_one_vote_each_and_end_with_one_of_their_ranks() -> None:
+    two = View(0, ((0, 1, 2, 3), (4, 5)))
+    assert may_continue(two, {4, 5}, {1})  # Rank 0 is silent, on a host that was lost.
+    assert not may_continue(two, {4, 5}, ())
+    assert may_continue(two, {3, 4, 5}, ())
+    three = View(0, ((0, 1, 2), (3,), (4, 5)))
+    assert may_continue(three, {3, 4, 5}, ())
+    assert not may_continue(three, {0, 1, 2}, ())
+    for view, ended in product((two, three), subsets(range(6))):
+        groups = [group for group in subsets(range(6)) if not group & ended]
+        allowed = [group for group in groups if may_continue(view, group, ended)]
+        training = [group for group in allowed if view.followed_by(group, Position()).nodes]
+        assert all(one & other for one in training for other in training)
 
 
 def test_the_next_view_has_only_nodes_that_have_all_their_ranks() -> None:

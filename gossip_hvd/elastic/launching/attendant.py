@@ -18,6 +18,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -27,6 +28,12 @@ END = "end"
 
 ANSWER = "gossip_hvd host: "
 """Stands before the answer of ``survey``; a login script may print too."""
+
+MARK = "GOSSIP_LAUNCH_START"
+"""The variable by which the processes of one start of a site are found: job.site.start."""
+
+REACH = 2.0
+"""Seconds in which a rank of the job accepts a connection, if this host can reach it."""
 
 PATIENCE = 5.0
 """Seconds between SIGTERM and SIGKILL, and after which output that nobody takes is dropped."""
@@ -51,6 +58,10 @@ def survey(task: dict[str, Any]) -> int:
         problem = f"there is no program {absent[0]!r} that can be run" if absent else ""
     except OSError as error:
         problem = f"the working folder {task['folder']}: {error.strerror}"
+    if "reach" in task and not problem:
+        problem = "" if _reaches(task["reach"]) else "it reaches no rank of the job"
+    if "clear" in task and not problem:
+        _clear(*task["clear"])
     connection = os.environ.get("SSH_CONNECTION", "").split()
     answer = {
         "problem": problem,
@@ -60,6 +71,36 @@ def survey(task: dict[str, Any]) -> int:
     }
     print(ANSWER + json.dumps(answer), flush=True)
     return 0
+
+
+def _reaches(addresses: list[tuple[str, int]]) -> bool:
+    """Whether any of these accepts a connection; all are tried at once."""
+    reached = threading.Event()
+
+    def call(host: str, port: int) -> None:
+        with suppress(OSError), socket.create_connection((host, port), REACH):
+            reached.set()
+
+    for address in addresses:
+        threading.Thread(target=call, args=address, daemon=True).start()
+    return reached.wait(REACH)
+
+
+def _clear(site: str, but: str) -> None:
+    """Kill what earlier starts of a site have left here, which holds ports and GPUs.
+
+    Witnesses stay: they are about to confirm the end of their ranks.
+    """
+
+    def is_left(process: int) -> bool:
+        with suppress(OSError):
+            variables = b"\0" + Path(f"/proc/{process}/environ").read_bytes()
+            if f"\0{MARK}={site}.".encode() in variables:
+                is_witness = b"witness.py" in Path(f"/proc/{process}/cmdline").read_bytes()
+                return not is_witness and f"\0{MARK}={but}\0".encode() not in variables
+        return False
+
+    _kill_all(lambda: [one for some in _children().values() for one in some if is_left(one)])
 
 
 def _resolves(name: str) -> bool:
@@ -122,7 +163,7 @@ def _obey(program: int) -> None:
         if line.strip() == END:
             _end([program])
         elif int(line) == signal.SIGKILL:
-            _kill_all()
+            _kill_all(_descendants)
         else:
             _forward(program, int(line))
 
@@ -155,7 +196,7 @@ def _end(asked: list[int]) -> None:
     for process in asked:
         _signal(process, signal.SIGTERM)
     _wait_for_all(PATIENCE)
-    _kill_all()
+    _kill_all(_descendants)
 
 
 def _wait_for_all(seconds: float) -> None:
@@ -164,9 +205,9 @@ def _wait_for_all(seconds: float) -> None:
         time.sleep(LOOK)
 
 
-def _kill_all() -> None:
+def _kill_all(find: Callable[[], list[int]]) -> None:
     until = time.monotonic() + PATIENCE
-    while time.monotonic() < until and (left := _descendants()):
+    while time.monotonic() < until and (left := find()):
         for process in left:
             _signal(process, signal.SIGKILL)
         time.sleep(LOOK)

@@ -15,7 +15,7 @@ from gossip_hvd.elastic.launching.attended import Attended
 from gossip_hvd.elastic.launching.hosts import Host
 from gossip_hvd.elastic.transport.connect import Address, still_misses, tell_ended
 from gossip_hvd.failures.exits import NO_JOB
-from gossip_hvd.settings import stall_limits
+from gossip_hvd.settings import PREFIX, stall_limits
 
 INCOMPLETE = 3
 """Exit code of a job that has come to its end without some of its nodes."""
@@ -73,11 +73,12 @@ class Launch:
                     self._look_at(node)
         line, code = self._never_started or self._outcome()
         if line:
-            _say(line)
+            say(line)
         return code
 
     def _close(self) -> None:
         for node in self._nodes:
+            node.is_over = True
             node.program.end()
         for node in self._nodes:
             node.program.close()
@@ -88,7 +89,7 @@ class Launch:
             if kills:
                 self._give_up_at = min(self._give_up_at, time.monotonic() + PATIENCE)
             elif number == signal.SIGINT:
-                _say("all nodes are interrupted; another Ctrl-C kills them.")
+                say("all nodes are interrupted; another Ctrl-C kills them.")
             for node in self._nodes:
                 node.restarts = 0
                 node.program.signal(signal.SIGKILL if kills else number)
@@ -96,21 +97,23 @@ class Launch:
 
     def _look_at(self, node: Node) -> None:
         if node.code is None and time.monotonic() > self._give_up_at:
-            _say(f"{node} does not answer; its program may still run.")
+            say(f"{node} does not answer; its program may still run.")
             node.program.process.kill()
             node.program.process.wait()
+        if not self._signals:
+            node.look(self._nodes)
         if node.number in self._codes or (code := node.code) is None:
             return
         if node.lost_at is None:
             node.lost_at = time.monotonic()
             node.program.close()
             if code:
-                _say(f"{node} has ended: {node.ending}")
+                say(f"{node} has ended: {node.ending}")
             if node.first and not self._signals:
                 self._spare_others_the_wait(node, code)
         if not (code and node.restarts and self._can_join(code)) or 0 in self._codes.values():
             self._codes[node.number] = code
-        elif code != NO_JOB or time.monotonic() - node.lost_at > END:
+        elif (code != NO_JOB or time.monotonic() - node.lost_at > END) and node.can_start():
             node.restarts -= 1
             node.start()
 
@@ -124,8 +127,8 @@ class Launch:
 
     def _spare_others_the_wait(self, node: Node, code: int) -> None:
         """Ranks may still wait for this node: end them if it has failed, else let them begin."""
-        count = len(node.addresses)
-        ranks = range(node.number * count, (node.number + 1) * count)
+        first = sum(len(before.addresses) for before in self._nodes[: node.number])
+        ranks = range(first, first + len(node.addresses))
         line = f"{node} has failed before it met the others, so the job has not begun."
 
         def ask(address: Address) -> bool:
@@ -166,10 +169,26 @@ class Launch:
         if lost:
             share, names = f"{len(lost)} of its {len(self._nodes)}", ", ".join(map(str, lost))
             return f"the job has ended without {share} nodes: {names}.", INCOMPLETE
+        if missing := [f"{host}" for node in self._nodes for host in node.missing]:
+            return f"the job has ended without the hosts {', '.join(missing)}.", INCOMPLETE
         return "", 0
 
 
-def _say(line: str) -> None:
+def settings_of(job: int, node: int, **more: str) -> dict[str, str]:
+    """The variables that tell a node its place in the job."""
+    named = {"ON_NODE_LOSS": "continue", "JOB": f"{job}", "NODE": f"{node}", **more}
+    return {PREFIX + name: value for name, value in named.items()}
+
+
+def listed(places: Sequence[Address]) -> str:
+    """Addresses as these variables have them."""
+    return ",".join(
+        f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in places
+    )
+
+
+def say(line: str) -> None:
+    """Print a line of the launcher."""
     with suppress(OSError):  # Ctrl-C also ends the `tee` that has read our output.
         sys.stderr.write(f"gossip_hvd: {line}\n")
 
@@ -190,6 +209,7 @@ class Node:
         first: whether it was its first start.
         since: when that was.
         lost_at: when it was seen to have ended; None while it runs.
+        is_over: whether the launch has ended.
     """
 
     number: int
@@ -203,6 +223,7 @@ class Node:
     first: bool = False
     since: float = 0.0
     lost_at: float | None = None
+    is_over: bool = False
 
     def __str__(self) -> str:
         return f"node {self.number} on {self.host}"
@@ -213,6 +234,18 @@ class Node:
         self.program = Attended(self.command, variables, self.host.ssh, reads=True)
         self.since, self.lost_at = time.monotonic(), None
         self.first, self.variables = self.variables is not self.again, self.again
+
+    def look(self, nodes: Sequence[Node]) -> None:
+        """Do what is due while it runs among these nodes; nothing for a single host."""
+
+    def can_start(self) -> bool:
+        """Whether it can be started again now; a single host is simply tried."""
+        return True
+
+    @property
+    def missing(self) -> list[Host]:
+        """Hosts without which it runs."""
+        return []
 
     @property
     def code(self) -> int | None:

@@ -7,7 +7,8 @@ import json
 import secrets
 import socket
 import subprocess
-from collections.abc import Sequence
+import time
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from tempfile import TemporaryFile
@@ -51,23 +52,29 @@ def survey(hosts: Sequence[Host], programs: Sequence[str]) -> dict[Host, HostRep
     Raises:
         ConfigError: names each host that cannot run the job, and why.
     """
-    asked, answers = list(dict.fromkeys(hosts)), {}
-    for start in range(0, len(asked), AT_ONCE):
-        with ExitStack() as stack:
-            calls = {h: _ask(h, programs, asked, stack) for h in asked[start : start + AT_ONCE]}
-            answers.update({host: _answer(call) for host, call in calls.items()})
+    task = {"programs": programs, "names": list(dict.fromkeys(host.name for host in hosts))}
+    answers = reports(hosts, task, SECONDS)
     if problems := [f"  {host}: {one.problem}" for host, one in answers.items() if one.problem]:
         raise ConfigError("\n".join(["launch: nothing was started.", *problems]))
     return answers
 
 
-def _ask(
-    host: Host, programs: Sequence[str], hosts: Sequence[Host], stack: ExitStack
-) -> subprocess.Popen[bytes]:
+def reports(
+    hosts: Sequence[Host], task: Mapping[str, object], seconds: float
+) -> dict[Host, HostReport]:
+    """What each host answers within some seconds; the task is that of ``attendant.survey``."""
+    asked, answers = list(dict.fromkeys(hosts)), {}
+    for start in range(0, len(asked), AT_ONCE):
+        with ExitStack() as stack:
+            calls = {host: _ask(host, task, stack) for host in asked[start : start + AT_ONCE]}
+            until = time.monotonic() + seconds
+            answers.update({host: _answer(call, until, seconds) for host, call in calls.items()})
+    return answers
+
+
+def _ask(host: Host, asked: Mapping[str, object], stack: ExitStack) -> subprocess.Popen[bytes]:
     with TemporaryFile() as task:
-        task.write(
-            attendant_input(host.variables, programs=programs, names=[h.name for h in hosts])
-        )
+        task.write(attendant_input(host.variables, **asked))
         task.seek(0)
         call = subprocess.Popen(
             attendant_command(host.ssh), stdin=task, stdout=subprocess.PIPE, stderr=subprocess.PIPE
@@ -77,11 +84,12 @@ def _ask(
     return call
 
 
-def _answer(call: subprocess.Popen[bytes]) -> HostReport:
+def _answer(call: subprocess.Popen[bytes], until: float, seconds: float) -> HostReport:
     try:
-        out, err = (text.decode(errors="replace") for text in call.communicate(timeout=SECONDS))
+        texts = call.communicate(timeout=max(0.1, until - time.monotonic()))
+        out, err = (text.decode(errors="replace") for text in texts)
     except subprocess.TimeoutExpired:
-        return HostReport(f"no answer in {SECONDS:.0f} s")
+        return HostReport(f"no answer in {seconds:.0f} s")
     if ANSWER in out:
         return HostReport(**json.loads(out.partition(ANSWER)[2].splitlines()[0]))
     return HostReport(" ".join((err or out).splitlines()[-3:]) or f"exit code {call.returncode}")
