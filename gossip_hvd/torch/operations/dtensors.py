@@ -116,7 +116,8 @@ def require_node_meshes(what: str, named: Iterable[tuple[str, torch.Tensor]]) ->
     node = set(gather_values(current.machine, mine, what))
     kind, sizes = "machine" if current.cluster.machines else "node", current.cluster.flat.node_sizes
     meshes = {name: set(t.device_mesh.mesh.flatten().tolist()) for name, t in sharded.items()}
-    wrong = [f"the device mesh of {n!r} spans {kind}s" for n, m in meshes.items() if m - node]
+    spans = "spans machines" if current.cluster.machines else "spans nodes"
+    wrong = [f"the device mesh of {n!r} {spans}" for n, m in meshes.items() if m - node]
     if meshes and node not in meshes.values():
         wrong.append(
             f"no device mesh has all ranks of the {kind}, so none averages their gradients"
