@@ -352,10 +352,6 @@ class Engine:
         """Which rounds have run, and what follows from an event."""
         return self.rounds.scheduler
 
-    @scheduler.setter
-    def scheduler(self, scheduler: Scheduler) -> None:
-        self.rounds.scheduler = scheduler
-
     @property
     def timing(self) -> str:
         """By the name that methods and stored states use; see ``plan.of_method``."""
