@@ -156,7 +156,7 @@ class Balance:
                 f"{sorted({(int(e), int(s)) for _, e, s in rows})}. All ranks must take the same "
                 "batches, and call set_epoch and load_state_dict alike."
             )
-        speeds = tuple(rows[:, 0].tolist())
+        speeds = tuple(map(float, rows[:, 0]))
         if not all(0 < speed < math.inf for speed in speeds):
             return 0
         shares = divide(self._batch_size, speeds, self.caps, LEAST)

@@ -120,7 +120,7 @@ class Connector:
         view = membership.others
         if membership.joining or membership.failure or membership.leaving or self.links.far is None:
             return {}
-        answer = {
+        answer: dict[str, Any] = {
             "rank": me,
             "view": view.number,
             "nodes": view.nodes,

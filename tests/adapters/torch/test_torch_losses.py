@@ -92,6 +92,29 @@ print(f"rank {hvd.rank()} of {hvd.size()}: {optimizer.gossip.round} rounds, {wei
 """
 
 
+SUMMING = """
+import os, signal, quick_torch, torch
+import gossip_hvd.torch as hvd
+
+hvd.init()
+weight = torch.nn.Parameter(torch.zeros(1))
+sgd = torch.optim.SGD([weight], lr=0.1)
+optimizer = hvd.DistributedOptimizer(sgd, op=hvd.Sum, method="allreduce")
+for step in range(4):
+    if step == 1 and os.environ["GOSSIP_HVD_NODE"] == "2":
+        os.kill(os.getpid(), signal.SIGKILL)
+    optimizer.zero_grad()
+    weight.sum().backward()
+    optimizer.step()
+    assert step in (1, 2) or weight.grad.item() == (2 if step else 3), weight.grad
+    hvd.barrier()
+"""
+
+
+def test_a_sum_of_gradients_counts_the_nodes_that_are_left() -> None:
+    train(["-c", SUMMING])
+
+
 @pytest.mark.parametrize("when", ["before init", "after init"])
 def test_a_job_starts_without_a_node_that_is_lost(when: str) -> None:
     outcome = train(["-c", LOST_AT_THE_START, when])

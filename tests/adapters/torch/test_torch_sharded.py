@@ -405,6 +405,9 @@ def test_refusals_name_the_way_out(me: Rank):
     )
     with pytest.raises(ConfigError, match=r"FSDP 1.*fully_shard"):
         hvd.DistributedOptimizer(SGD(old.parameters()))
+    hvd.weigh_by_samples(1 + me.rank)
+    with pytest.raises(ConfigError, match="weigh_by_samples does not work with a sharded model"):
+        Run(fully)
 
 
 @fsdp2
