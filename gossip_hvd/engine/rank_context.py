@@ -56,6 +56,7 @@ class RankContext:
         ranks: the number of ranks in the node.
         siblings: the other ranks of the node.
         spread: whether they are on several machines.
+        uplink_ranks: how many ranks share this rank's uplink; 1 without sites.
         share: the bytes that this rank carries.
         values: the payload slots and the method's own arrays.
         buffers: memory for as many flights as may be under way.
@@ -87,6 +88,8 @@ class RankContext:
         self.ranks = sizes[self.node]
         self.siblings = [r for r in self.cluster.nodes[self.node] if r != self.rank]
         self.spread = len(self.cluster.machine_of(self.rank)) < self.ranks
+        whole = self.sharded or self.cluster
+        self.uplink_ranks = whole.node_sizes[self.node] if whole.machines else 1
         self.share = self.layout.share(self.ranks, self.index)
         self.values = Values(memory, self.layout, self.share)
         self.buffers = [Buffers()]

@@ -17,7 +17,7 @@ from gossip_hvd.engine.merging import Merging, too_large
 from gossip_hvd.engine.on_card import OnCard
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.spec import RoundSpec
-from gossip_hvd.methods.plan import DELAYED, SHARED_SLOTS, Stage, Transfer
+from gossip_hvd.methods.plan import BACKWARD, DELAYED, SHARED_SLOTS, Stage, Transfer
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 
 Read = Callable[[Chunk, Bytes], None]
@@ -90,6 +90,8 @@ class StageRun:
             [*(m.peer for m in notes_out), *(peer for s in self.states for peer in s.destinations)],
             purpose=(spec.plan.number, stage.rule),
             ordered=spec.predicted,
+            # Backward finishes the shards one after the other, so the ranks take turns.
+            sharers=1 if spec.timing == BACKWARD else ctx.uplink_ranks,
             asking=ctx.asking,
             sending=ctx.sending,
             record=ctx.record,

@@ -109,8 +109,7 @@ class AutoTuner:
         latency = link.round_trip / 2 if link.credit else 0.0
         if not (latency and blocks):  # Data that come unrequested seem too fast.
             # A rank's best rate may be that of the whole uplink, which all of its site share.
-            cluster = rounds.ctx.sharded or rounds.ctx.cluster
-            sharing = cluster.node_sizes[rounds.ctx.node] if cluster.machines else 1
+            sharing = rounds.ctx.uplink_ranks
             exchange = min(exchange, latency + sharing * nbytes / max(link.rate, 1.0))
         itemsize = sum(field.nbytes for field in fields) / sum(field.size for field in fields)
         times = Times(compute, exchange, part, nbytes / itemsize, 8 * itemsize, latency)

@@ -69,6 +69,7 @@ class Exchange:
             other trains, both find out at once.
         gated: whether messages must be requested; not within a node.
         ordered: whether all ranks add their messages in about the same order; see ``ordered``.
+        sharers: how many ranks transfer over this rank's uplink at the same time.
         asking: limits what this rank requests, over all its exchanges; None for no limit.
         sending: likewise, limits what it sends.
         record: told of every event.
@@ -85,6 +86,7 @@ class Exchange:
         purpose: tuple[int, str] = (0, ""),
         gated: bool = True,
         ordered: bool = False,
+        sharers: int = 1,
         asking: Traffic | None = None,
         sending: Traffic | None = None,
         record: Recorder | None = None,
@@ -101,7 +103,7 @@ class Exchange:
         asking, sending = asking or Traffic(), sending or Traffic()
         self._link, self._clock = asking.link, asking.clock
         if gated:  # That of sockets changes when connections are made and nodes are lost.
-            asking.link.round_trip = wire.round_trip
+            asking.link.round_trip, asking.link.sharers = wire.round_trip, sharers
         self._fragment = wire.fragment if gated else 0
         if ordered:
             self._unrequested, self._unsent = ordered_flows(turn, coming, going, wire, asking)

@@ -6,7 +6,7 @@ import os
 import socket
 import struct
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
@@ -122,14 +122,28 @@ def tcp_round_trips() -> tuple[list[str], dict[str, float]]:
         seconds.
     """
     own, shortest = set(), dict[str, float]()
-    for descriptor in tcp_sockets():
+    for _, here, peer, seconds in _connections(tcp_sockets()):
+        own.add(here)
+        if seconds is not None:
+            shortest[peer] = min(shortest.get(peer, float("inf")), seconds)
+    return sorted(own), shortest
+
+
+def near_sockets(sockets: Iterable[int], limit: float) -> set[int]:
+    """Those of these file descriptors whose other end is less than so many seconds away."""
+    found = list(_connections(sockets))
+    near = {peer for _, _, peer, seconds in found if seconds is not None and seconds < limit}
+    return {descriptor for descriptor, _, peer, _ in found if peer in near}
+
+
+def _connections(sockets: Iterable[int]) -> Iterator[tuple[int, str, str, float | None]]:
+    """Descriptor, the addresses of both ends, and the shortest round trip, if there was one."""
+    for descriptor in sockets:
         with suppress(OSError, struct.error), _borrowed(descriptor) as one:
             info = one.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, MIN_RTT.size)
-            (microseconds,), peer = MIN_RTT.unpack(info), one.getpeername()[0]
-            own.add(one.getsockname()[0])
-            if 0 < microseconds < 0xFFFFFFFF:
-                shortest[peer] = min(shortest.get(peer, float("inf")), microseconds / 1e6)
-    return sorted(own), shortest
+            (microseconds,) = MIN_RTT.unpack(info)
+            seconds = microseconds / 1e6 if 0 < microseconds < 0xFFFFFFFF else None
+            yield descriptor, one.getsockname()[0], one.getpeername()[0], seconds
 
 
 @contextmanager

@@ -114,13 +114,18 @@ class Link:
     small, and requests take longer than the bytes in flight can explain. Then their time is taken
     for the latency. If the larger window does not help, it was the bandwidth that fell.
 
+    Ranks that use one uplink at the same time each measure their own part of its bandwidth, so
+    their windows add up to that of the uplink. Until then each assumes an equal part.
+
     Attributes:
         rate: bytes per second; 0 until something has arrived.
+        sharers: how many ranks use it at the same time.
         round_trip: seconds, as the wire has measured them.
     """
 
     def __init__(self) -> None:
         self.rate = self.round_trip = 0.0
+        self.sharers = 1
         self._assumed, self._best, self._former, self._risen = ASSUMED, 0.0, 0.0, 0.0
         self._since, self._moved, self._from_idle = 0.0, 0, True
         self._slow_windows, self._slow_since, self._slow_rate = 0, -math.inf, 0.0
@@ -161,7 +166,7 @@ class Link:
     @property
     def bandwidth_delay(self) -> float:
         """Bytes that the link carries during one round trip."""
-        return max(self.rate * self.latency, self._assumed * self.round_trip)
+        return max(self.rate * self.latency, self._assumed * self.round_trip / self.sharers)
 
     @property
     def credit(self) -> float:

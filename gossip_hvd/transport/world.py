@@ -19,7 +19,7 @@ from gossip_hvd.errors import OperationError
 from gossip_hvd.failures.children import refuse_in_child
 from gossip_hvd.failures.waits import Calls, Facts, Wait, waiting
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.transport import PAUSE, paths
+from gossip_hvd.transport import FAR, PAUSE, paths
 from gossip_hvd.transport.backlog import tcp_sockets
 from gossip_hvd.transport.mpi import MpiWire, Post
 from gossip_hvd.transport.uplinks import Uplinks
@@ -204,6 +204,12 @@ class World(Part):
         self.round_trip = float(seconds[0])
         local.Free()
         cross.Free()
+
+    def divide(self, cluster: Cluster) -> None:
+        """See ``Part``; from now on only the sockets to other sites pace what a rank sends."""
+        super().divide(cluster)
+        if self.uplinks:
+            self._sockets -= paths.near_sockets(self._sockets, FAR / 2)
 
     def round_trips(self, targets: Sequence[int], sources: Sequence[int]) -> list[float]:
         """See ``paths.round_trips``."""
