@@ -104,7 +104,7 @@ class Flight:
             self._enter(held)
 
     def _admit_ready(self) -> None:
-        if self.ready:
+        if self.ready and self.ready.fields:
             for batch in self.ready.batches():
                 self._enter(batch, self.ready.source.read)
                 self._move()

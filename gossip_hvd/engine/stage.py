@@ -118,10 +118,13 @@ class StageRun:
     def request(self, indices: Iterable[int]) -> None:
         """Tell peers that they may send these chunks."""
         states = [s for i in indices for s in self.waiting.get(i, ()) if s.key not in self.open]
-        if states and not self._laid:  # Until now the buffers may have been another flight's.
+        if not states:
+            return
+        if not self._laid:  # Until now the buffers may have been another flight's.
             self._buffers.lay(*self._sizes)
             self._laid = True
-        self.exchange.receive([message for state in states for message in self._receives(state)])
+        if messages := [message for state in states for message in self._receives(state)]:
+            self.exchange.receive(messages)
 
     def admit(self, indices: Sequence[int], read: Read | None = None) -> Final:
         """Exchange these chunks from now on; ``read`` gives their values, if not memory."""
