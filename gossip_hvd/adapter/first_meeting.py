@@ -2,88 +2,145 @@
 
 Horovod's manual for TensorFlow broadcasts after the first step, which creates the variables. By
 then gossip has mixed different random initializations, whose mean is too small. No rank can know
-that in time without waiting. So rank 0 keeps the change D that the first round has made, and if the
-broadcast shows that the replicas began apart, it takes the round back: x ← x − D.
+that in time without waiting. So rank 0 keeps the change D that rounds have made in the first step,
+and if the broadcast shows that the replicas began apart, it takes them back: x ← x − D.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import NamedTuple
 
 import numpy as np
 
 from gossip_hvd.adapter.checks.replicas import Sketch
-from gossip_hvd.adapter.checks.sampling import Floats, places_in
+from gossip_hvd.adapter.checks.sampling import Floats
+from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.job.agreement import Gatherer, gather_values
 from gossip_hvd.methods.plan import WEIGHTS
 
+REDUCTIONS = 256
+"""The most that a first step may have. Unlike steps, all ranks count them alike."""
+
+COMPARED = 4096
+"""Values of a tensor that show whether the program has loaded it since."""
+
+
+class Change(NamedTuple):
+    """What rounds have done to one tensor.
+
+    Attributes:
+        whole: D.
+        mixed: a sample of the tensor after them.
+    """
+
+    whole: Array
+    mixed: Floats
+
+    def is_in(self, now: Array) -> bool | None:
+        """Whether the tensor still contains D; None if it has moved too far to tell.
+
+        The part u of D that is orthogonal to the former weights came from other nodes. A step is
+        independent of u, and so keeps it; loaded weights lack it.
+        """
+        change, moved = _sample(self.whole), _sample(now) - self.mixed
+        if 4 * (moved @ moved) <= change @ change:
+            return True
+        former = self.mixed - change
+        u = change - former * (change @ former) / (former @ former or 1.0)
+        if 64 * (moved @ moved) > u.size * (u @ u):  # less than four standard deviations
+            return None
+        return bool(2 * abs(moved @ u) < u @ u)
+
 
 class FirstMeeting:
-    """The first round of one model on this rank.
+    """The rounds of one model's first step on this rank.
+
+    Args:
+        keeps: whether this rank is to keep D, which takes the memory of the weights for one step.
 
     Attributes:
         start: the weights before the first step; None before it, and once nothing is left to check.
-        keeps: whether this rank is to keep D, which takes the memory of the weights for one step.
+        steps_later: whether the update follows the round, as with a gradient tape.
     """
 
     def __init__(self, *, keeps: bool) -> None:
         self.start: Sketch | None = None
-        self.keeps = keeps
-        self._changes: dict[int, tuple[Array, Floats]] | None = None
+        self.steps_later, self._stepped = False, False
+        self._changes: dict[int, Change] | None = {} if keeps else None
 
-    @property
-    def involved(self) -> bool:
-        """Whether ``mixing`` has anything to do."""
-        return self.keeps or self._changes is not None
+    def mixing(self, engine: Engine, *, of_step: bool) -> AbstractContextManager[None]:
+        """Around whatever merges into the program's weights, within a step or between two."""
+        if self._changes is None:
+            return nullcontext()
+        if (of_step and self._stepped) or WEIGHTS not in engine.method.writes:
+            self.forget()
+        elif self.start is not None:
+            return self._noting(engine, self._changes)
+        return nullcontext()
+
+    def stepped(self) -> None:
+        """A step is over, with its rounds."""
+        self._stepped = True
+
+    def forget(self) -> None:
+        """Nothing will be taken back."""
+        self._changes = None
 
     @contextmanager
-    def mixing(self, engine: Engine) -> Iterator[None]:
-        """Around the rounds of a step."""
-        first = self.keeps and self.start is not None and engine.scheduler.reductions == 1
-        self.keeps, self._changes = False, None
-        before = dict(_weights(engine)) if first and WEIGHTS in engine.method.writes else None
+    def _noting(self, engine: Engine, changes: dict[int, Change]) -> Iterator[None]:
+        before = dict(_weights(engine))
         yield
-        if before is not None:
-            with np.errstate(all="ignore"):
-                self._changes = {
-                    i: (np.subtract(now, before[i], out=before[i]), _sample(now))
-                    for i, now in _weights(engine)
-                }
+        with np.errstate(all="ignore"):
+            for i, now in _weights(engine):
+                change = np.subtract(now, before[i], out=before[i])
+                if change.any():
+                    change += changes[i].whole if i in changes else 0
+                    changes[i] = Change(change, _sample(now))
 
     def before_broadcast(self, engine: Engine, ranks: Gatherer, root: int, what: str) -> bool:
-        """Take the first round back if that is needed and possible, and say so; all must call."""
-        self.keeps = False
-        if engine.scheduler.reductions != 1:
-            return False
+        """Take the first rounds back if needed and possible, and say so; all ranks must call."""
         changes, self._changes = self._changes, None
-        mine = self.start.encoded() if self.start else "", changes is not None
+        if not 0 < engine.scheduler.reductions <= REDUCTIONS:
+            return False
+        found: dict[int, bool | None] = {}
+        if changes and ranks.rank == root:
+            with np.errstate(all="ignore"):
+                found = {i: changes[i].is_in(now) for i, now in _weights(engine) if i in changes}
+        # Without an update after the round, only a load moves a tensor far.
+        sure = not (self.steps_later and None in found.values())
+        mine = self.start.encoded() if self.start else "", changes is not None, sure
         every = gather_values(ranks, mine, what)
-        starts = [Sketch.decoded(text) for text, _ in every if text]
+        starts = [Sketch.decoded(text) for text, _, _ in every if text]
         if not (every[root][1] and self.start and any(map(self.start.differs_in, starts))):
             return False
-        if changes is not None and ranks.rank == root:
-            _take_back(engine, changes)
-        self.start = None
+        if changes and any(found.values()):
+            _take_back(engine, {i: changes[i].whole for i in found if found[i]})
+        if every[root][2]:  # Otherwise the checks name the different starts.
+            self.start = None
         return True
 
 
-def _take_back(engine: Engine, changes: dict[int, tuple[Array, Floats]]) -> None:
-    """x ← x − D, except in tensors that have moved by D / 2 since: the program has loaded these."""
-    layout, memory = engine.ctx.layout, engine.ctx.values.memory
+def _take_back(engine: Engine, changes: dict[int, Array]) -> None:
+    offsets, memory = engine.ctx.layout.offsets, _memory(engine)
     for i, now in _weights(engine):
-        change, mixed = changes[i]
-        if 2 * np.linalg.norm(_sample(now) - mixed) < np.linalg.norm(_sample(change)):
-            start = layout.offsets[i]
-            memory.write(WEIGHTS, start, start + now.nbytes, (now - change).view(np.uint8))
+        if i in changes:
+            values = (now - changes[i]).view(np.uint8)
+            memory.write(WEIGHTS, offsets[i], offsets[i] + values.size, values)
     memory.save([WEIGHTS])
+
+
+def _memory(engine: Engine) -> Memory:
+    """The program's own, also while rounds run on a copy."""
+    return engine.deferred.under if engine.deferred else engine.ctx.values.memory
 
 
 def _weights(engine: Engine) -> Iterator[tuple[int, Array]]:
     """A copy of each field that is not empty, with its index."""
-    layout, memory = engine.ctx.layout, engine.ctx.values.memory
+    layout, memory = engine.ctx.layout, _memory(engine)
     memory.load([WEIGHTS])
     for i, (field, start) in enumerate(zip(layout.fields, layout.offsets, strict=True)):
         if field.size:
@@ -93,4 +150,4 @@ def _weights(engine: Engine) -> Iterator[tuple[int, Array]]:
 
 
 def _sample(values: Array) -> Floats:
-    return values[places_in(values.size)].astype(np.float64)
+    return values[:: max(1, values.size // COMPARED) | 1].astype(np.float64)

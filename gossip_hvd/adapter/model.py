@@ -154,6 +154,8 @@ class Model:
         self.engine = self._engine(layout, memory, progress)
         if progress is not None:
             weakref.finalize(self.engine, progress.retire).atexit = False
+        if self.sharded or (before is not None and before.number):
+            self.first_meeting.forget()
         if before is not None:
             self.engine.resume(before)
         elif not (current.world.rank or self.engine.alone):
@@ -241,17 +243,17 @@ class Model:
         self.skipped = 0
         if self._first:
             self._first.stepping(self.engine)
-        self.engine.commit()
+        if self.engine.deferred is not None:
+            with self.first_meeting.mixing(self.engine, of_step=True):
+                self.engine.commit()
         if not self.engine.alone:
             self.engine.before_step()
 
     def after_step(self) -> None:
         """The optimizer has stepped: the rounds that are due run now."""
-        if not self.first_meeting.involved or self.sharded:
+        with self.first_meeting.mixing(self.engine, of_step=True):
             self.run(self.engine.after_step())
-            return
-        with self.first_meeting.mixing(self.engine):
-            self.run(self.engine.after_step())
+        self.first_meeting.stepped()
 
     def replaced(self) -> None:
         """The program has set other weights: exchanges under way are not merged."""
@@ -287,7 +289,7 @@ class Model:
             return False
         self._keep_weights()
         self.skipped += 1
-        self.after_step()
+        self.run(self.engine.after_step())
         if self.skipped == WITHOUT_STEP and self.engine.deferred is not None:
             log.warning(
                 "gossip_hvd: rank %d: %d gradient reductions and no optimizer.step(): what other "
@@ -326,7 +328,8 @@ class Model:
     def drain(self) -> None:
         """Run all rounds that are pending, and merge those in flight; all ranks must call."""
         if not self.ended:
-            self.run(self.engine.drain())
+            with self.first_meeting.mixing(self.engine, of_step=False):
+                self.run(self.engine.drain())
 
     def meet_new_nodes(self) -> None:
         """Begin to train with nodes that have just joined; all ranks must call, at a commit."""

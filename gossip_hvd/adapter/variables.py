@@ -92,6 +92,7 @@ class VariablesTraining:
         )
         given = replace(given, ignored=wrapping.ignored)
         self.model = Model(current, wrapping.method, wrapping.options, given)
+        self.model.first_meeting.steps_later = owner == "tape"
         self.model.merging = (
             "callbacks=[hvd.callbacks.GossipCallback()] in fit, or "
             "hvd.average_variables(model.weights)"

@@ -23,7 +23,8 @@ from gossip_hvd.settings import setting
 log = logging.getLogger("gossip_hvd")
 
 FIRST = 2
-"""The first step that is compared: many scripts broadcast their state after the one before."""
+"""The first reduction whose step is compared, and the steps before weights are: many scripts
+broadcast their state after the first iteration, in which a model may have several reductions."""
 
 
 class Checks:
@@ -120,7 +121,7 @@ class Checks:
         if self.count == 1:
             self.weighing = self._gossips and self._era == [0, 0]
         else:
-            self.weighing = self._on and self._steps >= FIRST - 1 and is_sampled(self.count)
+            self.weighing = self._on and self._steps >= FIRST and is_sampled(self.count)
 
     def weighed(self, sample: Sample | None) -> None:
         """These are the weights at this reduction."""
@@ -131,11 +132,14 @@ class Checks:
             meeting.start, self._replicas.trained = sketch, self._session.notices.apart
             return
         start, meeting.start = meeting.start, None
-        parent, averages = self._parent(model)
-        for count, one, compared in ((START, start, True), (self.count, sketch, averages)):
-            if one is not None:
-                self._replicas.record(count, one)
-                self._send(parent * compared, "weights", count=count, sketch=one.encoded())
+        if start is not None:
+            self._compare(model, START, start)
+        self._compare(model, self.count, sketch)
+
+    def added(self, sample: Sample | None) -> None:
+        """These weights are trained from this reduction on, and were not before."""
+        if self._on and self._gossips and sample and (model := self._model()) is not None:
+            self._compare(model, -self.count, Sketch.of(sample))
 
     def stepping(self, reading: Reading | None = None) -> None:
         """The optimizer steps, with these hyperparameters if they are wanted."""
@@ -186,17 +190,20 @@ class Checks:
         else:
             self._hyperparameters.hear(sender, message)
 
-    def _parent(self, model: Model) -> tuple[list[int], bool]:
-        """The rank that compares this rank's weights, if any, and whether they average gradients.
+    def _compare(self, model: Model, count: int, sketch: Sketch) -> None:
+        """Keep a sketch for this rank's children, and send it to its parent if they must be equal.
 
-        It is the first of the node, and for that rank the first of another node in a binary tree.
+        That is the first of the node, and for that rank the first of another node in a binary tree.
         """
+        self._replicas.record(count, sketch)
         cluster = model.engine.ctx.cluster if model.sharded else self._session.cluster
         rank = self._session.world.rank
         node = cluster.node_of(rank)
-        if rank != cluster.nodes[node][0]:
-            return [cluster.nodes[node][0]], True
-        return [cluster.nodes[(node - 1) // 2][0]] if node else [], self._replicated
+        parent = cluster.nodes[node][0]
+        if rank == parent and node and (self._replicated or count <= START):
+            parent = cluster.nodes[(node - 1) // 2][0]
+        if rank != parent:
+            self._send([parent], "weights", count=count, sketch=sketch.encoded())
 
     def _send(self, ranks: Iterable[int], kind: str, **content: Any) -> None:
         self._reports.send(ranks, self._number, kind, era=self._era, **content)
@@ -208,7 +215,7 @@ class Checks:
 
     def _weights_differ(self, other: int, where: str, count: int) -> None:
         ranks = sorted((self._reports.rank, other))
-        if count == START:
+        if count <= START:
             self._warn("start", replicas.began_apart(ranks[0], ranks[1], where))
         elif not self._differed:
             self._warn("drift", replicas.drifted(ranks[0], ranks[1], where, count))

@@ -29,10 +29,11 @@ UNRELATED = 0.7
 """Independent random weights are √2 times their norm apart, and trained replicas far less."""
 
 START = 0
-"""In place of a count of reductions: the weights before the first step."""
+"""In place of a count of reductions: the weights before the first step. Weights that begin to train
+later have the negative count."""
 
 KEPT = 64
-"""How many sketches of ranks that are ahead wait for this rank's own."""
+"""How many sketches wait for their counterparts: of this rank, and of others that are ahead."""
 
 
 class Sketch(NamedTuple):
@@ -106,9 +107,10 @@ class Replicas:
         self._ahead.clear()
 
     def record(self, count: int, sketch: Sketch) -> None:
-        """These are this rank's weights at a reduction; ranks that average are never far apart."""
-        self._own = {n: self._own[n] for n in (START, *[*self._own][-2:]) if n in self._own}
+        """These are this rank's weights at a reduction."""
         self._own[count] = sketch
+        if len(self._own) > KEPT:
+            del self._own[next(iter(self._own))]
         for _ in range(len(self._ahead)):
             self._compare(*self._ahead.popleft())
 
@@ -119,9 +121,9 @@ class Replicas:
     def _compare(self, sender: int, count: int, theirs: Sketch) -> None:
         if (mine := self._own.get(count)) is None:
             self._ahead.append((sender, count, theirs))
-        elif count == START and self.trained and not mine.is_unrelated_to(theirs):
+        elif count <= START and (count or self.trained) and not mine.is_unrelated_to(theirs):
             return
-        elif where := mine.differs_in(theirs, tolerance_after(count)):
+        elif where := mine.differs_in(theirs, tolerance_after(max(0, count))):
             self._differ(sender, where, count)
 
 
@@ -135,7 +137,7 @@ def began_apart(first: int, second: int, where: str) -> str:
     return (
         f"ranks {first} and {second} began training with different weights ({where}), and gossip "
         "mixes them: the mean of two random initializations is too small, and learns worse. "
-        "Broadcast before the first step, as DDP's constructor does: "
+        "Broadcast before their first step, as DDP's constructor does: "
         "hvd.broadcast_parameters(model.state_dict(), root_rank=0), or in Keras "
         "BroadcastGlobalVariablesCallback(0). If each node resumes a replica of its own, load "
         "optimizer.gossip's state too, or call its begin_at."

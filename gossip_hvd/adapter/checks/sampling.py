@@ -23,7 +23,8 @@ class Sample(NamedTuple):
 
     Attributes:
         names: of the tensors.
-        values: a row for each.
+        values: a row for each: ``VALUES`` of its n values, then the sum of all divided by √n. The
+            sum shows a change in a few rows of a table.
     """
 
     names: Sequence[str]

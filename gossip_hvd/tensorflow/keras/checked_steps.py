@@ -184,7 +184,13 @@ def _weights(training: VariablesTraining) -> tuple[list[str], Any]:
         for name, shape in _shapes(training).items()
         if not getattr(variable := training.named[name], "overwrite_with_gradient", False)
     }
-    return [*sampled], _sample(sampled, [v for v, _ in sampled.values()]) if sampled else None
+    if not (variables := [v for v, _ in sampled.values()]):
+        return [], None
+    backend = _backend()
+    wide = (ops.cast(ops.convert_to_tensor(v), "float32") for v in variables)
+    sums = backend.stack([backend.sum(one) / math.prod(one.shape) ** 0.5 for one in wide])
+    sums = backend.reshape(ops.cast(sums, "float64"), [-1, 1])
+    return [*sampled], backend.concatenate([_sample(sampled, variables), sums], 1)
 
 
 def _weights_now(training: Callable[[], VariablesTraining | None]) -> Sample | None:
@@ -319,11 +325,12 @@ def _sample(sampled: Sampled, tensors: Sequence[Any]) -> Any:
 
 @functools.cache
 def _backend() -> Any:
-    """``reshape``, ``stack``, ``sum`` and ``take`` of the backend, also without Keras 3."""
+    """The few operations of the backend that samples need, also without Keras 3."""
     if framework().name != "tensorflow":
         return ops
     tf = import_module("tensorflow")
-    return SimpleNamespace(reshape=tf.reshape, stack=tf.stack, sum=tf.reduce_sum, take=tf.gather)
+    renamed = {"concatenate": tf.concat, "sum": tf.reduce_sum, "take": tf.gather}
+    return SimpleNamespace(reshape=tf.reshape, stack=tf.stack, **renamed)
 
 
 def _call(

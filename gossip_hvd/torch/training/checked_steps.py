@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, TypeGuard
 
 import numpy as np
@@ -35,6 +35,7 @@ class CheckedSteps:
         self._probe: Probe | None = None
         self._places: dict[torch.Tensor, torch.Tensor] = {}
         self._start: Sample | None = None
+        self._trained = parameters.exchanged
         checks.sample = weakly(self._weights)
 
     def begins(self) -> None:
@@ -57,22 +58,23 @@ class CheckedSteps:
         with checks:
             if checks.weighing and not self._shadows.following:
                 checks.weighed(start or self._weights())
+            before, self._trained = self._trained, self._parameters.exchanged
+            if before is not self._trained and checks.enabled and checks.count > 1:
+                checks.added(self._weights(but=before))
             if checks.rows.watching:
                 self._see_rows()
             if blocked_by is not None:
                 checks.overlap.backward_ended(blocked_by)
 
-    def _weights(self) -> Sample | None:
+    def _weights(self, but: Collection[torch.Tensor] = ()) -> Sample | None:
         """This rank's shards of all that is trained."""
-        trained = self._parameters.exchanged
+        trained = self._parameters.exchanged.difference(but)
         named = {n: local(p).detach() for p, n in self._parameters.names.items() if p in trained}
         named = {n: torch.view_as_real(t) if t.is_complex() else t for n, t in named.items()}
         named = {n: t for n, t in named.items() if t.numel() and _is_real(t)}
-        rows = [t.take(torch.from_numpy(places_in(t.numel())).to(t.device)) for t in named.values()]
-        if not rows:
+        if not (rows := [*map(_row_of, named.values())]):
             return None
-        # One copy from the GPU for all.
-        values = torch.stack([row.to(rows[0].device, torch.float64) for row in rows])
+        values = torch.stack([row.to(rows[0].device) for row in rows])  # one copy from the GPU
         return Sample([*named], values.cpu().numpy())
 
     def _see_rows(self) -> None:
@@ -156,6 +158,13 @@ class CheckedSteps:
             for name, value in hyperparameters.chosen_by_the_user(optimizer.kind, group).items():
                 values[f"the optimizer's {name}{which}"] = value
         return Details(values, mistakes.in_scaler())
+
+
+def _row_of(tensor: torch.Tensor) -> torch.Tensor:
+    """See ``Sample``."""
+    size, wide = tensor.numel(), torch.promote_types(tensor.dtype, torch.float32)
+    some = tensor.take(torch.from_numpy(places_in(size)).to(tensor.device))
+    return torch.cat([some.double(), tensor.sum(dtype=wide).double()[None] / size**0.5])
 
 
 def values_at(tensor: torch.Tensor | None, places: torch.Tensor) -> Floats:

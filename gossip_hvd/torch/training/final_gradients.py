@@ -8,6 +8,7 @@ All others are reduced when backward ends.
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterable
 
 import torch
@@ -23,6 +24,7 @@ class FinalGradients:
         self._final: dict[int, bool] = {}  # without those that no pass has shown yet
         self._seen: dict[int, tuple[torch.Tensor | None, int]] = {}
         self._norms: dict[int, torch.Tensor] = {}
+        self._aliases: dict[int, weakref.ref[torch.Tensor]] = {}
 
     def arrived(self, parameter: torch.Tensor) -> bool:
         """Its hook runs; returns whether the gradient may be reduced now."""
@@ -30,10 +32,25 @@ class FinalGradients:
         if key in self._seen:  # FSDP adds to a gradient without counting its version.
             self._seen[key] = None, -1
             return False
+        self._separate(parameter)
         self.accept(parameter)
         if key not in self._final and (norm := _norm(parameter)) is not None:
             self._norms[key] = norm
         return self._final.get(key, False)
+
+    def _separate(self, parameter: torch.Tensor) -> None:
+        """Give a gradient that is a part of a larger tensor a version counter of its own.
+
+        After ``torch.cat`` of parameters, adding to one of their gradients counts for all.
+        """
+        key, gradient = id(parameter), parameter.grad
+        if type(gradient) is not torch.Tensor or gradient.is_sparse or gradient.requires_grad:
+            return
+        if key in self._aliases and self._aliases[key]() is gradient:
+            return
+        if gradient.untyped_storage().nbytes() > gradient.numel() * gradient.element_size():
+            parameter.grad = alias = gradient.data
+            self._aliases[key] = weakref.ref(alias)
 
     def accept(self, parameter: torch.Tensor) -> None:
         """The gradient is the one to keep, also if the reduction has written it."""
@@ -74,6 +91,7 @@ class FinalGradients:
         """Forget these parameters; an id may be another one's later."""
         for key in ids:
             self._final.pop(key, None)
+            self._aliases.pop(key, None)
 
 
 def changed_while_reduced(name: str) -> ConfigError:

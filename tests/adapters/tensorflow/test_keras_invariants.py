@@ -14,17 +14,17 @@ import gossip_hvd.keras as hvd
 BEGAN = "ranks 0 and 1 began training with different weights"
 
 
-def drawn(rank):
-    return np.random.default_rng(rank).normal(size=(5, 4)).astype("float32")
+def drawn(rank, shape=(5, 4)):
+    return np.random.default_rng(rank).normal(size=shape).astype("float32")
 
 
-def taped(me, *, traced, broadcasts, steps=3, **options):
+def taped(me, *, traced, broadcasts, steps=3, rate=0.01, shape=(5, 4), **options):
     """Horovod's idiom; returns the weight after the first step, and that step's gradient."""
     import tensorflow as tf
 
     import gossip_hvd.tensorflow as hvd_tf
 
-    weight, optimizer = tf.Variable(drawn(me.rank), name="w"), keras.optimizers.SGD(0.01)
+    weight, optimizer = tf.Variable(drawn(me.rank, shape), name="w"), keras.optimizers.SGD(rate)
     optimizer.build([weight])
 
     def step(first):
@@ -55,6 +55,16 @@ def test_a_broadcast_after_a_tapes_first_step_starts_from_the_roots_weights(me: 
         with warned(me):
             first, gradient = taped(me, traced=traced, broadcasts=True, **options)
         np.testing.assert_allclose(first, drawn(0) - 0.01 * np.array(gradient), atol=1e-6)
+
+
+@on_ranks([Job(2, adapter="tensorflow")])
+def test_a_step_as_large_as_the_weights_is_not_taken_for_a_load(me: Rank) -> None:
+    large = {"traced": False, "broadcasts": True, "rate": 0.6, "method": "crossover"}
+    with warned(me):
+        first, gradient = taped(me, shape=(90, 64), **large)
+    np.testing.assert_allclose(first, drawn(0, (90, 64)) - 0.6 * np.array(gradient), atol=1e-5)
+    with warned(me, BEGAN):  # So few values cannot tell.
+        taped(me, **large)
 
 
 @on_ranks([Job(2, adapter="tensorflow")])

@@ -151,6 +151,18 @@ def test_a_gradient_that_changes_for_the_first_time_is_right_or_an_error(me: Ran
     require_mean_gradients(me, model, optimizer)
 
 
+@on_ranks([ONE_NODE])
+def test_gradients_that_are_parts_of_one_tensor_do_not_change_each_other(me: Rank) -> None:
+    for dtype, to_none in ((torch.bfloat16, True), (torch.float32, False)):
+        parts = nn.ParameterList(torch.zeros(600, 900, dtype=dtype) for _ in range(3))
+        optimizer = wrapped(parts, lr=0.0)
+        for _ in range(3):
+            optimizer.zero_grad(set_to_none=to_none)
+            (torch.cat([*parts]) * torch.full((1800, 900), 1.0 + me.rank)).sum().backward()
+            assert all(bool((part.grad == 1.5).all()) for part in parts)
+            optimizer.step()
+
+
 # Replicas are equal when they first meet ---------------------------------------------------------
 
 
@@ -175,6 +187,23 @@ def test_a_broadcast_after_the_first_step_starts_from_the_roots_own_weights(me: 
             torch.testing.assert_close(flat(model.parameters()), flat(alone.parameters()))
             train(me, model, optimizer, 3)
             optimizer.gossip.drain()
+
+
+@on_ranks([TWO_NODES])
+def test_the_first_iteration_may_have_any_number_of_reductions_and_no_step(me: Rank) -> None:
+    for iteration in ("backward backward step", "backward step backward", "backward"):
+        for options in ({}, {"timing": "delayed"}, {"method": "allreduce"}):
+            model = network(me.rank)
+            optimizer = wrapped(model, lr=0.0, **options)
+            with warned(me):
+                for call in iteration.split():
+                    optimizer.step() if call == "step" else loss_of(model, me.rank, 0).backward()
+                optimizer.zero_grad()
+                optimizer.gossip.drain()
+                hvd.broadcast_parameters(model.state_dict(), 0)
+                torch.testing.assert_close(flat(model.parameters()), flat(network().parameters()))
+                train(me, model, optimizer, 4)
+                optimizer.gossip.drain()
 
 
 @on_ranks([TWO_NODES])
@@ -211,6 +240,14 @@ def test_different_starting_weights_are_named(me: Rank) -> None:
     with warned(me, began):  # Only rank 0 can take the first round back.
         train(me, model, optimizer, 1)
         hvd.broadcast_parameters(model.state_dict(), me.size - 1)
+        train(me, model, optimizer, 2)
+    model, head = network(), network(me.rank)[4]
+    optimizer = torch.optim.SGD(model[:4].parameters(), lr=0.1)
+    hvd.DistributedOptimizer(optimizer, model.named_parameters(), method="crossover")
+    train(me, model, optimizer, 5)
+    with warned(me, began, "'4.weight'"):  # a layer that begins to train later
+        model[4].load_state_dict(head.state_dict())
+        optimizer.add_param_group({"params": model[4].parameters()})
         train(me, model, optimizer, 1)
 
 
@@ -270,6 +307,18 @@ def test_ranks_that_drift_apart_are_named_whatever_the_cause(me: Rank) -> None:
             train(me, model, optimizer, 24, lambda s, c=cause, m=model, o=optimizer: c(m, o, s))
         hvd.average_parameters(model)
         assert len(set(map(tuple, me.gather(flat(model.parameters()).tolist())))) == 1
+
+
+@on_ranks([ONE_NODE])
+def test_a_drift_in_a_few_rows_of_a_table_is_named(me: Rank) -> None:
+    torch.manual_seed(0)
+    table = nn.Embedding(50_000, 16, max_norm=1.0)
+    optimizer = wrapped(table)
+    with warned(me, DRIFT):
+        for step in range(3):
+            optimizer.zero_grad()
+            table(torch.tensor([7 + 2 * step + me.rank])).sum().backward()
+            optimizer.step()
 
 
 @on_ranks([ONE_NODE, TWO_NODES])
