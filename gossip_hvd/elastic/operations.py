@@ -14,7 +14,8 @@ When a rank is out of data and has called ``join``, operations go on without its
 jobs, and it repeats the steps of the others.
 
 Cost: each of n ranks sends its values n − 1 times, and an operation takes two messages one after
-the other. This suits what training scripts do: metrics, settings, the weights at the start.
+the other. This suits what training scripts do: metrics, settings, the weights at the start. A large
+broadcast goes to each other node once, whose first rank relays it; a node is lost as a whole.
 
 In other jobs rank 0 coordinates ``join`` (``collectives/joining``). Here any rank may be lost, so
 ranks that are out of data hear of steps from all others:
@@ -55,8 +56,12 @@ from gossip_hvd.errors import ConfigError, NodeLostError, OperationError
 HEADER = Struct("<4q")
 """The kind of the message, two numbers whose meaning depends on it, and the length of a request."""
 
-REQUEST, READY, ENTERED, STEPS = range(4)
-"""Kinds: a request with its values; a rank is ready; a rank has entered a new view; its steps."""
+REQUEST, READY, ENTERED, STEPS, RELAYED = range(5)
+"""Kinds: a request with its values; a rank is ready; a rank has entered a new view; its steps; a
+request that goes through the first rank of a node, whose second number is its origin."""
+
+RELAYED_FROM = 1 << 16
+"""Bytes of a broadcast from which it crosses the network between nodes only once."""
 
 REMEMBERED = 1024
 """A rank remembers this number of operations that it has delivered."""
@@ -143,8 +148,8 @@ class LastingOperations(NamedOperations):
             only_receives = kind == "broadcast" and request.root != self._me
             values = b"" if only_receives else b"".join(array.tobytes() for array in inputs)
             text = encode([packed(request, inputs, self._me)])
-            header = HEADER.pack(REQUEST, pending.serial, 0, len(text))
-            self._send(self._view.ranks, header + text + values)
+            pending.relayed = kind == "broadcast" and len(values) >= RELAYED_FROM
+            self._send_request(pending.serial, text, values)
             self._add(self._me, key, Contribution(pending.serial, request, values))
             self._continue(key)
         return handle
@@ -227,12 +232,32 @@ class LastingOperations(NamedOperations):
             if rank != self._me:
                 self._post.send(rank, message)
 
+    @property
+    def _own_node(self) -> tuple[int, ...]:
+        return next((node for node in self._view.nodes if self._me in node), ())
+
+    def _send_request(self, serial: int, text: bytes, values: bytes) -> None:
+        """To all ranks; while one is being relayed, later ones take the same way and keep order."""
+        direct: Iterable[int] = self._view.ranks
+        if any(one.relayed for one in self._pending.values()):
+            direct = self._own_node
+            firsts = (node[0] for node in self._view.nodes if self._me not in node)
+            self._send(firsts, HEADER.pack(RELAYED, serial, self._me, len(text)) + text + values)
+        self._send(direct, HEADER.pack(REQUEST, serial, 0, len(text)) + text + values)
+
+    def _origin(self, sender: int, message: bytes) -> int:
+        """Whose message this is; passes it on if this rank relays it."""
+        kind, _, origin, _ = HEADER.unpack_from(message)
+        if kind == RELAYED and sender == origin:
+            self._send(self._own_node, message)
+        return int(origin) if kind == RELAYED else sender
+
     def _receive(self, sender: int, message: bytes) -> None:
-        if sender in self._lost:
+        if (sender := self._origin(sender, message)) in self._lost:
             return  # Others may not have received it.
         kind, first, second, length = HEADER.unpack_from(message)
         rest = message[HEADER.size :]
-        if kind == REQUEST:
+        if kind in (REQUEST, RELAYED):
             (request,) = decode_requests(sender, rest[:length])
             assert isinstance(request, Request)
             key = request.members, request.name
@@ -420,6 +445,7 @@ class Submitted:
         since: when this rank submitted the operation.
         ready: by number of the view, the ranks that have received the values of all ranks.
         delivered_in: the number of the view in which another rank has delivered the operation.
+        relayed: whether its values reach the ranks of other nodes through the first of each.
     """
 
     serial: int
@@ -428,6 +454,7 @@ class Submitted:
     since: float
     ready: defaultdict[int, set[int]] = field(default_factory=lambda: defaultdict(set))
     delivered_in: int | None = None
+    relayed: bool = False
 
 
 class Contributions:
