@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from rows import ROWS, simulation
 
+from gossip_hvd.adapter.first_meeting import FirstMeeting
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.flight import Flight
@@ -81,6 +82,7 @@ class Program(Model):
         self.engine, self.method, self._others, self._log = engine, engine.method, others, log
         self._record, self.skipped = engine.ctx.record, 0
         self._aside = self._first = None
+        self.first_meeting = FirstMeeting(keeps=False)
         terminator = SimpleNamespace(stepped=lambda: log.append("completed"))
         self.session = SimpleNamespace(scope="node", terminator=terminator)  # type: ignore[assignment]
 
