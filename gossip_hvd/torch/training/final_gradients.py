@@ -32,11 +32,12 @@ class FinalGradients:
         if key in self._seen:  # FSDP adds to a gradient without counting its version.
             self._seen[key] = None, -1
             return False
-        self._separate(parameter)
+        if (final := self._final.get(key)) is None or key in self._aliases:
+            self._separate(parameter)
         self.accept(parameter)
-        if key not in self._final and (norm := _norm(parameter)) is not None:
+        if final is None and (norm := _norm(parameter)) is not None:
             self._norms[key] = norm
-        return self._final.get(key, False)
+        return bool(final)
 
     def _separate(self, parameter: torch.Tensor) -> None:
         """Give a gradient that is a part of a larger tensor a version counter of its own.
@@ -64,12 +65,14 @@ class FinalGradients:
         gradient = parameter.grad
         return gradient is not seen[0] or seen[1] != (0 if gradient is None else gradient._version)
 
-    def learn(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Backward is over, and nothing else has been written yet."""
+    def learn(self, parameters: Iterable[torch.Tensor]) -> set[int]:
+        """Backward is over, and nothing else has been written; returns those that have changed."""
+        changed = set()
         for parameter in parameters:
             key = id(parameter)
             if self.changed(parameter):
                 self._final[key] = False
+                changed.add(key)
             elif key in self._seen and key not in self._final:
                 # Writes through ``.data``, and copies from a GPU, show in the values only.
                 then, now = self._norms.get(key), _norm(parameter)
@@ -77,6 +80,7 @@ class FinalGradients:
                     same = then is None or now is None or bool(then == now)
                     self._final[key] = same and not _is_offloaded(parameter)
         self._norms.clear()
+        return changed
 
     def is_late(self, parameter: torch.Tensor) -> bool:
         """Whether its gradient has been seen to change after its hook."""

@@ -276,7 +276,7 @@ class NodeReduction:
         """Reduce every gradient, those under way included, and wait."""
         self._done_passes = 0
         self.hook_new()
-        self._final.learn(p for bundle in self._bundles for _, p in bundle.members)
+        changed = self._final.learn(p for bundle in self._bundles for _, p in bundle.members)
         asked = self._ask_kinds()
         self._launch_rest(but=self._unknown)
         if (listener := self._listener()) is not None:
@@ -288,6 +288,8 @@ class NodeReduction:
         self._begun = False
         for launched in self._taken():
             self._finish(launched)
+            if changed:  # perhaps after its result had been collected
+                self._require_unchanged(launched)
         self._final.forget_pass()
         self._complete = True
         if (listener := self._listener()) is not None:
@@ -486,7 +488,6 @@ class NodeReduction:
 
     def _finish(self, launched: Launched) -> None:
         self._collect(launched)
-        self._require_unchanged(launched)
         for _, parameter in launched.members:
             gradient: Any = parameter.grad
             if self.options.op == hvd.Sum:
