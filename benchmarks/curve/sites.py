@@ -1,6 +1,6 @@
 """Measures steps between sites that share uplinks, against Horovod, DDP and one host a site.
 
-    python -m benchmarks.curve.sites                     # all rows: about 15 minutes
+    python -m benchmarks.curve.sites                     # all rows: about half an hour
     python -m benchmarks.curve.sites --rows 200@20/4+4   # replaces this row of the saved results
     python -m benchmarks.curve.sites --show              # prints and draws the saved results
 
