@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from gossip_hvd.adapter.checks.sampling import spread
 from gossip_hvd.adapter.framework import ABSENT
 from gossip_hvd.adapter.iterations import STOP
 from gossip_hvd.adapter.registry import running
@@ -23,6 +24,9 @@ from gossip_hvd.job import session
 
 EAGER, GRAPH, AGAIN = "eager", "graph", "again"
 """Where a step runs; ``AGAIN``: in a graph that has stepped this optimizer before."""
+
+AWAITED = 3
+"""Gradients, from the first to the last, for which the announcement of a step in a graph waits."""
 
 LEFT_OUT = "-"
 """In place of a gradient's kind: the step was not given this variable."""
@@ -53,10 +57,13 @@ def announce(
     if where == EAGER:
         operations.step(step)
         return
-    # Not before the gradients: the data may end first.
+    # Not before some gradients: the data may end first. Those of matrices, since TensorFlow merges
+    # the arithmetic of others into the update, and rounds differently if they have a second reader.
     computed = [getattr(g, "values", g) for g in gradients if g is not None]
-    with tf.control_dependencies(computed), tf.device("/cpu:0"):
-        tf.numpy_function(lambda: np.int64(operations.step(step)), [], tf.int64, stateful=True)
+    matrices = [g for g in computed if (g.shape.rank or 0) > 1]
+    values = [tf.reshape(g, [-1])[:1] for g in spread(matrices or computed, AWAITED)]
+    with tf.device("/cpu:0"):
+        tf.numpy_function(lambda *_: np.int64(operations.step(step)), values, tf.int64, True)
 
 
 def follow_until_all_join(*, in_graph: bool = False) -> int:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import numpy as np
 import pytest
 from any_keras import keras
@@ -84,3 +86,24 @@ for steps in (2, 1 + hvd.rank()):
     assert outcome.code, outcome.text
     assert outcome.out.count("joined") == 2, outcome.text
     assert "Wrap the optimizer in hvd.DistributedOptimizer" in outcome.err, outcome.text
+
+
+@on_ranks([Job(2, adapter="tensorflow")])
+def test_announcing_the_steps_of_a_graph_changes_no_bit(me: Rank) -> None:
+    """TensorFlow rewrites the update of batch norm only if nothing else reads its gradient."""
+
+    def trained():
+        keras.utils.set_random_seed(5)
+        layers = keras.layers
+        hidden = layers.Dense(6, activation="tanh"), layers.BatchNormalization()
+        model = keras.Sequential([layers.Input((5,)), *hidden, layers.Dense(3)])
+        sgd = keras.optimizers.SGD(0.05, momentum=0.9)
+        model.compile(hvd.DistributedOptimizer(sgd, method="crossover"), "mse", jit_compile=False)
+        x = np.random.default_rng(me.rank).standard_normal((48, 5)).astype("float32")
+        callbacks = [hvd.callbacks.GossipCallback()]
+        model.fit(x, x[:, :3], batch_size=4, shuffle=False, verbose=0, callbacks=callbacks)
+        return [weights.tobytes() for weights in model.get_weights()]
+
+    with mock.patch("gossip_hvd.tensorflow.keras.distributed.announce"):
+        expected = trained()
+    assert trained() == expected
