@@ -241,7 +241,7 @@ def test_different_starting_weights_are_named(me: Rank) -> None:
         train(me, model, optimizer, 1)
         hvd.broadcast_parameters(model.state_dict(), me.size - 1)
         train(me, model, optimizer, 2)
-    model, head = network(), network(me.rank)[4]
+    model, head = network(), network(int(last))[4]
     optimizer = torch.optim.SGD(model[:4].parameters(), lr=0.1)
     hvd.DistributedOptimizer(optimizer, model.named_parameters(), method="crossover")
     train(me, model, optimizer, 5)
