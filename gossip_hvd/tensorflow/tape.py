@@ -186,7 +186,8 @@ class _Distributed:
         for i, gradient in zip(of_variables, averaged, strict=True):
             flat[i] = gradient
         taped(training, averaged, variables)
-        training.exchange()
+        with tf.control_dependencies(_results_of_the_node(training, averaged)):
+            training.exchange()
         return tf.nest.pack_sequence_as(sources, flat)
 
     def get_local_and_global_gradients(self, target: Any, sources: Any, *a: Any, **k: Any) -> Any:
@@ -213,6 +214,17 @@ class _Distributed:
         """TensorFlow's method, of this rank alone; it calls ``gradient`` many times."""
         with _without_averaging(self):
             return super().batch_jacobian(*args, **kwargs)  # type: ignore[misc]
+
+
+def _results_of_the_node(training: VariablesTraining, averaged: list[Any]) -> list[Any]:
+    """The tensors of a graph for which the round must wait, though it does not read them.
+
+    A round blocks one of TensorFlow's threads, and the operations that are queued for this thread.
+    If an all-reduce were among them, another rank that waits for it would never begin its round.
+    """
+    if training.how.process_set is None or tf.executing_eagerly():
+        return []
+    return [t for t in tf.nest.flatten(averaged, expand_composites=True) if t is not None]
 
 
 @contextmanager

@@ -389,6 +389,32 @@ def test_a_custom_loop_with_the_tape(me: Rank) -> None:
         assert not differ(me.gather(values(model)))
 
 
+@on_ranks([TWO_BY_TWO[0]])
+def test_the_round_of_a_tape_follows_all_averages_of_its_graph(me: Rank) -> None:
+    """Otherwise it may block the thread that has to start an all-reduce, on some ranks only."""
+    model = network()
+    x, y = data(me.rank)
+
+    @tf.function
+    def step():
+        with tf.GradientTape() as tape:
+            loss = LOSS(y, model(x, training=True))
+        return hvd.DistributedGradientTape(tape).gradient(loss, model.trainable_variables)
+
+    operations = step.get_concrete_function().graph.get_operations()
+    averages = {op for op in operations if op.type == "HorovodAllreduce"}
+    before, left = set(), [[op for op in operations if op.type == "PyFunc"][-1]]
+    while left:
+        op = left.pop()
+        new = {*op.control_inputs, *(tensor.op for tensor in op.inputs)} - before
+        before |= new
+        left += new
+    assert len(averages) == len(model.trainable_variables)
+    assert averages <= before
+    step()
+    hvd.average_variables(model.trainable_variables)
+
+
 @on_ranks([TWO_BY_TWO[0], *soak_only(TWO_BY_TWO[1])])
 def test_the_tape_mixes_between_gradient_and_update(me: Rank) -> None:
     """The expected result for two nodes is computed here: x ← (x₀ + x₁) / 2 − γ g(x)."""
