@@ -13,7 +13,7 @@ and is a weighted mean of nodes' values in both cases.
 
 The weights of a new node, which has not trained yet, do not count in this mean:
 
-    x_i ← Σ_j m_j x_j / Σ_j m_j ,   m_j = 0 if node j is new, otherwise 1 .
+    x_i ← Σ_j m_j x_j / Σ_j m_j ,   m_j = 0 if node j is new, otherwise 1, or a site's ranks .
 
 A round that exchanges gradients cannot be repaired afterwards, since optimizers keep what they were
 given. So it has a two-phase commit: no rank steps until all have the result. After a loss either
@@ -69,10 +69,11 @@ class MeanOfTrained(Method):
             super().apply(state, arrival, slots)
             return
         now = slots[arrival.slot]
-        values, masses = [now, *arrival.received], [arrival.own_note[0]]
-        masses += [arrival.notes[peer][0] for peer in arrival.peers]
-        trained = [value for value, mass in zip(values, masses, strict=True) if mass]
-        mean(trained or values, out=now)
+        values, masses = [now, *arrival.received], arrival.masses
+        notes = [arrival.own_note, *(arrival.notes[peer] for peer in arrival.peers)]
+        counted = [i for i, note in enumerate(notes) if note[0]] or range(len(notes))
+        scale = len(counted) / sum(masses[i] for i in counted)
+        mean([values[i] for i in counted], now, [scale * masses[i] for i in counted])
 
 
 class ElasticNodes(FixedNodes):

@@ -83,7 +83,7 @@ class LastingJob:
         self.connector = connector
         self.links, self.membership = connector.links, connector.membership
         self.post, self.states = SocketPost(self.links, OPERATIONS), SocketPost(self.links, STATES)
-        self.operations = LastingOperations(self.post, self.membership)
+        self.operations = LastingOperations(self.post, self.membership, connector.has_sites)
         self._has_model = False
         self._wire: SocketWire | None = None
         self._closed = threading.Event()

@@ -15,7 +15,9 @@ jobs, and it repeats the steps of the others.
 
 Cost: each of n ranks sends its values n − 1 times, and an operation takes two messages one after
 the other. This suits what training scripts do: metrics, settings, the weights at the start. A large
-broadcast goes to each other node once, whose first rank relays it; a node is lost as a whole.
+broadcast or allgather goes to each other node once, whose first rank relays it. In a reduction
+between sites, only the sum of each site leaves it, in the same way. A node is lost as a whole, so
+this sum is valid in every view.
 
 In other jobs rank 0 coordinates ``join`` (``collectives/joining``). Here any rank may be lost, so
 ranks that are out of data hear of steps from all others:
@@ -43,11 +45,11 @@ import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.collectives.encoding import decode_requests, encode
-from gossip_hvd.collectives.inline import packed
+from gossip_hvd.collectives.inline import is_small, packed
 from gossip_hvd.collectives.joining import TAIL, Joined, StepCounter, StepReport
 from gossip_hvd.collectives.named import Handle, NamedOperations
-from gossip_hvd.collectives.request import Request, Response, agreed
-from gossip_hvd.elastic.results import results_of, values_of_joined
+from gossip_hvd.collectives.request import REDUCTIONS, Request, Response, agreed
+from gossip_hvd.elastic.results import results_of, sum_of_site, values_of_joined
 from gossip_hvd.elastic.service import Membership
 from gossip_hvd.elastic.transport.sockets import SocketPost
 from gossip_hvd.elastic.view import View
@@ -56,12 +58,13 @@ from gossip_hvd.errors import ConfigError, NodeLostError, OperationError
 HEADER = Struct("<4q")
 """The kind of the message, two numbers whose meaning depends on it, and the length of a request."""
 
-REQUEST, READY, ENTERED, STEPS, RELAYED = range(5)
+REQUEST, READY, ENTERED, STEPS, RELAYED, SUM = range(6)
 """Kinds: a request with its values; a rank is ready; a rank has entered a new view; its steps; a
-request that goes through the first rank of a node, whose second number is its origin."""
+request that goes through the first rank of a node, whose second number is its origin; the sum of a
+site, which goes the same way."""
 
 RELAYED_FROM = 1 << 16
-"""Bytes of a broadcast from which it crosses the network between nodes only once."""
+"""Bytes from which a rank's values cross the network to another node only once."""
 
 REMEMBERED = 1024
 """A rank remembers this number of operations that it has delivered."""
@@ -79,6 +82,7 @@ class LastingOperations(NamedOperations):
     Args:
         post: sends messages to the other ranks.
         membership: this rank's.
+        has_sites: whether the nodes are sites.
 
     Attributes:
         program_view: the view that the program sees, for example in ``hvd.size()``. It changes only
@@ -88,8 +92,8 @@ class LastingOperations(NamedOperations):
             same point of the program.
     """
 
-    def __init__(self, post: SocketPost, membership: Membership) -> None:
-        self._post, self._membership = post, membership
+    def __init__(self, post: SocketPost, membership: Membership, has_sites: bool = False) -> None:
+        self._post, self._membership, self._has_sites = post, membership, has_sites
         self._me = post.rank
         self.listeners: list[Callable[[View], None]] = []
         self._view = self.program_view = self._newest = membership.view
@@ -148,8 +152,8 @@ class LastingOperations(NamedOperations):
             only_receives = kind == "broadcast" and request.root != self._me
             values = b"" if only_receives else b"".join(array.tobytes() for array in inputs)
             text = encode([packed(request, inputs, self._me)])
-            pending.relayed = kind == "broadcast" and len(values) >= RELAYED_FROM
-            self._send_request(pending.serial, text, values)
+            pending.relayed = kind in ("broadcast", "allgather") and len(values) >= RELAYED_FROM
+            self._send_request(pending.serial, text, values, stay=self._by_sites(request))
             self._add(self._me, key, Contribution(pending.serial, request, values))
             self._continue(key)
         return handle
@@ -236,21 +240,30 @@ class LastingOperations(NamedOperations):
     def _own_node(self) -> tuple[int, ...]:
         return next((node for node in self._view.nodes if self._me in node), ())
 
-    def _send_request(self, serial: int, text: bytes, values: bytes) -> None:
-        """To all ranks; while one is being relayed, later ones take the same way and keep order."""
-        direct: Iterable[int] = self._view.ranks
+    @property
+    def _relays(self) -> list[int]:
+        return [node[0] for node in self._view.nodes if self._me not in node]
+
+    def _send_request(self, serial: int, text: bytes, values: bytes, *, stay: bool) -> None:
+        """To all ranks; while one is being relayed, later ones take the same way and keep order.
+
+        If the values ``stay``, only the ranks of this node get them.
+        """
+        kind, far = REQUEST, sorted(self._view.ranks.difference(self._own_node))
         if any(one.relayed for one in self._pending.values()):
-            direct = self._own_node
-            firsts = (node[0] for node in self._view.nodes if self._me not in node)
-            self._send(firsts, HEADER.pack(RELAYED, serial, self._me, len(text)) + text + values)
-        self._send(direct, HEADER.pack(REQUEST, serial, 0, len(text)) + text + values)
+            kind, far = RELAYED, self._relays
+        header = HEADER.pack(kind, serial, self._me, len(text))
+        self._send(far, header + text + (b"" if stay else values))
+        self._send(self._own_node, HEADER.pack(REQUEST, serial, 0, len(text)) + text + values)
 
     def _origin(self, sender: int, message: bytes) -> int:
         """Whose message this is; passes it on if this rank relays it."""
         kind, _, origin, _ = HEADER.unpack_from(message)
-        if kind == RELAYED and sender == origin:
+        if kind not in (RELAYED, SUM):
+            return sender
+        if sender == origin and sender not in self._own_node:
             self._send(self._own_node, message)
-        return int(origin) if kind == RELAYED else sender
+        return int(origin)
 
     def _receive(self, sender: int, message: bytes) -> None:
         if (sender := self._origin(sender, message)) in self._lost:
@@ -264,6 +277,9 @@ class LastingOperations(NamedOperations):
             without_values = request._replace(values=b"")
             self._add(sender, key, Contribution(first, without_values, rest[length:]))
             self._continue(key)
+        elif kind == SUM:
+            self._contributions.sums[sender, first] = rest
+            self._continue_all()
         elif kind == STEPS:
             self._following.add(sender, decode_requests(sender, rest))
             self._lead()
@@ -283,13 +299,20 @@ class LastingOperations(NamedOperations):
 
     # Results ---------------------------------------------------------------------------------
 
+    def _continue_all(self) -> None:
+        for key in list(self._pending):
+            self._continue(key)
+
     def _continue(self, key: Key) -> None:
         """If all values are there, tell the others; if all ranks are ready, deliver the result."""
         pending, view = self._pending.get(key), self._view
         if pending is None or self._entering:
             return
         members, ready = self._contributions.members(key, view.ranks), pending.ready[view.number]
-        if not members:
+        by_sites = self._by_sites(pending.handle.request)
+        if by_sites:
+            self._send_sum(key, pending)
+        if not members or (by_sites and self._lacks_sums(key, members)):
             return
         if self._me not in ready:
             ready.add(self._me)
@@ -298,6 +321,32 @@ class LastingOperations(NamedOperations):
                 self._post.send(rank, HEADER.pack(READY, serial, view.number, 0))
         if ready >= members:
             self._deliver(key, view)
+
+    def _by_sites(self, request: Request) -> bool:
+        return self._has_sites and request.kind in REDUCTIONS and not is_small(request)
+
+    def _send_sum(self, key: Key, pending: Submitted) -> None:
+        """The lowest rank of a site that takes part sums, once it has the values of the site."""
+        known, site = self._contributions, self._own_node
+        members = sorted(known.members(key, site))
+        if members[:1] != [self._me] or (self._me, pending.serial) in known.sums:
+            return
+        terms = {rank: known.first(key, rank) for rank in members}
+        if not agreed({rank: one.request for rank, one in terms.items()}, site).error:
+            total = sum_of_site(pending.handle.request, (one.values for one in terms.values()))
+            known.sums[self._me, pending.serial] = total
+            self._send(
+                [*self._relays, *site], HEADER.pack(SUM, pending.serial, self._me, 0) + total
+            )
+
+    def _lacks_sums(self, key: Key, members: frozenset[int]) -> bool:
+        """Whether a site's sum is still to come; none is needed if the requests do not match."""
+        known = self._contributions
+        terms = {rank: known.first(key, rank) for rank in members}
+        lowest = {min(some) for site in self._view.nodes if (some := members.intersection(site))}
+        if all((rank, terms[rank].serial) in known.sums for rank in lowest):
+            return False
+        return not agreed({r: one.request for r, one in terms.items()}, self._view.order).error
 
     def _deliver(self, key: Key, view: View) -> None:
         """Compute the result from the values of the ranks of a view, and give it to the caller."""
@@ -308,6 +357,8 @@ class LastingOperations(NamedOperations):
         pending, taken = self._pending.pop(key), self._contributions.take(key, view.ranks)
         self._delivered.append((view.number, {r: one.serial for r, one in taken.items()}))
         self.show(view)
+        found = (self._contributions.sums.pop((r, one.serial), None) for r, one in taken.items())
+        sums = [one for one in found if one is not None]
         if key == JOIN:
             self._all_have_joined(pending.handle, taken)
             return
@@ -324,7 +375,7 @@ class LastingOperations(NamedOperations):
         # A rank that is out of data counts with values that change nothing.
         absent = values_of_joined(response.request) if response.joined else b""
         values = {rank: taken[rank].values if rank in taken else absent for rank in ranks}
-        results = results_of(response, values, self._me)
+        results = results_of(response, values, self._me, sums)
         for target, result in zip(pending.outputs, results, strict=False):
             target[...] = result
         pending.handle.finish(response, pending.outputs or results)
@@ -337,8 +388,7 @@ class LastingOperations(NamedOperations):
         if rank != self._me:
             self._report(self._following.hear(rank, contribution.last_step))
         self._lead()
-        for key in list(self._pending):
-            self._continue(key)
+        self._continue_all()
 
     def _lead(self) -> None:
         joined = self._contributions.joined.keys()
@@ -405,8 +455,7 @@ class LastingOperations(NamedOperations):
                 self._deliver(key, self._views[pending.delivered_in])
         self._contributions.forget(self._lost)
         self._lead()
-        for key in list(self._pending):
-            self._continue(key)
+        self._continue_all()
 
 
 @dataclass(frozen=True)
@@ -462,9 +511,13 @@ class Contributions:
 
     A rank may be ahead of others, and use the name of an operation again. So there may be several
     contributions of a rank to one name.
+
+    Attributes:
+        sums: those of sites, by the rank that has summed and the serial of its request.
     """
 
     def __init__(self) -> None:
+        self.sums: dict[tuple[int, int], bytes] = {}
         self._sent: defaultdict[Key, defaultdict[int, deque[Contribution]]] = defaultdict(
             lambda: defaultdict(deque)
         )
@@ -511,6 +564,9 @@ class Contributions:
 
     def drop_older(self, than: Mapping[int, Contribution]) -> None:
         """Drop what each rank has sent before, for operations in which this rank took no part."""
+        for rank, serial in list(self.sums):
+            if rank in than and serial < than[rank].serial:
+                del self.sums[rank, serial]
         for key, sent in list(self._sent.items()):
             for rank, those in sent.items():
                 while those and rank in than and those[0].serial < than[rank].serial:
@@ -520,6 +576,7 @@ class Contributions:
 
     def forget(self, lost: Set[int]) -> None:
         """Drop the contributions of lost ranks."""
+        self.sums = {key: total for key, total in self.sums.items() if key[0] not in lost}
         for sent in self._sent.values():
             for rank in sent.keys() & lost:
                 del sent[rank]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from math import prod
 
 import numpy as np
@@ -15,20 +15,26 @@ from gossip_hvd.collectives.request import REDUCTIONS, Request, Response
 Values = Mapping[int, bytes]
 
 
-def results_of(response: Response, values: Values, me: int) -> list[Array]:
+def results_of(
+    response: Response, values: Values, me: int, sums: Iterable[bytes] = ()
+) -> list[Array]:
     """The results on one rank, as flat arrays.
 
     Args:
         response: the response to the operation, whose requests all agree.
         values: for each rank the bytes of its tensors, one after the other; in the order of ranks.
         me: this rank.
+        sums: for a reduction, the ``sum_of_site`` of each site, which replace the ranks' bytes.
     """
     request = response.request
+    if terms := list(sums):
+        request = request._replace(prescale=1.0)
     match request.kind:
         case "allreduce":
-            return _reduced(request, values)
+            return _reduced(request, terms or values.values(), len(values))
         case "reducescatter":
-            return _scattered(request, values, list(values).index(me))
+            wholes = _reduced(request, terms or values.values(), len(values))
+            return _scattered(request, wholes, len(values), list(values).index(me))
         case "broadcast":
             return _split(request, values[request.root])
         case "allgather":
@@ -36,6 +42,11 @@ def results_of(response: Response, values: Values, me: int) -> list[Array]:
         case "alltoall":
             return _exchanged(response, values, list(values).index(me))
     return []
+
+
+def sum_of_site(request: Request, values: Iterable[bytes]) -> bytes:
+    """The values of some ranks, scaled and reduced, but not yet divided or scaled again."""
+    return b"".join(one.tobytes() for one in _reduced(request._replace(postscale=1.0), values, 1))
 
 
 def values_of_joined(request: Request) -> bytes:
@@ -55,22 +66,22 @@ def _split(request: Request, data: bytes) -> list[Array]:
     return found
 
 
-def _reduced(request: Request, values: Values) -> list[Array]:
+def _reduced(request: Request, terms: Iterable[bytes], ranks: int) -> list[Array]:
     results = []
-    for rows in zip(*(_split(request, data) for data in values.values()), strict=True):
+    for rows in zip(*(_split(request, data) for data in terms), strict=True):
         scaled = [row.copy() for row in rows]
         for row in scaled:
             scale(row, request.prescale)
         combine(request.op, scaled, scaled[0])
-        scale(scaled[0], request.postscale, len(rows) if request.op == "average" else 1)
+        scale(scaled[0], request.postscale, ranks if request.op == "average" else 1)
         results.append(scaled[0])
     return results
 
 
-def _scattered(request: Request, values: Values, place: int) -> list[Array]:
+def _scattered(request: Request, wholes: list[Array], ranks: int, place: int) -> list[Array]:
     results = []
-    for whole, shape in zip(_reduced(request, values), request.shapes, strict=True):
-        rows = [share_of(shape[0], len(values), i) for i in range(place + 1)]
+    for whole, shape in zip(wholes, request.shapes, strict=True):
+        rows = [share_of(shape[0], ranks, i) for i in range(place + 1)]
         width = prod(shape[1:])
         results.append(whole[sum(rows[:-1]) * width : sum(rows) * width])
     return results

@@ -10,6 +10,7 @@ from typing import Any, NoReturn
 
 from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.elastic.commits import Joining
+from gossip_hvd.elastic.detection import advise_sites
 from gossip_hvd.elastic.engine import ElasticNodes
 from gossip_hvd.elastic.job import SHUFFLES, LastingJob, LastingWorld, facts_of, start_lasting
 from gossip_hvd.elastic.shuffle import LastingShuffle
@@ -30,6 +31,7 @@ from gossip_hvd.job.sites import described
 from gossip_hvd.methods import Method
 from gossip_hvd.observe.observation import Observation, Wanted
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.topology.sites import AUTO
 from gossip_hvd.transport.world import World
 
 REPORTS = SHUFFLES - 1
@@ -204,6 +206,7 @@ def lasting_session(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]
     job = start_lasting(comm, arguments)
     world = LastingWorld(MPI, comm, job)
     _require_equal(world, job, {**versions(BENEATH), **facts_of(MPI)})
+    advise_sites(world, job, wanted=arguments["sites"] == AUTO)
     view = job.operations.program_view  # A node may be lost before all have started.
     cluster = job.cluster(view, renumbered=True)
     session = LastingSession(

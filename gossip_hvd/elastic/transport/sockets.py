@@ -215,6 +215,11 @@ class Links:
         with self._lock:
             return max(self._round_trips.values(), default=0.0)
 
+    def round_trips(self) -> dict[int, float]:
+        """The same for each peer of which the kernel has told it."""
+        with self._lock:
+            return dict(self._round_trips)
+
     def backlog(self) -> int:
         """Bytes that wait in the sockets to the ranks that are not excluded."""
         with self._lock:
