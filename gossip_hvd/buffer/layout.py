@@ -38,6 +38,10 @@ BLOCKS = 1 << 10
 CLUSTER = 1 << 22
 """A grain of small fields holds about this many bytes at most."""
 
+STRIPE, STRIPES = 2_000_000, 16
+"""In a site the model has up to ``STRIPES`` stripes of ``STRIPE`` bytes or more, and each rank
+carries one range of each. All sites have the same stripes, so a rank has few peers."""
+
 LARGEST_MESSAGE = 1 << 30
 """Bytes; MPI-3 libraries accept less than 2 GiB."""
 
@@ -212,6 +216,15 @@ class Layout:
         """The bytes that local rank ``index`` of a node of ``ranks`` ranks carries."""
         cuts = even_cuts(self.nbytes, ranks)
         return Span(cuts[index], cuts[index + 1])
+
+    def ranges(self, ranks: int, *, striped: bool) -> int:
+        """The number of equal ranges that the ranks of a node carry in turn.
+
+        A rank with one range sends during a small part of backward only. With latency, TCP then
+        begins every step with a slow start, so the ranks of a site have several.
+        """
+        each = min(STRIPES, self.nbytes // STRIPE) if striped and ranks > 1 else 1
+        return ranks * max(each, 1)
 
     def segment_grid(self, node_sizes: Iterable[int], largest: int = LARGEST_MESSAGE) -> ChunkGrid:
         """The cells of the segments.

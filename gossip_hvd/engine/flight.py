@@ -74,7 +74,8 @@ class Flight:
         ctx.record.mark("round", spec.sequence, spec.plan.number, spec.plan)
         if spec.timing == BACKWARD and not spec.predicted:
             # Over a network the gather is worth a copy of all shards, so that it overlaps too.
-            self.copy = buffers.copy_of(Span(0, ctx.layout.nbytes) if ctx.spread else ctx.share)
+            own = Span(ctx.shard[0].start, ctx.shard[-1].stop)
+            self.copy = buffers.copy_of(Span(0, ctx.layout.nbytes) if ctx.spread else own)
             self._work = replace(spec, ctx=ctx.on(self.copy))
             if ctx.spread:
                 self._gather = Gather(self._work.ctx, spec.plan, spec.sequence)

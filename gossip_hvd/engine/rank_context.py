@@ -51,13 +51,14 @@ class RankContext:
         fp16: whether an exact mean of gradients travels as float16.
         sharded: for a sharded model, the nodes with all their ranks; ``cluster`` then has the one
             rank of each that holds the same shards as this one.
+        striped: whether the ranks of a site carry several ranges each; see ``Layout.ranges``.
         node: this rank's node.
         index: its place in the node.
         ranks: the number of ranks in the node.
         siblings: the other ranks of the node.
         spread: whether they are on several machines.
         uplink_ranks: how many ranks share this rank's uplink; 1 without sites.
-        share: the bytes that this rank carries.
+        shard: the ranges of addresses that this rank carries, in order.
         values: the payload slots and the method's own arrays.
         buffers: memory for as many flights as may be under way.
         distances: how far apart nodes are; empty unless the wire has 8 bits or less.
@@ -80,6 +81,7 @@ class RankContext:
     interleaved: bool = False
     fp16: bool = False
     sharded: Cluster | None = None
+    striped: bool = True
 
     def __post_init__(self, memory: Memory) -> None:
         sizes = self.cluster.node_sizes
@@ -90,8 +92,11 @@ class RankContext:
         self.spread = len(self.cluster.machine_of(self.rank)) < self.ranks
         whole = self.sharded or self.cluster
         self.uplink_ranks = whole.node_sizes[self.node] if whole.machines else 1
-        self.share = self.layout.share(self.ranks, self.index)
-        self.values = Values(memory, self.layout, self.share)
+        striped = self.striped and bool(self.cluster.machines)
+        ranges = {ranks: self.layout.ranges(ranks, striped=striped) for ranks in set(sizes)}
+        count = ranges[self.ranks]
+        self.shard = [self.layout.share(count, i) for i in range(self.index, count, self.ranks)]
+        self.values = Values(memory, self.layout, self.shard)
         self.buffers = [Buffers()]
         self._carried: dict[tuple[str, int, str, str, str | None], list[ChunkFormat]] = {}
         self.sending.follow(self.asking)
@@ -101,16 +106,17 @@ class RankContext:
             default=self.largest,
         )
         stripe = self.largest_in_mean if self.interleaved else None
+        counts = ranges.values()
         self._grids = {
-            "segments": self.layout.segment_grid(sizes, min(most, self.saved_chunk or most)),
+            "segments": self.layout.segment_grid(counts, min(most, self.saved_chunk or most)),
             "parts": self.layout.part_grid(
-                len(sizes), sizes, self.large, self.largest_in_mean, stripe
+                len(sizes), counts, self.large, self.largest_in_mean, stripe
             ),
         }
         self._owners = {
             name: {
-                ranks: [owner(chunk, self.layout.nbytes, ranks) for chunk in grid.cells]
-                for ranks in set(sizes)
+                ranks: [owner(chunk, self.layout.nbytes, count) % ranks for chunk in grid.cells]
+                for ranks, count in ranges.items()
             }
             for name, grid in self._grids.items()
         }
@@ -135,7 +141,7 @@ class RankContext:
     def on(self, memory: Memory) -> RankContext:
         """This context with other values of the same layout."""
         ctx = copy(self)
-        ctx.values = Values(memory, self.layout, self.share)
+        ctx.values = Values(memory, self.layout, self.shard)
         return ctx
 
     def grid(self, name: str) -> ChunkGrid:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -38,17 +39,19 @@ class Values:
     Args:
         memory: the payload slots, whole on every rank, wherever the framework keeps them.
         layout: of the address space.
-        share: the bytes that this rank carries.
+        shard: the ranges that this rank carries, in order.
 
     Attributes:
         card: the model's own memory if it is on a GPU; otherwise None.
-        arrays: the method's own arrays, this rank's share only.
+        arrays: the method's own arrays, this rank's ranges only, end to end.
         replicas: the method's own arrays that are whole on every rank of a node.
         rates: the learning rate, one for all fields or one a field; None if not reported.
     """
 
-    def __init__(self, memory: Memory, layout: Layout, share: Span) -> None:
-        self.memory, self._layout, self._share = memory, layout, share
+    def __init__(self, memory: Memory, layout: Layout, shard: Sequence[Span]) -> None:
+        self.memory, self._layout, self._shard = memory, layout, shard
+        self._starts = [span.start for span in shard]
+        *self._places, self._nbytes = accumulate((span.nbytes for span in shard), initial=0)
         own = memory.under if isinstance(memory, Deferred) else memory
         self.card = own if isinstance(own, Card) else None
         self.arrays: dict[str, Bytes] = {}
@@ -63,7 +66,7 @@ class Values:
     def allocate(self, method: Method) -> None:
         """Make the method's own arrays, unless they exist."""
         for name in method.arrays:
-            self.arrays.setdefault(name, np.zeros(self._share.nbytes, np.uint8))
+            self.arrays.setdefault(name, np.zeros(self._nbytes, np.uint8))
         for name in method.replicas:
             self.replicas.setdefault(name, np.zeros(self._layout.nbytes, np.uint8))
 
@@ -116,9 +119,8 @@ class Values:
             writes: the slots that may change; those that were gathered are written back at the end.
         """
         views = self._gathered(chunk.start, chunk.stop, chunk.dtype)
-        a, b = chunk.start - self._share.start, chunk.stop - self._share.start
-        dtype = dtype_of(chunk.dtype)
-        views.update((k, m[a:b].view(dtype)) for k, m in self.arrays.items())
+        place, dtype = self.in_arrays(chunk.start, chunk.stop), dtype_of(chunk.dtype)
+        views.update((k, m[place].view(dtype)) for k, m in self.arrays.items())
         yield views
         self._scatter(views, writes)
 
@@ -137,10 +139,17 @@ class Values:
 
     def shard_chunks(self) -> Iterator[Chunk]:
         """This rank's shard, grain by grain."""
-        for start, stop, dtype in self._layout.grains:
-            a, b = max(start, self._share.start), min(stop, self._share.stop)
-            if a < b:
-                yield Chunk(-1, -1, a, b, dtype)
+        for span in self._shard:
+            for start, stop, dtype in self._layout.grains:
+                a, b = max(start, span.start), min(stop, span.stop)
+                if a < b:
+                    yield Chunk(-1, -1, a, b, dtype)
+
+    def in_arrays(self, start: int, stop: int) -> slice:
+        """Where ``arrays`` have these addresses, which lie in one range of this rank's shard."""
+        i = bisect_right(self._starts, start) - 1
+        first = self._places[i] + start - self._starts[i]
+        return slice(first, first + stop - start)
 
     # Calls of the method outside an exchange ---------------------------------------------------
 
@@ -163,11 +172,11 @@ class Values:
 
     def prune(self) -> None:
         """Clear the method's arrays where a weight is zero, or they would bring it back."""
-        first, layout = self._share.start, self._layout
-        for i, start, stop in layout.pieces(first, self._share.stop):
+        layout = self._layout
+        for i, start, stop in (p for s in self._shard for p in layout.pieces(s.start, s.stop)):
             weights = self.of(WEIGHTS, Chunk(-1, -1, start, stop, layout.fields[i].dtype))
             for array in self.arrays.values() if (zero := weights == 0).any() else ():
-                array[start - first : stop - first].view(weights.dtype)[zero] = 0
+                array[self.in_arrays(start, stop)].view(weights.dtype)[zero] = 0
 
     def overwritten(
         self, old: Sequence[tuple[Chunk, Array]], method: Method, state: State, number: int

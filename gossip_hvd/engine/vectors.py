@@ -41,9 +41,10 @@ class Vectors:
         for key, (_, size) in reducer.vectors.items():
             values = np.zeros((1, size), np.float32)
             memory = PlainMemory({GRADIENTS: values[0].view(np.uint8)})
-            own = replace(ctx, layout=flat_layout(size), memory=memory, wire_dtype=None)
-            self.contexts[key] = own
-            self.values[key] = Vector(values, slice(own.share.start // 4, own.share.stop // 4))
+            layout = flat_layout(size)
+            own = replace(ctx, layout=layout, memory=memory, wire_dtype=None, striped=False)
+            self.contexts[key], (shard,) = own, own.shard
+            self.values[key] = Vector(values, slice(shard.start // 4, shard.stop // 4))
 
     @classmethod
     def of(cls, ctx: RankContext, method: Method, timing: str, staleness: int) -> Vectors | None:

@@ -830,7 +830,7 @@ def test_extra_memory_is_at_most_two_shares(
         sim.step()
     sim.drain()
     for engine in sim.engines:
-        ctx, share = engine.ctx, engine.ctx.share.nbytes
+        ctx, share = engine.ctx, engine.ctx.shard[0].nbytes
         cells = len(ctx.grid("segments").cells)
         for arena, shares in ((ctx.buffers[0].incoming, received), (ctx.buffers[0].outgoing, sent)):
             assert shares * share <= arena.nbytes <= shares * (share + cells * ALIGN)
@@ -844,7 +844,7 @@ def test_every_round_in_flight_has_its_own_memory(staleness: int) -> None:
         sim.step()
     sim.drain()
     for engine in sim.engines:
-        share, cells = engine.ctx.share.nbytes, len(engine.ctx.grid("segments").cells)
+        share, cells = engine.ctx.shard[0].nbytes, len(engine.ctx.grid("segments").cells)
         assert len(engine.ctx.buffers) == staleness + 1
         for lane in engine.ctx.buffers:
             for arena in (lane.incoming, lane.outgoing):
@@ -856,7 +856,7 @@ def test_each_node_sends_one_model_in_a_round() -> None:
     sim.step()
     for ranks in UNEVEN.nodes:
         records = [sim.engines[rank].ctx.record for rank in ranks]
-        shares = [sim.engines[rank].ctx.share.nbytes for rank in ranks]
+        shares = [sim.engines[rank].ctx.shard[0].nbytes for rank in ranks]
         between = [
             sum(e.nbytes for e in r.events if e.what == "sent" and e.peer not in ranks)
             for r in records

@@ -21,6 +21,7 @@ from rows import (
     vectorised,
 )
 
+from gossip_hvd.buffer import layout
 from gossip_hvd.methods import Crossover, Gossip
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.simulate import Simulation, VectorSimulation
@@ -68,8 +69,10 @@ def test_the_merged_model_moves_by_the_mean_step_of_all_ranks(name, timing):
     np.testing.assert_allclose(found, expected, atol=1e-9)
 
 
-@pytest.mark.parametrize("name", ["schedule", "slowmo over sgp", "ceca", "pull adam"])
-def test_the_engine_has_the_bits_of_the_vectorised_simulation(name):
+@pytest.mark.parametrize("stripes", [1, 3])
+@pytest.mark.parametrize("name", ["schedule", "slowmo over sgp", "ceca", "pull adam", "diloco"])
+def test_the_engine_has_the_bits_of_the_vectorised_simulation(name, stripes, monkeypatch):
+    monkeypatch.setattr(layout, "STRIPE", LAYOUT.nbytes // stripes)
     row, timing = ROWS[name], ROWS[name].method.timings[-1]
     cluster = Cluster.grouped(6, 1).in_sites([[0, 4], [1], [2, 5], [3]])
     method = row.method.fitted(row.optimizer)
@@ -79,6 +82,20 @@ def test_the_engine_has_the_bits_of_the_vectorised_simulation(name):
     for t in range(6):
         train_both(sim, fast, row, task, t)
     assert_ranks_agree(sim)
+    assert len(sim.engines[0].ctx.shard) == stripes
+
+
+def test_every_rank_of_a_site_sends_throughout_backward_and_to_few_peers():
+    model = layout.Layout.blocks([layout.Field(f"{i}", "float32", 1 << 18, 4) for i in range(8)])
+    sim = Simulation(sites_of((3, 5)), Crossover(), model)
+    pairs = set()
+    for rank, engine in enumerate(sim.engines):
+        ctx = engine.ctx
+        chunks = list(ctx.chunks("segments", 0))
+        assert {4 * chunk.start // model.nbytes for chunk in chunks} == {0, 1, 2, 3}
+        assert sum(chunk.nbytes for chunk in chunks) == sum(span.nbytes for span in ctx.shard)
+        pairs |= {(rank, ctx.holder("segments", chunk, 1 - ctx.node)) for chunk in chunks}
+    assert len(pairs) == 2 * (3 + 5 - 1)
 
 
 def test_gossip_is_the_dense_matrix_whose_stationary_distribution_is_the_shares():

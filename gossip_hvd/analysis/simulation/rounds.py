@@ -86,9 +86,10 @@ class VectorRounds:
         self.losses: Sequence[float] | None = None
         self.scheduler, self._timing = Scheduler.of(method, timing, staleness), timing
         self._flying: list[VectorFlight] = []
-        self._segments = layout.segment_grid(cluster.node_sizes)
+        ranges = [layout.ranges(n, striped=bool(cluster.machines)) for n in set(cluster.node_sizes)]
+        self._segments = layout.segment_grid(ranges)
         stripe = pipelined_chunk(layout) if interleaves(method) else None
-        self._parts = layout.part_grid(nodes, cluster.node_sizes, stripe=stripe)
+        self._parts = layout.part_grid(nodes, ranges, stripe=stripe)
         self._rounding = Rounding(wire_dtype, self._segments.cells, nodes, seed)
         self.shares = cluster.shares
         self._together, self._ranks = Together(method), np.array(cluster.node_sizes)

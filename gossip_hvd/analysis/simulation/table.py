@@ -56,7 +56,7 @@ class Table:
         """One node's values, as the engine gives them to a method; no copy."""
         if number not in self._nodes:
             row = {name: whole[number].view(np.uint8) for name, whole in self.slots.items()}
-            values = Values(PlainMemory(row), self.layout, Span(0, self.layout.nbytes))
+            values = Values(PlainMemory(row), self.layout, [Span(0, self.layout.nbytes)])
             for mine, ours in ((values.arrays, self.arrays), (values.replicas, self.replicas)):
                 mine.update((name, whole[number].view(np.uint8)) for name, whole in ours.items())
             self._nodes[number] = values
