@@ -119,6 +119,8 @@ def _wire(method: Method, wire: str, dtypes: Collection[str]) -> str:
 def _width_of_means(method: Method) -> str:
     """What decides the bytes of a method without gossip."""
     needs = method.needs
+    if needs.shared:
+        return "its option compression_ratio says how many times fewer bytes it sends"
     if needs.quantized:
         return "its option bits says how gradients are quantized"
     if GRADIENTS in needs.averages:

@@ -163,16 +163,20 @@ class Gossip(Rounds):
         run_all_pending()
         return self._model
 
-    def average_parameters(self) -> None:
+    def average_parameters(self, *, exact: bool = False) -> None:
         """Replace the weights on all nodes by their mean, with equal bits; all ranks must call.
 
         Every node has the same weight in the mean, whatever its number of ranks.
+
+        Args:
+            exact: with ``recipe="sparse"``, whether to send all weights for their mean. Otherwise
+                all nodes take the model that they share, and send nothing.
 
         Example:
             >>> def merge(optimizer):  # on all ranks, before an evaluation
             ...     optimizer.gossip.average_parameters()
         """
-        self._model.run(self._model.engine.average(WEIGHTS))
+        self._model.run(self._model.engine.average(WEIGHTS, exact=exact))
         self._model.session.notices.knows()
         self._model.session.notices.levels()
 

@@ -26,7 +26,7 @@ from gossip_hvd.engine.choice import AUTO, Choice
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import Operation, Steps, ThreadProgress, drive
 from gossip_hvd.engine.rank_context import RankContext
-from gossip_hvd.engine.tuner import AutoTuner
+from gossip_hvd.engine.tuner import AutoTuner, MethodTuner
 from gossip_hvd.errors import BrokenOffError, ConfigError
 from gossip_hvd.failures.children import in_child
 from gossip_hvd.failures.events import Recorder
@@ -199,6 +199,8 @@ class Model:
         asked, tuner = Choice(of_method(chosen.timing), chosen.wire_dtype), None
         if AUTO in asked and not self.method.reduces_late(asked.timing):
             tuner = AutoTuner(self.method, asked, self.session.notices.tells)
+        if self.method.needs.shared and AUTO in self.method.options().values():
+            tuner = MethodTuner(self.method, asked, self.session.notices.tells)
         how = {"timing": chosen.timing, "staleness": chosen.staleness, "tuner": tuner}
         return self._new_engine(make_context, memory, seed=chosen.seed, progress=progress, **how)
 

@@ -27,7 +27,7 @@ PIECE, CELL = 1 << 18, 1 << 22
 WIRE_DTYPES = (None, *(name for name, codec in CODECS.items() if codec.gossips))
 
 Timing = Literal["backward", "blocking", "delayed", "auto", "atc", "awc"]
-RecipeName = Literal["accurate", "decentralized"]
+RecipeName = Literal["accurate", "decentralized", "sparse"]
 NanPolicy = Literal["raise", "skip", "ignore"]
 WireDtype = Literal[
     "int8", "int6", "int4", "bfloat16", "float16", "auto",
@@ -150,6 +150,8 @@ def choose(
     method, default = take_recipe(method, options), options.get("timing") is None
     common = EngineOptions.take(options)
     chosen = method_of(setting("METHOD", method), EngineOptions.names(), **options)
+    if chosen.needs.shared:
+        common, default = _for_a_shared_model(chosen, common, default=default), False
     reason = ""
     if default or common.timing == BACKWARD:
         reason = blocks(chosen) or why_it_blocks(chosen)
@@ -158,6 +160,22 @@ def choose(
     note = _fewer_bits(chosen, common.timing, recipe if bits is None else None)
     start = Start(chosen.name, common.timing, reason, given("METHOD", method), loud, note)
     return chosen, common, start
+
+
+def _for_a_shared_model(method: Method, given: EngineOptions, *, default: bool) -> EngineOptions:
+    """Its rounds are delayed, unless the program says otherwise."""
+    options = replace(given, timing="awc") if default or given.timing == AUTO else given
+    if options.nan_policy == "skip":
+        raise ConfigError(
+            f"nan_policy='skip' does not fit method {method.name!r}, whose nodes all add one sum "
+            "to their shared model: use nan_policy='raise'."
+        )
+    if options.timing != "awc" and AUTO in method.options().values():
+        raise ConfigError(
+            "compression_ratio='auto' chooses what the next step hides, so it needs "
+            "timing='delayed'."
+        )
+    return options
 
 
 def _fewer_bits(method: Method, timing: str, recipe: str | None) -> str:

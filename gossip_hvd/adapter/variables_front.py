@@ -43,10 +43,14 @@ class VariablesGossip(Gossip):
         """Time that training steps have spent in rounds, including waits."""
         return self._training.seconds
 
-    def average_parameters(self) -> None:
+    def average_parameters(self, *, exact: bool = False) -> None:
         """Replace the weights on all nodes by their mean, with equal bits; all ranks must call.
 
         Every node has the same weight in the mean, whatever its number of ranks.
+
+        Args:
+            exact: with ``recipe="sparse"``, whether to send all weights for their mean. Otherwise
+                all nodes take the model that they share, and send nothing.
 
         Example:
             >>> import keras, gossip_hvd.keras as hvd
@@ -55,7 +59,7 @@ class VariablesGossip(Gossip):
             >>> optimizer.apply([keras.ops.ones(2)], [weights])
             >>> optimizer.gossip.average_parameters()
         """
-        super().average_parameters()
+        super().average_parameters(exact=exact)
         self._training.averaged()
 
     def drain(self) -> None:  # noqa: D102 - inherits its text

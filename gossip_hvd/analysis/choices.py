@@ -33,6 +33,7 @@ SPEEDS = {
         "0.50 times the step of DDP in fp16 at 40 ms, with half its bits and more TCP connections"
     ),
     "decentralized": "not measured",
+    "sparse": "250 times fewer bytes than Horovod, hidden behind the next step",
     "node-loss": "while no node is lost, the time of a gossip step changes by −1.7 ±2.6 %",
 }
 """Each row's measured speed against the best baseline of about its bits; see docs/results.md.
@@ -58,8 +59,8 @@ LEGEND = (
 )
 
 LAST_RESORT = (
-    "Exchange less often, with larger batches or method='gossip_diloco', which sends a hundredth "
-    "of the bytes in 4 bits (on text 2 % more loss after 4,500 steps; far behind in short runs)."
+    "Use larger batches, or recipe='sparse', which sends up to 1,000 times fewer bytes with "
+    "compression_ratio, and needs more steps for the same loss."
 )
 
 
@@ -74,6 +75,7 @@ class Choice:
         accuracy: what it costs, from the studies in ``benchmarks/results/studies``.
         nodes: the numbers of nodes for which it is advised.
         call: what to type, if that is not ``arguments``.
+        steps: how many times as many steps as all-reduce it is assumed to need.
     """
 
     name: str
@@ -82,6 +84,7 @@ class Choice:
     accuracy: str
     nodes: range = ANY
     call: str = ""
+    steps: float = 1.0
 
     @property
     def text(self) -> str:
@@ -102,7 +105,7 @@ class Choice:
     @property
     def timing(self) -> str:
         """As asked for; a method or a framework that cannot overlap with backward blocks."""
-        return str(self.arguments.get("timing", BACKWARD))
+        return self._resolved[2]
 
     @property
     def wire_dtype(self) -> str | None:
@@ -110,11 +113,11 @@ class Choice:
         return self._resolved[1]
 
     @property
-    def _resolved(self) -> tuple[Method, str | None]:
+    def _resolved(self) -> tuple[Method, str | None, str]:
         options = dict(self.arguments)
         named = take_recipe(options.pop("method", None), options)
-        wire, _ = options.pop("wire_dtype", None), options.pop("timing", None)
-        return method_of(named or "crossover", **options), wire
+        wire, timing = options.pop("wire_dtype", None), options.pop("timing", BACKWARD)
+        return method_of(named or "crossover", **options), wire, timing
 
 
 CHOICES = (
@@ -164,6 +167,14 @@ CHOICES = (
         {"recipe": "decentralized"},
         "−0.24 ±0.19 points with 64 nodes; text, with Adam, +0.04 with 4",
         ANY[FEW:],
+    ),
+    Choice(
+        "sparse",
+        f"The slowest links: transfer above 10 times compute; up to {FEW} nodes",
+        {"recipe": "sparse"},
+        "more steps for the same loss: about 1.5 times as many with 4 nodes",
+        range(2, FEW + 1),
+        steps=2.0,
     ),
 )
 

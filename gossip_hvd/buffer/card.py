@@ -7,7 +7,7 @@ only begin their work. Arrays that they were given must be left alone until it i
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from gossip_hvd.buffer.layout import Chunk
@@ -19,6 +19,9 @@ Peak = Callable[[], float]
 
 Terms = Sequence[tuple[float, Array]]
 """The weight wⱼ and the values rⱼ of each peer."""
+
+Work = Callable[[Mapping[str, Any]], None]
+"""Is given one chunk of a slot and of the method's arrays, as arrays or as tensors."""
 
 
 class Card(ABC):
@@ -51,6 +54,24 @@ class Card(ABC):
     @abstractmethod
     def add(self, slot: str, cell: Chunk, change: Any) -> Peak:
         """``x ← x + change``, for a change that is complete."""
+
+    @abstractmethod
+    def upload(self, values: Bytes) -> Any:
+        """A copy on the GPU, when it is complete."""
+
+    @abstractmethod
+    def download(self, uploaded: Any, out: Bytes) -> None:
+        """Copy the result of ``upload`` back, and wait."""
+
+    @abstractmethod
+    def call(
+        self, slot: str, cell: Chunk, arrays: Mapping[str, Any], work: Work, *, writes: bool
+    ) -> None:
+        """Call ``work`` with x and these parts of uploads as tensors, by name, and wait."""
+
+    @abstractmethod
+    def codec(self, sparse: Any) -> Any:
+        """``encode`` and ``summed`` of a sparse codec for tensors, to be used within ``call``."""
 
     @abstractmethod
     def before_save(self, wait: Callable[[], None]) -> None:

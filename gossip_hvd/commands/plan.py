@@ -30,7 +30,7 @@ from gossip_hvd.commands.arguments import (
 from gossip_hvd.commands.tables import console, show
 from gossip_hvd.engine.collector import collector_paused
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.methods import METHODS, Method, method_of
+from gossip_hvd.methods import METHODS, Method, Sparse, method_of
 from gossip_hvd.methods.plan import plain_name
 from gossip_hvd.plain import as_json
 from gossip_hvd.quantities import figure
@@ -115,7 +115,8 @@ def run(given: argparse.Namespace) -> int:
         return _as_peers(given)
     job, speeds = _asked(given)
     names = sorted(METHODS) if given.method is None else given.method.replace(" ", "").split(",")
-    methods = {method.name: method for method in map(method_of, names)}
+    named = [Sparse() if name == Sparse.name else name for name in names]
+    methods = {method.name: method for method in map(method_of, named)}
     backward = given.framework != "keras"
     with collector_paused():  # Plans are many small objects.
         # The column "late" has a default, but nobody should pay accuracy for assumed stragglers.
@@ -225,7 +226,8 @@ def _recommended(advice: Advice) -> tuple[str, Method]:
     """The recommended method and its name; with options of its own it has that of its row."""
     row = next(row for row, step in advice.rows if step is advice.choice)
     method = row.method
-    return method.name if method == method_of(method.name) else row.name, method
+    plain = method.name in METHODS and method == method_of(method.name)
+    return method.name if plain else row.name, method
 
 
 def _plain(job: Job, speeds: Speeds, found: Sequence[Prediction], advice: Advice) -> dict[str, Any]:

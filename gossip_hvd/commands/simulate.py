@@ -110,9 +110,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add(
         "--timing",
         choices=TIMINGS,
-        default="atc",
         help="when a round travels: during backward, after the step (blocking or atc, the "
-        "default), or during the next step (delayed or awc)",
+        "default), or during the next step (delayed or awc, the default of --recipe sparse)",
     )
     add(
         "--staleness",
@@ -195,6 +194,7 @@ def _complete(given: argparse.Namespace) -> None:
     wire = {"recipe": given.recipe, "wire_dtype": given.wire_dtype, "timing": given.timing}
     given.method = take_recipe(given.method, wire)
     chosen = {
+        "timing": wire["timing"] or "atc",
         "method": setting("METHOD"),
         "wire_dtype": wire["wire_dtype"],
         "seed": setting("SEED"),
@@ -288,6 +288,8 @@ def _method(name: str | Method, options: dict[str, Any]) -> Method:
             require_at_most(count, PEERS, "peers", "For all nodes say topology=complete.")
     if isinstance(phases := own.get("phases"), dict):
         own["phases"] = {first: _phase(phase) for first, phase in phases.items()}
+    if isinstance(name, Method) and own.keys() <= name.options().keys():
+        return name.with_options(**own)
     return method_of(name, **own)
 
 

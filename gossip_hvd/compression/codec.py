@@ -8,7 +8,7 @@ give it a row in ``tests/compression/test_codecs.py``.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
@@ -63,11 +63,13 @@ class Codec(ABC):
         bits: of each value, without what a block of them shares.
         gossips: whether its name is a ``wire_dtype``.
         relative: whether a message is decoded against the receiver's own values, which may fail.
+        sparse: whether it leaves values out. It then belongs to a ``sparse_sum``.
     """
 
     bits: int
     gossips: ClassVar[bool] = True
     relative: ClassVar[bool] = False
+    sparse: ClassVar[bool] = False
 
     def fitted(self, chunks: Sequence[Chunk], layout: Layout | None = None) -> Codec:
         """The codec for one message with these neighbouring chunks, which have one dtype."""
@@ -95,11 +97,22 @@ class Codec(ABC):
     def decode(self, message: Bytes, side: Side) -> Array:
         """The values of a message: in float32, unless the codec has a ``dtype``."""
 
+    def add(self, message: Bytes, weight: float, out: Array) -> None:
+        """``out ← out + weight · values``, in float32."""
+        out += np.float32(weight) * self.decode(message, Side())
+
+    def summed(self, messages: Mapping[int, Bytes], shares: Sequence[float], size: int) -> Array:
+        """Σ πⱼ cⱼ over the nodes' messages, in the nodes' order; without shares, their mean."""
+        total = np.zeros(size, np.float32)
+        for node in sorted(messages):
+            self.add(messages[node], shares[node] if shares else 1 / len(messages), total)
+        return total
+
     def quantized(self, values: Array, key: int, address: int = 0) -> Array:
         """What a receiver gets of these values; not for a relative codec."""
         message = np.empty(self.nbytes(values.size), np.uint8)
         self.encode(values, message, Side(key, address))
-        return self.decode(message, Side())
+        return self.decode(message, Side(out=np.empty(values.size, np.float32)))
 
 
 class Plain(Codec):

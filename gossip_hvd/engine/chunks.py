@@ -28,7 +28,7 @@ from gossip_hvd.transport.exchange import Message
 Key = tuple[str, int]
 """A payload slot and the index of a chunk in the stage's grid."""
 
-Kind = Literal["array", "encoded", "relative", "mean"]
+Kind = Literal["array", "encoded", "relative", "mean", "sparse"]
 """How the engine treats a chunk's messages; ``coders`` has a class for each."""
 
 _RELATIVE = [name for name, codec in CODECS.items() if codec.relative]
@@ -67,7 +67,9 @@ def codec_of(wire_dtype: str | None, slot: str, chunk: Chunk) -> Codec:
     return codec.fitted([chunk])
 
 
-def mean_codec(name: str | None, chunks: Sequence[Chunk], layout: Layout | None) -> Codec | None:
+def mean_codec(
+    name: str | Codec | None, chunks: Sequence[Chunk], layout: Layout | None
+) -> Codec | None:
     """The codec of one message with neighbouring chunks in a stage; None if it names none.
 
     Raises:
@@ -75,6 +77,8 @@ def mean_codec(name: str | None, chunks: Sequence[Chunk], layout: Layout | None)
     """
     if name is None or not chunks:
         return None
+    if isinstance(name, Codec):
+        return name.fitted(chunks, layout)
     if name not in CODECS or CODECS[name].relative:
         raise unknown("codec of a mean", name, [n for n, c in CODECS.items() if not c.relative])
     return CODECS[name].fitted(chunks, layout)
@@ -122,7 +126,7 @@ class ChunkFormat:
         own, codec = dtype_of(self.place.dtype), self.codec
         self.own, self.wide, self.size = own, accumulator(own), self.place.nbytes // own.itemsize
         if self.in_mean:
-            self.kind, self.dtype = "mean", np.dtype(np.uint8)
+            self.kind, self.dtype = "sparse" if codec.sparse else "mean", np.dtype(np.uint8)
         elif codec.dtype is not None:
             self.kind, self.dtype = "array", codec.dtype
         else:
@@ -130,6 +134,8 @@ class ChunkFormat:
         self.encoded = self.kind in ("encoded", "relative")
         self.rounded = self.encoded or self.dtype != own
         self.seen, self.nbytes = self.size * self.dtype.itemsize, codec.nbytes(self.size)
+        if codec.sparse:  # The message is all that is kept.
+            self.seen = self.nbytes
         self.copied = self.nbytes + self.encoded * self.seen
         self.room = aligned(self.nbytes)
         fits = not self.encoded and self.dtype == self.wide

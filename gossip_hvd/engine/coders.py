@@ -6,6 +6,7 @@ A flight asks the chunk's *coder*, and knows no codec. There is one for each way
     EncodingCoder   it is encoded when its receiver asks for it, so while the program computes
     RelativeCoder   the same, and the receiver may fail to decode it
     MeanCoder       it belongs to a quantized all-reduce
+    SparseCoder     it belongs to a sparse sum, and is decoded only when it is added
 """
 
 from __future__ import annotations
@@ -22,13 +23,18 @@ from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.numpy_compat import cast_into
-from gossip_hvd.compression.codec import Side, key_of
+from gossip_hvd.compression.codec import Codec, Side, key_of
 from gossip_hvd.compression.relative import RelativeCodec, completed, raise_to, rows_of, values_of
 from gossip_hvd.engine.chunks import Arena, ChunkMessage, ChunkState, Key, Kind
 from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.engine.spec import RoundSpec
+from gossip_hvd.errors import NotFiniteError
 from gossip_hvd.methods.contract import Slots
 from gossip_hvd.methods.plan import SHARED_SLOTS, VARIANCE
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
+
+DIVERGED = 1e12
+"""No weight of a run that learns moves so far between two rounds."""
 
 
 @dataclass
@@ -37,6 +43,7 @@ class Outbox:
 
     Attributes:
         ctx: this rank's.
+        spec: of the round.
         exchange: carries the messages.
         arena: memory for copies.
         seed: of the job.
@@ -51,6 +58,7 @@ class Outbox:
     """
 
     ctx: RankContext
+    spec: RoundSpec
     exchange: Exchange
     arena: Arena
     seed: int
@@ -192,6 +200,60 @@ class MeanCoder(Coder):
         side = Side(out=None if lying is None else lying.view(np.float32))
         with np.errstate(over="ignore"):  # What overflows does so on all nodes.
             return form.codec.decode(message, side).astype(form.own, copy=False)
+
+
+class SparseCoder(Coder):
+    """For a ``sparse_sum``. Only ``put`` of the first stage reads the model; nothing changes it."""
+
+    needs_copy = True
+
+    def put(self, state: ChunkState) -> Bytes:
+        """This node's message; in the second stage the sum, if this node owns the chunk."""
+        box, form, stage = self._outbox, state.format, self._outbox.exchange.stage
+        message = box.arena.place(state.key, form.nbytes)[: form.nbytes]
+        if stage and state.sources:
+            return message
+        if box.before:
+            message[...] = box.before[state.key][0]
+        elif stage:
+            first = box.spec.plan.stages[0]
+            total = self._codec(0).summed(box.spec.messages[0, state.key], first.shares, form.size)
+            form.codec.encode(total, message, Side())
+        else:
+            box.ctx.values.compute(state.slot, form.place, partial(self._select, state, message))
+        state.copy = state.outgoing = message
+        box.spec.messages[stage, state.key][box.ctx.node] = message
+        return message
+
+    def read(self, state: ChunkState) -> None:
+        """Keep the messages, packed."""
+        messages = self._outbox.spec.messages[self._outbox.exchange.stage, state.key]
+        messages.update((transfer.peer, data) for transfer, data in state.received)
+
+    def decoded(self, state: ChunkState) -> tuple[Array, Array]:
+        """What this node has sent, and the sum that all nodes have; within ``Values.compute``."""
+        box, size, last = self._outbox, state.format.size, self._outbox.exchange.stage
+        messages, node, there = box.spec.messages, box.ctx.node, box.ctx.values.codec
+        sent = there(self._codec(0)).summed({node: messages[0, state.key][node]}, (), size)
+        shares = () if last else box.spec.plan.stages[0].shares
+        return sent, there(self._codec(last)).summed(messages[last, state.key], shares, size)
+
+    def _codec(self, stage: int) -> Codec:
+        return cast(Codec, self._outbox.spec.plan.stages[stage].codec)
+
+    def _select(self, state: ChunkState, message: Bytes, slots: Slots) -> None:
+        box, place = self._outbox, state.format.place
+        values = box.instead(state.slot, place.unit, slots) if box.instead else None
+        assert values is not None
+        if box.ctx.nan_policy != "ignore" and not max(values.max(), -values.min()) < DIVERGED:
+            first, layout = int((1 * (abs(values) < DIVERGED)).argmin()), box.ctx.layout
+            pieces = layout.pieces(place.start, place.start + first * state.format.own.itemsize + 1)
+            raise NotFiniteError(
+                f"{box.spec.where}: the weights {layout.fields[pieces[-1][0]].name!r} of this node "
+                "are not finite, or have diverged. Lower compression_ratio or the learning rate; "
+                "if that does not help, look at this node's data and loss."
+            )
+        box.ctx.values.codec(state.format.codec).encode(values, message, Side())
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -410,6 +472,7 @@ CODERS: dict[Kind, type[Coder]] = {
     "encoded": EncodingCoder,
     "relative": RelativeCoder,
     "mean": MeanCoder,
+    "sparse": SparseCoder,
 }
 
 

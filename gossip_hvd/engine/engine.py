@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from copy import copy
+from dataclasses import replace
 
 from gossip_hvd.engine.backward import Source
 from gossip_hvd.engine.choice import Choice
@@ -114,7 +115,7 @@ class Engine:
 
     def before_step(self) -> None:
         """The optimizer is about to step."""
-        self.rounds.unpruned = bool(self.method.arrays)
+        self.rounds.unpruned = bool(self.method.arrays) and not self.method.needs.shared
         for action in self.scheduler.actions("before_step"):
             self.do(action)
 
@@ -183,7 +184,8 @@ class Engine:
             values.call(action.kind, self.method, self.state, action.number)
 
     def _context(self) -> Context:
-        return Context.of(self.method, self.ctx.values.rates, self.loss, self.timing)
+        context = Context.of(self.method, self.ctx.values.rates, self.loss, self.timing)
+        return replace(context, origin=self.rounds.origin) if self.rounds.origin else context
 
     # Between two steps -------------------------------------------------------------------------
 
@@ -239,16 +241,21 @@ class Engine:
 
         return self.membership.together(drained_first)
 
-    def average(self, slot: str = WEIGHTS) -> Steps:
-        """Replace a slot by its exact mean over nodes, the same bits on every rank."""
-        yield from self.together(lambda: self._average(slot))
+    def average(self, slot: str = WEIGHTS, *, exact: bool = False) -> Steps:
+        """Replace a slot by its exact mean over nodes, the same bits on every rank.
 
-    def _average(self, slot: str) -> Steps:
+        The weights become the method's shared model instead if it has one, unless ``exact``.
+        """
+        shared = slot == WEIGHTS and bool(self.method.needs.shared) and not (exact or self.alone)
+        yield from self.together(lambda: self._average(slot, shared=shared))
+
+    def _average(self, slot: str, *, shared: bool) -> Steps:
         self._notice_edit()
         self.ctx.values.memory.load([slot])
         # The method knows how much each node counts in the mean of the weights.
         method = self.method if slot == WEIGHTS else Method()
-        yield from self.rounds.mean_of(self.ctx, slot, method)
+        if not (shared and (yield from self.rounds.take_shared())):
+            yield from self.rounds.mean_of(self.ctx, slot, method)
         self.state = method.levelled(self.state)
         self.ctx.values.memory.save([slot])
         self._changes.made_equal(or_back=True)

@@ -26,7 +26,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
-from functools import cached_property
+from dataclasses import replace
+from functools import cached_property, partial
 
 import numpy as np
 
@@ -41,7 +42,7 @@ from gossip_hvd.buffer.mixing import (
     name_of,
 )
 from gossip_hvd.engine.chunks import ChunkState, Kind
-from gossip_hvd.engine.coders import Coder
+from gossip_hvd.engine.coders import Coder, SparseCoder
 from gossip_hvd.engine.spec import RoundSpec
 from gossip_hvd.errors import ConfigError, NotFiniteError, PlanError
 from gossip_hvd.methods.contract import Arrival, Slots
@@ -97,7 +98,10 @@ class Merging:
     def merge(self, chunk: ChunkState) -> None:
         """Mix a chunk whose messages are complete into the present values."""
         place, values = chunk.format.place, self._ctx.values
-        if self.plain:
+        if isinstance(coder := self._coders[chunk.format.kind], SparseCoder):
+            if self._stage is self._spec.plan.stages[-1]:
+                values.compute(chunk.slot, place, partial(self._apply, coder, chunk), writes=True)
+        elif self.plain:
             now, gathered = values.unpadded(chunk.slot, place)
             self._merge(chunk, now, None, gathered)
             if gathered:
@@ -111,6 +115,11 @@ class Merging:
             with values.opened(place, self._slots) as views:
                 self._merge(chunk, views[chunk.slot], views, chunk.slot in views.gathered)
         chunk.received = []  # The next quantized chunk is decoded into the same memory.
+
+    def _apply(self, coder: SparseCoder, chunk: ChunkState, slots: Slots) -> None:
+        sent, total = coder.decoded(chunk)
+        arrival = replace(self._arrival(chunk, sent, ()), received=[total])
+        self._spec.method.apply(self._spec.state, arrival, slots)
 
     def _merge(self, chunk: ChunkState, now: Array, slots: Slots | None, gathered: bool) -> None:
         """Mix into ``now``; by the method's own arithmetic if it is given ``slots``."""

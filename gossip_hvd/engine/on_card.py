@@ -4,7 +4,8 @@
     delayed    fetch a snapshot ─► send, receive r ─► change      while the program computes
                add                                                inside the next step
 
-The card knows X ← W X only. All other arithmetic is that of ``Merging``, on a copy of the chunk.
+The card knows X ← W X, and a sparse sum (``SparseCoder``).
+All other arithmetic is that of ``Merging``, on a copy of the chunk.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ BEYOND_FLOAT16 = 65520.0
 
 def suits_a_card(method: Method) -> bool:
     """Whether a method's usual step needs no arithmetic of its own, which the host would do."""
-    return not method.hooks and (method.linear or method.standard_mixing)
+    plain = not method.hooks and (method.linear or method.standard_mixing)
+    return plain or bool(method.needs.shared)
 
 
 class OnCard(Merging):

@@ -9,6 +9,8 @@ from typing import Any
 
 from gossip_hvd.buffer.layout import LARGE, LARGEST_MESSAGE, Chunk, ChunkGrid, Layout, owner
 from gossip_hvd.buffer.memory import Memory
+from gossip_hvd.buffer.turns import turn_grid
+from gossip_hvd.compression.codec import Codec
 from gossip_hvd.compression.relative import Distances
 from gossip_hvd.engine.chunks import (
     Buffers,
@@ -98,7 +100,7 @@ class RankContext:
         self.shard = [self.layout.share(count, i) for i in range(self.index, count, self.ranks)]
         self.values = Values(memory, self.layout, self.shard)
         self.buffers = [Buffers()]
-        self._carried: dict[tuple[str, int, str, str, str | None], list[ChunkFormat]] = {}
+        self._carried: dict[tuple[str, int, str, str, str | Codec | None], list[ChunkFormat]] = {}
         self.sending.follow(self.asking)
         dtypes = {field.dtype for field in self.layout.fields}
         most = min(
@@ -113,17 +115,19 @@ class RankContext:
                 len(sizes), counts, self.large, self.largest_in_mean, stripe
             ),
         }
-        self._owners = {
-            name: {
-                ranks: [owner(chunk, self.layout.nbytes, count) % ranks for chunk in grid.cells]
-                for ranks, count in ranges.items()
-            }
-            for name, grid in self._grids.items()
-        }
+        self._ranges = ranges
+        self._owners = {name: self._owners_of(grid) for name, grid in self._grids.items()}
 
         units = range(len(self.layout.segments))
         chunks = (chunk for unit in units for chunk in self.chunks("segments", unit))
         self.distances = Distances(chunks, narrow_slots(self.wire_dtype))
+
+    def _owners_of(self, grid: ChunkGrid) -> dict[int, list[int]]:
+        """By the size of a node, the place of the rank that carries each chunk."""
+        return {
+            ranks: [owner(chunk, self.layout.nbytes, count) % ranks for chunk in grid.cells]
+            for ranks, count in self._ranges.items()
+        }
 
     @property
     def nodes(self) -> tuple[tuple[int, ...], ...]:
@@ -145,7 +149,7 @@ class RankContext:
         return ctx
 
     def grid(self, name: str) -> ChunkGrid:
-        """The chunks of ``"segments"`` or ``"parts"``."""
+        """The chunks of a ``Stage.grid`` that has been ``carried``, or of segments or parts."""
         return self._grids[name]
 
     def holder(self, grid: str, chunk: Chunk, node: int) -> int:
@@ -160,6 +164,9 @@ class RankContext:
 
     def carried(self, stage: Stage, unit: int, slot: str) -> list[ChunkFormat]:
         """The same chunks, as one of their slots travels in a stage."""
+        if stage.grid not in self._grids:
+            grid = turn_grid(self.layout, stage.turns, len(self.nodes), self._ranges.values())
+            self._grids[stage.grid], self._owners[stage.grid] = grid, self._owners_of(grid)
         key = stage.grid, unit, stage.rule, slot, stage.codec_name
         if key not in self._carried:
             self._carried[key] = [

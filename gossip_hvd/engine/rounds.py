@@ -21,20 +21,24 @@ from gossip_hvd.engine.backward import (
 )
 from gossip_hvd.engine.chunks import Buffers, Posted
 from gossip_hvd.engine.flight import Flight
+from gossip_hvd.engine.gather import Gather
 from gossip_hvd.engine.progress import CallerProgress, Progress, Steps
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.scheduler import Action, Scheduler
 from gossip_hvd.engine.spec import RoundSpec
 from gossip_hvd.engine.vectors import Vectors
-from gossip_hvd.engine.vote import Vote, intact_everywhere
-from gossip_hvd.failures.waits import Subject
+from gossip_hvd.engine.vote import Vote, intact_everywhere, largest_everywhere
+from gossip_hvd.failures.waits import Facts, Subject
 from gossip_hvd.methods.contract import WAIT, Context, Method, State
 from gossip_hvd.methods.plan import (
     BACKWARD,
     BLOCKING,
     DELAYED,
     GRADIENTS,
+    WEIGHTS,
     Round,
+    Stage,
+    Transfer,
     damped,
     damping,
     exact_mean,
@@ -56,6 +60,7 @@ class Rounds:
         early: the flight that has started during backward, until it is due; else None.
         vectors: what the method averages in place of the gradients; None if it has no ``Reducer``.
         unpruned: whether this step has yet to clear the method's arrays where weights are zero.
+        origin: see ``Context``.
     """
 
     def __init__(
@@ -87,6 +92,7 @@ class Rounds:
         ctx.values.allocate(method)
         ctx.buffers += [Buffers() for _ in range(self.scheduler.beside + 1 - len(ctx.buffers))]
         self.ctx, self.flying, self.early, self.sequence, self.unpruned = ctx, [], None, 0, False
+        self.origin = 0.0
         self.state = method.start(len(ctx.cluster.nodes), len(ctx.layout.segments), self._seed)
         self.vectors = Vectors.of(ctx, method, self.timing, self.staleness)
 
@@ -147,7 +153,7 @@ class Rounds:
         early = self._take_early()
         plan, ahead = yield from self._prepare(context, early.spec if early else None)
         timing = DELAYED if self.scheduler.flies_late(plan) else BLOCKING
-        flight = early or self._start(plan, timing, context)
+        flight, self.origin = early or self._start(plan, timing, context), 0.0
         # Admit the chunks that are left; behind a delayed round, each when that has merged it.
         if ahead:
             yield from self._merge(ahead, flight)
@@ -246,7 +252,8 @@ class Rounds:
     def _report(self, flight: Flight) -> None:
         """Pass the notes to the method, once."""
         spec = flight.spec
-        if not (flight.reported or spec.ignored):
+        # Nodes with a shared model must agree on the next plan.
+        if not flight.reported and (self.method.needs.shared or not spec.ignored):
             flight.reported = True
             self.state = self.method.finish(self.state, spec.plan, spec.note, flight.notes)
 
@@ -371,7 +378,7 @@ class Rounds:
             self.ctx, self.method, self.state, plan, self.sequence, DELAYED, posted.note
         )
         flight = Flight(spec, self.ctx.buffers[0])
-        for stage in flight.stages:
+        for stage in flight.stages[:1]:
             stage.repeat(posted)
         flight.admit()
         self._leave(flight)
@@ -384,6 +391,24 @@ class Rounds:
         flight = self._start_mean(ctx, method, weighted(plan, ctx.cluster.shares, ctx.node))
         while not flight.poll():
             yield flight
+
+    def take_shared(self) -> Generator[Subject, None, bool]:
+        """Let the weights be the method's shared model, if all nodes have one; drain first."""
+        ctx, values = self.ctx, self.ctx.values
+        unsure = self.origin or not (self.scheduler.begun and self.plan(self.number).sparse)
+        if (yield from largest_everywhere(ctx, self.sequence, [unsure], "merge their models"))[0]:
+            return False
+        for chunk in values.shard_chunks():
+            with values.opened(chunk, [WEIGHTS]) as slots:
+                slots[WEIGHTS][...] = slots[self.method.needs.shared]
+        self.sequence += 1
+        every = tuple(Transfer(ctx.node, unit) for unit in range(len(ctx.layout.segments)))
+        gather = Gather(ctx, Round(self.number, (Stage(every, ()),)), self.sequence)
+        gather.release_all()
+        while not gather.done:
+            yield Facts(f"rank {ctx.rank} waits for the shards of its node", tuple(ctx.siblings))
+            gather.poll()
+        return True
 
     def _start_mean(self, ctx: RankContext, method: Method, plan: Round) -> Flight:
         flight = self._start(plan, BLOCKING, on=(ctx, method))

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import dataclass
 
+from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.engine.chunks import Key
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.methods.contract import Method, State
 from gossip_hvd.methods.plan import BACKWARD, DELAYED, GRADIENTS, Round
@@ -31,6 +34,7 @@ class RoundSpec:
         standard: whether the method's ``message`` and ``apply`` are those of ``Method``.
         pipelined: whether its two stages run at the same time. Only a mean of gradients may be
             received in place; any other would take one more shard of memory for this.
+        messages: of a sparse sum, by stage and chunk, those of each node, this one included.
     """
 
     ctx: RankContext
@@ -48,6 +52,8 @@ class RoundSpec:
         self.late = self.predicted or self.timing == DELAYED
         self.standard = self.predicted or self.method.standard_mixing
         self.pipelined = self.standard and self.plan.is_mean and self.plan.slots == (GRADIENTS,)
+        self.pipelined |= self.plan.sparse and len(self.plan.stages) == 2
+        self.messages: dict[tuple[int, Key], dict[int, Bytes]] = defaultdict(dict)
 
     @property
     def where(self) -> str:

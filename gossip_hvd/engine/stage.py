@@ -98,11 +98,12 @@ class StageRun:
         )
         self.exchange.receive(notes_in)
         self.exchange.send(notes_out)
-        own = stage.rule == "mix" and not spec.standard
+        own = stage.rule in ("mix", "sum") and not spec.standard
         self._outbox = Outbox(
-            *(ctx, self.exchange, buffers.outgoing, spec.state.seed, spec.plan.number),
+            *(ctx, spec, self.exchange, buffers.outgoing, spec.state.seed, spec.plan.number),
             instead=partial(spec.method.message, spec.state, spec.plan.number) if own else None,
             final=index == len(spec.plan.stages) - 1,
+            merging=stage.sparse and spec.pipelined and not index,  # It does not touch the model.
         )
         self._coders = coders_of(self._outbox, self.states)
         if (card := ctx.values.card) is not None:
@@ -260,6 +261,8 @@ class StageRun:
     def _mix(self, state: ChunkState) -> ChunkState:
         del self.open[state.key]
         state.pending -= 1
+        if state.format.kind == "sparse":  # Peers need the sum, even if this node ignores it.
+            self._coders["sparse"].read(state)
         if not self._spec.ignored:
             self._merging.merge(state)
         self._spec.ctx.record("mixed", self._spec.sequence, self.index, state.key[1])

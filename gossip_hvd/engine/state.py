@@ -382,7 +382,7 @@ def _posted(
 def _sent(entry: Mapping[str, Any], ctx: RankContext, plan: Round) -> dict[str, Bytes]:
     """By slot, the values that were in flight."""
     sizes: dict[str, int] = {}
-    for stage in plan.stages:
+    for stage in plan.stages[:1]:  # A second one follows from it.
         for state in chain.from_iterable(chunks_of(ctx, stage).values()):
             sizes[state.slot] = sizes.get(state.slot, 0) + state.format.seen
     theirs = take(entry, "values", Mapping)

@@ -3,23 +3,23 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Mapping
 from statistics import median
 from typing import Any
-
-import numpy as np
 
 from gossip_hvd.engine.choice import AUTO, Choice, Times, choose, possible
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import Rounds
+from gossip_hvd.engine.vote import largest_everywhere
 from gossip_hvd.errors import CheckpointError
-from gossip_hvd.failures.waits import Facts, Subject
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import DELAYED, of_method, plain_name
-from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 
 TRIAL = 8
 """Rounds before the choice; twice as many each time that none of them has mixed."""
+
+HIDDEN = 0.8
+"""The part of a step's computation that a delayed round may fill."""
 
 
 class AutoTuner:
@@ -123,7 +123,8 @@ class AutoTuner:
 
     def _choose(self, rounds: Rounds, number: int) -> Steps:
         yield from rounds.merge_all()
-        times = yield from _largest(rounds, self._measured(rounds))
+        mine, purpose = self._measured(rounds), "choose timing and wire"
+        times = Times(*(yield from largest_everywhere(rounds.ctx, rounds.sequence, mine, purpose)))
         if not times.part:
             self._trial *= 2
             return
@@ -131,6 +132,51 @@ class AutoTuner:
         self.use(rounds, chosen)
         other = f" and {rounds.method}" if rounds.method != self._method else ""
         self._say(f"{AUTO} has chosen {chosen}{other} from round {number} on: {reason}.")
+
+
+class MethodTuner(AutoTuner):
+    """Times rounds for a method that ``tunes`` an option of its own, and keeps it in its state."""
+
+    def use(self, rounds: Rounds, chosen: Choice | None) -> None:
+        """Begin a trial."""
+        self._ended = self._clock()
+        self._times: list[tuple[float, float]] = []
+
+    def saved_in(self, plain: Mapping[str, Any]) -> Choice | None:
+        """Timing and wire are given."""
+        return None
+
+    def timed(self, rounds: Rounds, number: int, round_: Steps) -> Steps:
+        """Run a round; during a trial, wait for its messages at once."""
+        method, ctx = rounds.method, rounds.ctx
+        compute = self._clock() - self._ended
+        yield from round_
+        if not method.tunes(rounds.state):
+            return
+        begin = self._clock()
+        for flight in rounds.flying:
+            rounds.progress.release(flight)
+            while not (flight.poll() or flight.arrived):
+                yield flight
+        latency = ctx.asking.link.round_trip / 2 if ctx.asking.link.credit else 0.0
+        latency *= len(rounds.plan(number).stages)
+        if rounds.flying:
+            self._times.append((HIDDEN * compute - latency, self._clock() - begin - latency))
+        yield from rounds.merge_all()
+        if len(self._times) == TRIAL // 2:
+            yield from self._choose(rounds, number)
+        self._ended = self._clock()
+
+    def _choose(self, rounds: Rounds, number: int) -> Steps:
+        """All nodes wait for every link, and the one that computes longest for nothing else."""
+        method, ctx = rounds.method, rounds.ctx
+        room, transfer = map(median, zip(*self._times, strict=True))
+        room, least = yield from largest_everywhere(ctx, rounds.sequence, (room, -transfer), "tune")
+        rounds.state, self._times = method.tuned(rounds.state, -least / max(room, 1e-6)), []
+        if not method.tunes(rounds.state):
+            self._say(
+                f"{AUTO} has chosen {method.chosen(rounds.state)} from round {number + 1} on."
+            )
 
 
 def _bits_of(method: Method, rounds: Rounds) -> int:
@@ -145,22 +191,3 @@ def _mixed_bytes(rounds: Rounds, number: int) -> int:
     stages = [stage for stage in rounds.plan(number).stages if stage.rule == "mix"]
     chunks = (c for s in stages for t in s.receives for c in rounds.ctx.chunks(s.grid, t.unit))
     return sum(chunk.nbytes for chunk in chunks)
-
-
-def _largest(rounds: Rounds, mine: Times) -> Generator[Subject, None, Times]:
-    """The largest of each number over all ranks: the lowest collects them, and answers."""
-    ctx, tag = rounds.ctx, tag_of("vote", rounds.sequence, 1)
-    root, *others = sorted(rank for node in ctx.nodes for rank in node)
-    peers = tuple(others) if ctx.rank == root else (root,)
-    rows = np.tile(np.array(mine, np.float64), (1 + len(peers), 1))
-    exchange = Exchange(ctx.wire, rounds.sequence, 1, gated=False)
-    waits = Facts(f"rank {ctx.rank} waits until all ranks choose timing and wire", peers)
-    for sends in (ctx.rank != root, ctx.rank == root):
-        for peer, row in zip(peers, rows[1:], strict=True):
-            message = Message(peer, tag, (rows[0] if sends else row).view(np.uint8))
-            (exchange.tell if sends else exchange.hear)(message)
-        while not exchange.done:
-            yield waits
-            exchange.poll()
-        rows[0] = rows.max(axis=0)
-    return Times(*rows[0].tolist())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -10,10 +11,11 @@ from typing import Any
 
 import numpy as np
 
-from gossip_hvd.buffer.card import Card
+from gossip_hvd.buffer.card import Card, Work
 from gossip_hvd.buffer.layout import Chunk, Layout, Span
 from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.buffer.mixing import Array, accumulator, dtype_of
+from gossip_hvd.compression.codec import Codec
 from gossip_hvd.engine.deferred import Deferred
 from gossip_hvd.methods.contract import RATE, Arrival, Context, Method, State
 from gossip_hvd.methods.plan import WEIGHTS, Stage
@@ -43,7 +45,6 @@ class Values:
 
     Attributes:
         card: the model's own memory if it is on a GPU; otherwise None.
-        arrays: the method's own arrays, this rank's ranges only, end to end.
         replicas: the method's own arrays that are whole on every rank of a node.
         rates: the learning rate, one for all fields or one a field; None if not reported.
     """
@@ -54,9 +55,18 @@ class Values:
         *self._places, self._nbytes = accumulate((span.nbytes for span in shard), initial=0)
         own = memory.under if isinstance(memory, Deferred) else memory
         self.card = own if isinstance(own, Card) else None
-        self.arrays: dict[str, Bytes] = {}
+        self._arrays: dict[str, Bytes] = {}
+        self._uploaded: dict[str, Any] = {}
         self.replicas: dict[str, Bytes] = {}
         self.rates: float | Sequence[float] | None = None
+
+    @property
+    def arrays(self) -> dict[str, Bytes]:
+        """The method's own, this rank's ranges only, end to end; ``compute`` may move them away."""
+        while self.card is not None and self._uploaded:
+            name, uploaded = self._uploaded.popitem()
+            self.card.download(uploaded, self._arrays[name])
+        return self._arrays
 
     def learn(self, rates: float | Sequence[float]) -> None:
         """Set the learning rate of the next step: one for all fields, or one for each."""
@@ -124,6 +134,22 @@ class Values:
         yield views
         self._scatter(views, writes)
 
+    def compute(self, slot: str, chunk: Chunk, work: Work, *, writes: bool = False) -> None:
+        """Give ``work`` a chunk of a slot and of the arrays; on a GPU, which then keeps these."""
+        if not isinstance(card := self.memory, Card):
+            with self.opened(chunk, [slot] * writes) as slots, np.errstate(invalid="ignore"):
+                work(slots)
+            return
+        self._uploaded = self._uploaded or {k: card.upload(m) for k, m in self._arrays.items()}
+        place = self.in_arrays(chunk.start, chunk.stop)
+        card.call(
+            slot, chunk, {k: m[place] for k, m in self._uploaded.items()}, work, writes=writes
+        )
+
+    def codec(self, sparse: Codec) -> Codec:
+        """This codec for the values that ``compute`` gives."""
+        return self.memory.codec(sparse) if isinstance(self.memory, Card) else sparse
+
     @contextmanager
     def whole(self, writes: Iterable[str] = ()) -> Iterator[list[Views]]:
         """Every slot and replica, whole, one part for each grain; ``writes`` as in ``opened``."""
@@ -162,6 +188,15 @@ class Values:
             for chunk in self.shard_chunks():
                 with self.opened(chunk) as slots:
                     method.begin(state, number, slots)
+
+    def checksum(self) -> float:
+        """Of all weights, which are loaded; never 0."""
+        found = 0
+        for start, stop, dtype in self._layout.grains:
+            found = zlib.crc32(
+                self.of(WEIGHTS, Chunk(-1, -1, start, stop, dtype)).view("u1"), found
+            )
+        return 1.0 + found
 
     def call(self, hook: str, method: Method, state: State, number: int) -> None:
         """Call one hook of the method with whole slots."""

@@ -1,4 +1,4 @@
-"""Small agreements within a round: which flights have arrived, and whether a mean is valid."""
+"""Small agreements: which flights have arrived, whether a mean is valid, and largest numbers."""
 
 from __future__ import annotations
 
@@ -80,3 +80,24 @@ def intact_everywhere(flight: Flight) -> Generator[Subject, None, bool]:
         exchange.poll()
         yield flight
     return bool(np.all([mine, *theirs.values()]))
+
+
+def largest_everywhere(
+    ctx: RankContext, sequence: int, mine: Sequence[float], purpose: str
+) -> Generator[Subject, None, list[float]]:
+    """The largest of each number over all ranks: the lowest collects them, and answers."""
+    tag = tag_of("vote", sequence, 1)
+    root, *others = sorted(rank for node in ctx.nodes for rank in node)
+    peers = tuple(others) if ctx.rank == root else (root,)
+    rows = np.tile(np.array(mine, np.float64), (1 + len(peers), 1))
+    exchange = Exchange(ctx.wire, sequence, 1, gated=False)
+    waits = Facts(f"rank {ctx.rank} waits until all ranks {purpose}", peers)
+    for sends in (ctx.rank != root, ctx.rank == root):
+        for peer, row in zip(peers, rows[1:], strict=True):
+            message = Message(peer, tag, (rows[0] if sends else row).view(np.uint8))
+            (exchange.tell if sends else exchange.hear)(message)
+        while not exchange.done:
+            yield waits
+            exchange.poll()
+        rows[0] = rows.max(axis=0)
+    return [float(number) for number in rows[0]]

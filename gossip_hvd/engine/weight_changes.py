@@ -26,7 +26,8 @@ class WeightChanges:
     def reset(self) -> None:
         """Forget all weights that have been seen."""
         rounds = self._rounds
-        self._vectors, masks = rounds.vectors, rounds.vectors is not None
+        self._vectors = rounds.vectors
+        masks = rounds.vectors is not None or bool(rounds.method.needs.shared)
         watched = rounds.method.anchored or masks
         self._edits = Edits(rounds.ctx.layout, masks=masks) if watched else None
         self._overwritten: list[tuple[Chunk, Array]] = []
@@ -69,6 +70,8 @@ class WeightChanges:
         """The method's state has begun with the present weights."""
         if self.edits and (now := self._sample()) is not None:
             self.edits.begins(now)
+        if self._rounds.method.needs.shared and not self._rounds.alone:
+            self._rounds.origin = self._rounds.ctx.values.checksum()
 
     def reduced(self) -> None:
         """Training goes on."""

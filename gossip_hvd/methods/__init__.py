@@ -26,6 +26,7 @@ from gossip_hvd.methods.rotated_allreduce import RotatedAllReduce
 from gossip_hvd.methods.rounded_allreduce import RoundedAllReduce
 from gossip_hvd.methods.schedule import Schedule
 from gossip_hvd.methods.slowmo import SlowMo
+from gossip_hvd.methods.sparse import Sparse
 from gossip_hvd.methods.split_allreduce import SplitAllReduce
 
 __all__ = [
@@ -55,6 +56,7 @@ __all__ = [
     "Schedule",
     "Silent",
     "SlowMo",
+    "Sparse",
     "SplitAllReduce",
     "State",
     "method_of",

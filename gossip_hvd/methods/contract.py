@@ -122,11 +122,14 @@ class Context:
             different rates; None if none was reported.
         loss: the loss of this node, equal on all its ranks; None if none was reported.
         timing: ``"atc"`` or ``"awc"``.
+        origin: for a method with a shared model, a checksum of the weights if ``begin`` has been
+            called since the last round; otherwise 0.
     """
 
     rate: float | None = None
     loss: float | None = None
     timing: str = "atc"
+    origin: float = 0.0
 
     @classmethod
     def of(
@@ -362,6 +365,18 @@ class Method:
             )
         return self
 
+    def as_part_of(self, other: Method) -> Method:
+        """This method as a base or a phase of another.
+
+        Raises:
+            ConfigError: if it has a shared model, which only its own rounds keep equal.
+        """
+        if self.needs.shared:
+            raise ConfigError(
+                f"method {self.name!r} cannot be a part of method {other.name!r}: use it alone."
+            )
+        return self
+
     def require_timing(self, timing: str) -> None:
         """Raise ConfigError if the method does not allow this timing."""
         if timing not in self.timings:
@@ -413,7 +428,7 @@ class Method:
     ) -> Array | None:
         """What to send instead of the slot's values; None sends the values themselves.
 
-        Called only if the stage's rule is ``"mix"``; exact averages always use the values.
+        Called only if the stage's rule is ``"mix"`` or ``"sum"``; exact averages use the values.
         """
         return None
 
@@ -435,6 +450,18 @@ class Method:
     ) -> State:
         """The next state, from the notes of a round that is complete."""
         return state
+
+    def tunes(self, state: State) -> bool:
+        """Whether the engine is to time some rounds, which then block, and call ``tuned``."""
+        return False
+
+    def tuned(self, state: State, load: float) -> State:
+        """The next state, if a round's bytes take ``load`` times the time that a step can hide."""
+        return state
+
+    def chosen(self, state: State) -> str:
+        """The options that ``tuned`` has chosen, as a user would type them."""
+        return ""
 
     def levelled(self, state: State) -> State:
         """The next state, after an exact average or the user has replaced all nodes' weights."""

@@ -33,6 +33,9 @@ class Needs:
             must be set before backward, and the optimizer must not maximize.
         phased: whether later rounds follow other rules than the first. Then a run that starts
             again from round 0 differs from one that continues.
+        shared: the array that holds a model which is equal on all nodes, if there is one. An
+            average takes it in place of the mean, and a mask makes the method start again.
+            ``message`` and ``apply`` of its sparse sums get tensors if the model is on a GPU.
         gossips: the slots that rounds with the rule ``"mix"`` send, which ``wire_dtype`` rounds;
             None for all of ``writes``.
         averages: the slots that some rounds all-reduce in full precision.
@@ -56,6 +59,7 @@ class Needs:
     no_scaler: bool = False
     early_rate: bool = False
     phased: bool = False
+    shared: str = ""
     gossips: tuple[str, ...] | None = None
     averages: tuple[str, ...] = ()
     quantized: bool = False
@@ -70,7 +74,7 @@ class Needs:
     @property
     def exchanges(self) -> bool:
         """Whether anything is ever sent to another node."""
-        return bool(self.gossiped or self.averages or self.quantized)
+        return bool(self.gossiped or self.averages or self.quantized or self.shared)
 
     @property
     def replicated(self) -> bool:

@@ -65,7 +65,7 @@ class Over(Delegating):
     @cached_property
     def inner(self) -> Method:
         """The base as a method."""
-        return method_of(self.base)
+        return method_of(self.base).as_part_of(self)
 
     @property
     def needs(self) -> Needs:

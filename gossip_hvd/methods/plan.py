@@ -9,6 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
+from gossip_hvd.compression.codec import Codec
+
 WEIGHTS = "weights"
 """The payload slot of the model's parameters."""
 
@@ -64,13 +66,14 @@ class Stage:
         sends: what this node sends.
         receives: what this node receives, in the order in which it is mixed.
         grid: how units cut the model: ``"segments"`` (the model's segments) or ``"parts"``
-            (as many equal parts as there are nodes, part j owned by node j).
+            (as many equal parts as there are nodes, part j owned by node j), or ``"turns/H"``
+            (see ``sparse_sum``).
         rule: how an arrival changes the values: ``"mix"`` with the transfers' weights, ``"mean"``
             of the node's own and all received values, ``"copy"`` of the received values, or a
             rule that the method defines.
         bits: of each value in the two stages of a rounded mean; None for all other stages.
         rotated: whether the values of a rounded mean are rotated first.
-        codec: the name of any other codec of ``compression`` for a stage of a mean.
+        codec: any other codec of ``compression``, or its name, for a stage of a mean or a sum.
         shares: how much each node counts in a mean, with a sum of 1; empty if all count equally.
     """
 
@@ -80,12 +83,22 @@ class Stage:
     rule: str = "mix"
     bits: int | None = None
     rotated: bool = False
-    codec: str | None = None
+    codec: str | Codec | None = None
     shares: tuple[float, ...] = ()
 
     @property
-    def codec_name(self) -> str | None:
-        """The codec of a quantized mean; None for all other stages."""
+    def sparse(self) -> bool:
+        """Whether it belongs to a ``sparse_sum``."""
+        return isinstance(self.codec, Codec) and self.codec.sparse
+
+    @property
+    def turns(self) -> int:
+        """H, if its grid is ``"turns/H"``; otherwise 0."""
+        return int(self.grid.partition("/")[2] or 0)
+
+    @property
+    def codec_name(self) -> str | Codec | None:
+        """The codec of a quantized mean or a sum; None for all other stages."""
         if self.codec or not self.bits:
             return self.codec
         if self.bits == HALF:
@@ -112,6 +125,11 @@ class Round:
         """The payload slots that it exchanges."""
         transfers = (t for s in self.stages for t in (*s.receives, *s.sends))
         return tuple(dict.fromkeys(t.slot for t in transfers))
+
+    @property
+    def sparse(self) -> bool:
+        """Whether it is a ``sparse_sum``."""
+        return bool(self.stages) and self.stages[0].sparse
 
     @property
     def is_mean(self) -> bool:
@@ -227,3 +245,22 @@ def _mean_stages(me: int, nodes: int, slot: str) -> tuple[Stage, Stage]:
         Stage(to_owner, mine_in, "parts", "mean"),
         Stage(mine_out, from_owner, "parts", "copy"),
     )
+
+
+def sparse_sum(number: int, me: int, nodes: int, turns: int, codecs: tuple[Codec, ...]) -> Round:
+    """The round after which every node has one sum of all nodes' ``Method.message``.
+
+    It covers one of H = ``turns`` parts of the model, of which unit h n + j belongs to node j. With
+    two codecs that node sums the messages, and sends the sum to all: so bytes do not grow with n.
+    With one, every node gets all messages. The stages touch messages only, so both may be delayed.
+    ``Method.apply`` gets what this node has ``sent``, decoded, and has ``received`` the sum.
+    """
+    grid, first = f"turns/{turns}", number % turns * nodes
+    others = [node for node in range(nodes) if node != me]
+    if len(codecs) == 1:
+        every = tuple(Transfer(j, first + unit) for j in others for unit in range(nodes))
+        return Round(number, (Stage(every, every, grid, "sum", codec=codecs[0]),))
+    mine = tuple(Transfer(j, first + me) for j in others)
+    theirs = tuple(Transfer(j, first + j) for j in others)
+    there = Stage(theirs, mine, grid, "sum", codec=codecs[0])
+    return Round(number, (there, Stage(mine, theirs, grid, "relay", codec=codecs[1])))

@@ -10,6 +10,8 @@ with ``timing="awc"`` for a small part of it.
 - Three peers in 4 bits keep nodes much nearer than one peer in 16, with about as many bytes.
 - Pull keeps each node's momentum from carrying it away.
 
+``"sparse"`` is for the slowest links: ``sparse.py``, hidden behind the next step.
+
 docs/results.md has the results.
 """
 
@@ -23,6 +25,7 @@ from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.gossip import Gossip
 from gossip_hvd.methods.pull import Pull
 from gossip_hvd.methods.schedule import Schedule
+from gossip_hvd.methods.sparse import Sparse
 
 
 @dataclass(frozen=True)
@@ -33,16 +36,19 @@ class Recipe:
         method: how nodes train together.
         wire_dtype: how values travel, unless the user says otherwise; None if the method decides.
         overlapping: the method under AWC, if it is another one.
+        timing: unless the user says otherwise; None for the usual default.
     """
 
     method: str | Method
     wire_dtype: str | None = None
     overlapping: str | None = None
+    timing: str | None = None
 
 
 RECIPES = {
     "accurate": Recipe("rounded_allreduce", overlapping="split_allreduce"),
     "decentralized": Recipe(Schedule({0: "allreduce", 25: Pull(Gossip(peers=3))}), "int4"),
+    "sparse": Recipe(Sparse(), timing="delayed"),
 }
 
 
@@ -60,6 +66,8 @@ def take_recipe(method: str | Method | None, options: dict[str, Any]) -> str | M
         ConfigError: for an unknown recipe, or one beside a method or an option that it lacks.
     """
     name = options.pop("recipe", None)
+    if name != "sparse" and (ratio := options.pop("compression_ratio", None)) is not None:
+        raise ConfigError(f"compression_ratio={ratio!r} is an option of recipe='sparse' only.")
     if name is None:
         return method
     if not isinstance(name, str) or name not in RECIPES:
@@ -77,4 +85,14 @@ def take_recipe(method: str | Method | None, options: dict[str, Any]) -> str | M
             f"recipe='accurate' with wire_dtype={wire!r}, which would change nothing: say how "
             "narrow its gradients are with the option bits, from 2 to 8."
         )
+    elif name == "sparse":
+        raise ConfigError(
+            f"recipe='sparse' with wire_dtype={wire!r}, which would change nothing: its option "
+            "compression_ratio says how many times fewer bytes it sends."
+        )
+    if recipe.timing and options.get("timing") is None:
+        options["timing"] = recipe.timing
+    if name == "sparse":
+        own = {key: options.pop(key) for key in Sparse().options() if key in options}
+        return Sparse(**{key: value for key, value in own.items() if value is not None})
     return (options.get("timing") in ("awc", "delayed") and recipe.overlapping) or recipe.method

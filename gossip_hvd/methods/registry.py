@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.methods.contract import Method
+from gossip_hvd.methods.sparse import Sparse
 
 METHODS: dict[str, type[Method]] = {}
 """Every method by its name."""
@@ -57,6 +58,8 @@ def method_of(named: str | Method, beside: Sequence[str] = (), **options: Any) -
             )
         return named
     kind = METHODS.get(ALIASES.get(named, named))
+    if named == Sparse.name:
+        raise ConfigError("method 'sparse' is a recipe: say recipe='sparse'.")
     if kind is None:
         raise unknown("method", named, [*METHODS, *ALIASES])
     known = [f.name for f in fields(kind)]
@@ -80,7 +83,7 @@ def method_in(text: str) -> Method:
         >>> method_in("GossipPGA(base='crossover', period=48)").period
         48
     """
-    kinds = {kind.__name__: kind for kind in METHODS.values()}
+    kinds = {kind.__name__: kind for kind in (*METHODS.values(), Sparse)}
 
     def value(node: ast.expr) -> Any:
         if not isinstance(node, ast.Call):

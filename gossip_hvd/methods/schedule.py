@@ -79,7 +79,7 @@ class Schedule(Delegating):
     @cached_property
     def methods(self) -> dict[int, Method]:
         """The methods by their first rounds, in order."""
-        return {start: method_of(self.phases[start]) for start in sorted(self.phases)}
+        return {k: method_of(self.phases[k]).as_part_of(self) for k in sorted(self.phases)}
 
     @property
     def needs(self) -> Needs:

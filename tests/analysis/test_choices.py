@@ -70,6 +70,7 @@ def test_what_a_row_says_to_type_is_what_is_predicted(row: Choice) -> None:
         (0.6, "--framework keras", "delayed-int8"),
         (0.6, "--equal-gradients", "accurate"),
         (4.0, "--nodes 64", "accurate-4"),
+        (50.0, "", "sparse"),
         (0.1, "--nodes 64 --late 0.05,1s", "decentralized"),
     ],
 )

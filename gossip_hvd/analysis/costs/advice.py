@@ -1,7 +1,7 @@
 """Chooses a row of the table of choices from predicted or measured steps, and says why.
 
 The candidates are in the order of preference. The first one is taken whose step is at most ``MORE``
-longer than the shortest of all.
+longer than the shortest of all; the step of a row that needs more steps counts as much longer.
 """
 
 from __future__ import annotations
@@ -82,8 +82,10 @@ def recommend(
 
 def among(rows: Sequence[tuple[Choice, Prediction]]) -> Advice:
     """Choose among rows of the table, in its order, each with its step."""
-    choice = _first_fast_enough([step for _, step in rows])
-    chosen = next(row for row, step in rows if step is choice)
+    shortest = min(row.steps * step.late for row, step in rows)
+    chosen, choice = next(
+        one for one in rows if one[0].steps * one[1].late <= shortest * (1 + MORE)
+    )
     found, (first, before) = [_takes(choice)], rows[0]
     if chosen is first:
         found.append(f"No other choice saves {MORE:.0%} of it.")

@@ -61,6 +61,8 @@ def with_copies(
 
 def _copied(load: Load, job: Job, wire_dtype: str | None, *, late: bool) -> float:
     """A node's bytes on the stream that has most: under ATC each way has its own."""
+    if load.sparse:
+        return load.on_wire(load.touched, job, None)
     if load.exact:
         return max(load.sent, load.received)
     wire = None if is_encoded(wire_dtype) else wire_dtype  # the host encodes

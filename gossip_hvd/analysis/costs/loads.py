@@ -12,7 +12,7 @@ from operator import attrgetter
 from gossip_hvd.analysis.costs.job import Job
 from gossip_hvd.analysis.costs.wires import mean_bytes, wire_bytes
 from gossip_hvd.buffer.layout import ALIGN
-from gossip_hvd.compression.codec import CODECS
+from gossip_hvd.compression.codec import CODECS, Codec
 from gossip_hvd.methods.plan import GRADIENTS, MOMENTUM, VARIANCE, WEIGHTS, Stage
 
 
@@ -30,7 +30,7 @@ class Load:
         exact: whether it belongs to a mean of all nodes, which ``wire_dtype`` does not round.
         weights: the part of these bytes that are weights, and no other slot, from 0 to 1.
         history: the part that is an optimizer's history.
-        codec: the name of its codec, if the mean is a quantized one.
+        codec: that of a sparse sum, or the name of that of a quantized mean.
     """
 
     sent: int
@@ -42,12 +42,17 @@ class Load:
     exact: bool
     weights: float = 1.0
     history: float = 0.0
-    codec: str | None = None
+    codec: str | Codec | None = None
 
     @property
     def bits(self) -> int | None:
         """Of each value, if the mean is a quantized one."""
-        return CODECS[self.codec].bits if self.codec else None
+        return CODECS[self.codec].bits if isinstance(self.codec, str) else None
+
+    @property
+    def sparse(self) -> bool:
+        """Whether it belongs to a sparse sum."""
+        return isinstance(self.codec, Codec) and self.codec.sparse
 
     def times(self, part: float) -> Load:
         """The same stage for a part of the values."""
@@ -89,7 +94,7 @@ def load_of(stage: Stage, job: Job) -> Load:
 
 def loads_of(stage: Stage) -> Callable[[Job], Load]:
     """``load_of`` for any job; the transfers, of which there may be many, are counted once."""
-    if stage.grid == "parts":
+    if stage.grid != "segments":
         return partial(_load_of_parts, stage)
     place = attrgetter("slot", "unit")
     sent = Counter(map(place, stage.sends))
@@ -114,9 +119,10 @@ def loads_of(stage: Stage) -> Callable[[Job], Load]:
 
 def _load_of_parts(stage: Stage, job: Job) -> Load:
     """As many equal parts as there are nodes; each rank holds a piece of every part."""
-    part = job.layout.nbytes / job.nodes
+    whole = job.layout.nbytes // (stage.turns or 1)
+    part = whole / job.nodes
     pieces = min(job.ranks, math.ceil(part / ALIGN))
     sent, received = (round(len(some) * part) for some in (stage.sends, stage.receives))
     cells, messages = pieces * job.nodes, pieces * len(stage.sends)
-    whole, sources = job.layout.nbytes, len(stage.receives)
+    sources = len({t.peer for t in stage.receives})
     return Load(sent, received, whole, cells, messages, sources, True, codec=stage.codec_name)

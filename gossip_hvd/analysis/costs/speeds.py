@@ -19,6 +19,9 @@ PAYLOAD = 0.94
 TCP_WINDOW = 3e6
 """Bytes that one TCP connection carries in a round trip, with Linux's default buffers."""
 
+SELECTING = 2e8
+"""Values a second that a core selects from and merges in a sparse sum, while its step waits."""
+
 SOURCES, LONGER = (1, 3, 5), (1.0, 1.08, 1.33)
 """How many times longer an exchange with so many nodes at once takes than with one.
 
@@ -111,7 +114,8 @@ def merge_seconds(load: Load, job: Job, speeds: Speeds) -> float:
     It mixes C cells, sends each to its L − 1 siblings, and receives as many from each of them.
     """
     cells, siblings = load.cells / job.ranks, job.ranks - 1
-    return cells * (1 + 2 * siblings) * speeds.message + load.touched / speeds.mixing
+    selecting = load.sparse * load.touched / job.itemsize / job.ranks / SELECTING
+    return cells * (1 + 2 * siblings) * speeds.message + load.touched / speeds.mixing + selecting
 
 
 def gather_seconds(load: Load, job: Job, speeds: Speeds) -> float:

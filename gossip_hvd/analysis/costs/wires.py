@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from gossip_hvd.buffer.layout import ALIGN, Chunk
+from gossip_hvd.compression.codec import Codec
 from gossip_hvd.engine.chunks import codec_of, mean_codec, wire_dtypes
 from gossip_hvd.methods.plan import WEIGHTS
 
@@ -43,7 +44,7 @@ def wire_bytes(
     return nbytes / itemsize * codec_of(wire_dtype, slot, _chunk(dtype)).bytes_per_value
 
 
-def mean_bytes(nbytes: float, dtype: str, itemsize: int, codec: str | None) -> float:
+def mean_bytes(nbytes: float, dtype: str, itemsize: int, codec: str | Codec | None) -> float:
     """As ``wire_bytes``, in a stage of a mean with the codec of that name."""
     found = mean_codec(codec, [_chunk(dtype)], None)
     return nbytes if found is None else nbytes / itemsize * found.bytes_per_value

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from functools import cache, partial
 from typing import TypeVar
 
 import numpy as np
@@ -14,10 +15,12 @@ from gossip_hvd.analysis.simulation.flat_means import FlatMeans
 from gossip_hvd.analysis.simulation.flight import VectorFlight
 from gossip_hvd.analysis.simulation.mean import Mean, is_mean
 from gossip_hvd.analysis.simulation.prediction import Predictor
+from gossip_hvd.analysis.simulation.sparse_sum import SparseSum
 from gossip_hvd.analysis.simulation.table import Table
 from gossip_hvd.analysis.simulation.together import Together
 from gossip_hvd.analysis.simulation.wire import Rounding
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.buffer.turns import turn_grid
 from gossip_hvd.engine.backward import gossips_early, interleaves, pipelined_chunk, why_it_blocks
 from gossip_hvd.engine.edits import Edits
 from gossip_hvd.engine.scheduler import Action, Event, Scheduler
@@ -37,6 +40,7 @@ from gossip_hvd.methods.plan import (
 from gossip_hvd.topology.nodes import Cluster
 
 T = TypeVar("T")
+Flying = VectorFlight | SparseSum
 
 
 class VectorRounds:
@@ -85,7 +89,7 @@ class VectorRounds:
         self.sent = np.zeros(nodes, np.int64)
         self.losses: Sequence[float] | None = None
         self.scheduler, self._timing = Scheduler.of(method, timing, staleness), timing
-        self._flying: list[VectorFlight] = []
+        self._flying: list[Flying] = []
         ranges = [layout.ranges(n, striped=bool(cluster.machines)) for n in set(cluster.node_sizes)]
         self._segments = layout.segment_grid(ranges)
         stripe = pipelined_chunk(layout) if interleaves(method) else None
@@ -97,10 +101,15 @@ class VectorRounds:
         reducer = method.reducer(layout, nodes, staleness, held=nodes) if late else None
         self._means = FlatMeans(cluster, reducer, clock, stripe) if reducer else None
         watched = (method.anchored or reducer is not None) and nodes > 1
-        self._edits = Edits(layout, nodes, masks=reducer is not None) if watched else None
+        masks = reducer is not None or bool(method.needs.shared)
+        self._edits = Edits(layout, nodes, masks=masks) if watched else None
         self._starts = np.array(layout.offsets) // table.dtype.itemsize
         self._restarts, self._unpruned = np.zeros(nodes, bool), np.zeros(nodes, bool)
-        self._ignored: dict[VectorFlight, Array] = {}
+        self._ignored: dict[Flying, Array] = {}
+        self._turns = cache(partial(turn_grid, layout, nodes=nodes, ranges=ranges))
+        self._origins = np.zeros(nodes)
+        if method.tunes(self.states[0]):
+            raise ConfigError(f"{method}: 'auto' needs a real link; give a simulation a number.")
 
     def follow(self, event: Event) -> None:
         """Carry out what follows from an event; see ``Scheduler.actions``."""
@@ -112,7 +121,7 @@ class VectorRounds:
             if self._restarts.any():
                 self._begin(self.scheduler.reductions, self._restarts)
         elif event == "before_step":
-            self._unpruned[...] = bool(self.method.arrays)
+            self._unpruned[...] = bool(self.method.arrays) and not self.method.needs.shared
         elif event == "replaced":
             self._replace(np.ones_like(self._restarts))
             return
@@ -159,7 +168,10 @@ class VectorRounds:
         plan = weighted(
             exact_mean(self.scheduler.posted, 0, len(self.states), slot), self.shares, 0
         )
-        if plan.stages:
+        begun = self.scheduler.begun and not (self._restarts.any() or self._origins.any())
+        if method.needs.shared and begun and self._plan(0).sparse:
+            self.table[WEIGHTS][...] = self.table[method.needs.shared]
+        elif plan.stages:
             self._mean(method, plan, self._contexts())
         self.states = shared(map(self.method.levelled, self.states))
         self._note_mixing(or_back=True)
@@ -232,6 +244,9 @@ class VectorRounds:
         method, number = self.method, action.number
         self._bring_in([f for f in self._flying if self.scheduler.must_merge(f.turn.number)])
         contexts = self._contexts()
+        if self._origins.any():
+            contexts = [replace(c, origin=o) for c, o in zip(contexts, self._origins, strict=True)]
+            self._origins[...] = 0
         self.states = shared(once(lambda s, c: method.observe(s, number, c), self.states, contexts))
         first = self._plan(0)
         late = self.scheduler.flies_late(first)
@@ -239,6 +254,12 @@ class VectorRounds:
             self._bring_in(self._flying)
         if self._means:
             self.sent += sum(m.sent for m in self._means.run(self._new_turn(method, contexts)))
+        elif first.sparse:
+            grid = self._turns(first.stages[0].turns)
+            summed = SparseSum(self._new_turn(method, contexts), first, grid)
+            self._sent(summed, late=late)
+            self._flying.append(summed)
+            self._bring_in([] if late else [summed])
         elif is_mean(first, len(self.states)):
             self._prune([first])
             early = self.backward and method.needs.replicated
@@ -282,7 +303,7 @@ class VectorRounds:
         return mean
 
     def _sent(
-        self, posted: VectorFlight | Mean, *, late: bool = False, early: Array | bool = False
+        self, posted: Flying | Mean, *, late: bool = False, early: Array | bool = False
     ) -> None:
         """Count bytes and time; a round that is not late is waited for at once."""
         self.sent += posted.sent
@@ -292,7 +313,7 @@ class VectorRounds:
             if not late:
                 self.clock.merged(posted.turn.number)
 
-    def _bring_in(self, flights: Sequence[VectorFlight]) -> None:
+    def _bring_in(self, flights: Sequence[Flying]) -> None:
         """Merge these exchanges, the oldest first."""
         for flight in tuple(flights):
             self._flying.remove(flight)
@@ -302,15 +323,15 @@ class VectorRounds:
             every = (*self.table.slots.values(), *self.table.arrays.values())
             kept, states = [(array, array[out]) for array in every], self.states
             flight.merge()
-            if self.clock is not None:
+            if self.clock is not None and self.scheduler.delayed:
                 self.clock.merged(flight.turn.number)
             self._finish(flight)
             for array, rows in kept:
                 array[out] = rows
-            for node in out:
+            for node in () if self.method.needs.shared else out:
                 self.states[node] = states[node]
 
-    def _finish(self, done: VectorFlight | Mean) -> None:
+    def _finish(self, done: Flying | Mean) -> None:
         """Pass the notes to the method."""
         self.states = shared(
             self.method.finish(state, plan, note, done.heard(node))
@@ -348,6 +369,8 @@ class VectorRounds:
                     self.method.begin(self.states[node], number, slots)
         if self._edits:
             self._edits.begins(self._sample(), nodes)
+        for node in np.flatnonzero(nodes).tolist() if self.method.needs.shared else ():
+            self._origins[node] = self.table.node(node).checksum()
         self._restarts = self._restarts & ~nodes
 
     def _hook(self, action: Action) -> None:

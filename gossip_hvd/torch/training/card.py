@@ -7,15 +7,16 @@ computes the changes of late rounds.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache, reduce
 
 import torch
 
-from gossip_hvd.buffer.card import Card, Peak, Terms
+from gossip_hvd.buffer.card import Card, Peak, Terms, Work
 from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.compression.sparse import TopK
 from gossip_hvd.engine.on_card import suits_a_card
 from gossip_hvd.methods import Method
 from gossip_hvd.torch.operations import compat
@@ -23,6 +24,7 @@ from gossip_hvd.torch.operations.tensors import tensor_of
 from gossip_hvd.torch.training import cuda
 from gossip_hvd.torch.training.cuda import Call, Streams
 from gossip_hvd.torch.training.tensor_memory import History, Part, TorchMemory, flat, whole
+from gossip_hvd.torch.training.top_k import DeviceTopK
 
 Parts = list[tuple[slice, torch.Tensor]]
 """What each tensor has in a range of addresses, and which elements of the range these are."""
@@ -174,6 +176,42 @@ class CardMemory(TorchMemory, Card):
         parts, total = self._cell(slot, cell), change.pop()
         self._streams.share(total)
         return _begin(self._streams.here, lambda: [x.add_(total[where]) for where, x in parts])
+
+    def upload(self, values: Bytes) -> torch.Tensor:
+        """See ``Card.upload``."""
+        made = torch.empty(len(values), dtype=torch.uint8, device=self._device)
+        self._streams.here(lambda: made.copy_(torch.from_numpy(values)))()
+        return made
+
+    def download(self, uploaded: torch.Tensor, out: Bytes) -> None:
+        """See ``Card.download``."""
+        self._streams.here(lambda: torch.from_numpy(out).copy_(uploaded))()
+
+    def call(
+        self,
+        slot: str,
+        cell: Chunk,
+        arrays: Mapping[str, torch.Tensor],
+        work: Work,
+        *,
+        writes: bool,
+    ) -> None:
+        """See ``Card.call``."""
+        parts, dtype = self._cell(slot, cell), getattr(torch, cell.dtype)
+
+        def gathered() -> None:
+            x = torch.zeros(cell.nbytes // compat.itemsize(dtype), dtype=dtype, device=self._device)
+            for where, part in parts:
+                x[where] = part
+            work({slot: x, **{name: array.view(dtype) for name, array in arrays.items()}})
+            for where, part in parts if writes else ():
+                part.copy_(x[where])
+
+        self._streams.here(gathered)()
+
+    def codec(self, sparse: TopK) -> DeviceTopK:
+        """See ``Card.codec``."""
+        return DeviceTopK(sparse, self._device)
 
     def before_save(self, wait: Call) -> None:
         """See ``Card.before_save``."""

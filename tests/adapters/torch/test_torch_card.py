@@ -24,7 +24,7 @@ from gossip_hvd.engine.on_card import suits_a_card
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.tuner import AutoTuner
 from gossip_hvd.errors import NotFiniteError, PlanError
-from gossip_hvd.methods import METHODS, Crossover, Gossip, Method, method_of
+from gossip_hvd.methods import METHODS, Crossover, Gossip, Method, Sparse, method_of
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
@@ -104,6 +104,24 @@ def assert_as_on_the_cpu(method: Method, timing: str, within: float = 1e-6, **ho
     found = nodes.train(skipped=2)
     assert torch.equal(found[0], found[1]), "the ranks of a node differ"
     torch.testing.assert_close(found, expected, rtol=within, atol=within)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64], ids=str)
+def test_sparse_sums_have_the_bits_of_the_cpu(dtype: torch.dtype) -> None:
+    assert_as_on_the_cpu(Sparse(100), "awc", 0, dtype=dtype)
+
+
+def test_only_sparse_messages_reach_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    with a_card() as device:
+        nodes = Nodes(device, Sparse(100), "awc", node_size=1)
+    nodes.train(1)
+    for name in ("read", "write", "fetch", "upload", "download"):
+        monkeypatch.setattr(CardMemory, name, None)
+    nodes.train(3)
+    monkeypatch.undo()
+    first, *others = (engine.ctx.values.arrays["shared"] for engine in nodes.sim.engines)
+    assert first.any()
+    assert all(np.array_equal(first, other) for other in others)
 
 
 @pytest.mark.slow

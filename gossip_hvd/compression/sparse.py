@@ -1,0 +1,158 @@
+"""Top-k sparsification: the largest values of each block, each as its index and two bits.
+
+Of a block of n values the k of largest magnitude are kept, or all that are not zero if these are
+fewer. Magnitudes are compared in their first 8 significant bits, and of equal ones the first wins.
+A kept value becomes its sign and one of two levels: the mean of the kept magnitudes above their
+mean, or that of the others. A block with a value that is not finite has NaN for both.
+
+Indices have the code of Elias and Fano, whose size depends on n and k only. So a block's message is
+
+    2 × bfloat16     the levels
+    k × (2 + l) bits each value's sign, its level, and the low l bits of its index
+    k + n / 2ˡ bits  for the j-th value, a one at j + (index >> l)
+
+which is 9 bits a value at k / n = 3 %. ``sparse.c`` has the same loops for a compiler.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from typing import ClassVar
+
+import numpy as np
+
+from gossip_hvd.buffer.compiled import load
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.buffer.turns import BLOCK
+from gossip_hvd.compression.codec import Codec, Side
+
+INFINITE, NAN = 0x7F80, 0x7FC0
+"""As bfloat16."""
+
+
+@cache
+def format_of(size: int, kept: int) -> tuple[int, int, int]:
+    """k, l and the bytes of a block of ``size`` values, if a whole block keeps ``kept``."""
+    k = -(-kept * size // BLOCK)
+    bits, low = min((k * (3 + low) + (size - 1 >> low), low) for low in range(13))
+    return k, low, 4 + -(-bits // 8)
+
+
+@dataclass(frozen=True)
+class TopK(Codec):
+    """Keeps the largest values of each block. A method names it; it is no ``wire_dtype``.
+
+    Attributes:
+        kept: values of a whole block.
+
+    Example:
+        >>> import numpy as np
+        >>> from gossip_hvd.compression.sparse import TopK
+        >>> TopK(2048).quantized(np.array([1, -4, 0, 3], np.float32), 0)
+        array([ 0., -4.,  0.,  3.], dtype=float32)
+    """
+
+    gossips: ClassVar[bool] = False
+    sparse: ClassVar[bool] = True
+
+    kept: int
+    bits: int = 2
+
+    def nbytes(self, size: int) -> int:
+        """Those of all blocks."""
+        return sum(count * format_of(n, self.kept)[2] for count, n in blocks_of(size))
+
+    def encode(self, values: Array, out: Bytes, side: Side) -> None:
+        """See ``Codec``."""
+        with np.errstate(over="ignore"):
+            x = np.ascontiguousarray(values, np.float32)
+        for rows, packed, k, low in self._rows(x, out):
+            if (library := _library()) is None:
+                packed[...] = _written(rows, k, low)
+            else:
+                library.gossip_select(*_arguments(rows, packed, k, low))
+
+    def decode(self, message: Bytes, side: Side) -> Array:
+        """The values, in ``side.out``: a message does not say how many there are."""
+        assert side.out is not None
+        side.out[...] = 0
+        self.add(message, 1.0, side.out)
+        return side.out
+
+    def add(self, message: Bytes, weight: float, out: Array) -> None:
+        """Only the kept values are touched."""
+        for rows, packed, k, low in self._rows(out, message):
+            if (library := _library()) is None:
+                _add(rows, packed, k, low, np.float32(weight))
+            else:
+                library.gossip_scatter(*_arguments(rows, packed, k, low), ctypes.c_float(weight))
+
+    def _rows(self, x: Array, message: Bytes) -> Iterator[tuple[Array, Bytes, int, int]]:
+        """Blocks of one size as rows, their messages as rows, k and l."""
+        assert (message.size, x.dtype) == (self.nbytes(x.size), np.float32)
+        for count, n in blocks_of(x.size):
+            k, low, nbytes = format_of(n, self.kept)
+            yield (
+                x[: count * n].reshape(-1, n),
+                message[: count * nbytes].reshape(-1, nbytes),
+                k,
+                low,
+            )
+            x, message = x[count * n :], message[count * nbytes :]
+
+
+def blocks_of(size: int) -> list[tuple[int, int]]:
+    """How many blocks of which size."""
+    return [(count, n) for count, n in ((size // BLOCK, BLOCK), (1, size % BLOCK)) if count and n]
+
+
+def _arguments(rows: Array, packed: Bytes, k: int, low: int) -> tuple[object, ...]:
+    pointers = (ctypes.c_void_p(array.ctypes.data) for array in (rows, packed))
+    return *pointers, *rows.shape, packed.shape[1], k, low
+
+
+def _written(x: Array, k: int, low: int) -> Bytes:
+    n = x.shape[1]
+    keys = (x.view(np.uint32) >> 16 & 0x7FFF).astype(np.int32)
+    places = np.argsort(-keys, axis=1, kind="stable")[:, :k]
+    places = np.sort(np.where(np.take_along_axis(keys, places, 1) > 0, places, n), axis=1)
+    kept = places < n
+    values = np.where(kept, np.take_along_axis(x, places % n, 1), np.float32(0))
+    sizes = np.abs(values).astype(np.float64)
+
+    def mean(chosen: Array) -> Array:
+        total = np.cumsum(np.where(chosen, sizes, 0), axis=1)[:, -1:]
+        return np.asarray(total / np.maximum(1, chosen.sum(axis=1, keepdims=True)))
+
+    with np.errstate(invalid="ignore"):
+        large = sizes > mean(kept)
+    levels = np.hstack([mean(kept & ~large), mean(large)]).astype(np.float32).view(np.uint32)
+    levels = np.where(keys.max(axis=1, keepdims=True) < INFINITE, levels + 0x8000 >> 16, NAN)
+    codes = (np.signbit(values) | large << 1 | places << 2) * kept
+    fields = (codes[:, :, None] >> np.arange(2 + low) & 1).astype(np.uint8)
+    ones = np.zeros((len(x), k + (n - 1 >> low)), np.uint8)
+    row, j = np.nonzero(kept)
+    ones[row, j + (places[row, j] >> low)] = 1
+    bits = np.packbits(np.hstack([fields.reshape(len(x), -1), ones]), 1, "little")
+    return np.hstack([levels.astype(np.uint16).view(np.uint8), bits])
+
+
+def _add(x: Array, packed: Bytes, k: int, low: int, weight: np.float32) -> None:
+    levels = (packed[:, :4].copy().view(np.uint16).astype(np.uint32) << 16).view(np.float32)
+    bits = np.unpackbits(packed[:, 4:], 1, bitorder="little")
+    fields, ones = bits[:, : k * (2 + low)].reshape(len(x), k, -1), bits[:, k * (2 + low) :]
+    row, at = np.nonzero(ones)
+    j = np.arange(row.size) - np.searchsorted(row, row)
+    codes = fields[row, j] @ (1 << np.arange(2 + low))
+    terms = weight * levels[row, codes >> 1 & 1]
+    x[row, (at - j) << low | codes >> 2] += np.where(codes & 1, -terms, terms)
+
+
+@cache
+def _library() -> ctypes.CDLL | None:
+    return load(Path(__file__).with_suffix(".c"))

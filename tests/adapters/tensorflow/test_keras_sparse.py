@@ -1,0 +1,27 @@
+"""``recipe="sparse"`` under Keras on real ranks."""
+
+from __future__ import annotations
+
+import numpy as np
+from any_keras import keras
+from keras_models import BOTH, assert_nodes_agree, differ, on, trained
+from rank import Rank
+from ranks import Job, on_ranks
+
+import gossip_hvd.keras as hvd
+
+
+@on_ranks(on(BOTH, [Job(2), Job(3)]))
+def test_fit_learns_one_shared_model(me: Rank) -> None:
+    keras.utils.set_random_seed(1)
+    optimizer = hvd.DistributedOptimizer(
+        keras.optimizers.Adam(0.01), recipe="sparse", compression_ratio=20
+    )
+    callbacks = [hvd.callbacks.BroadcastGlobalVariablesCallback(0)]
+    model = trained(me, optimizer, epochs=8, callbacks=callbacks)
+    assert differ(assert_nodes_agree(me, model))
+    optimizer.gossip.average_parameters()
+    assert not differ(assert_nodes_agree(me, model))
+    losses = model.history.history["loss"]
+    assert np.mean(me.gather(losses[-1] - losses[0])) < 0
+    assert optimizer.gossip.state_dict()["state"]["ratio"] == 20

@@ -1,0 +1,259 @@
+"""The sparse recipe on virtual ranks: its rule, its bytes, one shared model, and exact resume."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import pytest
+from rows import cluster_of
+
+from gossip_hvd.adapter.options import choose
+from gossip_hvd.buffer.layout import Field, Layout
+from gossip_hvd.buffer.mixing import Array, dtype_of
+from gossip_hvd.engine.choice import Choice
+from gossip_hvd.engine.state import checked, plain_state, set_state
+from gossip_hvd.engine.tuner import MethodTuner
+from gossip_hvd.errors import ConfigError, NotFiniteError
+from gossip_hvd.methods import Pull, Schedule, Sparse
+from gossip_hvd.simulate import Simulation, VectorSimulation
+
+BLOCKS = 10
+SIZE = BLOCKS * 4096
+
+
+def simulation(
+    sizes: Sequence[int], ratio: Any = 250, size: int = SIZE, dtype: str = "float32", **options: Any
+) -> Simulation:
+    itemsize = dtype_of(dtype).itemsize
+    fields = [Field("first", dtype, 64, itemsize), Field("second", dtype, size - 64, itemsize)]
+    options = {"timing": "delayed", **options}
+    made = Simulation(cluster_of(sizes), Sparse(ratio), Layout.blocks(fields), **options)
+    made.fill([np.linspace(1, 2, made.values(0).size)] * len(sizes))
+    return made
+
+
+def noise(step: int, node: int, size: int) -> Array:
+    return np.random.default_rng([step, node]).standard_normal(size, np.float32)
+
+
+def sgd(arrays: Mapping[str, Array]) -> None:
+    arrays["weights"][...] -= arrays["gradients"] / 64
+
+
+def train(run: Simulation, steps: range) -> None:
+    for step in steps:
+        run.train(lambda node, x, step=step: x + noise(step, node, x.size), sgd)  # type: ignore[misc]
+
+
+def shared(run: Simulation) -> Array:
+    """θ, which must be the same on all nodes."""
+    first, *others = (
+        np.concatenate([run.engines[rank].ctx.values.arrays["shared"] for rank in ranks])
+        for ranks in run.cluster.nodes
+    )
+    assert all(np.array_equal(first, other) for other in others)
+    return first.view(run.values(0).dtype)
+
+
+def sent(run: Simulation) -> int:
+    return run.engines[0].ctx.record.bytes_sent
+
+
+@pytest.mark.parametrize("timing", ["delayed", "blocking"])
+@pytest.mark.parametrize("nodes", [2, 5])
+def test_it_follows_its_equations(nodes: int, timing: str) -> None:
+    run = simulation([1] * nodes, timing=timing)
+    turns, codecs = Sparse().budget(250, nodes)
+    x = run.nodes()
+    theta, e, flying = x[0].copy(), np.zeros_like(x), []
+
+    def merge(due: Array, c: Array) -> None:
+        mean = sum(np.float32(1 / nodes) * row for row in c)
+        mean = codecs[1].quantized(mean, 0) if nodes > 2 else mean
+        d = (x - theta + e)[:, due] - c * (mean != 0)
+        theta[due] += np.float32(nodes ** (1 / 3)) * mean
+        x[:, due] = theta[due] + 0.5 * d
+        e[:, due] = 0.95 * 0.5 * d
+
+    for step in range(12):
+        x -= (x + [noise(step, node, SIZE) for node in range(nodes)]) / 64
+        if flying:
+            merge(*flying.pop())
+        due = np.arange(SIZE) // 4096 % turns == step % turns
+        flying.append((due, np.array([codecs[0].quantized(d, 0) for d in (x - theta + e)[:, due]])))
+        if timing == "blocking":
+            merge(*flying.pop())
+    train(run, range(12))
+    assert np.array_equal(run.nodes(), x)
+    assert np.array_equal(shared(run), theta)
+
+
+@pytest.mark.parametrize(("nodes", "ratio"), [(2, 20), (2, 250), (3, 1000), (4, 20), (8, 250)])
+def test_it_sends_so_many_times_fewer_bytes_evenly(nodes: int, ratio: int) -> None:
+    turns, _ = Sparse().budget(ratio, nodes)
+    size = 24 * turns * 4096
+    run, counts = simulation([1] * nodes, ratio, size, timing="blocking"), [0]
+    for _ in range(turns + 1):
+        run.step()
+        counts.append(sent(run))
+    (each,) = set(np.diff(counts))
+    notes = 16 * (nodes - 1)
+    assert ratio * (each - notes) <= 2 * (nodes - 1) / nodes * 4 * size <= 1.05 * ratio * each
+
+
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float64"])
+@pytest.mark.parametrize("sizes", [(1, 2), (2, 3, 1)])
+def test_nodes_of_any_sizes_learn_one_model(sizes: Sequence[int], dtype: str) -> None:
+    runs = [simulation(sizes, 20, 9001, dtype, order=order) for order in (0, 1)]
+    for run in runs:
+        train(run, range(30))
+    assert np.array_equal(shared(runs[0]), shared(runs[1]))
+    assert np.abs(shared(run).astype(float)).mean() < 1.1
+    for node, ranks in enumerate(run.cluster.nodes):
+        assert all(np.array_equal(run.values(rank), run.nodes()[node]) for rank in ranks)
+
+
+@pytest.mark.parametrize("sizes", [(1, 1), (2, 1, 1)])
+def test_a_resume_is_exact(sizes: Sequence[int]) -> None:
+    run, resumed = simulation(sizes), simulation(sizes, order=5)
+    train(run, range(7))
+    resumed.fill(run.nodes())
+    for old, new in zip(run.engines, resumed.engines, strict=True):
+        set_state(new, checked(plain_state(old), new))
+    for one in (run, resumed):
+        train(one, range(7, 14))
+    assert np.array_equal(run.nodes(), resumed.nodes())
+
+
+def test_the_merge_takes_the_shared_model_unless_the_exact_mean_is_asked_for() -> None:
+    run = simulation((1, 2, 1))
+    train(run, range(7))
+    run.drain()
+    theta, before = shared(run), sent(run)
+    run.average()
+    assert sent(run) - before < 100
+    assert all(np.array_equal(run.values(rank), theta) for rank in range(4))
+    train(run, range(7, 9))
+    run.drain()
+    mean = run.nodes().mean(axis=0)
+    run.run([engine.average(exact=True) for engine in run.engines])
+    np.testing.assert_allclose(shared(run), mean, rtol=1e-6)
+    assert np.array_equal(run.nodes()[2], shared(run))
+
+
+@pytest.mark.parametrize("change", ["start", "one node", "all nodes", "twice", "mask"])
+def test_nodes_that_begin_apart_get_one_model_again(change: str) -> None:
+    run = simulation((1, 2, 1))
+    train(run, range(0 if change == "start" else 4))
+    for step in range(4, 5 + (change == "twice")):
+        x = run.nodes()
+        if change == "mask":
+            x[:, ::2] = 0
+        else:
+            x[slice(None) if change == "all nodes" else step % 3] *= 9**step
+        run.fill(x)
+        train(run, range(step, step + 1))
+    train(run, range(6, 10))
+    assert shared(run).any()
+    assert run.engines[0].rounds.plan(10).sparse
+
+
+def test_a_broadcast_and_a_load_on_all_nodes_need_no_dense_round() -> None:
+    run = simulation((1, 1, 1))
+    run.fill([[1], [2], [3]])
+    run.broadcast(1)
+    train(run, range(4))
+    run.fill([[100]] * 3)
+    train(run, range(4, 8))
+    run.broadcast(2)
+    train(run, range(8, 10))
+    assert shared(run).min() > 50
+    assert sent(run) < SIZE
+
+
+@pytest.mark.parametrize("timing", ["delayed", "blocking"])
+@pytest.mark.parametrize("sites", [None, [[0, 2], [1]], [[0], [1, 3], [2]]])
+def test_the_vectorised_simulation_has_the_same_bits(sites: Any, timing: str) -> None:
+    cluster = cluster_of((1, 2, 1, 1)[: 3 + (len(sites or ()) == 3)])
+    cluster = cluster.in_sites(sites) if sites else cluster
+    layout, found = Layout.blocks([Field("all", "float32", 30_000, 4)]), []
+    for kind in (Simulation, VectorSimulation):
+        run = kind(cluster, Sparse(), layout, timing=timing)
+        for step in range(12):
+            if step == 4:
+                for x in (
+                    map(run.values, cluster.nodes[1]) if kind is Simulation else run.values()[1:2]
+                ):
+                    x[...] += 100
+            if step == 9:
+                run.average()
+            if kind is Simulation:
+                train(run, range(step, step + 1))
+            else:
+                noises = [noise(step, node, 30_000) for node in range(len(cluster.nodes))]
+                run.train(lambda x, noises=noises: x + noises, sgd)
+        found.append(run.nodes() if kind is Simulation else run.values())
+    assert np.array_equal(*found)
+
+
+@pytest.mark.parametrize(("slow", "ratio"), [(0.01, 20), (0.4, 125), (50, 1000)])
+def test_auto_takes_the_lowest_ratio_that_a_step_hides(slow: float, ratio: int) -> None:
+    """At a ratio of 250 the transfer takes ``slow`` times the computation."""
+    run, said = simulation((1, 2, 1), "auto"), []
+
+    def clock(engine: Any) -> Iterator[float]:
+        now = 0.0
+        while True:
+            for seconds in (1, 0, slow * 250 / engine.state.ratio, 0):
+                yield (now := now + seconds)
+
+    for engine in run.engines:
+        ticks = itertools.chain([0.0], clock(engine))
+        engine.tuner = MethodTuner(engine.method, Choice("awc", None), said.append, ticks.__next__)
+        engine.tuner.use(engine.rounds, None)
+    train(run, range(12))
+    (chosen,) = {engine.state.ratio for engine in run.engines}
+    assert chosen == pytest.approx(ratio, abs=1)
+    assert set(said) == {f"auto has chosen compression_ratio={chosen} from round 8 on."}
+    assert shared(run).any()
+
+
+@pytest.mark.parametrize("value", [np.nan, -np.inf, 1e20])
+def test_a_diverging_node_names_the_option_to_lower(value: float) -> None:
+    run = simulation((1, 1, 1))
+
+    def gradient(node: int, x: Array) -> Array:
+        return np.where((np.arange(x.size) == 70) & (node == 1), value, 0)
+
+    with pytest.raises(NotFiniteError, match=r"node 1.*'second'.*Lower compression_ratio"):
+        run.train(gradient, sgd)
+
+
+def test_the_recipe_is_delayed_and_has_one_option() -> None:
+    method, options, _ = choose(None, {"recipe": "sparse", "compression_ratio": 100.0})
+    assert (method, options.timing) == (Sparse(100), "awc")
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        *({"compression_ratio": ratio} for ratio in (19, 1001, float("nan"), "many")),
+        {"wire_dtype": "int4"},
+        {"nan_policy": "skip"},
+        {"gain": 0},
+        {"timing": "blocking", "compression_ratio": "auto"},
+        {"compression_ratio": 100, "recipe": "accurate"},
+    ],
+)
+def test_what_does_not_fit_is_refused_by_name(options: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError, match=next(iter(options))):
+        choose(None, {"recipe": "sparse", **options})
+
+
+def test_it_is_no_part_of_another_method() -> None:
+    for method in (Pull(Sparse()), Schedule({0: "allreduce", 5: Sparse()})):
+        with pytest.raises(ConfigError, match="use it alone"):
+            method.start(2, 1, 0)
