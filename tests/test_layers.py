@@ -195,7 +195,7 @@ def test_files_begin_with_a_sentence(path: Path) -> None:
 
 def test_only_one_kind_of_session_knows_that_nodes_may_be_lost() -> None:
     """All others call methods that both kinds have; ``init`` chooses the kind."""
-    theirs = ("elastic/", "commands/", "info/check")
+    theirs = ("elastic/", "commands/", "info/check", "torch/torchrun")  # the last for its sockets
     outside = {
         (str(path), one.module)
         for path in FILES

@@ -30,7 +30,7 @@ def start_horovod(session: Session, framework: str, hvd: Any, process_sets: Any)
     use_process_sets_of(hvd)
     everywhere = session.scope == "world"
     ranks = tuple(range(session.world.size)) if everywhere else session.node_ranks
-    alike = _counterparts(session) if framework == "torch" else []
+    alike = counterparts(session) if framework == "torch" else []
     if everywhere:
         sets, others = _process_sets(session, hvd, process_sets, alike)
     else:
@@ -67,7 +67,7 @@ def start_horovod(session: Session, framework: str, hvd: Any, process_sets: Any)
         watch_direct_calls(session, framework, hvd)
 
 
-def _counterparts(session: Session) -> list[Ranks]:
+def counterparts(session: Session) -> list[Ranks]:
     """In each site, the ranks that would hold equal shards; none if machines cannot shard alike."""
     cluster = session.cluster
     if len(set(cluster.flat.node_sizes)) > 1 or len(cluster.flat.nodes[0]) == 1:

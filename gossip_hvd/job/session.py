@@ -70,6 +70,11 @@ def current() -> Session:
     return _session
 
 
+def started(framework: str) -> Any:
+    """What averages a framework's gradients inside the node; None if it has not been started."""
+    return _session and _session.frameworks.get(framework)
+
+
 def number(name: str) -> int:
     """One of ``NUMBERS``, on a rank or in one of its workers."""
     if _session is None and (numbers := inherited()):
@@ -102,6 +107,7 @@ def init(
     on_node_loss: str | None = None,
     packages: Sequence[str] = (),
     facts: Mapping[str, object] | None = None,
+    network: Callable[[], Any] | None = None,
 ) -> None:
     """Start MPI, find the nodes, and start a framework's Horovod; each adapter's ``init`` calls it.
 
@@ -119,6 +125,8 @@ def init(
             ``"abort"``.
         packages: further packages that must have the same version on all ranks.
         facts: settings of these packages that must be equal too, by their names in errors.
+        network: connects the ranks of a job without MPI, and returns what replaces MPI's module.
+            Then ``hvd`` replaces Horovod, and finds the ranks of the node by itself.
 
     Raises:
         ConfigError: if a setting cannot work, or differs between ranks.
@@ -141,7 +149,7 @@ def init(
                 "Horovod is already initialised: replace `import horovod.… as hvd` by "
                 "`import gossip_hvd.… as hvd` and call only its init()."
             )
-        _session = _start(arguments)
+        _session = _start(arguments, network)
         hand_down(lambda: {name: number(name) for name in NUMBERS} if _session else {})
         if (folder := setting("OBSERVE")) is not None:
             _session.observe(Wanted(Path(folder)))
@@ -157,7 +165,10 @@ def init(
         _session.require_equal({**(facts or {}), **versions(new)})
         _session.compared.update(new)
     if framework not in _session.frameworks:
-        start_horovod(_session, framework, hvd, process_sets)
+        if network:
+            _session.frameworks[framework] = hvd
+        else:
+            start_horovod(_session, framework, hvd, process_sets)
         # Python calls the function that was registered last first. Ours must come before that of
         # Horovod, which init has just registered: ours waits for all ranks, Horovod's stops them.
         atexit.unregister(_shutdown_at_exit)
@@ -259,7 +270,7 @@ def _stop_nothing_at_exit() -> None:
             atexit.unregister(basics.shutdown)
 
 
-def _start(arguments: dict[str, Any]) -> Session:
+def _start(arguments: dict[str, Any], network: Callable[[], Any] | None) -> Session:
     refuse_unknown()
     if level := setting("LOG"):
         log.setLevel(level.upper())
@@ -271,7 +282,7 @@ def _start(arguments: dict[str, Any]) -> Session:
     if arguments["on_node_loss"] not in LOSSES:
         raise unknown("on_node_loss", arguments["on_node_loss"], LOSSES)
     try:
-        MPI = mpi.start()
+        MPI = (network or mpi.start)()
     except KeyboardInterrupt:
         # Python raises it only after MPI has started. End this process without MPI_Finalize, which
         # would wait for ranks that wait for this one.
@@ -305,7 +316,7 @@ def _show_the_log() -> None:
 
 def _connected(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]) -> Session:
     """Connect all ranks, compare their settings, and make the session."""
-    world = World(MPI, comm)
+    world = getattr(MPI, "World", World)(MPI, comm)
     watch.activity.calls.add(world.calls)
     post = world.post()
     terminator = Terminator(world.rank, world.size, watch.mailbox)

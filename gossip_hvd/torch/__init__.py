@@ -1,34 +1,32 @@
-"""The PyTorch adapter: ``import gossip_hvd.torch as hvd`` in place of ``import horovod.torch``."""
+"""The PyTorch adapter: ``import gossip_hvd.torch as hvd`` in place of ``import horovod.torch``.
 
-# ruff: noqa: F403, I001
-from gossip_hvd.adapter import exports
-from gossip_hvd.errors import (
-    CheckpointError as CheckpointError,
-    NodeLostError as NodeLostError,
-    NoJobError as NoJobError,
-    NotFiniteError as NotFiniteError,
-    OperationError as OperationError,
-)
-from gossip_hvd.torch import compression as compression, elastic as elastic, mpi_ops as mpi_ops
-from gossip_hvd.torch.averaging import average_parameters as average_parameters
-from gossip_hvd.torch.balanced import BalancedDataLoader as BalancedDataLoader
-from gossip_hvd.torch.checkpoint import (
-    Restored as Restored,
-    restore as restore,
-    save_checkpoint as save_checkpoint,
-)
-from gossip_hvd.torch.functions import (
-    allgather_object as allgather_object,
-    broadcast_object as broadcast_object,
-    broadcast_optimizer_state as broadcast_optimizer_state,
-    broadcast_parameters as broadcast_parameters,
-)
-from gossip_hvd.torch.mesh import node_mesh as node_mesh
-from gossip_hvd.torch.mpi_ops import *
-from gossip_hvd.torch.operations.process_sets import node_process_set as node_process_set
-from gossip_hvd.torch.optimizer import DistributedOptimizer as DistributedOptimizer
-from gossip_hvd.torch.recalibration import recalibrate_batch_norm as recalibrate_batch_norm
-from gossip_hvd.torch.sync_batch_norm import SyncBatchNorm as SyncBatchNorm
-from gossip_hvd.torch.training.torch_front import TorchGossip as TorchGossip
+Its names are looked up when they are first used, so that ``gossip_hvd.torch.ddp`` runs where
+Horovod is not installed.
+"""
 
-exports.publish(globals(), "compression", "elastic", "mpi_ops")
+from __future__ import annotations
+
+from importlib import import_module
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from gossip_hvd.torch.api import *  # noqa: F403
+
+MODULES = ("compression", "elastic", "functions", "mpi_ops", "optimizer", "sync_batch_norm")
+"""Modules that scripts reach as attributes of Horovod's package."""
+
+
+def __getattr__(name: str) -> Any:
+    special = name.startswith("_") and name != "__all__"
+    if not special and (name in MODULES or not find_spec(f"{__name__}.{name}")):
+        api = import_module(f"{__name__}.api")
+        for public in ("__all__", *api.__all__):
+            globals().setdefault(public, getattr(api, public))
+    if name not in globals():
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return globals()[name]
+
+
+def __dir__() -> list[str]:
+    return sorted({*__getattr__("__all__"), *globals()})

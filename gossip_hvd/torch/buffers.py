@@ -8,11 +8,8 @@ import torch
 
 from gossip_hvd.adapter import buffers as rule
 from gossip_hvd.job import session
-from gossip_hvd.torch.functions import broadcast_parameters
 from gossip_hvd.torch.operations import dtensors
-from gossip_hvd.torch.operations.optimizer_state import broadcast_tensors
-from gossip_hvd.torch.operations.process_sets import global_process_set
-from gossip_hvd.torch.operations.tensors import SUPPORTED
+from gossip_hvd.torch.operations.tensors import SUPPORTED, array_of, overwrite, restored, staged
 from gossip_hvd.torch.training.masks import digest_of
 
 CALL = "average_parameters"
@@ -49,7 +46,8 @@ def to_merge(model: torch.nn.Module, *, copying: bool) -> Tensors:
     others = {name: tensor for name, tensor in found.items() if not rule.is_statistic(name)}
     shards = [tensor for tensor in others.values() if dtensors.is_dtensor(tensor)]
     plain = {name: tensor for name, tensor in others.items() if not dtensors.is_dtensor(tensor)}
-    broadcast_tensors([*plain.values()], 0, f"{CALL}.buffers", global_process_set)
+    if plain:
+        _copy_from_rank_0([*plain.values()])
     if shards:
         dtensors.broadcast_shards(shards, 0, CALL)
     floats = [name for name, tensor in plain.items() if tensor.is_floating_point()]
@@ -57,8 +55,20 @@ def to_merge(model: torch.nn.Module, *, copying: bool) -> Tensors:
     return {name: tensor for name, tensor in found.items() if name not in others}
 
 
+@torch.no_grad()
+def _copy_from_rank_0(tensors: list[torch.Tensor]) -> None:
+    copies = [staged(tensor).clone() for tensor in tensors]
+    arrays, shapes = [*map(array_of, copies)], [copy.shape for copy in copies]
+    submit = session.current().operations.submit
+    submit("broadcast", f"torch.{CALL}.buffers", arrays, shapes, arrays, root=0).wait()
+    for tensor, copy in zip(tensors, copies, strict=True):
+        overwrite(tensor.data, restored(copy, tensor))
+
+
 def broadcast_model(model: torch.nn.Module) -> None:
     """Load rank 0's state, without buffers that have other shapes elsewhere; all must call."""
+    from gossip_hvd.torch.functions import broadcast_parameters  # It imports Horovod.
+
     mine = {name: _described(name, t, values=False) for name, t in saved_buffers(model).items()}
     unlike = set(rule.differences(session.current(), "the broadcast", mine).unlike)
     rule.warn_of_unlike(session.current(), "the broadcast of the model", unlike)

@@ -13,7 +13,7 @@ from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.torch.operations import compat
-from gossip_hvd.torch.operations.handles import countable
+from gossip_hvd.torch.operations.backend import countable
 from gossip_hvd.torch.training.reduction import NATIVE
 from gossip_hvd.torch.training.tensor_memory import TorchMemory, field_of
 

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import itertools
 import warnings
-from collections import Counter
 from collections.abc import Iterable, Sequence
-from functools import partial
 from typing import Any
 
 import horovod.torch as horovod
@@ -17,23 +15,19 @@ from gossip_hvd.adapter.options import (
     RecipeName,
     Timing,
     WireDtype,
-    choose,
     require_reducible,
     specified,
 )
 from gossip_hvd.buffer.blocks import Segments
-from gossip_hvd.engine.collector import collector_paused
-from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method
 from gossip_hvd.torch.compiler import keep_compiler_out
 from gossip_hvd.torch.operations import dtensors
 from gossip_hvd.torch.operations.process_sets import is_world
+from gossip_hvd.torch.training.distributing import distribute, named_of, require_plain
 from gossip_hvd.torch.training.gradients import Named
-from gossip_hvd.torch.training.prediction import why_unpredicted
 from gossip_hvd.torch.training.reducers import ReductionOptions
 from gossip_hvd.torch.training.torch_front import TorchGossip
-from gossip_hvd.torch.training.wrapped import is_distributed
 
 
 def DistributedOptimizer(  # noqa: N802 - Horovod's name
@@ -126,15 +120,15 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         >>> model(torch.ones(8, 3)).sum().backward()
         >>> optimizer.step()
     """
-    current = session.current()
+    session.current()
     keep_compiler_out()
-    _require_plain(optimizer)
+    require_plain(optimizer)
     # Horovod's arguments concern the node.
     world = is_world(process_set)
     require_reducible(horovod, op, gradient_predivide_factor, backward_passes_per_step, world=world)
     dtensors.reshard(dtensors.fsdp_modules())
     given_names = None if named_parameters is None else list(named_parameters)
-    named = _named_of(optimizer, given_names)
+    named = named_of(optimizer, given_names)
     reduction = ReductionOptions(
         compression,
         backward_passes_per_step,
@@ -153,74 +147,11 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         nan_policy=nan_policy,
         seed=seed,
     )
-    chosen, engine, start = choose(method, options, partial(why_unpredicted, type(optimizer)))
-    _refuse_searches(optimizer, chosen, current.scope, len(current.cluster.nodes))
-    _refuse_ascent(optimizer, chosen)
-    if type(optimizer).__name__ != "SGD":
-        current.notices.uneven(current.cluster, chosen)
-    # The gossip attaches itself to the optimizer.
     offered = given_names or []
-    with collector_paused():
-        TorchGossip(
-            current, optimizer, named, reduction, engine, chosen, segments, offered, weight_copies
-        )
-    current.notices.begins(start)
+    distribute(
+        TorchGossip, optimizer, named, offered, reduction, method, segments, weight_copies, options
+    )
     return optimizer
-
-
-def _require_plain(optimizer: torch.optim.Optimizer) -> None:
-    """Raise ConfigError for an optimizer whose steps cannot be followed, or are already."""
-    if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
-        raise ConfigError(
-            f"{type(optimizer).__name__} never calls torch.optim.Optimizer.__init__, so its steps "
-            "cannot be followed: it wraps another optimizer. Give that one to "
-            "DistributedOptimizer, and what it returns to "
-            f"{type(optimizer).__name__}."
-        )
-    if is_distributed(optimizer):
-        raise ConfigError("this optimizer is distributed already: wrap it once.")
-
-
-def _named_of(
-    optimizer: torch.optim.Optimizer, named_parameters: Sequence[Named] | None
-) -> list[Named]:
-    """A unique name for every parameter of the optimizer, in the model's order."""
-    own = [p for group in optimizer.param_groups for p in group["params"]]
-    if named_parameters is None:
-        return _once(
-            (f"allreduce.noname.{i}.{j}", p)
-            for i, group in enumerate(optimizer.param_groups)
-            for j, p in enumerate(group["params"])
-        )
-    named = list(named_parameters)
-    if any(not isinstance(entry, tuple) for entry in named):
-        raise ValueError(
-            "named_parameters should be a sequence of tuples (name, parameter), usually produced "
-            "by model.named_parameters()."
-        )
-    counts = Counter(name for name, _ in named)
-    duplicates = sorted(name for name, count in counts.items() if count > 1)
-    if duplicates:
-        raise ValueError(
-            "Parameter names in named_parameters must be unique. Found duplicates: "
-            f"{', '.join(duplicates)}"
-        )
-    ids = {id(p) for _, p in named}
-    if any(id(p) not in ids for p in own):
-        raise ValueError(
-            "named_parameters was specified, but one or more model parameters were not named."
-            + f" {dtensors.OPTIMIZER_LAST}" * any(dtensors.is_dtensor(p) for _, p in named)
-        )
-    mine = {id(p) for p in own}
-    return _once((name, p) for name, p in named if id(p) in mine)
-
-
-def _once(named: Iterable[Named]) -> list[Named]:
-    """Every parameter under its first name: tied ones may have several."""
-    first: dict[int, Named] = {}
-    for name, p in named:
-        first.setdefault(id(p), (name, p))
-    return list(first.values())
 
 
 def _groups_of(named: Sequence[Named], num_groups: int, groups: Any) -> tuple[tuple[str, ...], ...]:
@@ -246,31 +177,3 @@ def _groups_of(named: Sequence[Named], num_groups: int, groups: Any) -> tuple[tu
     if len(flat) != len(set(flat)):
         raise ValueError("A parameter can only appear once in groups.")
     return named_groups
-
-
-def _refuse_searches(
-    optimizer: torch.optim.Optimizer, method: Method, scope: str, nodes: int
-) -> None:
-    """Raise for an optimizer that evaluates its closure as often as it likes in one step.
-
-    Each evaluation is a backward, so each owes a round, and nodes would not make equally many.
-    """
-    delegated = method.by_horovod and scope == "world"
-    if isinstance(optimizer, torch.optim.LBFGS) and nodes > 1:
-        if delegated or not method.needs.exchanges:
-            return
-        raise ConfigError(
-            f"method {method.name!r} with LBFGS, which evaluates its closure several times in one "
-            "step: nodes would not make equally many evaluations, and their rounds would not "
-            "meet. It works with one node, with method='none', and with method='allreduce' in "
-            "init(horovod_scope='world'), which is Horovod's own."
-        )
-
-
-def _refuse_ascent(optimizer: torch.optim.Optimizer, method: Method) -> None:
-    """Raise ConfigError if the optimizer maximizes and the method expects that it minimizes."""
-    if method.early_rate and any(group.get("maximize") for group in optimizer.param_groups):
-        raise ConfigError(
-            f"method {method.name!r} computes with the step x − γ g, and an optimizer with "
-            "maximize=True takes x + γ g: minimize the negative loss, or use another method."
-        )

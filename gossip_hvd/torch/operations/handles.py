@@ -7,10 +7,8 @@ does the work. Otherwise this library does it, and matches the calls of the rank
 
 from __future__ import annotations
 
-import os
-import time
 from collections.abc import Callable, Sequence
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any
 
 import horovod.torch as horovod
@@ -21,34 +19,14 @@ from gossip_hvd.collectives import counting
 from gossip_hvd.collectives.executor import share_of
 from gossip_hvd.collectives.reductions import OVER_THE_WORLD, reduction
 from gossip_hvd.errors import failing_as
-from gossip_hvd.failures.waits import Facts, waiting
 from gossip_hvd.job import session
 from gossip_hvd.torch.operations import compat
+from gossip_hvd.torch.operations.backend import countable, watched
 from gossip_hvd.torch.operations.process_sets import NodeProcessSet, horovod_set, number_of
+from gossip_hvd.torch.operations.refused import RefusedError
 from gossip_hvd.torch.operations.tensors import array_of, overwrite, restored, staged, tensor_of
 
-SPIN = 1e-2
-"""Seconds for which a wait for Horovod only yields its core; then it sleeps between two tests.
-
-Sleeping earlier delays short steps. Horovod's own wait never sleeps, which is slow if other
-processes need the core.
-"""
-
-SPIN_IF_CROWDED = 1e-3
-"""The same on a host that has more ranks than cores."""
-
-PAUSE = 5e-5
-"""Seconds of sleep between two tests."""
-
 Tensors = Sequence[torch.Tensor]
-
-
-class RefusedError(HorovodInternalError, ValueError):  # type: ignore[misc]
-    """An operation that cannot be started, or wrong ``splits`` of ``alltoall``.
-
-    Horovod raises ``ValueError`` for these, and ``HorovodInternalError`` if ranks disagree. Here
-    such an error reaches every rank, so it is both.
-    """
 
 
 class Pending:
@@ -115,31 +93,6 @@ def synchronize(handle: Any) -> Any:
     current = session.current()
     facts = partial(current.waits_for, range(current.world.size), "synchronize", travels=True)
     return watched(handle, facts)
-
-
-def watched(handle: int, facts: Callable[[], Facts]) -> Any:
-    """Wait for an operation of Horovod's, with a time limit, which Horovod's own wait lacks.
-
-    Args:
-        handle: Horovod's handle.
-        facts: says who waits for whom; called only if there is something to wait for.
-    """
-    if not horovod.poll(handle):
-        sleep_after = time.monotonic() + _spin(session.current().world.local_size)
-        with waiting(facts()) as wait:
-            while not horovod.poll(handle):
-                wait.check()
-                if time.monotonic() < sleep_after:
-                    os.sched_yield()
-                else:
-                    time.sleep(PAUSE)
-    return horovod.synchronize(handle)
-
-
-@lru_cache
-def _spin(ranks: int) -> float:
-    """Seconds without sleep, for so many ranks on this host."""
-    return SPIN if ranks <= (os.cpu_count() or 1) else SPIN_IF_CROWDED
 
 
 def begin(
@@ -213,16 +166,6 @@ def _deliver(tensor: torch.Tensor, result: torch.Tensor, inplace: bool) -> torch
         # Its memory was written directly. Tell autograd: a backward pass that needs the old values
         # must fail.
         compat.increment_versions([tensor])
-    return tensor
-
-
-def countable(tensor: torch.Tensor, kind: str, name: object, *, rows: bool = False) -> torch.Tensor:
-    """The tensor, if Horovod can count its elements; otherwise an error with its kind and name.
-
-    With NCCL it can, unless it has to place the ``rows`` of several ranks.
-    """
-    if tensor.numel() > counting.MOST and (rows or tensor.is_cpu or not horovod.nccl_built()):
-        raise RefusedError(counting.too_many(f"{kind} {name!r}", tensor.numel()))
     return tensor
 
 

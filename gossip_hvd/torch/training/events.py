@@ -19,6 +19,7 @@ from gossip_hvd.failures.deadlock import RETRAINING
 from gossip_hvd.job.session import current
 from gossip_hvd.torch.training import mistakes
 from gossip_hvd.torch.training.checked_steps import CheckedSteps
+from gossip_hvd.torch.training.ddp_reduction import DdpReduction
 from gossip_hvd.torch.training.gradients import Named
 from gossip_hvd.torch.training.local_parameters import replicate
 from gossip_hvd.torch.training.parameters import TrainedParameters
@@ -74,7 +75,11 @@ class Training:
         self._number = 0  # of the latest reduction, counted over all models
         self._reducers = Reducers(model, options.op)
         self.loss = NodeLoss(self._reducers)
-        self.reduction = NodeReduction(named, options, self._reducers, self)
+        self.reduction = (
+            DdpReduction(named, options, self._reducers, self, model)
+            if options.as_ddp
+            else NodeReduction(named, options, self._reducers, self)
+        )
         self._steps = StepHooks(self)
         model.adapter = Callbacks(
             step_is_over=weakly(self._step_is_over),

@@ -6,7 +6,6 @@ import threading
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
-import horovod.torch as horovod
 import torch
 
 from gossip_hvd.adapter.model import Model
@@ -27,6 +26,7 @@ from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods.plan import BACKWARD
 from gossip_hvd.torch.operations import compat, dtensors
+from gossip_hvd.torch.operations.backend import horovod
 from gossip_hvd.torch.training import cuda
 from gossip_hvd.torch.training.card import memory_for
 from gossip_hvd.torch.training.gradients import Named

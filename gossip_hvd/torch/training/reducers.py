@@ -7,25 +7,26 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-import horovod.torch as horovod
 import torch
 
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Calls, Facts
-from gossip_hvd.torch.operations.handles import watched
+from gossip_hvd.torch.operations.backend import horovod, watched
 
 
 @dataclass(frozen=True)
 class ReductionOptions:
-    """Horovod's own arguments, with Horovod's meaning, inside the node."""
+    """Horovod's own arguments, with Horovod's meaning, inside the node; the last two are DDP's."""
 
-    compression: Any = horovod.Compression.none
-    backward_passes_per_step: int = 1
-    op: Any = horovod.Average
+    compression: Any
+    backward_passes_per_step: int
+    op: Any
     gradient_predivide_factor: float = 1.0
     sparse_as_dense: bool = False
     groups: tuple[tuple[str, ...], ...] = ()
+    as_ddp: bool = False
+    find_unused_parameters: bool = False
 
     @property
     def arithmetic(self) -> dict[str, Any]:

@@ -11,14 +11,14 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Protocol, cast
 
-import horovod.torch as hvd
 import torch
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.torch.operations import compat
+from gossip_hvd.torch.operations.backend import countable, watched
+from gossip_hvd.torch.operations.backend import horovod as hvd
 from gossip_hvd.torch.operations.dtensors import is_dtensor, local
-from gossip_hvd.torch.operations.handles import countable, watched
 from gossip_hvd.torch.training import cuda, sparse
 from gossip_hvd.torch.training.final_gradients import FinalGradients, changed_while_reduced
 from gossip_hvd.torch.training.gradients import (
@@ -220,8 +220,12 @@ class NodeReduction:
         if is_dtensor(parameter) and (self._reducers.shard_set or self._reducers.scales()):
             complete = False  # FSDP may add to it again after it has been weighed or sent.
         if complete and not bundle.launched and not bundle.ready & self._unknown:
-            self._launch(bundle)
+            self._launch_early(bundle)
         self._announce(wait=False)
+
+    def _launch_early(self, bundle: Bundle) -> None:
+        """These gradients are complete during backward."""
+        self._launch(bundle)
 
     def _is_last_hook(self, parameter: torch.Tensor) -> bool:
         """Whether no hook of the program follows, which may read or change the gradient."""
@@ -315,10 +319,14 @@ class NodeReduction:
 
     def _launch_rest(self, but: set[int]) -> None:
         """Start what backward has not started, except where one of these parameters is."""
+        for bundle in self._waiting(but):
+            self._launch(bundle)
+
+    def _waiting(self, but: set[int]) -> Iterator[Bundle]:
         for bundle in self._bundles:
             wanted = {id(p) for _, p in bundle.members if p.requires_grad}
             if wanted and not wanted & but and not bundle.launched:
-                self._launch(bundle)
+                yield bundle
 
     def _ask_kinds(self) -> tuple[list[Named], torch.Tensor, Any] | None:
         """Begin to learn which gradients are sparse, together with the node's other ranks.

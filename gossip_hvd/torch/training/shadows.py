@@ -18,9 +18,6 @@ import torch
 
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.methods.plan import MOMENTUM, VARIANCE
-from gossip_hvd.torch.operations.handles import begin
-from gossip_hvd.torch.operations.optimizer_state import broadcast_state
-from gossip_hvd.torch.operations.process_sets import node_process_set
 from gossip_hvd.torch.training.parameters import TrainedParameters
 from gossip_hvd.torch.training.wrapped import WrappedOptimizer
 
@@ -74,12 +71,8 @@ class Shadows:
             return
         if len(ranks) == 1:
             return
-        out = begin(
-            "allgather",
-            [torch.tensor([self.following], device="cpu")],
-            self._name,
-            node_process_set(),
-        )
+        mine = torch.tensor([self.following], device="cpu")
+        out = _begin("allgather", mine, self._name, _node())
         joined = out.synchronize().tolist()
         busy = [rank for rank, gone in zip(ranks, joined, strict=True) if not gone]
         before, self.leader = self.leader, busy[0] if busy else None
@@ -108,7 +101,7 @@ class Shadows:
             assert self.leader is not None
             if self.following:
                 self._model.before_step()
-            self.equalize(self.leader, node_process_set())
+            self.equalize(self.leader, _node())
             if {MOMENTUM, VARIANCE} & {*self._model.slots} or self._parameters.copies.keys:
                 self._take_state(self.leader)
         return what
@@ -133,7 +126,7 @@ class Shadows:
         if self.leader is not None:
             self._renew(last)
         elif len(self._model.session.node_ranks) > 1:
-            self.equalize(last, node_process_set())
+            self.equalize(last, _node())
         self.leader = None
 
     def equalize(self, root: int, members: Any) -> None:
@@ -145,7 +138,7 @@ class Shadows:
         """
         key = self._model.key
         begun = [
-            begin("broadcast", [p], f"{key}.{name}", members, inplace=True, root=root)
+            _begin("broadcast", p, f"{key}.{name}", members, inplace=True, root=root)
             for p, name in self._parameters.names.items()
         ]
         for handle in begun:
@@ -156,13 +149,15 @@ class Shadows:
         return f"{self._model.key}.shadows"
 
     def _renew(self, root: int) -> None:
-        self.equalize(root, node_process_set())
+        self.equalize(root, _node())
         self._take_state(root)
 
     def _take_state(self, root: int) -> None:
+        from gossip_hvd.torch.operations.optimizer_state import broadcast_state
+
         self.copying = True
         try:
-            broadcast_state(self._optimizer.itself, root, node_process_set(), f"{self._name}.state")
+            broadcast_state(self._optimizer.itself, root, _node(), f"{self._name}.state")
         finally:
             self.copying = False
 
@@ -170,7 +165,7 @@ class Shadows:
         """The leader's numbers."""
         told = torch.tensor(numbers, dtype=torch.float64, device="cpu")
         how: dict[str, Any] = {"inplace": True, "root": self.leader}
-        begin("broadcast", [told], name, node_process_set(), **how).synchronize()
+        _begin("broadcast", told, name, _node(), **how).synchronize()
         return [float(number) for number in told]
 
     def _set_rates(self, rates: list[float]) -> None:
@@ -181,3 +176,16 @@ class Shadows:
                 group["lr"].fill_(rate)
             elif group.get("lr") is not None:
                 group["lr"] = rate
+
+
+def _node() -> Any:
+    """The node's process set; only ``join`` needs it, and Horovod with it."""
+    from gossip_hvd.torch.operations.process_sets import node_process_set
+
+    return node_process_set()
+
+
+def _begin(kind: str, tensor: torch.Tensor, name: str, members: Any, **details: Any) -> Any:
+    from gossip_hvd.torch.operations.handles import begin
+
+    return begin(kind, [tensor], name, members, **details)

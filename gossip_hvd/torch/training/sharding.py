@@ -16,7 +16,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
-import horovod.torch as horovod
 import torch
 
 from gossip_hvd.adapter.model import Model
@@ -25,6 +24,7 @@ from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.torch.operations import dtensors
+from gossip_hvd.torch.operations.backend import horovod
 from gossip_hvd.torch.training.gradients import Named
 
 WHAT = "gathering the parameters that are not sharded"

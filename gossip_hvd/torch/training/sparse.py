@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-import horovod.torch as horovod
 import torch
 
 from gossip_hvd.collectives.counting import warn_before_gathering
-from gossip_hvd.torch.operations.handles import countable
+from gossip_hvd.torch.operations.backend import countable, horovod
 
 DENSE = 1
 """The kind of a dense gradient; see ``kind_of``."""

@@ -7,7 +7,6 @@ import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-import horovod.torch as horovod
 import numpy as np
 import torch
 from torch.utils.hooks import RemovableHandle
@@ -22,6 +21,7 @@ from gossip_hvd.compat.old_members import forward
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods import Method
+from gossip_hvd.torch.operations.backend import horovod
 from gossip_hvd.torch.operations.dtensors import is_dtensor, refuse_fsdp1
 from gossip_hvd.torch.training.events import Training
 from gossip_hvd.torch.training.gradients import Named

@@ -22,7 +22,7 @@ SERVERS = "GOSSIP_TESTS_SERVERS"
 """This variable names the folder with the servers' sockets."""
 
 IMPORTS = {
-    "torch": ("torch", "gossip_hvd.torch", "torch._dynamo"),
+    "torch": ("torch", "gossip_hvd.torch.api", "torch._dynamo"),
     "tensorflow": ("gossip_hvd.keras", "gossip_hvd.tensorflow.api"),
     "keras-torch": ("torch", "gossip_hvd.keras", "tensorflow"),  # Keras imports it to set a seed.
 }

@@ -1,0 +1,34 @@
+"""The public names of ``gossip_hvd.torch``, which need Horovod."""
+
+# ruff: noqa: F403, I001
+from gossip_hvd.adapter import exports
+from gossip_hvd.errors import (
+    CheckpointError as CheckpointError,
+    NodeLostError as NodeLostError,
+    NoJobError as NoJobError,
+    NotFiniteError as NotFiniteError,
+    OperationError as OperationError,
+)
+from gossip_hvd.torch import compression as compression, elastic as elastic, mpi_ops as mpi_ops
+from gossip_hvd.torch.averaging import average_parameters as average_parameters
+from gossip_hvd.torch.balanced import BalancedDataLoader as BalancedDataLoader
+from gossip_hvd.torch.checkpoint import (
+    Restored as Restored,
+    restore as restore,
+    save_checkpoint as save_checkpoint,
+)
+from gossip_hvd.torch.functions import (
+    allgather_object as allgather_object,
+    broadcast_object as broadcast_object,
+    broadcast_optimizer_state as broadcast_optimizer_state,
+    broadcast_parameters as broadcast_parameters,
+)
+from gossip_hvd.torch.mesh import node_mesh as node_mesh
+from gossip_hvd.torch.mpi_ops import *
+from gossip_hvd.torch.operations.process_sets import node_process_set as node_process_set
+from gossip_hvd.torch.optimizer import DistributedOptimizer as DistributedOptimizer
+from gossip_hvd.torch.recalibration import recalibrate_batch_norm as recalibrate_batch_norm
+from gossip_hvd.torch.sync_batch_norm import SyncBatchNorm as SyncBatchNorm
+from gossip_hvd.torch.training.torch_front import TorchGossip as TorchGossip
+
+exports.publish(globals(), "compression", "elastic", "mpi_ops")

@@ -1,0 +1,89 @@
+"""A node's reduction with the habits of ``DistributedDataParallel``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import ExitStack
+
+import torch
+
+from gossip_hvd.adapter.model import Model
+from gossip_hvd.torch.operations.backend import horovod, watched
+from gossip_hvd.torch.operations.dtensors import local
+from gossip_hvd.torch.training import sparse
+from gossip_hvd.torch.training.gradients import Bundle, Named
+from gossip_hvd.torch.training.reducers import Reducers, ReductionOptions
+from gossip_hvd.torch.training.reduction import Listener, NodeReduction
+
+
+class DdpReduction(NodeReduction):
+    """Reduces in one order on all ranks, since gloo and NCCL match operations by their order.
+
+    A forward pass decides whether its backward pass reduces, and with ``find_unused_parameters``
+    a gradient that nobody has computed stays None.
+    """
+
+    def __init__(
+        self,
+        named: Sequence[Named],
+        options: ReductionOptions,
+        reducers: Reducers,
+        listener: Listener,
+        model: Model,
+    ) -> None:
+        super().__init__(named, options, reducers, listener)
+        self._model, self._pause, self._expected = model, ExitStack(), False
+        self._complete_bundles: set[int] = set()
+        self._queue: list[Bundle] | None = None
+
+    def forward(self, *, synchronized: bool) -> None:
+        """A forward pass begins, outside of ``no_sync`` or inside."""
+        self._pause.close()
+        self._expected |= synchronized
+        if not self._expected:
+            self._pause.enter_context(self.paused())
+
+    def _forget(self) -> None:
+        super()._forget()
+        self._complete_bundles, self._queue = set(), None
+
+    def _launch_early(self, bundle: Bundle) -> None:
+        if self._set_of(bundle.members[0][1]) is None:  # No other rank takes part.
+            self._launch(bundle)
+            return
+        if self._queue is None:
+            self._queue = [b for b in self._waiting(self._unknown) if self._set_of(b.members[0][1])]
+        self._complete_bundles.add(id(bundle))
+        while self._queue and id(self._queue[-1]) in self._complete_bundles:
+            self._launch(self._queue.pop())
+
+    def _launch_rest(self, but: set[int]) -> None:
+        for bundle in reversed([*self._waiting(but)]):
+            self._launch(bundle)
+
+    def _ask_kinds(self) -> tuple[list[Named], torch.Tensor, object] | None:
+        self._launch_rest(but=self._unknown)  # Then all ranks have started the same operations.
+        return super()._ask_kinds()
+
+    def _reduce(self) -> None:
+        self._expected = False
+        if not self.options.find_unused_parameters:
+            super()._reduce()
+            return
+        members = [p for bundle in self._bundles for _, p in bundle.members]
+        used = torch.tensor([p.grad is not None for p in members], dtype=torch.int32, device="cpu")
+        model, name = self._model, f"{self._reducers.prefix}.used"
+        everywhere = model.method.needs.replicated and not model.session.stays_alone
+        if everywhere:  # It travels beside the last gradients.
+            flags, submit = [used.numpy()], model.session.operations.submit
+            handle = submit("allreduce", name, flags, [used.shape], flags, op="max")
+        super()._reduce()
+        if everywhere:
+            handle.wait()
+        elif self._process_set is not None:
+            how = {"name": name, "op": horovod.Max, "process_set": self._process_set}
+            awaited = self._reducers.awaited("find unused parameters")
+            watched(horovod.allreduce_async_(used, **how), lambda: awaited)
+        for p, is_used in zip(members, used.tolist(), strict=True):
+            if not is_used and p.grad is not None and (everywhere or sparse.is_zero(local(p.grad))):
+                p.grad = None

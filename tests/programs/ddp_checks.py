@@ -1,0 +1,279 @@
+"""Checks of ``attach`` on real ranks, under torchrun or mpirun; it needs PyTorch only.
+
+Arguments: a folder, then names of checks; by default all. Rank 0 prints a line for each.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import hashlib
+import os
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+from gossip_hvd import ConfigError
+from gossip_hvd.job.ranks import node, node_size, nodes
+from gossip_hvd.methods.registry import METHODS
+from gossip_hvd.torch import ddp
+
+FOLDER = Path(sys.argv[1])
+CHECKS: dict[str, Callable[[], object]] = {}
+RUNS: list[dict[str, Any]] = [
+    *({"method": name} for name in METHODS if name not in ("schedule",)),
+    *({"recipe": name} for name in ("accurate", "decentralized")),
+    *(
+        {"method": m, "timing": t}
+        for m in ("crossover", "split_allreduce")
+        for t in ("blocking", "delayed")
+    ),
+    {"wire_dtype": "int8"},
+]
+
+
+def check(function: Callable[[], object]) -> Callable[[], object]:
+    CHECKS[function.__name__] = function
+    return function
+
+
+class Net(torch.nn.Module):
+    """With ``branches``, each rank uses other layers in each step, and nobody uses the last one."""
+
+    def __init__(self, branches: bool = False, width: int = 16) -> None:
+        super().__init__()
+        self.first, self.norm = torch.nn.Linear(8, width), torch.nn.BatchNorm1d(width)
+        self.middle = torch.nn.ModuleList(torch.nn.Linear(width, width) for _ in range(3))
+        self.branches, self.calls = branches, 0
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        self.calls += self.branches
+        x = self.norm(self.first(x).tanh())
+        turn = [[0, 1], [1, 0], [1]][(self.calls + dist.get_rank()) % 3]
+        for i in turn if self.branches else range(3):
+            x = self.middle[i](x).tanh()
+        return x
+
+
+def made(wrap: Any = DistributedDataParallel, seed: int = 0, **net: Any) -> tuple[Any, Any]:
+    torch.manual_seed(seed)
+    model = wrap(Net(**net))
+    return model, torch.optim.SGD(model.parameters(), 0.05, momentum=0.9, weight_decay=0.01)
+
+
+def batch(number: int) -> torch.Tensor:
+    return torch.randn(
+        6, 8, generator=torch.Generator().manual_seed(100 * number + dist.get_rank())
+    )
+
+
+def train(model: Any, optimizer: Any, steps: range = range(4), passes: int = 1) -> None:
+    for step in steps:
+        optimizer.zero_grad()
+        for i in range(1, passes + 1):
+            with model.no_sync() if i < passes else contextlib.nullcontext():
+                loss = (model(batch(step * passes + i)) - 0.5).square().mean()
+                if hasattr(optimizer, "gossip"):
+                    optimizer.gossip.report_loss(loss)
+                loss.backward()
+        optimizer.step()
+
+
+def flat(tensors: Any) -> torch.Tensor:
+    whole = (t.full_tensor() if hasattr(t, "full_tensor") else t for t in tensors)
+    return torch.cat([t.detach().double().flatten() for t in whole])
+
+
+def of_ranks(tensors: Any) -> list[str]:
+    every: list[Any] = [None] * dist.get_world_size()
+    dist.all_gather_object(every, hashlib.sha256(flat(tensors).numpy()).hexdigest()[:12])
+    return every
+
+
+def assert_close(ours: Any, theirs: Any) -> None:
+    torch.testing.assert_close(
+        flat(ours.parameters()), flat(theirs.parameters()), atol=2e-6, rtol=0
+    )
+
+
+@contextlib.contextmanager
+def refused(text: str) -> Iterator[None]:
+    try:
+        yield
+    except ConfigError as error:
+        assert text in str(error), error
+    else:
+        raise AssertionError(f"not refused: {text}")
+
+
+@check
+def bits() -> object:
+    """The weights of every method; under mpirun those of ``DistributedOptimizer``."""
+    found = []
+    for options in RUNS:
+        if "TORCHELASTIC_RUN_ID" in os.environ:
+            model, optimizer = made()
+            ddp.attach(model, optimizer, **options)
+        else:
+            from gossip_hvd.torch import DistributedOptimizer
+
+            model, optimizer = made(lambda net: net)
+            DistributedOptimizer(optimizer, model.named_parameters(), **options)
+        train(model, optimizer)
+        optimizer.gossip.drain()
+        found.append(of_ranks(model.parameters()))
+    return found
+
+
+@check
+def allreduce_is_ddp() -> None:
+    for habit, net, passes in (
+        ({}, {}, 1),
+        ({"gradient_as_bucket_view": True}, {}, 3),
+        ({"static_graph": True}, {}, 1),
+        ({"find_unused_parameters": True}, {"branches": True, "width": 600}, 1),
+        ({"find_unused_parameters": True}, {"branches": True}, 2),
+    ):
+        # Ranks begin with different weights, until DDP's broadcast.
+        wrap = lambda net, habit=habit: DistributedDataParallel(net, **habit)  # noqa: E731
+        theirs, ours = (made(wrap, dist.get_rank(), **net) for _ in range(2))
+        gossip = ddp.attach(*ours, method="allreduce")
+        train(*theirs, passes=passes)
+        train(*ours, passes=passes)
+        assert_close(ours[0], theirs[0])
+        assert gossip.round == (4 if nodes() > 1 else 0)
+        assert [p.grad is None for p in ours[0].parameters()] == [
+            p.grad is None for p in theirs[0].parameters()
+        ]
+
+
+@check
+def nodes_differ_until_the_average() -> None:
+    wrap = lambda net: DistributedDataParallel(net, find_unused_parameters=True)  # noqa: E731
+    model, optimizer = made(wrap, branches=True)
+    gossip = ddp.attach(model, optimizer, timing="delayed")
+    unused = model.module.middle[2].weight
+    before = unused.detach().clone()
+    train(model, optimizer)
+    assert unused.grad is None
+    assert torch.equal(unused, before)
+    assert len(set(of_ranks(model.parameters()))) == nodes()
+    # Buffers are broadcast inside the node only.
+    seen: list[str] = []
+    hook = model.module.register_forward_pre_hook(lambda m, _: seen.extend(of_ranks(m.buffers())))
+    train(model, optimizer, range(1))
+    hook.remove()
+    assert len(set(seen)) == nodes()
+    gossip.average_parameters()
+    assert len(set(of_ranks(model.state_dict().values()))) == 1
+    assert torch.equal(flat(copy.deepcopy(model).parameters()), flat(model.parameters()))
+
+
+@check
+def several_models_and_sparse_gradients() -> None:
+    def run(attached: bool) -> torch.nn.Module:
+        torch.manual_seed(0)
+        parts = torch.nn.Embedding(9, 8, sparse=True), Net(), torch.nn.Linear(16, 1)
+        table, body, head = map(DistributedDataParallel, parts)
+        first = torch.optim.SGD(table.parameters(), 0.1)
+        second = torch.optim.SGD([*body.parameters(), *head.parameters()], 0.1)
+        if attached:
+            ddp.attach(table, first, method="allreduce")
+            ddp.attach([body, head], second, method="allreduce")
+        for step in range(3):
+            rows = torch.arange(3 + dist.get_rank()) + step
+            head(body(table(rows))).square().mean().backward()
+            for optimizer in (first, second):
+                optimizer.step()
+                optimizer.zero_grad()
+        return torch.nn.ModuleList(parts)
+
+    assert_close(run(True), run(False))
+
+
+@check
+def compiled() -> None:
+    theirs, (model, optimizer) = made(), made()
+    model = torch.compile(model, backend="aot_eager")
+    ddp.attach(model, optimizer, method="allreduce")
+    train(*theirs, passes=2)
+    train(model, optimizer, passes=2)
+    assert_close(model, theirs[0])
+
+
+@check
+def sharded() -> None:
+    from torch.distributed import fsdp
+
+    def shard(net: Net) -> Net:
+        for part in (*net.middle, net):
+            fsdp.fully_shard(part, mesh=mesh)
+        return net
+
+    if hasattr(fsdp, "fully_shard") and node_size() > 1:
+        mesh = ddp.node_mesh("cpu")
+        theirs, ours = made(), made(shard)
+        gossip = ddp.attach(*ours, method="allreduce")
+        train(*theirs)
+        train(*ours)
+        gossip.average_parameters()
+        assert_close(ours[0], theirs[0])
+
+
+@check
+def checkpoints() -> None:
+    runs = [made(seed=seed) for seed in range(2)]
+    first, second = (ddp.attach(*run, timing="delayed") for run in runs)
+    assert first.restore(FOLDER / "saved") is None
+    train(*runs[0])
+    first.save_checkpoint(FOLDER / "saved", extra=node())
+    assert second.restore(FOLDER / "saved").extra == node()
+    for run in runs:
+        train(*run, range(4, 7))
+    assert of_ranks(runs[0][0].parameters()) == of_ranks(runs[1][0].parameters())
+
+
+@check
+def mistakes() -> None:
+    model, optimizer = made()
+    with refused("timing"):
+        ddp.attach(model, optimizer, timing="never")
+    train(model, optimizer)  # It is still a plain DDP.
+    assert len(set(of_ranks(model.parameters()))) == 1
+    model, _ = made()
+    ddp.attach(model, torch.optim.SGD(model.module.first.parameters(), 0.1))
+    with refused("optimizer that is not attached"):
+        train(model, torch.optim.SGD(model.module.middle.parameters(), 0.1))
+    model, optimizer = made()
+    ddp.attach(model, optimizer)
+    with refused("communication hook"):
+        model.register_comm_hook(None, lambda state, bucket: None)
+    with refused("join"), model.join():
+        train(model, optimizer)
+
+
+@check
+def imports() -> None:
+    assert not {"horovod", "mpi4py"} & sys.modules.keys()
+
+
+if __name__ == "__main__":
+    if "TORCHELASTIC_RUN_ID" in os.environ:
+        dist.init_process_group("gloo")
+        ddp.init()
+    else:
+        from gossip_hvd.job.ranks import rank, size
+
+        ddp.init()
+        dist.init_process_group("gloo", f"file://{FOLDER}/store", rank=rank(), world_size=size())
+    for name in sys.argv[2:] or CHECKS:
+        result = CHECKS[name]()
+        if dist.get_rank() == 0:
+            print(f"{name}: {result or 'ok'}", flush=True)
+    dist.barrier()
+    dist.destroy_process_group()
