@@ -56,6 +56,7 @@ nav:
       - getting-started.md
       - choosing.md
       - pytorch.md
+      - from-ddp.md
       - keras.md
       - integrations.md
       - horovod.md

@@ -1,0 +1,68 @@
+"""A plain DDP script with snapshots, shaped like PyTorch's tutorial; "gossip" marks what is new.
+
+    GOSSIP_HVD_NODE_SIZE=1 torchrun --standalone --nproc-per-node 2 examples/torch_ddp.py
+
+On each of two machines, with PyTorch and this package only:
+
+    torchrun --nnodes 2 --nproc-per-node 1 --rdzv-backend c10d --rdzv-endpoint HOST \
+        --max-restarts 3 examples/torch_ddp.py --snapshots run1
+"""
+
+import argparse
+import os
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+
+from gossip_hvd.torch import ddp  # gossip
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Learn which points lie in a circle.")
+    parser.add_argument("--epochs", type=int, default=5)
+    parser.add_argument("--method", default="crossover")
+    parser.add_argument("--snapshots", help="a folder to save to, and to resume from")
+    given = parser.parse_args()
+
+    gpu = torch.cuda.is_available()
+    device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}" if gpu else "cpu")
+    if gpu:
+        torch.cuda.set_device(device)
+    dist.init_process_group("nccl" if gpu else "gloo")
+
+    torch.manual_seed(0)
+    points = torch.randn(5120, 2, device=device)
+    inside = (points.norm(dim=1) < 1.2).long()
+    data = TensorDataset(points[:4096], inside[:4096])
+    sampler = DistributedSampler(data)
+
+    net = nn.Sequential(nn.Linear(2, 64), nn.ReLU(), nn.Linear(64, 2)).to(device)
+    model = DistributedDataParallel(net)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    gossip = ddp.attach(model, optimizer, method=given.method)  # gossip
+    found = given.snapshots and gossip.restore(given.snapshots)  # gossip
+
+    for epoch in range(found.extra + 1 if found else 0, given.epochs):
+        sampler.set_epoch(epoch)
+        for inputs, targets in DataLoader(data, batch_size=64, sampler=sampler):
+            optimizer.zero_grad()
+            loss = nn.functional.cross_entropy(model(inputs), targets)
+            loss.backward()
+            optimizer.step()
+        if dist.get_rank() == 0:
+            print(f"epoch {epoch}: loss {loss.item():.3f}", flush=True)
+        if given.snapshots:
+            gossip.save_checkpoint(given.snapshots, extra=epoch)  # gossip
+
+    gossip.average_parameters()  # gossip
+    if dist.get_rank() == 0:
+        right = net(points[4096:]).argmax(1) == inside[4096:]
+        print(f"accuracy {right.float().mean():.3f} after {gossip.round} rounds")
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
