@@ -6,8 +6,8 @@ import functools
 import math
 import os
 import socket
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 
 from gossip_hvd.errors import ConfigError
@@ -40,8 +40,9 @@ LAUNCHERS = {
 """Variables with a number of ranks, and who has started these if MPI does not know them."""
 
 
-@contextmanager
-def horovod_variables(framework: str, node: int, second: bool, *, idle: bool) -> Iterator[None]:
+def horovod_variables(
+    framework: str, node: int, second: bool, *, idle: bool
+) -> AbstractContextManager[None]:
     """Set the variables with which one Horovod starts; restore the environment afterwards.
 
     Args:
@@ -56,6 +57,12 @@ def horovod_variables(framework: str, node: int, second: bool, *, idle: bool) ->
     if framework == "tensorflow":
         # Our watch does not see an all-reduce inside a graph, so Horovod checks how long it takes.
         wanted |= horovod_limits(*stall_limits())
+    return variables(wanted)
+
+
+@contextmanager
+def variables(wanted: Mapping[str, str]) -> Iterator[None]:
+    """Within it, environment variables have these values."""
     before = {name: os.environ.get(name) for name in wanted}
     os.environ.update(wanted)
     try:
@@ -63,7 +70,7 @@ def horovod_variables(framework: str, node: int, second: bool, *, idle: bool) ->
     finally:
         for name, value in before.items():
             if value is None:
-                del os.environ[name]
+                os.environ.pop(name, None)
             else:
                 os.environ[name] = value
 

@@ -11,14 +11,16 @@ from __future__ import annotations
 
 __all__ = ["GossipAccelerator"]
 
+import gc
 import logging
 import os
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from copy import copy
 from dataclasses import replace
-from functools import wraps
+from functools import cache, partial, wraps
 from typing import Any
-from unittest.mock import patch
 
 import torch
 from accelerate import Accelerator
@@ -26,21 +28,21 @@ from accelerate.data_loader import SeedableRandomSampler, get_sampler
 from accelerate.local_sgd import LocalSGD
 from accelerate.state import AcceleratorState, PartialState
 from accelerate.utils import DataLoaderConfiguration, DistributedType, recursively_apply
-from torch.utils.data import RandomSampler
+from torch.utils.data import IterableDataset, RandomSampler
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.adapter.registry import running
+from gossip_hvd.job.environment import variables
 from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch.buffers import broadcast_model
 from gossip_hvd.torch.distributed import init_process_group, wait_for_all
+from gossip_hvd.torch.training.events import trainings
+from gossip_hvd.torch.training.wrapped import is_distributed, weakly
 
 log = logging.getLogger("gossip_hvd")
 
 SHARDING = ("deepspeed_plugin", "fsdp_plugin", "megatron_lm_plugin", "parallelism_config")
 """Arguments of ``Accelerator`` that divide the model among ranks."""
-
-LAUNCHER_PREFIXES = ("OMPI_COMM_WORLD_", "PMI_", "MV2_COMM_WORLD_", "MPI_LOCAL")
-LAUNCHER_VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
-"""Environment variables that make Accelerate start torch.distributed."""
 
 
 class GossipAccelerator(Accelerator):  # type: ignore[misc]
@@ -78,13 +80,24 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
     ) -> None:
         if not hvd.is_initialized():
             hvd.init(horovod_scope=horovod_scope, node_size=node_size, sites=sites)
-        self._gossip = dict(gossip or {})
-        arguments["dataloader_config"] = _loader_config(arguments.get("dataloader_config"))
+        if arguments.get("dataloader_config") is None:
+            arguments["dataloader_config"] = DataLoaderConfiguration(use_seedable_sampler=True)
         for name in SHARDING:
             if arguments.pop(name, None):
                 _warn(f"{name} has no effect: with gossip every rank holds the whole model.")
         with job_in_states():
             super().__init__(**arguments)
+        self._begin(gossip)
+
+    def _begin(self, gossip: dict[str, Any] | None) -> None:
+        """What this class adds to an ``Accelerator`` that is initialized."""
+        self._gossip = dict(gossip or {})
+        self._examined: set[int] = set()
+        self._adopted: list[weakref.ref[torch.optim.Optimizer]] = []
+        _turn_off_local_sgd()
+        # Accelerate would dispatch an IterableDataset from rank 0, for which all wait in each step.
+        config: DataLoaderConfiguration = self.dataloader_config
+        self.dataloader_config = replace(config, dispatch_batches=bool(config.dispatch_batches))
         # It only saves memory of sharded models, and would cost an exchange for each batch.
         self.gradient_state.plugin_kwargs.pop("sync_each_batch", None)
 
@@ -105,6 +118,8 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         # All that the evaluation mode leaves out is the wrapper.
         prepared = super().prepare_model(model, *args[:1], **{**kwargs, "evaluation_mode": True})
         broadcast_model(model)
+        if (first := next((p for p in model.parameters() if p.requires_grad), None)) is not None:
+            _after_first_backward(first, weakly(self._warn_of_plain_optimizers))
         return prepared
 
     def prepare_optimizer(
@@ -112,34 +127,89 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
     ) -> Any:
         """Distribute an optimizer; its segments follow the model's blocks if that is prepared."""
         if not getattr(optimizer, "_is_accelerate_prepared", False):
-            trained = {id(p) for group in optimizer.param_groups for p in group["params"]}
-            named = [
-                (f"{i}.{name}", p)
-                for i, model in enumerate(self._models)
-                for name, p in model.named_parameters()
-                if id(p) in trained
-            ]
-            all_named = len(named) == len(trained)
             if self.device_placement if device_placement is None else device_placement:
                 # A model that is prepared later must find its parameters on the device.
-                for p in (p for group in optimizer.param_groups for p in group["params"]):
-                    if p.is_cpu and not named:
+                for p in _parameters(optimizer) if not self._names(optimizer) else ():
+                    if p.is_cpu:
                         p.data = p.data.to(self.device)
-            hvd.DistributedOptimizer(optimizer, named if all_named else None, **self._gossip)
+            self._distribute(optimizer)
         return super().prepare_optimizer(optimizer, device_placement)
 
-    def prepare_data_loader(self, *args: Any, **kwargs: Any) -> Any:
+    def _names(self, optimizer: torch.optim.Optimizer) -> list[tuple[str, torch.Tensor]]:
+        """The optimizer's parameters that belong to prepared models."""
+        trained = set(_parameters(optimizer))
+        models = enumerate(self._models)
+        return [(f"{i}.{n}", p) for i, m in models for n, p in m.named_parameters() if p in trained]
+
+    def _distribute(self, optimizer: torch.optim.Optimizer) -> None:
+        if not is_distributed(optimizer):
+            named = self._names(optimizer)
+            all_named = len(named) == len(set(_parameters(optimizer)))
+            hvd.DistributedOptimizer(optimizer, named if all_named else None, **self._gossip)
+
+    def _plain_optimizers(self) -> list[torch.optim.Optimizer]:
+        """Those that train parameters of prepared models without gossip, in the models' order."""
+        gossiped = [one.parameters.names for one in trainings(running())]
+        every = (p for model in self._models for p in model.parameters() if p.requires_grad)
+        left = [p for p in every if not any(p in names for names in gossiped)]
+        known, self._examined = self._examined, set(map(id, left))
+        if self._examined <= known:
+            return []
+        gc.collect()  # Nothing leads from a parameter to its optimizer; all ranks must find alike.
+        found = [one for one in gc.get_objects() if issubclass(type(one), torch.optim.Optimizer)]
+        owners = {
+            p: one
+            for one in found
+            if hasattr(one, "_optimizer_step_pre_hooks")
+            for p in _parameters(one)
+        }
+        return [*dict.fromkeys(owners[p] for p in left if p in owners)]
+
+    def _warn_of_plain_optimizers(self) -> None:
+        if self._plain_optimizers():
+            _warn(
+                "an optimizer has not passed through prepare, so its gradients are not averaged "
+                "and the ranks train apart. Prepare it, or call accelerator.backward(loss)."
+            )
+            self._examined = set()
+
+    def backward(self, loss: torch.Tensor, **kwargs: Any) -> None:
+        """Compute gradients; as under DDP, an optimizer need not have been prepared."""
+        self._adopt()
+        super().backward(loss, **kwargs)
+
+    def _adopt(self) -> None:
+        for optimizer in self._plain_optimizers():
+            self._distribute(optimizer)
+            self._adopted.append(weakref.ref(optimizer))
+
+    def _gossips(self) -> list[Any]:
+        """Those of the prepared optimizers, and of the others that train prepared models."""
+        self._adopt()
+        every = [*(one.optimizer for one in self._optimizers), *(one() for one in self._adopted)]
+        return [optimizer.gossip for optimizer in dict.fromkeys(every) if optimizer is not None]
+
+    def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
         """Divide a data loader's batches among ranks, all in the same random order.
 
         Every rank reads an ``IterableDataset`` completely and keeps its share, so the samples and
         their order must be the same on all ranks.
         """
+        config = self.dataloader_config
+        if (
+            hasattr(getattr(data_loader, "dataset", None), "n_shards")
+            and not config.dispatch_batches
+        ):
+            data_loader = copy(data_loader)
+            vars(data_loader)["dataset"] = _WholeStream(data_loader.dataset)
         # The seedable sampler replaces a RandomSampler only. Without that option, Accelerate gives
         # other random samplers one generator for all ranks.
-        loader = args[0] if args else kwargs["data_loader"]
-        seedable = self.use_seedable_sampler and isinstance(get_sampler(loader), RandomSampler)
-        with patch.object(self.dataloader_config, "use_seedable_sampler", seedable):
-            prepared = super().prepare_data_loader(*args, **kwargs)
+        if not isinstance(get_sampler(data_loader), RandomSampler):
+            self.dataloader_config = replace(config, use_seedable_sampler=False)
+        try:
+            prepared = super().prepare_data_loader(data_loader, *args, **kwargs)
+        finally:
+            self.dataloader_config = config
         sampler = get_sampler(prepared)
         if isinstance(sampler, SeedableRandomSampler):
             sampler.initial_seed = hvd.broadcast_object(sampler.initial_seed)
@@ -152,8 +222,8 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
     def no_sync(self, model: Any) -> Iterator[None]:
         """Let backward passes accumulate gradients without averaging them."""
         with ExitStack() as stack:
-            for optimizer in self._optimizers:
-                stack.enter_context(optimizer.optimizer.gossip.no_sync())
+            for gossip in self._gossips():
+                stack.enter_context(gossip.no_sync())
             yield
 
     @contextmanager
@@ -165,7 +235,8 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
             for loader in self._dataloaders if even_batches is not None else ():
                 if hasattr(loader.batch_sampler, "even_batches"):
                     shard = loader.batch_sampler
-                    stack.enter_context(patch.object(shard, "even_batches", even_batches))
+                    stack.callback(setattr, shard, "even_batches", shard.even_batches)
+                    shard.even_batches = even_batches
             yield
             if not (self.even_batches if even_batches is None else even_batches):
                 hvd.join()
@@ -194,65 +265,14 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
 
     def gather(self, tensor: Any) -> Any:
         """Put the rows of all ranks together, for tensors in nested lists, tuples and dicts."""
-
-        def gathered(t: torch.Tensor) -> torch.Tensor:
-            return hvd.allgather(t.unsqueeze(0) if t.dim() == 0 else t)
-
-        return _each(gathered, tensor)
-
-    def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
-        """Like ``gather``, but without the samples that only filled up the last batch.
-
-        Lists of other objects are joined to one list, as Accelerate does.
-        """
-        as_objects = use_gather_object or not _only_tensors(input_data)
-        gathered: Any
-        if as_objects:
-            gathered = [item for part in hvd.allgather_object(input_data) for item in part]
-        else:
-            gathered = self.gather(input_data)
-        count = self.gradient_state.remainder
-        if self.gradient_state.end_of_dataloader and count > 0:
-            return gathered[:count] if as_objects else _each(lambda t: t[:count], gathered)
-        return gathered
-
-    def pad_across_processes(
-        self, tensor: Any, dim: int = 0, pad_index: int = 0, pad_first: bool = False
-    ) -> Any:
-        """Pad tensors in one dimension to the length of the longest of all ranks.
-
-        Args:
-            tensor: a tensor, or tensors in nested lists, tuples and dicts. Tensors without this
-                dimension, and nested tensors, are returned unchanged.
-            dim: the dimension.
-            pad_index: the value of the padding.
-            pad_first: whether the padding comes first instead of last.
-        """
-
-        def padded(t: torch.Tensor) -> torch.Tensor:
-            if t.is_nested or not -t.dim() <= dim < t.dim():
-                return t
-            shape = list(t.shape)
-            length = torch.tensor([shape[dim]], dtype=torch.int64, device="cpu")
-            longest = int(hvd.allreduce(length, op=hvd.Max))
-            if longest == shape[dim]:
-                return t
-            shape[dim] = longest - shape[dim]
-            padding = t.new_full(shape, pad_index)
-            return torch.cat([padding, t] if pad_first else [t, padding], dim)
-
-        return _each(padded, tensor)
+        return _each(lambda t: hvd.allgather(torch.atleast_1d(t)), tensor)
 
     def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
         """The ``"sum"``, ``"mean"`` or ``"max"`` over all ranks; ``"none"`` changes nothing."""
         if reduction == "none":
             return tensor
         op = {"sum": hvd.Sum, "mean": hvd.Average, "max": hvd.Max}[reduction]
-
-        def reduced(t: torch.Tensor) -> Any:
-            return hvd.allreduce(t, op=op, prescale_factor=scale)
-
-        return _each(reduced, tensor)
+        return _each(partial(hvd.allreduce, op=op, prescale_factor=scale), tensor)
 
     def end_training(self) -> None:
         """Close trackers and wait for all ranks."""
@@ -261,9 +281,24 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         wait_for_all("end_training")
 
 
+class _WholeStream(IterableDataset[Any]):
+    """Hides that a stream has files: Accelerate would deal them out, whatever their sizes."""
+
+    def __init__(self, stream: Any) -> None:
+        self._stream = stream
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._stream)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._stream, name)
+
+
 @contextmanager
 def job_in_states() -> Iterator[None]:
-    """Within it, Accelerate's states get the job's ranks and start no backend of their own."""
+    """Within it, Accelerate's states find a process group; afterwards they know the job."""
     if PartialState._shared_state:
         if PartialState().distributed_type == DistributedType.NO and hvd.size() > 1:
             _warn(
@@ -271,17 +306,12 @@ def job_in_states() -> Iterator[None]:
                 "only process. Create GossipAccelerator or TrainingArguments before it."
             )
         _tell_all_states()
-    original = PartialState.__init__
-
-    def init(state: Any, *args: Any, **kwargs: Any) -> None:
-        is_new = not PartialState._shared_state
-        with hidden_launcher():
-            original(state, *args, **kwargs)
-        if is_new:
-            tell_ranks(state)
-
-    with patch.object(PartialState, "__init__", init):
+    if hvd.size() > 1:
+        init_process_group()
+    # On several hosts Accelerate insists on an address, also if there is a group.
+    with variables({"MASTER_ADDR": os.environ.get("MASTER_ADDR", "localhost")}):
         yield
+    _tell_all_states()
 
 
 def tell_ranks(state: Any) -> None:
@@ -309,8 +339,10 @@ def _warn(text: str) -> None:
         log.warning("gossip_hvd: %s", text)
 
 
-def _without_gossip(init: Callable[..., None]) -> Callable[..., None]:
-    """Turn Accelerate's ``LocalSGD`` off under gossip: it needs ``DistributedDataParallel``."""
+@cache
+def _turn_off_local_sgd() -> None:
+    """Accelerate's ``LocalSGD`` needs ``DistributedDataParallel``, and has no hook."""
+    init = LocalSGD.__init__
 
     @wraps(init)
     def wrapped(self: Any, accelerator: Any, *args: Any, **kwargs: Any) -> None:
@@ -322,27 +354,24 @@ def _without_gossip(init: Callable[..., None]) -> Callable[..., None]:
                 f"'local_sgd', 'period': {self.local_sgd_steps}}})."
             )
 
-    return wrapped
+    LocalSGD.__init__ = wrapped
 
 
-LocalSGD.__init__ = _without_gossip(LocalSGD.__init__)
+def _parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    return [p for group in optimizer.param_groups for p in group["params"]]
 
 
-def _each(function: Callable[[torch.Tensor], torch.Tensor], data: Any) -> Any:
-    """Apply a function to all tensors in nested lists, tuples and mappings.
+def _after_first_backward(parameter: torch.Tensor, function: Callable[[], None]) -> None:
+    @torch.utils.hooks.unserializable_hook
+    def once(_: torch.Tensor) -> None:
+        handle.remove()
+        function()
 
-    Raises:
-        TypeError: for anything that is not a tensor.
-    """
-    return recursively_apply(function, data, error_on_other_type=True)
+    handle = parameter.register_hook(once)
 
 
-def _only_tensors(data: Any) -> bool:
-    try:
-        _each(lambda t: t, data)
-    except TypeError:
-        return False
-    return True
+_each = partial(recursively_apply, error_on_other_type=True)
+"""Applies a function to all tensors in nested lists, tuples and mappings."""
 
 
 @contextmanager
@@ -353,28 +382,3 @@ def in_two_turns(first: bool) -> Iterator[None]:
     yield
     if first:
         wait_for_all("main_process_first")
-
-
-def _loader_config(given: DataLoaderConfiguration | None) -> DataLoaderConfiguration:
-    """The configuration of data loaders; by default each rank reads its own batches.
-
-    Accelerate would dispatch an ``IterableDataset`` from rank 0, for which all wait in every step.
-    """
-    config = given or DataLoaderConfiguration(use_seedable_sampler=True)
-    return replace(config, dispatch_batches=bool(config.dispatch_batches))
-
-
-@contextmanager
-def hidden_launcher() -> Iterator[None]:
-    """Remove the variables that make Accelerate start torch.distributed, for a moment."""
-    hidden = {
-        key: value
-        for key, value in os.environ.items()
-        if key.startswith(LAUNCHER_PREFIXES) or key in LAUNCHER_VARIABLES
-    }
-    for key in hidden:
-        del os.environ[key]
-    try:
-        yield
-    finally:
-        os.environ.update(hidden)

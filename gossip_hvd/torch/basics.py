@@ -8,6 +8,7 @@ import horovod.torch as horovod
 
 from gossip_hvd.job import session
 from gossip_hvd.topology.sites import Sites
+from gossip_hvd.torch.distributed import export_ranks
 from gossip_hvd.torch.operations.process_sets import global_process_set, register
 
 
@@ -22,7 +23,8 @@ def init(
 ) -> None:
     """Start MPI and Horovod; call it once on every rank, before the other functions.
 
-    A second call with the same arguments does nothing.
+    A second call with the same arguments does nothing. A job of several ranks also gets torchrun's
+    variables ``RANK``, ``WORLD_SIZE``, ``LOCAL_RANK`` and ``LOCAL_WORLD_SIZE``.
 
     Args:
         comm: an mpi4py communicator or a list of world ranks; by default all ranks.
@@ -63,6 +65,7 @@ def init(
     )
     current = session.current()
     global_process_set.ranks = list(range(current.world.size))
+    export_ranks(current)
     if is_first and current.scope == "node":
         register(process_sets)
 

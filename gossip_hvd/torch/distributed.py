@@ -1,61 +1,51 @@
-"""``torch.distributed`` for the ranks of this job, so that libraries which ask it find them all.
-
-The backend sends its collectives through this library's world-wide operations. So it needs no
-address, port or store, its waits have our timeouts and errors, and it follows a fault-tolerant
-job that loses nodes. Every collective is complete when it returns, also with ``async_op=True``.
-"""
+"""``torch.distributed`` for an MPI job: torchrun's variables, and a gloo or NCCL group."""
 
 from __future__ import annotations
 
 __all__ = ["init_process_group", "wait_for_all"]
 
-import inspect
+import logging
 import math
+import socket
 import sys
 import time
-from collections.abc import Callable, Sequence
-from functools import wraps
-from typing import Any, NoReturn
+import weakref
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from datetime import timedelta
+from functools import cache, wraps
+from os import environ
+from typing import Any
 
-import horovod.torch as horovod
 import torch
-from torch import distributed as dist
 
-from gossip_hvd.errors import ConfigError, OperationError
+from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import while_waiting
 from gossip_hvd.failures.watch import Patience
 from gossip_hvd.job import session
-from gossip_hvd.torch.operations.barrier import barrier
-from gossip_hvd.torch.operations.handles import begin
-from gossip_hvd.torch.operations.process_sets import ProcessSet, add_process_set, global_process_set
+from gossip_hvd.job.agreement import gather_values
+from gossip_hvd.job.context import Session
+from gossip_hvd.job.environment import variables
+from gossip_hvd.job.rendezvous import WHAT, Route, find_route
+from gossip_hvd.settings import setting
 
-BACKEND = "gossip_hvd"
+log = logging.getLogger("gossip_hvd")
 
-OWN_GROUP = (
-    "Call torch.distributed.init_process_group yourself, with gloo or NCCL, rank=hvd.rank() and "
-    "world_size=hvd.size()."
-)
+dist: Any = torch.distributed  # Its names and signatures differ between versions.
 
-OPS = {
-    "SUM": horovod.Sum,
-    "AVG": horovod.Average,
-    "MIN": horovod.Min,
-    "MAX": horovod.Max,
-    "PRODUCT": horovod.Product,
-}
-
-Tensors = list[torch.Tensor]
-
-# Their signatures differ between versions of PyTorch.
-c10d: Any = torch._C._distributed_c10d
-ProcessGroup: Any = c10d.ProcessGroup
-Store: Any = c10d.Store
+_exported = ExitStack()
+_made: weakref.WeakSet[Any] = weakref.WeakSet()
+"""The default group, if it was made here."""
+_stores: list[Any] = []
+"""Outlives its group: when rank 0 has destroyed that, others may still make a subgroup."""
 
 
 def init_process_group(on_resize: Callable[[], None] | None = None) -> None:
-    """Give ``torch.distributed`` a default group of all ranks, unless it has one.
+    """Give ``torch.distributed`` a default group of all ranks, unless it has one; all must call.
 
-    The program may still initialise a group of its own later, which then replaces this one.
+    It uses gloo, and NCCL for CUDA tensors if every rank has its own GPU. No address or port is
+    needed. A group that the program initializes later replaces this one. Neither backend survives
+    a lost node, so a fault-tolerant job gets a group that runs on the job's own operations.
 
     Args:
         on_resize: called when a collective finds that nodes were lost or have joined.
@@ -66,18 +56,20 @@ def init_process_group(on_resize: Callable[[], None] | None = None) -> None:
     current = session.current()
     place = current.world.rank, current.world.size
     if not dist.is_initialized():
-        _register()
         hook = sys.excepthook  # PyTorch wraps it to print the rank, which ours does already.
-        dist.init_process_group(BACKEND, store=_NO_STORE, rank=place[0], world_size=place[1])
+        _start(current)
         sys.excepthook = hook
+        _made.add(dist.group.WORLD)
+        _allow_replacement()
         current.closers["torch.distributed"] = _destroy
     elif (dist.get_rank(), dist.get_world_size()) != place:
         raise ConfigError(
             f"torch.distributed counts this process as rank {dist.get_rank()} of "
             f"{dist.get_world_size()}, and the job as rank {place[0]} of {place[1]}: metrics and "
-            f"samplers would use the wrong ranks. {OWN_GROUP} Or leave that call out."
+            "samplers would use the wrong ranks. Give init_process_group rank=hvd.rank() and "
+            "world_size=hvd.size(), or leave that call out."
         )
-    if on_resize is not None and isinstance(dist.group.WORLD, JobGroup):
+    if on_resize is not None and hasattr(dist.group.WORLD, "on_resize"):
         dist.group.WORLD.on_resize = on_resize
 
 
@@ -97,206 +89,66 @@ def wait_for_all(what: str, *, timeout: bool = True) -> None:
         current.world.barrier(what)
 
 
-class JobGroup(ProcessGroup):  # type: ignore[misc]
-    """A process group of all ranks, or of a process set; its methods are PyTorch's interface."""
-
-    def __init__(self, members: ProcessSet = global_process_set) -> None:
-        self._members = members
-        super().__init__(self.rank(), self.size())
-        self.on_resize: Callable[[], None] = lambda: None
-        self._size = self.size()
-        self._sets: dict[tuple[int, ...], ProcessSet] = {}
-
-    def rank(self) -> int:
-        """This rank in the group; it may change when a node is lost."""
-        return self._members.rank() or 0
-
-    def size(self) -> int:
-        """The number of ranks in the group now."""
-        return self._members.size() or 0
-
-    def getBackendName(self) -> str:  # noqa: N802 - PyTorch's name
-        """The name of the backend."""
-        return BACKEND
-
-    @property
-    def group_name(self) -> Any:
-        """The name that PyTorch has given to the group."""
-        return dist.distributed_c10d._world.pg_names[self]
-
-    @property
-    def _device_types(self) -> list[torch.device]:
-        """Those whose tensors it takes; PyTorch asks before it broadcasts a ``state_dict``."""
-        return [torch.device(kind) for kind in ("cpu", "cuda")[: 1 + torch.cuda.is_available()]]
-
-    def new_group(self, ranks: Sequence[int], **_: Any) -> JobGroup | None:
-        """A subgroup, whichever backend is asked for; recent PyTorch calls this on all ranks."""
-        if len(ranks) == self.size():
-            return JobGroup()
-        if tuple(ranks) not in self._sets:
-            self._sets[tuple(ranks)] = add_process_set(ranks)
-        return JobGroup(self._sets[tuple(ranks)]) if self.rank() in ranks else None
-
-    def barrier(self, opts: Any = None, **_: Any) -> Any:
-        """Wait for all ranks of the group."""
-        if self._members is global_process_set:
-            wait_for_all("torch.distributed.barrier")
-        else:
-            barrier(self._members)
-        self._follow_resize()
-        return _done([])
-
-    def broadcast(self, tensors: Tensors, opts: Any) -> Any:
-        """Overwrite tensors with those of the root."""
-        for tensor in tensors:
-            _write(tensor, self._run("broadcast", tensor, root=self._root(opts)))
-        return _done(tensors)
-
-    def allreduce(self, tensors: Tensors, opts: Any = None) -> Any:
-        """Reduce tensors in place."""
-        for tensor in tensors:
-            _write(tensor, self._reduced(tensor, opts))
-        return _done(tensors)
-
-    def reduce(self, tensors: Tensors, opts: Any) -> Any:
-        """Reduce a tensor in place on the root."""
-        result = self._reduced(tensors[0], opts)
-        if self.rank() == opts.rootRank:
-            _write(tensors[0], result)
-        return _done(tensors)
-
-    def allgather(self, outputs: list[Tensors], inputs: Tensors, opts: Any = None) -> Any:
-        """Write the tensors of all ranks into a list."""
-        size = self.size()
-        rows = self._run("allgather", inputs[0].unsqueeze(0))
-        if len(rows) != size:
-            _refuse_resize(size, len(rows))
-        del outputs[0][size:]  # The caller may have counted the ranks before a node was lost.
-        if len(outputs[0]) != size:
-            _refuse_resize(len(outputs[0]), size)
-        for output, row in zip(outputs[0], rows, strict=True):
-            _write(output, row)
-        return _done(outputs[0])
-
-    def all_gather_single(
-        self, output: torch.Tensor, tensor: torch.Tensor, opts: Any = None
-    ) -> Any:
-        """Write the tensors of all ranks into one."""
-        rows = self._run("allgather", tensor.unsqueeze(0))
-        if rows.numel() != output.numel():
-            _refuse_resize(output.numel() // max(1, tensor.numel()), len(rows))
-        _write(output, rows)
-        return _done([output])
-
-    def gather(self, outputs: list[Tensors], inputs: Tensors, opts: Any) -> Any:
-        """Write the tensors of all ranks into the root's list."""
-        rows = self._run("allgather", inputs[0].unsqueeze(0))
-        if self.rank() == opts.rootRank:
-            for output, row in zip(outputs[0], rows, strict=True):
-                _write(output, row)
-        return _done([])
-
-    def scatter(self, outputs: Tensors, inputs: list[Tensors], opts: Any) -> Any:
-        """Give each rank one tensor of the root's list."""
-        rows = torch.stack(inputs[0] if inputs else outputs * self.size())
-        _write(outputs[0], self._run("broadcast", rows, root=self._root(opts))[self.rank()])
-        return _done(outputs)
-
-    def reduce_scatter(self, outputs: Tensors, inputs: list[Tensors], opts: Any = None) -> Any:
-        """Give each rank the reduction of one tensor of the lists."""
-        return self.reduce_scatter_single(outputs[0], torch.stack(inputs[0]), opts)
-
-    def reduce_scatter_single(
-        self, output: torch.Tensor, tensor: torch.Tensor, opts: Any = None
-    ) -> Any:
-        """Give each rank the reduction of one equal part of a tensor."""
-        _write(output, self._reduced(tensor, opts).reshape(self.size(), -1)[self.rank()])
-        return _done([output])
-
-    def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Any:
-        """Send one tensor to each rank, and receive one from each."""
-        flat = torch.cat([tensor.reshape(-1) for tensor in inputs])
-        received, counts = self._run("alltoall", flat, splits=[t.numel() for t in inputs])
-        for output, part in zip(outputs, received.split(counts.tolist()), strict=True):
-            _write(output, part)
-        return _done(outputs)
-
-    def all_to_all_single(
-        self, output: torch.Tensor, tensor: torch.Tensor, _: Any, splits: Any, opts: Any = None
-    ) -> Any:
-        """Send some rows to each rank, and receive some from each."""
-        _write(output, self._run("alltoall", tensor, splits=list(splits) or None)[0])
-        return _done([output])
-
-    def send(self, *_: Any) -> NoReturn:
-        """Refused, like ``recv``."""
-        _refuse("send and recv")
-
-    # Other names of the same calls, some of them in older versions of PyTorch.
-    allreduce_coalesced = allreduce
-    _allgather_base = all_gather_single
-    _reduce_scatter_base = reduce_scatter_single
-    alltoall_base = all_to_all_single
-    recv = send
-    recv_anysource = send
-
-    def _root(self, opts: Any) -> int:
-        """The root of a collective, counted in the world."""
-        root: int = opts.rootRank
-        return root if self._members is global_process_set else self._members.ranks[root]
-
-    def _reduced(self, tensor: torch.Tensor, opts: Any) -> torch.Tensor:
-        asked = dist.ReduceOp.SUM if opts is None else opts.reduceOp
-        op = next((op for name, op in OPS.items() if asked == getattr(dist.ReduceOp, name)), None)
-        if op is None:
-            _refuse(f"reductions other than {', '.join(OPS)}")
-        values = tensor.int() if tensor.dtype == torch.bool else tensor
-        result: torch.Tensor = self._run("allreduce", values, op=op, prescale=1.0, postscale=1.0)
-        return result
-
-    def _run(self, kind: str, tensor: torch.Tensor, **details: Any) -> Any:
-        name = f"torch.distributed.{kind}"
-        result = begin(kind, [tensor], name, self._members, **details).synchronize()
-        self._follow_resize()
-        return result
-
-    def _follow_resize(self) -> None:
-        if self._size != self.size():
-            self._size = self.size()
-            self.on_resize()
+def export_ranks(current: Session) -> None:
+    """Set torchrun's variables until ``shutdown``; data loaders and their workers read them."""
+    world = current.world
+    if world.size > 1:  # Libraries take LOCAL_RANK as the sign of a distributed job.
+        ranks = {"RANK": world.rank, "LOCAL_RANK": world.local_rank}
+        _export(current, {**ranks, "WORLD_SIZE": world.size, "LOCAL_WORLD_SIZE": world.local_size})
 
 
-class _NoStore(Store):  # type: ignore[misc]
-    """Stands for the key-value store, which only other backends need to find their peers."""
-
-    def add(self, key: str, value: int) -> int:
-        """PyTorch 2.0 counts the ranks that have made a group; ours need not wait for that."""
-        return session.current().world.size
-
-    def set(self, *_: Any) -> NoReturn:
-        """Refused, like ``get`` and ``wait``."""
-        _refuse("groups of other backends")
-
-    get = set
-    wait = set
+def _export(current: Session, values: Mapping[str, object]) -> None:
+    _exported.enter_context(variables({name: f"{value}" for name, value in values.items()}))
+    current.closers["torchrun's variables"] = _exported.close
 
 
-_NO_STORE = _NoStore()  # PyTorch does not keep the Python part of a store alive.
+def _start(current: Session) -> None:
+    world, may_lose = current.world, current.arguments["on_node_loss"] == "continue"
+    if may_lose or (route := find_route(world)) is None:
+        from gossip_hvd.torch.elastic import process_group  # It needs Horovod.
 
-
-def _register() -> None:
-    """Register the backend, once in a process."""
-    if hasattr(dist.Backend, BACKEND.upper()):
+        if not may_lose and not world.rank:
+            log.warning(
+                "gossip_hvd: not all hosts can connect to rank 0, so torch.distributed runs over "
+                "MPI, with blocking collectives only. Open the firewall, or set GLOO_SOCKET_IFNAME."
+            )
+        process_group.start(wait_for_all)
         return
+    found = dict(zip(("MASTER_ADDR", "MASTER_PORT", "GLOO_SOCKET_IFNAME"), route, strict=True))
+    _export(
+        current, {name: value for name, value in found.items() if value and name not in environ}
+    )
+    # PyTorch has one limit for all collectives, and a barrier may wait for a download.
+    timeout = timedelta(seconds=min(setting("SHUTDOWN_TIMEOUT"), 1e8))
+    _stores[:] = [_store(current, route, timeout)]
+    place = {"rank": world.rank, "world_size": world.size}
+    dist.init_process_group(_backend(current), store=_stores[0], timeout=timeout, **place)
 
-    def create(store: Any, rank: int, size: int, timeout: Any) -> JobGroup:
-        if size != session.current().world.size:
-            _refuse(f"subgroups with PyTorch {torch.__version__}")
-        return JobGroup()
 
-    register: Any = dist.Backend.register_backend
-    has_devices = "devices" in inspect.signature(register).parameters
-    register(BACKEND, create, **({"devices": ["cpu", "cuda"]} if has_devices else {}))
+def _store(current: Session, route: Route, timeout: timedelta) -> Any:
+    """The key-value store in which the ranks of a group find each other; rank 0 serves it."""
+    store = None
+    if not current.world.rank:
+        port, bound = 0, {}
+        if torch.__version__ >= "2.1":  # Older versions listen on all addresses.
+            listener = socket.create_server((route.address, 0), backlog=socket.SOMAXCONN)
+            port, bound = listener.getsockname()[1], {"master_listen_fd": listener.detach()}
+        store = dist.TCPStore(route.address, port, is_master=True, timeout=timeout, **bound)
+    port = gather_values(current.world, store and store.port, WHAT)[0]
+    return store or dist.TCPStore(route.address, port, timeout=timeout)
+
+
+def _backend(current: Session) -> str | None:
+    """NCCL refuses ranks that share a GPU; gloo takes CUDA tensors too."""
+    gpus = torch.cuda.device_count() if dist.is_nccl_available() else 0
+    if not all(gather_values(current.world, gpus >= current.world.local_size, WHAT)):
+        return "gloo"
+    return "cpu:gloo,cuda:nccl" if torch.__version__ >= "2.1" else None
+
+
+@cache
+def _allow_replacement() -> None:
+    """PyTorch refuses a second default group, and the program cannot know of ours."""
     original = dist.init_process_group
 
     @wraps(original)
@@ -308,30 +160,6 @@ def _register() -> None:
 
 
 def _destroy() -> None:
-    """Destroy the default group if it is ours."""
-    if isinstance(dist.group.WORLD, JobGroup):
+    """Destroy the default group if it was made here; ranks that wait in it get an error."""
+    if dist.is_initialized() and dist.group.WORLD in _made:
         dist.destroy_process_group()
-
-
-def _write(tensor: torch.Tensor, values: torch.Tensor) -> None:
-    # Like gloo and NCCL, unseen by autograd, and also into a tensor made in inference mode.
-    with torch.inference_mode(tensor.is_inference()):
-        tensor.data.copy_(values.reshape(tensor.shape))
-
-
-def _done(result: Tensors) -> Any:
-    """PyTorch's handle of a collective that is complete."""
-    future: torch.futures.Future[Tensors] = torch.futures.Future()
-    future.set_result(result)
-    return c10d._create_work_from_future(future)
-
-
-def _refuse(what: str) -> NoReturn:
-    raise ConfigError(f"torch.distributed's backend {BACKEND!r} has no {what}. {OWN_GROUP}")
-
-
-def _refuse_resize(expected: int, found: int) -> NoReturn:
-    raise OperationError(
-        f"torch.distributed.all_gather: the output is for {expected} ranks, and {found} have taken "
-        "part. If a node was lost or has joined meanwhile, call it again."
-    )

@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-import os
-import shutil
-import tempfile
-from contextlib import AbstractContextManager, nullcontext
-from functools import partial
 from typing import Any
-from unittest.mock import patch
 
 import torch
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.job.context import Session
-from gossip_hvd.torch.distributed import OWN_GROUP, JobGroup, init_process_group
+from gossip_hvd.job.environment import variables
+from gossip_hvd.torch.distributed import init_process_group
 from gossip_hvd.torch.operations import compat, dtensors
 
 NAME = "hvd.node_mesh"
@@ -35,8 +29,8 @@ def node_mesh(device_type: str | None = None) -> Any:
 
     Give it to ``fully_shard`` or ``parallelize_module``, and the optimizer to
     ``DistributedOptimizer`` as usual. If ``torch.distributed`` has not been initialized, it gets a
-    default group of all ranks over MPI, and the node a group with gloo, and NCCL for GPUs.
-    Neither needs an address or a port.
+    default group of all ranks. The node's group uses gloo, and NCCL for GPUs. Neither needs an
+    address or a port.
 
     If nodes are sites, it is the mesh of this rank's machine. The machines of a site then hold the
     same shards, and the optimizer averages their gradients.
@@ -69,41 +63,12 @@ def node_mesh(device_type: str | None = None) -> Any:
     if (device_type, dist.group.WORLD) not in _meshes:
         dtensors.require_node_meshes(NAME, ())
         init_process_group()
-        backend = BACKENDS[device_type]
-        if isinstance(dist.group.WORLD, JobGroup):
-            group = _node_group(current, backend, f"node-{device_type}")
-        else:
-            nodes = [list(ranks) for ranks in current.cluster.flat.nodes]
-            on_one_host = all(len({current.world.hosts[r] for r in node}) == 1 for node in nodes)
-            with _on_loopback() if on_one_host else nullcontext():
-                group, _ = dist.new_subgroups_by_enumeration(nodes, backend=backend)
+        nodes = [list(ranks) for ranks in current.cluster.flat.nodes]
+        on_one_host = all(len({current.world.hosts[r] for r in node}) == 1 for node in nodes)
+        # Otherwise gloo listens on the address of the host's name, which need not have one.
+        with variables({"GLOO_SOCKET_IFNAME": "lo"} if on_one_host else {}):
+            group, _ = dist.new_subgroups_by_enumeration(nodes, backend=BACKENDS[device_type])
         mesh = dist.DeviceMesh.from_group(group, device_type, mesh_dim_names=("node",))
         _meshes[device_type, dist.group.WORLD] = mesh
         current.closers[NAME] = _meshes.clear
     return _meshes[device_type, dist.group.WORLD]
-
-
-def _node_group(current: Session, backend: str, name: str) -> Any:
-    """A native group of the node's ranks, which meet in a folder that only their user can read."""
-    siblings, hosts = current.machine, current.world.hosts
-    ranks = list(current.cluster.machine_of(current.world.rank))
-    if any(len({hosts[rank] for rank in node}) > 1 for node in current.cluster.flat.nodes):
-        raise ConfigError(f"{NAME}: a node has ranks on several hosts. {OWN_GROUP}")
-    folder = "" if siblings.rank else tempfile.mkdtemp(prefix="gossip_hvd-")
-    if folder:  # NCCL uses the store at its first collective.
-        current.closers[folder] = partial(shutil.rmtree, folder, ignore_errors=True)
-    path = os.path.join(siblings.allgather(folder.encode(), NAME)[0].decode(), "store")
-    store, c10d = dist.FileStore(path, len(ranks)), dist.distributed_c10d
-    with _on_loopback():
-        # Not new_group: it would take the default group's store, and ours has none.
-        group, _ = c10d._new_process_group_helper(
-            *(len(ranks), siblings.rank, ranks, dist.Backend(backend), store, name),
-            timeout=c10d._get_default_timeout(dist.Backend(backend)),
-        )
-    c10d._world.pg_group_ranks[group] = {rank: i for i, rank in enumerate(ranks)}
-    return group
-
-
-def _on_loopback() -> AbstractContextManager[object]:
-    """Without this, gloo listens on the address of the host's name, which need not have one."""
-    return patch.dict(os.environ, GLOO_SOCKET_IFNAME="lo")

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, TypeVar
-from unittest.mock import patch
 
 import torch
 from lightning_utilities.core.rank_zero import rank_zero_only
@@ -191,8 +189,6 @@ class Gossiping:
         init_process_group()
         if (trainer := model._trainer) is not None:
             _keep_ranks_independent(trainer)
-            data = trainer._data_connector
-            data.prepare_data = partial(_prepare_data, data)
 
     def setup(self, trainer: Any) -> None:
         """Move the model to its device, load rank 0's weights, distribute the optimizers."""
@@ -282,20 +278,6 @@ class Gossiping:
 
 def _is_world(group: Any) -> bool:
     return group is None or group is torch.distributed.group.WORLD
-
-
-def _prepare_data(connector: Any) -> None:
-    """Run the hooks ``prepare_data``, and wait for the ranks that do, however long they take."""
-
-    @contextmanager
-    def barrier() -> Iterator[None]:
-        yield
-        wait_for_all("prepare_data", timeout=False)
-
-    # Lightning's barrier would open gloo's ports; old versions have none.
-    module = sys.modules[type(connector).__module__]
-    with barrier(), patch.object(module, "_InfiniteBarrier", barrier, create=True):
-        type(connector).prepare_data(connector)
 
 
 def _keep_ranks_independent(trainer: Any) -> None:

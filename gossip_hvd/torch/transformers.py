@@ -10,11 +10,11 @@ from __future__ import annotations
 
 __all__ = ["Trainer", "TrainingArguments"]
 
-from contextlib import AbstractContextManager
-from functools import cached_property, partial
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from functools import cached_property
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import torch
 import transformers
@@ -30,7 +30,7 @@ REFUSED = {
     "deepspeed": "every rank needs the whole model",
     "fsdp": "to shard a model inside each node, train it as examples/torch_sharded.py does",
     "parallelism_config": "every rank needs the whole model",
-    "ddp_backend": "ranks talk over MPI",
+    "ddp_backend": "the job has its process group",
     "auto_find_batch_size": "one rank would start again without the others",
     "enable_jit_checkpoint": "ranks would save at different steps",
 }
@@ -131,9 +131,10 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     def create_accelerator_and_postprocess(self) -> None:
         """Make a ``GossipAccelerator``; the trainer has no argument for its accelerator's class."""
-        ours = partial(GossipAccelerator, gossip=self._gossip_options)
-        with patch("transformers.trainer.Accelerator", ours):
+        with job_in_states():
             super().create_accelerator_and_postprocess()
+        self.accelerator.__class__ = GossipAccelerator
+        self.accelerator._begin(self._gossip_options)
 
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate the merged model; all ranks must call this."""
@@ -168,9 +169,15 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         with self._own_gpu_only():
             super()._load_rng_state(*args, **kwargs)
 
-    def _own_gpu_only(self) -> AbstractContextManager[Any]:
+    @contextmanager
+    def _own_gpu_only(self) -> Iterator[None]:
         """Within it, a checkpoint has the random state of this rank's GPU, not a list of all."""
-        return patch.object(self.args.distributed_state, "distributed_type", DistributedType.NO)
+        state = self.args.distributed_state
+        before, state.distributed_type = state.distributed_type, DistributedType.NO
+        try:
+            yield
+        finally:
+            state.distributed_type = before
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         super()._load_optimizer_and_scheduler(checkpoint)

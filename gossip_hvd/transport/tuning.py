@@ -78,6 +78,11 @@ def connections(environ: Mapping[str, str] = os.environ) -> int:
     return links * len(_interfaces(given)) if links > 1 else 1
 
 
+def used_interfaces() -> list[str]:
+    """The network interfaces of this host that Open MPI may use."""
+    return _interfaces(_given(os.environ))
+
+
 @contextmanager
 def applied() -> Iterator[None]:
     """Start MPI within this."""

@@ -7,6 +7,7 @@ import os
 import tempfile
 import traceback
 import warnings
+from importlib.util import find_spec
 from typing import Any
 from unittest import mock
 
@@ -272,6 +273,38 @@ def any_order_in_prepare() -> None:
         assert_equal(model)
 
 
+def an_optimizer_need_not_be_prepared() -> None:
+    accelerator.free_memory()
+    for through_accelerator in (True, False):
+        model = torch.nn.Linear(4, 2)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        model = accelerator.prepare(model)
+        loss = model(data[rank][0]).square().sum()
+        with mock.patch.object(logging.getLogger("gossip_hvd"), "warning") as warning:
+            accelerator.backward(loss) if through_accelerator else loss.backward()
+        told = "has not passed through prepare" in str(warning.call_args_list)
+        assert told == (rank == 0 and not through_accelerator)
+        if through_accelerator:
+            optimizer.step()
+            assert optimizer.gossip.round == 1
+            assert_equal(model)
+    accelerator.free_memory()
+
+
+def streams_with_files_of_different_sizes() -> None:
+    if find_spec("datasets") is None:
+        return
+    import datasets
+
+    def rows(files):
+        return ({"number": number} for file in files for number in range(*file))
+
+    files = {"files": [(0, 20), (20, 24)]}
+    stream = datasets.IterableDataset.from_generator(rows, gen_kwargs=files)
+    loader = accelerator.prepare(DataLoader(stream, 4))
+    assert torch.cat([accelerator.gather(x["number"]) for x in loader]).tolist() == [*range(24)]
+
+
 def the_main_process_may_take_long() -> None:
     hvd.barrier()
     if rank == 0:
@@ -328,6 +361,8 @@ USES = [
     decorators_trackers_and_the_logger,
     random_samplers_with_different_seeds,
     any_order_in_prepare,
+    an_optimizer_need_not_be_prepared,
+    streams_with_files_of_different_sizes,
     the_main_process_may_take_long,
     each_rank_gets_a_gpu,
     what_has_no_effect_is_named,

@@ -1,29 +1,107 @@
-"""``torch.distributed`` over the job's own operations."""
+"""``torch.distributed`` in an MPI job: the real backend, and that of fault-tolerant jobs."""
 
 from __future__ import annotations
 
+import os
+import socket
 import sys
 import tempfile
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from unittest import mock
 
 import pytest
 import torch
+from installed import has
 from rank import Rank
 from ranks import Job, on_ranks
 from torch import distributed as dist
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.job import rendezvous
+from gossip_hvd.torch import distributed
 from gossip_hvd.torch.distributed import init_process_group
 
 JOBS = [Job(2), Job(3, "world", 2)]
 
 
+@contextmanager
+def over_mpi() -> Iterator[None]:
+    """The group of fault-tolerant jobs, which a job also gets if its hosts cannot connect."""
+    distributed._destroy()
+    with mock.patch.object(distributed, "find_route", return_value=None):
+        init_process_group()
+    assert dist.get_backend() == "gossip_hvd"
+    try:
+        yield
+    finally:
+        dist.destroy_process_group()
+
+
 @on_ranks(JOBS)
-def test_reductions_and_broadcasts(me: Rank) -> None:
-    hook, size, last = sys.excepthook, hvd.size(), hvd.size() - 1
+def test_the_group_is_gloo_and_the_variables_are_torchruns(me: Rank) -> None:
+    names = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
+    assert [int(os.environ[name]) for name in names] == [me.rank, me.rank, me.size, me.size]
+    hook = sys.excepthook
     init_process_group()
     assert sys.excepthook is hook
+    assert (dist.get_backend(), dist.get_rank()) == ("gloo", me.rank)
+    assert os.environ["MASTER_ADDR"] == "127.0.0.1"
+    value = torch.tensor([me.rank])
+    if me.rank < 2:
+        (dist.recv if me.rank else dist.send)(value, 1 - me.rank)
+        assert value == 0
+    dist.monitored_barrier(dist.new_group(backend="gloo"))
+    if has("torch", "2.6"):
+        from torch.distributed import _functional_collectives as functional
+        from torch.distributed.tensor import Shard, distribute_tensor, init_device_mesh
+
+        assert functional.all_reduce(torch.ones(1), "sum", dist.group.WORLD).item() == me.size
+        parts = distribute_tensor(torch.arange(6), init_device_mesh("cpu", (me.size,)), [Shard(0)])
+        assert parts.full_tensor().tolist() == [*range(6)]
+
+
+@on_ranks([Job(2)])
+def test_two_groups_in_two_threads_keep_their_sums(me: Rank) -> None:
+    init_process_group()
+    sums = [(torch.tensor(1), None), (torch.tensor(1000), dist.new_group(backend="gloo"))]
+    (first, of_first), (second, of_second) = sums[::-1] if me.rank else sums
+    begun = dist.all_reduce(first, group=of_first, async_op=True)  # The ranks' orders differ.
+    thread = threading.Thread(target=dist.all_reduce, args=[second], kwargs={"group": of_second})
+    thread.start()
+    thread.join()
+    begun.wait()
+    assert [value for value, _ in sums] == [2, 2000]
+    with over_mpi(), ThreadPoolExecutor() as pool:
+        with pytest.raises(ConfigError, match="no collectives in background threads"):
+            pool.submit(dist.all_reduce, first).result()
+        dist.new_group(backend="gloo").monitored_barrier()
+
+
+@on_ranks([Job(2)])
+def test_an_address_that_every_host_has_is_no_route(me: Rank) -> None:
+    world = mock.Mock(hosts=["a", "b"], rank=me.rank, local_rank=0)
+    world.allgather = lambda data, _: me.gather(data)
+    everywhere = {"bridge": "127.0.0.2", "eth": f"127.0.0.{3 + me.rank}"}
+    connect = socket.create_connection
+    with (
+        mock.patch.object(rendezvous.interfaces, "addresses", return_value=everywhere),
+        mock.patch.object(rendezvous.tuning, "used_interfaces", return_value=[*everywhere]),
+    ):
+        with mock.patch("socket.create_connection", lambda *a: connect(*a, (everywhere["eth"], 0))):
+            route = rendezvous.find_route(world)
+        assert (route.address, route.interface) == ("127.0.0.3", "eth")
+        with mock.patch("socket.create_connection", side_effect=TimeoutError):
+            assert rendezvous.find_route(world) is None
+
+
+@on_ranks(JOBS)
+@over_mpi()
+def test_reductions_and_broadcasts(me: Rank) -> None:
+    size, last = hvd.size(), hvd.size() - 1
     assert (dist.get_rank(), dist.get_world_size()) == (me.rank, size)
     every = torch.arange(1.0, size + 1)
     for op, right in (("SUM", "sum"), ("AVG", "mean"), ("MIN", "min"), ("PRODUCT", "prod")):
@@ -51,8 +129,8 @@ def test_reductions_and_broadcasts(me: Rank) -> None:
 
 @pytest.mark.filterwarnings("ignore:.*all_gather_into_tensor")
 @on_ranks(JOBS)
+@over_mpi()
 def test_gathering_and_scattering(me: Rank) -> None:
-    init_process_group()
     size = hvd.size()
     ranks, found = list(range(size)), [None] * size
     dist.all_gather_object(found, "x" * me.rank)
@@ -74,8 +152,8 @@ def test_gathering_and_scattering(me: Rank) -> None:
 
 
 @on_ranks([Job(3, "node", 2)])
+@over_mpi()
 def test_a_subgroup_works_or_is_refused_by_name(me: Rank) -> None:
-    init_process_group()
     for _ in range(2):
         try:
             group = dist.new_group([1, 2])
@@ -102,7 +180,7 @@ def test_a_group_of_the_program_replaces_ours_and_is_checked(me: Rank) -> None:
         store = f"file://{me.gather(folder)[0]}/store"
         dist.init_process_group("gloo", store, rank=me.rank, world_size=2)
         init_process_group()
-        assert dist.get_backend() == "gloo"
+        assert dist.group.WORLD not in distributed._made
         dist.barrier()
         dist.destroy_process_group()
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
@@ -113,8 +191,13 @@ def test_a_group_of_the_program_replaces_ours_and_is_checked(me: Rank) -> None:
 
 
 @on_ranks([Job(2)])
-def test_shutdown_destroys_the_group(me: Rank) -> None:
+def test_shutdown_destroys_the_group_and_ends_a_barrier_without_this_rank(me: Rank) -> None:
+    distributed._destroy()
     init_process_group()
+    if me.rank:
+        with pytest.raises(RuntimeError, match="by peer"):
+            dist.barrier()
     hvd.shutdown()
     assert not dist.is_initialized()
+    assert not {"RANK", "WORLD_SIZE", "MASTER_PORT"} & set(os.environ)
     hvd.init(node_size=1)
