@@ -1,12 +1,17 @@
-"""Finds an address at which all ranks reach rank 0, for libraries with sockets of their own."""
+"""How the ranks meet for other libraries: at an address of rank 0, and in long barriers."""
 
 from __future__ import annotations
 
+import math
 import os
 import socket
+import time
 from contextlib import suppress
 from typing import NamedTuple
 
+from gossip_hvd.failures.waits import while_waiting
+from gossip_hvd.failures.watch import Patience
+from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.transport import interfaces, tuning
 from gossip_hvd.transport.world import World
@@ -22,6 +27,22 @@ class Route(NamedTuple):
     address: str
     port: int
     interface: str | None
+
+
+def wait_for_all(what: str, *, timeout: bool = True) -> None:
+    """A barrier for ranks that wait while one downloads, converts or saves.
+
+    It fails if a rank has left, or after ``GOSSIP_HVD_SHUTDOWN_TIMEOUT``.
+
+    Args:
+        what: named in warnings and errors.
+        timeout: False to wait without a limit and without a warning.
+    """
+    current = session.current()
+    with current.patient(), while_waiting(lambda: time.sleep(1e-3)):
+        if not timeout:
+            current.watch.patience = Patience(math.inf, math.inf)
+        current.world.barrier(what)
 
 
 def find_route(world: World) -> Route | None:

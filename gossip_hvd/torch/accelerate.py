@@ -189,7 +189,7 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         every = [*(one.optimizer for one in self._optimizers), *(one() for one in self._adopted)]
         return [optimizer.gossip for optimizer in dict.fromkeys(every) if optimizer is not None]
 
-    def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
+    def prepare_data_loader(self, data_loader: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Divide a data loader's batches among ranks, all in the same random order.
 
         Every rank reads an ``IterableDataset`` completely and keeps its share, so the samples and

@@ -5,10 +5,8 @@ from __future__ import annotations
 __all__ = ["init_process_group", "wait_for_all"]
 
 import logging
-import math
 import socket
 import sys
-import time
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
@@ -20,13 +18,11 @@ from typing import Any
 import torch
 
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.failures.waits import while_waiting
-from gossip_hvd.failures.watch import Patience
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.context import Session
 from gossip_hvd.job.environment import variables
-from gossip_hvd.job.rendezvous import WHAT, Route, find_route
+from gossip_hvd.job.rendezvous import WHAT, Route, find_route, wait_for_all
 from gossip_hvd.settings import setting
 
 log = logging.getLogger("gossip_hvd")
@@ -73,22 +69,6 @@ def init_process_group(on_resize: Callable[[], None] | None = None) -> None:
         dist.group.WORLD.on_resize = on_resize
 
 
-def wait_for_all(what: str, *, timeout: bool = True) -> None:
-    """A barrier for ranks that wait while one downloads, converts or saves.
-
-    It fails if a rank has left, or after ``GOSSIP_HVD_SHUTDOWN_TIMEOUT``.
-
-    Args:
-        what: named in warnings and errors.
-        timeout: False to wait without a limit and without a warning.
-    """
-    current = session.current()
-    with current.patient(), while_waiting(lambda: time.sleep(1e-3)):
-        if not timeout:
-            current.watch.patience = Patience(math.inf, math.inf)
-        current.world.barrier(what)
-
-
 def export_ranks(current: Session) -> None:
     """Set torchrun's variables until ``shutdown``; data loaders and their workers read them."""
     world = current.world
@@ -112,7 +92,7 @@ def _start(current: Session) -> None:
                 "gossip_hvd: not all hosts can connect to rank 0, so torch.distributed runs over "
                 "MPI, with blocking collectives only. Open the firewall, or set GLOO_SOCKET_IFNAME."
             )
-        process_group.start(wait_for_all)
+        process_group.start()
         return
     found = dict(zip(("MASTER_ADDR", "MASTER_PORT", "GLOO_SOCKET_IFNAME"), route, strict=True))
     _export(

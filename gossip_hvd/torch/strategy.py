@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -189,6 +190,9 @@ class Gossiping:
         init_process_group()
         if (trainer := model._trainer) is not None:
             _keep_ranks_independent(trainer)
+            if torch.distributed.get_backend() == "gossip_hvd":
+                data = trainer._data_connector
+                data.prepare_data = partial(_prepare_data, data)
 
     def setup(self, trainer: Any) -> None:
         """Move the model to its device, load rank 0's weights, distribute the optimizers."""
@@ -278,6 +282,23 @@ class Gossiping:
 
 def _is_world(group: Any) -> bool:
     return group is None or group is torch.distributed.group.WORLD
+
+
+def _prepare_data(connector: Any) -> None:
+    """Lightning's barrier around ``prepare_data`` needs gloo, which a fault-tolerant job lacks."""
+
+    @contextmanager
+    def barrier() -> Iterator[None]:
+        yield
+        wait_for_all("prepare_data", timeout=False)
+
+    names = vars(sys.modules[type(connector).__module__])
+    original, names["_InfiniteBarrier"] = names.get("_InfiniteBarrier"), barrier
+    try:
+        with barrier():  # Old versions have none.
+            type(connector).prepare_data(connector)
+    finally:
+        names["_InfiniteBarrier"] = original
 
 
 def _keep_ranks_independent(trainer: Any) -> None:

@@ -17,6 +17,7 @@ from torch import distributed as dist
 
 from gossip_hvd.errors import ConfigError, OperationError
 from gossip_hvd.job import session
+from gossip_hvd.job.rendezvous import wait_for_all
 from gossip_hvd.torch.operations.barrier import barrier
 from gossip_hvd.torch.operations.handles import begin
 from gossip_hvd.torch.operations.process_sets import ProcessSet, add_process_set, global_process_set
@@ -39,13 +40,13 @@ ProcessGroup: Any = c10d.ProcessGroup
 Store: Any = c10d.Store
 
 
-def start(wait_for_all: Callable[..., None]) -> None:
-    """Make it the default group; ``wait_for_all`` is its barrier."""
+def start() -> None:
+    """Make it the default group."""
 
     def create(store: Any, rank: int, size: int, timeout: Any) -> JobGroup:
         if size != session.current().world.size:
             _refuse(f"subgroups with PyTorch {torch.__version__}")
-        return JobGroup(wait_for_all)
+        return JobGroup()
 
     if not hasattr(dist.Backend, BACKEND.upper()):
         register: Any = dist.Backend.register_backend
@@ -58,8 +59,8 @@ def start(wait_for_all: Callable[..., None]) -> None:
 class JobGroup(ProcessGroup):  # type: ignore[misc]
     """A process group of all ranks, or of a process set; its methods are PyTorch's interface."""
 
-    def __init__(self, wait: Callable[..., None], members: ProcessSet = global_process_set) -> None:
-        self._members, self._wait_for_all = members, wait
+    def __init__(self, members: ProcessSet = global_process_set) -> None:
+        self._members = members
         super().__init__(self.rank(), self.size())
         self.on_resize: Callable[[], None] = lambda: None
         self._size, self._thread = self.size(), threading.current_thread()
@@ -90,27 +91,20 @@ class JobGroup(ProcessGroup):  # type: ignore[misc]
     def new_group(self, ranks: Sequence[int], **_: Any) -> JobGroup | None:
         """A subgroup, whichever backend is asked for; recent PyTorch calls this on all ranks."""
         if len(ranks) == self.size():
-            return JobGroup(self._wait_for_all)
+            return JobGroup()
         if tuple(ranks) not in self._sets:
             self._sets[tuple(ranks)] = add_process_set(ranks)
-        members = self._sets[tuple(ranks)]
-        return JobGroup(self._wait_for_all, members) if self.rank() in ranks else None
+        return JobGroup(self._sets[tuple(ranks)]) if self.rank() in ranks else None
 
     def barrier(self, opts: Any = None, **_: Any) -> Any:
         """Wait for all ranks of the group."""
         self._require_own_thread()
         if self._members is global_process_set:
-            self._wait_for_all("torch.distributed.barrier")
+            wait_for_all("torch.distributed.barrier")
         else:
             barrier(self._members)
         self._follow_resize()
         return _done([])
-
-    def monitored_barrier(self, *_: Any, **__: Any) -> None:
-        """Wait without a limit, as Lightning does for ``prepare_data``."""
-        if self._members is not global_process_set:
-            _refuse("monitored barrier of a subgroup")
-        self._wait_for_all("torch.distributed.monitored_barrier", timeout=False)
 
     def broadcast(self, tensors: Tensors, opts: Any) -> Any:
         """Overwrite tensors with those of the root."""

@@ -75,10 +75,9 @@ def test_two_groups_in_two_threads_keep_their_sums(me: Rank) -> None:
     thread.join()
     begun.wait()
     assert [value for value, _ in sums] == [2, 2000]
-    with over_mpi(), ThreadPoolExecutor() as pool:
-        with pytest.raises(ConfigError, match="no collectives in background threads"):
-            pool.submit(dist.all_reduce, first).result()
-        dist.new_group(backend="gloo").monitored_barrier()
+    refused = pytest.raises(ConfigError, match="no collectives in background threads")
+    with over_mpi(), ThreadPoolExecutor() as pool, refused:
+        pool.submit(dist.all_reduce, first).result()
 
 
 @on_ranks([Job(2)])
