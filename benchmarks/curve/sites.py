@@ -1,7 +1,7 @@
 """Measures steps between sites that share uplinks, against Horovod, DDP and one host a site.
 
     python -m benchmarks.curve.sites                     # all rows: about half an hour
-    python -m benchmarks.curve.sites --rows 200@20/4+4   # replaces this row of the saved results
+    python -m benchmarks.curve.sites --rows 100@20/4+4   # replaces this row of the saved results
     python -m benchmarks.curve.sites --show              # prints and draws the saved results
 
 In each row all libraries are started at once, each on hosts of its own, and take turns; a turn is
@@ -30,13 +30,11 @@ from benchmarks.race.turns import in_turns
 from benchmarks.testbed import TestbedError, exit_on_sigterm, site_sizes
 
 ROWS = {
-    "200@20/4+4": 0.6,
-    "200@20/8+8": 0.6,
-    "1000@80/3+5": 0.6,
-    "100@40/3x3": 0.9,
-    "1000@2/4+4": 0.6,
-    "200@20/2+2": 0.6,
-    "200@20/1+1": 0.6,
+    "100@20/4+4": 1.5,
+    "100@20/8+8": 1.5,
+    "1000@80/3+5": 1.2,
+    "200@2/3x3": 1.2,
+    "100@20/1+1": 1.5,
 }
 """Mbit/s and ms of the uplinks, the sites, and the seconds of sleep in a step."""
 
@@ -44,6 +42,9 @@ USUAL = (
     *("backward", "accurate", "decentralized"),
     *("horovod-tuned", "horovod-fp16-tuned", "ddp-4", "ddp-fp16"),
 )
+
+PARALLEL, LONG = ("horovod-parallel", "ddp-parallel"), 50
+"""Baselines with several TCP connections, which run too from a round trip of so many ms."""
 
 LAYERS = 8
 
@@ -59,7 +60,7 @@ def main() -> int:
     failed = []
     for name in () if asked.show else asked.rows:
         megabits, round_trip, sites = read_link(name)
-        compute = asked.compute or ROWS.get(name, 0.6)
+        compute = asked.compute or ROWS.get(name, 1.2)
         point = Point(megabits, compute, round(asked.megabytes * 1e6), LAYERS, round_trip, sites)
         print(f"{name}, {compute} s of computation", flush=True)
         try:
@@ -86,7 +87,7 @@ def curve_of(saved: dict[str, Any]) -> Curve:
 def _row(asked: argparse.Namespace, point: Point) -> Iterator[Row]:
     """Every repeat of every runner; ours also have the step of one host a site in that repeat."""
     jobs: dict[str, Runs] = {"alone": [(point.job, "alone")]}
-    for name in asked.runners:
+    for name in asked.runners or (*USUAL, *PARALLEL * (point.round_trip >= LONG)):
         jobs.setdefault(RUNNERS[name].library, []).append((point, name))
     sizes = site_sizes(point.sites)
     if "gossip" in jobs and max(sizes) > 1:
@@ -205,8 +206,8 @@ def _parser() -> argparse.ArgumentParser:
     add = made.add_argument
     rows = f"by default {' '.join(ROWS)}"
     add("--rows", type=_row_name, nargs="+", default=list(ROWS), metavar="MBIT@MS/SITES", help=rows)
-    add("--runners", nargs="+", choices=_trainers(), default=USUAL)
-    add("--compute", type=float, help="seconds of sleep in a step; by default 0.6 or the row's own")
+    add("--runners", nargs="+", choices=_trainers())
+    add("--compute", type=float, help="seconds of sleep in a step; by default 1.2 or the row's own")
     add("--megabytes", type=float, default=8.4, help="of the model in float32")
     add("--repeats", type=int, default=3)
     add("--steps", type=int, default=2, help="that are counted in each repeat")

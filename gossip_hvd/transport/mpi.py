@@ -123,16 +123,21 @@ class MpiWire:
         comm: the communicator.
         round_trip: equal on all ranks.
         sockets: the file descriptors of MPI's connections, as far as they are known.
+        fragment: its size on a link with latency; equal on all ranks.
     """
 
     def __init__(
-        self, comm: MPI.Comm, round_trip: float = 0.0, sockets: Collection[int] = ()
+        self,
+        comm: MPI.Comm,
+        round_trip: float = 0.0,
+        sockets: Collection[int] = (),
+        fragment: int = EAGER,
     ) -> None:
         from mpi4py import MPI
 
         self._comm, self._mpi, self._sockets = comm, MPI, sockets
         self.rank, self.round_trip = comm.Get_rank(), round_trip
-        self.fragment = EAGER if round_trip >= FAR else 0
+        self.fragment = fragment if round_trip >= FAR else 0
         largest: Any = MPI.COMM_WORLD.Get_attr(MPI.TAG_UB)
         self._largest_tag = int(largest)
         self._due: dict[int, _Due] = {}

@@ -19,7 +19,7 @@ from gossip_hvd.errors import OperationError
 from gossip_hvd.failures.children import refuse_in_child
 from gossip_hvd.failures.waits import Calls, Facts, Wait, waiting
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.transport import FAR, PAUSE, paths
+from gossip_hvd.transport import EAGER, FAR, PAUSE, paths
 from gossip_hvd.transport.backlog import tcp_sockets
 from gossip_hvd.transport.mpi import MpiWire, Post
 from gossip_hvd.transport.uplinks import Uplinks
@@ -38,6 +38,11 @@ SHUTDOWN = "shutdown"
 
 MOST = (1 << 31) - 1
 """Bytes of all ranks together that one collective takes: MPI counts in 31 bits."""
+
+
+SPLIT = 4
+"""Fragments are smaller by the number of a site's ranks, up to this factor. Each rank has fewer
+bytes for its connections, and those that pause begin with a slow start."""
 
 
 class Part:
@@ -177,6 +182,7 @@ class World(Part):
     def __init__(self, mpi: Any, comm: MPI.Intracomm) -> None:
         self._wires: list[MPI.Intracomm] = []
         self._numbered: dict[int, MPI.Intracomm] = {}
+        self._fragment = EAGER
         rank, size = comm.Get_rank(), comm.Get_size()
         others = tuple(other for other in range(size) if other != rank)
         with waiting(Facts(f"rank {rank} waits for all {size} ranks at: init", others)) as wait:
@@ -210,6 +216,7 @@ class World(Part):
         super().divide(cluster)
         if self.uplinks:
             self._sockets -= paths.near_sockets(self._sockets, FAR / 2)
+            self._fragment = EAGER // min(max(cluster.node_sizes), SPLIT)
 
     def round_trips(self, targets: Sequence[int], sources: Sequence[int]) -> list[float]:
         """See ``paths.round_trips``."""
@@ -226,11 +233,11 @@ class World(Part):
         """
         refuse_in_child()
         if number is not None and number in self._numbered:
-            return MpiWire(self._numbered[number], self.round_trip, self._sockets)
+            return MpiWire(self._numbered[number], self.round_trip, self._sockets, self._fragment)
         self._wires.append(self.comm.Dup())
         if number is not None:
             self._numbered[number] = self._wires[-1]
-        return MpiWire(self._wires[-1], self.round_trip, self._sockets)
+        return MpiWire(self._wires[-1], self.round_trip, self._sockets, self._fragment)
 
     def post(self) -> Post:
         """Messages of any length, on a communicator of their own; collective."""

@@ -52,7 +52,7 @@ def test_the_tables_have_the_ratios_of_the_slowest_rank_and_the_bytes_of_the_fir
 
 def test_the_plot_has_the_rows_that_differ_in_their_hosts_only(tmp_path: Path) -> None:
     found = curve(*ROWS)
-    assert [one.sites for one in series(found)] == ["1+1", "2+2", "4+4", "8+8"]
+    assert [one.sites for one in series(found)] == ["1+1", "4+4", "8+8"]
     pytest.importorskip("matplotlib")
     draw(found, tmp_path / "plot.png")
     assert (tmp_path / "plot.png").read_bytes().startswith(b"\x89PNG")

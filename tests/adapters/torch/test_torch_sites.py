@@ -20,7 +20,7 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.simulate import Simulation
-from gossip_hvd.transport import uplinks
+from gossip_hvd.transport import EAGER, uplinks
 
 SITES = [Job(3, sites="1;2,0"), Job(3, "world", sites="1;2,0")]
 
@@ -35,6 +35,14 @@ def test_a_site_is_a_node_that_averages_its_gradients(me: Rank) -> None:
     (x.sum() * 3.0**me.rank).backward()
     optimizer.step()
     torch.testing.assert_close(x.detach(), torch.full((4,), -13 / 3))
+
+
+@on_ranks(SITES[:1])
+def test_all_ranks_cut_smaller_fragments_between_distant_sites(me: Rank) -> None:
+    world = session.current().world
+    assert world.wire().fragment == 0
+    with mock.patch.object(world, "round_trip", 0.05):
+        assert world.wire().fragment == EAGER // 2
 
 
 @on_ranks([Job(3)], bare=True)
