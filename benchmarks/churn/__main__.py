@@ -180,7 +180,9 @@ def main() -> int:
     parser.add_argument(
         "--out", type=Path, help="folder for the files of the run; by default a new one"
     )
-    parser.add_argument("--recipe", default="", help="such as accurate; by default crossover")
+    parser.add_argument(
+        "--recipe", default="", help="accurate, sparse or diloco; by default crossover"
+    )
     parser.add_argument("--round-trip", type=float, help="milliseconds between two hosts")
     asked = parser.parse_args()
     exit_on_sigterm()

@@ -52,6 +52,8 @@ def main() -> None:
     model = torch_text.Transformer()
     adam = torch.optim.AdamW(model.parameters(), 2e-3)
     options: dict[str, Any] = {"recipe": sys.argv[3]} if sys.argv[3:] else {"method": "crossover"}
+    if sys.argv[3:] == ["diloco"]:
+        options = {"method": "diloco", "period": 20}
     optimizer = hvd.DistributedOptimizer(adam, model.named_parameters(), **options)
     state = hvd.elastic.TorchState(model, optimizer, step=0, over=False)
     state.register_reset_callbacks([lambda: log.write("members", nodes=hvd.nodes())])

@@ -146,7 +146,7 @@ class Joining(Commits):
         return {
             "what is trained": self._identity(),
             "operations": self._lasting.operations.counters,
-            "models": [(nodes.reductions, nodes.averages) for nodes in parts],
+            "models": [nodes.counters for nodes in parts],
         }
 
     # Ranks of a new node ---------------------------------------------------------------------

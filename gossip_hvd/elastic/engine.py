@@ -19,13 +19,15 @@ A round that exchanges gradients cannot be repaired afterwards, since optimizers
 given. So it has a two-phase commit: no rank steps until all have the result. After a loss either
 all survivors keep it, or all repeat the round with their own gradients. Under all-reduce weights
 and optimizer state therefore stay equal, and a new node is sent both at the step where it joins.
+``kept_state.py`` does the same for methods whose own state goes on.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
@@ -39,7 +41,7 @@ from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.scheduler import Action
 from gossip_hvd.errors import ConfigError, NodeLostError
-from gossip_hvd.failures.waits import Facts
+from gossip_hvd.failures.waits import Facts, Subject
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.contract import Arrival, Context, Slots, State
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
@@ -195,7 +197,12 @@ class ElasticNodes(FixedNodes):
         """Gradient reductions so far; all ranks have the same number at the same commit."""
         return self.engine.scheduler.reductions
 
-    def join_at(self, reductions: int, averages: int) -> None:
+    @property
+    def counters(self) -> tuple[Any, ...]:
+        """The arguments of ``join_at`` on a new node, as plain values."""
+        return self.reductions, self.averages
+
+    def join_at(self, reductions: int, averages: int, *more: Any) -> None:
         """Take over the counters of the other nodes, before this node joins."""
         with self._membership.lock:
             self.engine.continue_at(reductions)
@@ -214,7 +221,7 @@ class ElasticNodes(FixedNodes):
                 "state.check_host_updates() after each step."
             )
         with self._membership.lock:
-            self.engine.continue_at(self.engine.number + 1)
+            self.engine.continue_at(self.reductions + 1, begun=self.engine.scheduler.begun)
 
     def average_with_new_nodes(self) -> Steps:
         """If nodes have joined at this commit, take the exact mean of all nodes."""
@@ -245,10 +252,13 @@ class ElasticNodes(FixedNodes):
         together = joined or self._begins_here
         if together:
             self._rounds_begun = self.reductions
-        self.engine.regroup(view.start.rounds, together=together)
-        self.engine.set_context(self._take(view, before.memory))
+        self._regroup(self._take(view, before.memory), together=together)
         self.engine.ctx.values.rates = before.rates
         return True
+
+    def _regroup(self, ctx: RankContext, *, together: bool) -> None:
+        self.engine.regroup(self._view.start.rounds, together=together)
+        self.engine.set_context(ctx)
 
     def run(self, action: Action, round_: Callable[[], Steps]) -> Steps:
         """Run, level or skip a round, once all ranks agree on the nodes that take part."""
@@ -274,7 +284,7 @@ class ElasticNodes(FixedNodes):
 
     def _committed(self, number: int, round_: Callable[[], Steps]) -> Steps:
         """Run a round of gradients until all nodes of one view have its result."""
-        engine, wanted, pending = self.engine, self.averages + 1, self.engine.pending
+        engine, pending = self.engine, self.engine.pending
         nbytes = engine.ctx.layout.nbytes
         engine.ctx.values.memory.load([GRADIENTS])
         engine.ctx.values.memory.read(GRADIENTS, 0, nbytes, own := np.empty(nbytes, np.uint8))
@@ -286,22 +296,32 @@ class ElasticNodes(FixedNodes):
             yield from round_()
 
         self._uncommitted = number
-        while self._view.start.averages < wanted:
-            view = self._view
-            yield from self.guard(attempt(), rest=lambda: iter(()))
-            if self._view is view and len(view.nodes) == 1:
-                wanted -= 1  # Ranks that know that they are alone run no round.
-                break
-            if self._view is view:
-                self._membership.average_complete(wanted)
-                yield from self.guard(self._until_all_averaged(wanted), rest=lambda: iter(()))
-            if self._view is view:
-                break
-            if self._view.start.averages < wanted:
-                engine.ctx.values.memory.write(GRADIENTS, 0, nbytes, own)
-                engine.ctx.values.memory.save([GRADIENTS])
-                engine.continue_at(number, pending=pending)
-        self.averages, self._uncommitted = wanted, None
+        while not (yield from self._commit(attempt())):
+            engine.ctx.values.memory.write(GRADIENTS, 0, nbytes, own)
+            engine.ctx.values.memory.save([GRADIENTS])
+            engine.continue_at(number, pending=pending)
+        self._uncommitted = None
+
+    def _in_this_view(self, steps: Steps) -> Steps:
+        """Run an operation until it is complete, or the view changes."""
+        return self.guard(steps, rest=lambda: iter(()))
+
+    def _commit(self, steps: Steps) -> Generator[Subject, None, bool]:
+        """Run an operation of all nodes with a two-phase commit.
+
+        Returns:
+            On all remaining ranks alike, True if it is complete, or False if they must undo it.
+        """
+        view, wanted = self._view, self.averages + 1
+        yield from self._in_this_view(steps)
+        if self._view is view and len(view.nodes) == 1:
+            return True  # It is not counted: ranks that know that they are alone run no round.
+        if self._view is view:
+            self._membership.average_complete(wanted)
+            yield from self._in_this_view(self._until_all_averaged(wanted))
+        if self._view is view or self._view.start.averages >= wanted:
+            self.averages = wanted
+        return self.averages == wanted
 
     def level(self) -> Steps:
         """Give all ranks the exact mean of what rounds exchange, and let the method start from it.

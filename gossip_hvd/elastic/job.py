@@ -107,7 +107,10 @@ class LastingJob:
         """The nodes of a view with their machines; as users count ranks, if ``renumbered``."""
         number = view.order.index if renumbered else int
         flat = Cluster(tuple(tuple(map(number, ranks)) for ranks in self.machines(view)))
-        return flat.in_sites(map(number, node) for node in view.nodes)
+        found = flat.in_sites(map(number, node) for node in view.nodes)
+        if self.connector.has_sites and not found.machines:  # Shards and weights stay as they are.
+            return Cluster(found.nodes, tuple((node,) for node in found.nodes))
+        return found
 
     def new_shuffle_wire(self) -> SocketWire:
         """Make the wire for one epoch of a sample shuffle; all ranks have the same ``shuffles``."""

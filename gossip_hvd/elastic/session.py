@@ -13,6 +13,7 @@ from gossip_hvd.elastic.commits import Joining
 from gossip_hvd.elastic.detection import advise_sites
 from gossip_hvd.elastic.engine import ElasticNodes
 from gossip_hvd.elastic.job import SHUFFLES, LastingJob, LastingWorld, facts_of, start_lasting
+from gossip_hvd.elastic.kept_state import KeepingNodes
 from gossip_hvd.elastic.shuffle import LastingShuffle
 from gossip_hvd.elastic.transport.sockets import SocketPost
 from gossip_hvd.elastic.view import View
@@ -77,7 +78,8 @@ class LastingSession(Session):
                 job.operations.show(view)
                 return make_context(job.cluster(view), job.links.rank, job.new_wire(view), memory)
 
-            self.nodes = nodes = ElasticNodes(job.membership, take)
+            kind = KeepingNodes if method.surviving else ElasticNodes
+            self.nodes = nodes = kind(job.membership, take)
             return Engine(nodes.first_context(memory), method, membership=nodes, **options)
 
         return make

@@ -220,6 +220,7 @@ class Engine:
     def _drain(self) -> Steps:
         self.commit()
         yield from self._carry_out(self.scheduler.due(awaited=True))
+        yield from self.membership.settle()
         yield from self.rounds.merge_all()
 
     def discard(self) -> Steps:
@@ -228,6 +229,7 @@ class Engine:
             self.defer()
         yield from self.run_pending()
         self.replaced()
+        yield from self.membership.settle()
         yield from self.rounds.merge_all()
 
     def together(self, operation: Callable[[], Steps]) -> Steps:
@@ -293,10 +295,17 @@ class Engine:
         """Count rounds among other nodes; see ``Scheduler.among``."""
         self.rounds.scheduler = self.scheduler.among(start, together=together)
 
-    def set_context(self, ctx: RankContext) -> None:
-        """Set this rank's context and reset the method's state; exchanges in flight are dropped."""
+    def set_context(self, ctx: RankContext, *, goes_on: bool = False) -> None:
+        """Set this rank's context, dropping flights; the state is reset unless it ``goes_on``."""
+        state = self.state
+        if goes_on:
+            assert ctx.shard == self.ctx.shard
+            ctx.values = self.ctx.values
         self.rounds.set_context(ctx)
-        self._changes.reset()
+        if goes_on:
+            self.state = self.method.regrouped(state, len(ctx.cluster.nodes))
+        else:
+            self._changes.reset()
         self._blocks = False
         if self.tuner:  # Other nodes may have other links.
             self.tuner.use(self.rounds, None)
@@ -395,6 +404,7 @@ class Engine:
         pending = range(self.number, self.scheduler.reductions)
         return (
             not self.scheduler.level
+            or self.membership.catching_up
             or any({*flight.spec.plan.slots} - {GRADIENTS} for flight in self.rounds.flying)
             or any(self.method.when(number) == "step" for number in pending)
         )

@@ -13,6 +13,11 @@ from gossip_hvd.engine.scheduler import Action
 class FixedNodes:
     """The membership of an engine whose nodes never change; ``elastic/engine.py`` has the other."""
 
+    @property
+    def catching_up(self) -> bool:
+        """Whether a node that has joined still gets the method's state."""
+        return False
+
     def attach(self, engine: Any) -> None:
         """The engine has been made."""
 
@@ -31,6 +36,10 @@ class FixedNodes:
     def run(self, action: Action, round_: Callable[[], Steps]) -> Steps:
         """Run a round that is due."""
         return round_()
+
+    def settle(self) -> Steps:
+        """Merge what is in flight, if all nodes must agree that they have."""
+        return iter(())
 
     def together(self, operation: Callable[[], Steps]) -> Steps:
         """Run an operation that all nodes have to complete."""

@@ -27,6 +27,8 @@ it, and a method needs no code for it (docs/methods.md, "When weights change fro
     a weight is set to zero      a mask. Its entry of every array is zero before the next exchange.
     nodes are lost or join       ``start`` makes a new state for them, all take the mean of the
                                  slots that rounds change, arrays are zero, and ``begin`` follows.
+                                 A method that names ``surviving`` arrays goes on instead, with all
+                                 its arrays and the state that ``regrouped`` returns.
 """
 
 from __future__ import annotations
@@ -308,6 +310,15 @@ class Method:
         return bool(self.arrays) and "begin" in self.hooks
 
     @property
+    def surviving(self) -> tuple[str, ...]:
+        """The arrays that all nodes hold alike, if its state is to go on when nodes change.
+
+        A new node gets copies. The first is the model from which progress is measured. A round must
+        leave a valid state if all nodes leave it out.
+        """
+        return ()
+
+    @property
     def by_horovod(self) -> bool:
         """Whether it is what Horovod does, which may then do it over all ranks."""
         return False
@@ -466,6 +477,13 @@ class Method:
     def levelled(self, state: State) -> State:
         """The next state, after an exact average or the user has replaced all nodes' weights."""
         return state
+
+    def regrouped(self, state: State, nodes: int) -> State:
+        """With ``surviving``: the state among another number of nodes."""
+        return replace(state, nodes=nodes)
+
+    def replicate(self, slots: Slots) -> None:
+        """With ``surviving``: update them in a chunk whose weights are a copy of a peer's."""
 
     def mass(self, state: State, number: int) -> float:
         """How much this node's weights count in the mean over nodes, before this round."""

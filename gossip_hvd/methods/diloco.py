@@ -13,6 +13,9 @@
 
 Cost: 2M(n−1)/n bytes in one of H rounds; memory as for SlowMo.
 
+Only the node that sums a part needs its θ and b. In a fault-tolerant job the others keep them too,
+without more bytes: they get the next θ anyway, and solve the last line for b.
+
 Differs from the paper: weights are averaged, not their differences from θ, which is the same; the
 rounds between may gossip (``base``). With one node no outer step is made.
 
@@ -30,6 +33,7 @@ from gossip_hvd.buffer.mixing import accumulator, minus
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.contract import Method, Slots, State
 from gossip_hvd.methods.outer import SLOW, VELOCITY, Outer
+from gossip_hvd.methods.over import Silent
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.methods.registry import registered
 
@@ -64,6 +68,19 @@ class DiLoCo(Outer):
     def start(self, nodes: int, segments: int, seed: int) -> State:
         require_outer_step(self, self.outer_rate, self.outer_momentum)
         return super().start(nodes, segments, seed)
+
+    @property
+    def surviving(self) -> tuple[str, ...]:
+        """θ and b, unless the rounds between exchange something."""
+        return (SLOW, VELOCITY) if isinstance(self.inner, Silent) else ()
+
+    def replicate(self, slots: Slots) -> None:
+        """From θ − θ' = η ((1 + μ) b' − μ b); an error of rounding shrinks by half or more."""
+        x, theta, b = slots[WEIGHTS], slots[SLOW], slots[VELOCITY]
+        wide = accumulator(x.dtype).type
+        eta, mu = wide(self.outer_rate), wide(self.outer_momentum)
+        b[...] = (minus(theta, x, wide) / eta + mu * b) / (1 + mu)
+        theta[...] = x
 
     def _slow_step(self, slots: Slots) -> None:
         outer_step(slots, self.outer_rate, self.outer_momentum)

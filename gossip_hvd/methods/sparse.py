@@ -152,10 +152,20 @@ class Sparse(Method):
         turns = int(self.turns or min(5, max(1, round(ratio / 40))))
         return turns, _codecs(ratio, turns, (1,) if nodes < 3 else (1, min(nodes, self.relayed)))
 
+    @property
+    def surviving(self) -> tuple[str, ...]:
+        """θ; a residual is lost with its node."""
+        return (SHARED,)
+
     def start(self, nodes: int, segments: int, seed: int) -> State:
         if isinstance(self.compression_ratio, str):
             return SparseState(nodes, segments, seed, USUAL, trials=2)
         return SparseState(nodes, segments, seed, self.compression_ratio)
+
+    def regrouped(self, state: State, nodes: int) -> State:
+        """A last node is apart from nobody."""
+        assert isinstance(state, SparseState)
+        return replace(state, nodes=nodes, apart=state.apart and nodes > 1)
 
     def tunes(self, state: State) -> bool:
         assert isinstance(state, SparseState)

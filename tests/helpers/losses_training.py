@@ -25,10 +25,13 @@ from rows import LAYOUT, OPTIMIZERS, ROWS, SEED, SLOTS, Quadratic, rate_at
 from gossip_hvd.analysis.simulation.prediction import Backward
 from gossip_hvd.buffer.memory import Memory, PlainMemory
 from gossip_hvd.elastic.engine import ElasticNodes
+from gossip_hvd.elastic.kept_state import KeepingNodes
 from gossip_hvd.elastic.view import View
+from gossip_hvd.engine.choice import AUTO, Choice
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.engine.tuner import MethodTuner
 from gossip_hvd.errors import NodeLostError
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.topology.nodes import Cluster
@@ -103,7 +106,7 @@ class Training(Job):
             self.memories[rank][slot][...] = self.memories[source][slot]
         nodes = self.engines[source].membership
         self.memories[rank][WEIGHTS].view(np.float64)[...] += 0 if nodes.steps_alike else OFFSET
-        self.engines[rank].membership.join_at(nodes.reductions, nodes.averages)
+        self.engines[rank].membership.join_at(*nodes.counters)
         self.left[rank] = self.left[source]
         self.programs[rank] = self.program(rank, joins=True)
 
@@ -117,14 +120,19 @@ class Training(Job):
             wires[:] = [self.board.wire(rank, view.number + 1)]
             return RankContext(view.cluster, rank, LAYOUT, wires[0], memory)
 
-        nodes = RecordingNodes(self.members[rank], take)
-        nodes.records = self.records
+        kind = KeepingNodes if self.row.method.surviving else RecordingNodes
+        nodes = kind(self.members[rank], take)
+        nodes.records, method = self.records, self.row.method.fitted(self.row.optimizer)
+        asked, tuner = Choice(self.timing, None), None
+        if AUTO in method.options().values() and method.needs.shared:
+            tuner = MethodTuner(method, asked, lambda text: None, lambda: float(self.now))
         return Engine(
             nodes.first_context(self.memories[rank]),
-            self.row.method.fitted(self.row.optimizer),
+            method,
             seed=SEED,
             timing=self.timing,
             staleness=self.staleness,
+            tuner=tuner,
             membership=nodes,
         )
 

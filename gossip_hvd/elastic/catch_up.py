@@ -1,0 +1,108 @@
+"""Copies a range of a method's surviving arrays from the oldest node to new ones, beside a round.
+
+A new node has begun with θ' of its own. It keeps its progress since: x ← θ + (x − θ'). No round is
+merged while a piece travels, so from then on this range of θ has the bits of the other nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from gossip_hvd.buffer.layout import Chunk
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.buffer.mixing import accumulator, dtype_of, minus
+from gossip_hvd.engine.engine import Engine
+from gossip_hvd.engine.progress import Steps
+from gossip_hvd.failures.waits import Facts
+from gossip_hvd.methods.plan import WEIGHTS
+from gossip_hvd.transport.exchange import tag_of
+
+TAG = tag_of("vote", 0, 0, slot=1)
+"""No vote has it; the messages of a pair of ranks keep their order."""
+
+
+class Piece:
+    """Starts to send and receive; every rank makes one.
+
+    Args:
+        engine: this rank's.
+        new: the nodes that receive.
+        start: the first address.
+        stop: the end.
+    """
+
+    def __init__(self, engine: Engine, new: Sequence[int], start: int, stop: int) -> None:
+        ctx = self._ctx = engine.ctx
+        self._engine, self.stop = engine, stop
+        self._handles: list[Any] = []
+        self._own: list[tuple[Chunk, Bytes, Bytes]] = []  # with its arrays, and the received ones
+        self._weights: dict[Chunk, Bytes] = {}
+        for whole in ctx.grid("segments").cells if ctx.node in (0, *new) else ():
+            a, b = max(start, whole.start), min(stop, whole.stop)
+            if a >= b:
+                continue
+            chunk, holder = (
+                Chunk(-1, -1, a, b, whole.dtype),
+                ctx.holder("segments", whole, ctx.node),
+            )
+            if ctx.node:
+                self._weights[chunk] = np.empty(chunk.nbytes, np.uint8)
+            if holder != ctx.rank:
+                if ctx.node:
+                    self._handles.append(ctx.wire.receive(holder, TAG, self._weights[chunk]))
+                continue
+            mine = np.concatenate(self._arrays(chunk))
+            if ctx.node:
+                self._own.append((chunk, mine, room := np.empty_like(mine)))
+                self._handles.insert(
+                    0, ctx.wire.receive(ctx.holder("segments", whole, 0), TAG, room)
+                )
+            for node in () if ctx.node else new:
+                self._handles.append(ctx.wire.send(ctx.holder("segments", whole, node), TAG, mine))
+
+    def _arrays(self, chunk: Chunk) -> list[Bytes]:
+        values = self._ctx.values
+        place = values.in_arrays(chunk.start, chunk.stop)
+        return [values.arrays[name][place] for name in self._engine.method.surviving]
+
+    def complete(self) -> Steps:
+        """Wait for the arrays, and share the new weights in the node; nothing is changed yet."""
+        ctx = self._ctx
+        arriving, rest = self._handles[: len(self._own)], self._handles[len(self._own) :]
+        yield from self._wait(arriving)
+        if self._own:
+            ctx.values.memory.load([WEIGHTS])
+        for chunk, before, received in self._own:
+            now, kind = np.concatenate(self._arrays(chunk)), dtype_of(chunk.dtype)
+            x, moved = ctx.values.of(WEIGHTS, chunk), self._weights[chunk].view(kind)
+            if self._engine.scheduler.begun and np.array_equal(now, before):
+                theta, own = (one[: chunk.nbytes].view(kind) for one in (received, now))
+                with np.errstate(invalid="ignore"):  # Equal infinities do not differ.
+                    shifted = x + minus(theta, own, accumulator(kind))
+                moved[...] = np.where(theta == own, x, shifted)
+            else:  # The program has set other weights since, from which the method starts again.
+                moved[...], received[...] = x, now
+            rest += [ctx.wire.send(rank, TAG, self._weights[chunk]) for rank in ctx.siblings]
+        yield from self._wait(rest)
+
+    def _wait(self, handles: list[Any]) -> Steps:
+        while handles:
+            for i in sorted(self._ctx.wire.test(handles), reverse=True):
+                del handles[i]
+            if handles:
+                yield Facts(f"rank {self._ctx.rank} waits for the state that a new node gets")
+
+    def apply(self) -> None:
+        """All ranks are done: write what this one has received."""
+        for chunk, _, received in self._own:
+            for i, array in enumerate(self._arrays(chunk)):
+                array[...] = received[i * chunk.nbytes :][: chunk.nbytes]
+        if self._weights:
+            memory = self._ctx.values.memory
+            memory.load([WEIGHTS])
+            for chunk, weights in self._weights.items():
+                memory.write(WEIGHTS, chunk.start, chunk.stop, weights)
+            memory.save([WEIGHTS])

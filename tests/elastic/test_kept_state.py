@@ -1,0 +1,107 @@
+"""DiLoCo and the sparse recipe keep their state when nodes are lost or join."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+
+import losses_training
+import numpy as np
+import pytest
+from repeats import repeats
+from rows import ROWS
+
+from gossip_hvd.elastic import kept_state
+from gossip_hvd.elastic.kept_state import KeepingNodes
+from gossip_hvd.engine.engine import Engine
+from gossip_hvd.engine.rounds import Rounds
+from gossip_hvd.methods import DiLoCo, Sparse
+from gossip_hvd.methods.plan import WEIGHTS
+
+STEPS = 16
+
+
+@pytest.fixture(autouse=True)
+def _longer_runs_and_small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(losses_training, "STEPS", STEPS)
+    monkeypatch.setattr(kept_state, "SMALLEST_PIECE", 128)
+
+
+def use(monkeypatch: pytest.MonkeyPatch, method) -> None:
+    row = ROWS["diloco"]
+    monkeypatch.setitem(ROWS, "tried", type(row)(method, row.dense))
+
+
+def weights_of(engine: Engine) -> np.ndarray:
+    return engine.ctx.values.memory[WEIGHTS].view(np.float64).copy()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("timing", ["atc", "awc"])
+def test_every_outer_step_has_the_momentum_of_those_before(timing, monkeypatch):
+    """Whoever takes part, θ follows the paper's recursion, and no outer step is lost."""
+    eta, mu, period = 0.8, 0.7, 4
+    use(monkeypatch, DiLoCo(period=period, outer_rate=eta, outer_momentum=mu))
+    transaction, seen, ends = KeepingNodes._transaction, defaultdict(dict), Counter()
+
+    def recorded(nodes, plan, steps):
+        engine, before = nodes.engine, weights_of(nodes.engine)
+        node, count, is_round = engine.ctx.node, len(engine.ctx.nodes), nodes._uncommitted
+        complete = yield from transaction(nodes, plan, steps)
+        ends["undone"] += not complete
+        if complete and is_round:
+            seen[plan.number][node] = before, weights_of(engine), count
+        return complete
+
+    monkeypatch.setattr(KeepingNodes, "_transaction", recorded)
+    for seed in range(repeats(24)):
+        seen.clear()
+        ends["joined"] += "joined" in losses_training.run("tried", timing, seed)
+        theta = b = 0.0
+        for number in range(period - 1, STEPS, period):
+            if not seen[number]:  # One node was left; it may have been joined again.
+                break
+            before, (after, *others), (count, *_) = zip(*seen[number].values(), strict=True)
+            assert all(np.array_equal(after, other) for other in others)
+            if len(before) == count:
+                delta = theta - np.mean(before, axis=0)
+            else:  # A node was lost before it could tell what it has sent.
+                delta = ((theta - after) / eta - mu * mu * b) / (1 + mu)
+            b = mu * b + delta
+            theta = theta - eta * (delta + mu * b)
+            np.testing.assert_allclose(after, theta, atol=1e-12, err_msg=f"seed {seed}")
+            ends["checked"] += 1
+    assert ends["undone"]
+    assert ends["joined"]
+    assert ends["checked"] > 16
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("timing", "ratio"), [("atc", 20), ("awc", 20), ("awc", "auto")])
+def test_sparse_nodes_share_one_model_without_a_dense_mean(timing, ratio, monkeypatch):
+    """At the end each node takes its own θ, and ``run`` compares their bits."""
+    use(monkeypatch, Sparse(compression_ratio=ratio, gain=1.0))
+    start, take, ends = Rounds._start, KeepingNodes._take_piece, Counter()
+
+    def no_dense(rounds, plan, *more, **options):
+        assert plan.sparse or not plan.stages
+        return start(rounds, plan, *more, **options)
+
+    def counted(nodes):
+        yield from take(nodes)
+        ends["beside rounds"] += nodes._uncommitted is None and 0 < nodes._copied < 512
+
+    monkeypatch.setattr(Rounds, "_start", no_dense)
+    monkeypatch.setattr(KeepingNodes, "_take_piece", counted)
+    for seed in range(repeats(8)):
+        losses_training.run("tried", timing, seed)
+    assert ends["beside rounds"]
+
+
+@pytest.mark.slow
+def test_the_shared_models_differ_if_nothing_is_taken_back(monkeypatch):
+    """Tests the check itself."""
+    use(monkeypatch, Sparse(compression_ratio=20, gain=1.0))
+    monkeypatch.setattr(kept_state.Undo, "apply", lambda self: None)
+    with pytest.raises(AssertionError, match="differ"):
+        for seed in range(40):
+            losses_training.run("tried", "awc", seed)
