@@ -40,13 +40,14 @@ RELATIVE_LINK = re.compile(r"(!?)\[([^]]+)\]\((?!\w+://|#)([^)]+)\)")
 
 
 def installed() -> dict[str, str]:
-    """The versions of ``REQUIRES`` in the environment that pip installs into.
+    """The versions of ``REQUIRES``, PyTorch and Horovod where pip installs.
 
     pip hides that environment from a build by two variables, so another process looks.
     """
     hiding = ("PYTHONPATH", "PYTHONNOUSERSITE") if "pip-build-env" in f"{sys.path}" else ()
     variables = {name: value for name, value in os.environ.items() if name not in hiding}
-    command = [sys.executable, "-c", INSTALLED, *(line.partition(">=")[0] for line in REQUIRES)]
+    names = ("torch", "horovod", *(line.partition(">=")[0] for line in REQUIRES))
+    command = [sys.executable, "-c", INSTALLED, *names]
     answer = subprocess.run(command, capture_output=True, text=True, env=variables)
     return dict(line.split() for line in answer.stdout.splitlines() if line.count(" ") == 1)
 
@@ -63,12 +64,14 @@ def requirements(found: dict[str, str]) -> list[str]:
         return [int(number) for number in re.findall(r"\d+", version)[:2]]
 
     floors = dict(line.partition(",")[0].split(">=") for line in REQUIRES)
-    fits = {name for name in found if release(found[name]) >= release(floors[name])}
+    fits = {name for name in found.keys() & floors if release(found[name]) >= release(floors[name])}
+    only_ddp = "torch" in found and "horovod" not in found  # Under torchrun nothing needs MPI.
+    needed = [line for line in REQUIRES if not (only_ddp and line.startswith("mpi4py"))]
     if "numpy" not in fits or {"matplotlib", "ml_dtypes"} <= fits:
-        return list(REQUIRES)
+        return needed
     major, minor = release(found["numpy"])
     kept = f"numpy>={floors['numpy']},<{major}.{minor + 1}"
-    return [kept if line.startswith("numpy") else line for line in REQUIRES]
+    return [kept if line.startswith("numpy") else line for line in needed]
 
 
 def web_address(remote: str) -> str:

@@ -11,8 +11,8 @@ from gossip_hvd.adapter.checks import rare_rows
 PAYLOAD = 1448 / 1514
 """The part of a full Ethernet frame that is TCP's data."""
 
-OURS = ("gossip", "elastic")
-"""The libraries that are gossip_hvd: over MPI, and as a fault-tolerant job over sockets."""
+OURS = ("gossip", "elastic", "attach")
+"""The libraries that are gossip_hvd: over MPI, as a fault-tolerant job, and attached to DDP."""
 
 REAL_MODELS = {"distilgpt2": 328.0, "resnet50": 102.0}
 """Megabytes of the models that really compute; see ``benchmarks/race/real_models.py``."""
@@ -95,6 +95,8 @@ RUNNERS = {
     "decentralized": Runner(
         "gossip_hvd, three peers in 4 bits", options={"recipe": "decentralized"}, bits=4 + 1 / 8
     ),
+    "attach": Runner("gossip_hvd, attached to DDP", "attach"),
+    "attach-allreduce": Runner("… all-reduce", "attach", {"method": "allreduce"}),
     "elastic-backward": Runner("gossip_hvd, fault-tolerant", "elastic"),
     "elastic-atc": Runner("gossip_hvd, fault-tolerant, ATC", "elastic", {"timing": "atc"}),
     "elastic-awc": Runner("gossip_hvd, fault-tolerant, AWC", "elastic", {"timing": "awc"}),

@@ -64,6 +64,10 @@ def check(ranks: int = 2) -> Iterator[Finding]:
         Each result as soon as it is known.
     """
     node_size = max(1, ranks // 2)
+    if importlib.util.find_spec("torch") and not importlib.util.find_spec("horovod"):
+        yield Finding("Horovod", "none", "is not installed; only gossip_hvd.torch.ddp works")
+        yield from _run("torchrun", ranks, node_size if ranks % node_size == 0 else 1, "ddp")
+        return
     mpirun = _launcher("mpirun", ranks)
     yield from mpirun
     yield from _launcher("horovodrun", ranks)
@@ -117,7 +121,11 @@ def _launcher(name: str, ranks: int) -> list[Finding]:
 
 def _run(launcher: str, ranks: int, node_size: int, part: str) -> Iterator[Finding]:
     """Start ranks that test one part, and read their results."""
-    command = [launcher, *LAUNCHERS[launcher], "-np", f"{ranks}", sys.executable, "-m"]
+    if launcher == "torchrun":
+        command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
+        command += [f"--nproc_per_node={ranks}", "-m"]
+    else:
+        command = [launcher, *LAUNCHERS[launcher], "-np", f"{ranks}", sys.executable, "-m"]
     command += ["gossip_hvd.info.ranks", f"{node_size}", part]
     variables = ENVIRONMENT | for_one_machine(os.environ)
     started, said = time.monotonic(), []

@@ -30,6 +30,11 @@ def main() -> None:
         _say(rank, "ranks", "ok", f"{size}")
         _say(rank, "MPI library", *_library())
         return
+    if part == "ddp":
+        rank, found = importlib.import_module("gossip_hvd.torch.ddp_selftest").checks(node_size)
+        for name, problem in found:
+            _say(rank, f"torchrun: {name}", "FAIL" if problem else "ok", problem)
+        return
     # Import the framework before MPI, as every script does: TensorFlow has its own copy of hwloc,
     # and the process crashes if Open MPI was loaded first.
     program = importlib.import_module(PROGRAMS[part])

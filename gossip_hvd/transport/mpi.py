@@ -36,7 +36,10 @@ def start() -> Any:
     Raises:
         ConfigError: if MPI runs without thread support.
     """
-    import mpi4py
+    try:
+        import mpi4py
+    except ModuleNotFoundError:
+        raise ConfigError("a job with Horovod or mpirun needs mpi4py: pip install mpi4py") from None
 
     mpi4py.rc.thread_level = "multiple"
     ours = "mpi4py.MPI" not in sys.modules

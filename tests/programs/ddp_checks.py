@@ -258,6 +258,16 @@ def mistakes() -> None:
 
 
 @check
+def observed() -> None:
+    ddp.observe(FOLDER / "observed")
+    model, optimizer = made()
+    ddp.attach(model, optimizer)
+    train(model, optimizer)
+    dist.barrier()
+    assert any((FOLDER / "observed").iterdir())
+
+
+@check
 def imports() -> None:
     assert not {"horovod", "mpi4py"} & sys.modules.keys()
 

@@ -32,7 +32,7 @@ BASELINES = ("horovod", "horovod-tuned", "horovod-parallel", "ddp", "ddp-paralle
 def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--library",
-        choices=["alone", "tcp", "bare", "gossip", "elastic", *BASELINES],
+        choices=["alone", "tcp", "bare", "gossip", "elastic", "attach", *BASELINES],
     )
     parser.add_argument("--runs", type=json.loads, help="see benchmarks.curve.points.Point.run")
     parser.add_argument("--begin-with", type=json.loads, help="Mbit/s and ms of the first steps")
@@ -83,8 +83,12 @@ if library == "horovod":
     import horovod.torch as hvd
 
     hvd.init()
-elif library == "ddp":
+elif library in ("ddp", "attach"):
     torch.distributed.init_process_group("gloo", rank=me.rank, world_size=me.size)
+if library == "attach":  # As under torchrun; MPI only starts the ranks and sets the links.
+    from gossip_hvd.torch import ddp, torchrun
+
+    torchrun.start(None, bed.declaration if has_sites else None)
 
 
 barrier = hvd.barrier if library == "elastic" else world.Barrier
@@ -123,6 +127,9 @@ def wrapped(model: torch.nn.Module, run: dict[str, Any]) -> tuple[Any, Any]:
         return model, optimizer
     if options.get("recipe") == "decentralized":
         options = decentralized()
+    if library == "attach":
+        ddp.attach(model := data_parallel(model), optimizer, **options)
+        return model, optimizer
     if "compression" in options:
         options = {"compression": getattr(hvd.Compression, options["compression"])}
     return model, hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
@@ -169,7 +176,7 @@ def one_step(run: dict[str, Any]) -> tuple[Callable[[], float], Callable[[], obj
 
     step = {None: train, "broadcast": broadcast, "average": average}[run["operation"]]
     # This also keeps the optimizer alive, without which its parameters would not be gossiped.
-    return step, lambda: ours and optimizer.gossip.drain()
+    return step, lambda: (ours or library == "attach") and optimizer.gossip.drain()
 
 
 def wait_for_turn() -> None:
@@ -249,7 +256,9 @@ with ThreadPoolExecutor(1) as reader:
     else:
         results = [one_after_another(run) for run in me.arguments.runs]
 me.save({"results": results})
-if library == "ddp":
+if library == "attach":
+    ddp.shutdown()
+if library in ("ddp", "attach"):
     torch.distributed.destroy_process_group()
 elif library not in ("alone", "tcp", "bare"):
     hvd.shutdown()

@@ -30,7 +30,7 @@ def checked(
 
 
 def test_nodes_of_one_rank_have_the_bits_of_horovod(tmp_path: Path) -> None:
-    names = ("bits", *HABITS, "compiled", "mistakes", "imports")
+    names = ("bits", *HABITS, "compiled", "mistakes", "observed", "imports")
     ours = checked(tmp_path / "torchrun", "torchrun", 2, *names, NODE_SIZE="1")
     theirs = checked(tmp_path / "mpirun", "mpirun", 2, "bits", *HABITS, NODE_SIZE="1")
     assert ours["bits"] == theirs["bits"]
