@@ -16,7 +16,7 @@ import os
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
@@ -157,15 +157,11 @@ class Attached(TorchGossip):
         for reducer in reducers:
             reducer.reductions.add(self._training.reduction)
 
-    def average_parameters(
-        self, *, buffers: bool | Literal["auto", "statistics"] = "auto", check_masks: bool = True
-    ) -> None:
-        """Give all ranks the same model, as ``hvd.average_parameters``; all ranks must call."""
-        if not all(
-            map(set(self._module.parameters()).__contains__, self._training.parameters.names)
-        ):
-            super().average_parameters(check_masks=check_masks)
-        averaging.average_parameters(self._module, buffers=buffers, check_masks=check_masks)
+    def average_parameters(self, *, buffers: Any = "auto", **options: Any) -> None:
+        """Give all ranks the same model; arguments as for ``hvd.average_parameters``. All call."""
+        if not {*self._module.parameters()}.issuperset(self._training.parameters.names):
+            super().average_parameters(**options)
+        averaging.average_parameters(self._module, buffers=buffers, **options)
 
     def save_checkpoint(self, directory: str | Path, **options: Any) -> Path:
         """``hvd.save_checkpoint`` with this model and optimizer; all ranks must call."""

@@ -263,7 +263,7 @@ class Network:
                 end_with(PeerLostError(f"rank {self.links.rank}: {text}"))
                 return
 
-    def close(self, world: World) -> None:
+    def close(self, world: SocketWorld) -> None:
         """Tell the other ranks that this one ends as it should, and close the sockets."""
         for peer in self.links.peers:
             self._goodbyes.send(peer, b"")

@@ -169,7 +169,7 @@ def _warn_of_ddp(names: Mapping[torch.Tensor, str]) -> None:
         if not issubclass(type(wrapper), DistributedDataParallel):
             continue
         name = next((names[p] for p in wrapper.parameters() if p in names), None)
-        attached = not isinstance(getattr(wrapper, "reducer", None), distributed.Reducer)
+        attached = hasattr(getattr(wrapper, "reducer", None), "reductions")  # see ``ddp.attach``
         if name is not None and not attached and wrapper.process_group.size() > 1:
             log.warning(
                 "gossip_hvd: two libraries average at once: %r lies in a DistributedDataParallel, "
