@@ -2,6 +2,7 @@
 
     horovodrun -np 16 -H a:8,b:8 python examples/gpt2.py book.txt
     GOSSIP_HVD_NODE_SIZE=1 horovodrun -np 2 python examples/gpt2.py LICENSE      one machine
+    horovodrun -np 2 -H a:1,b:1 python examples/gpt2.py book.txt --recipe sparse --steps 200
 
 Only the import of Trainer and TrainingArguments, and ``gossip=``, belong to gossip. The trainer
 merges the replicas before it evaluates or saves them. The last tenth of the text is the test.
@@ -24,6 +25,7 @@ def options() -> argparse.ArgumentParser:
     parser.add_argument("text", type=Path, help="a file in UTF-8")
     parser.add_argument("--model", default="openai-community/gpt2", help="on the hub, or a folder")
     parser.add_argument("--method", default="crossover", help="allreduce, to compare (crossover)")
+    parser.add_argument("--recipe", help="in place of --method, such as sparse for a slow link")
     parser.add_argument("--steps", type=int, default=20, help="each of two batches a rank (20)")
     parser.add_argument("--batch", type=int, default=2, help="samples in a batch (2)")
     parser.add_argument("--context", type=int, default=128, help="tokens in a sample (128)")
@@ -61,7 +63,7 @@ def main() -> None:
         settings,
         train_dataset=samples[:cut],
         eval_dataset=samples[cut:],
-        gossip={"method": args.method},
+        gossip={"recipe": args.recipe} if args.recipe else {"method": args.method},
     )
     before = math.exp(trainer.evaluate()["eval_loss"])
     trainer.train()

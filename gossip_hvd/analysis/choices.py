@@ -172,7 +172,7 @@ CHOICES = (
         "sparse",
         f"The slowest links: transfer above 10 times compute; up to {FEW} nodes",
         {"recipe": "sparse"},
-        "more steps for the same loss: about 1.5 times as many with 4 nodes",
+        "more steps for the same loss, the more so with many nodes",
         range(2, FEW + 1),
         steps=2.0,
     ),

@@ -94,7 +94,8 @@ class TopK(Codec):
 
     def _rows(self, x: Array, message: Bytes) -> Iterator[tuple[Array, Bytes, int, int]]:
         """Blocks of one size as rows, their messages as rows, k and l."""
-        assert (message.size, x.dtype) == (self.nbytes(x.size), np.float32)
+        assert message.size == self.nbytes(x.size)
+        assert x.dtype == np.float32
         for count, n in blocks_of(x.size):
             k, low, nbytes = format_of(n, self.kept)
             yield (

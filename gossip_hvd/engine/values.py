@@ -193,9 +193,8 @@ class Values:
         """Of all weights, which are loaded; never 0."""
         found = 0
         for start, stop, dtype in self._layout.grains:
-            found = zlib.crc32(
-                self.of(WEIGHTS, Chunk(-1, -1, start, stop, dtype)).view("u1"), found
-            )
+            weights = self.of(WEIGHTS, Chunk(-1, -1, start, stop, dtype))
+            found = zlib.crc32(weights.view(np.uint8).data, found)
         return 1.0 + found
 
     def call(self, hook: str, method: Method, state: State, number: int) -> None:

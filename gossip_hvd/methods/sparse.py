@@ -128,7 +128,7 @@ class Sparse(Method):
                 f"{self}: expected gain > 0, kept and decay from 0 to 1, turns from 1 to 100, and "
                 "relayed ≥ 1."
             )
-        ratio = self.compression_ratio
+        ratio: object = self.compression_ratio
         if ratio == "auto":
             return
         if not (isinstance(ratio, Real) and MILDEST <= float(ratio) <= STRONGEST):

@@ -93,6 +93,7 @@ def DistributedGradientTape(  # noqa: N802 - Horovod's name
             gradients quantized to 7 bits, so all nodes keep equal weights. A tape refuses
             it with ``timing="delayed"``.
             ``"decentralized"`` is gossip with three peers in 4 bits, after 25 steps of all-reduce.
+            ``"sparse"`` sends 250 times fewer bytes, or as its option ``compression_ratio`` says.
         timing: when nodes communicate. ``"blocking"`` (``"atc"``), the default, does so inside the
             step. ``"delayed"`` (``"awc"``) overlaps communication with the next step, and mixes one
             step late. ``"auto"`` measures the first steps and chooses. ``"backward"`` is for

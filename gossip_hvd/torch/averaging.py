@@ -41,6 +41,7 @@ def average_parameters(
     *,
     buffers: bool | Literal["auto", "statistics"] = False,
     check_masks: bool = True,
+    exact: bool = False,
 ) -> None:
     """Replace a model's weights by their exact mean, in place; all ranks must call this.
 
@@ -64,6 +65,8 @@ def average_parameters(
             other shapes on other ranks always keeps its own.
         check_masks: whether to compare pruning masks; the same on all ranks. Set it to False if
             a tensor of zeros and ones has the shape of a weight, but is no mask.
+        exact: with ``recipe="sparse"``, whether to send all weights for their mean. Otherwise all
+            nodes take the model that they share, and send nothing.
 
     Raises:
         ConfigError: on every rank, before weights change, if ranks have different pruning masks.
@@ -92,7 +95,7 @@ def average_parameters(
         require_equal_masks({**rest, **dict(model.named_buffers())}, {p.shape for p in parameters})
     for training in trainers:
         with training.projections.averaging(training.parameters.names):
-            training.model.run(training.model.engine.average())
+            training.model.run(training.model.engine.average(exact=exact))
     frozen = {t: n for n, t in rest.items() if trainers and t.dim() > 1 and not t.requires_grad}
     if isinstance(buffers, str):
         rest.update(to_merge(model, copying=buffers == "auto"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import tracemalloc
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -102,6 +103,20 @@ def test_it_sends_so_many_times_fewer_bytes_evenly(nodes: int, ratio: int) -> No
     (each,) = set(np.diff(counts))
     notes = 16 * (nodes - 1)
     assert ratio * (each - notes) <= 2 * (nodes - 1) / nodes * 4 * size <= 1.05 * ratio * each
+
+
+def test_it_keeps_two_shards_and_little_else() -> None:
+    size = 1 << 21
+    tracemalloc.start()
+    try:
+        run = simulation([1] * 3, size=size, slots=())
+        tracemalloc.reset_peak()
+        for _ in range(6):
+            run.step()
+        shards = tracemalloc.get_traced_memory()[1] / (3 * 4 * size)
+    finally:
+        tracemalloc.stop()
+    assert 2 < shards - 1 < 2.2
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float64"])

@@ -180,12 +180,18 @@ class CardMemory(TorchMemory, Card):
     def upload(self, values: Bytes) -> torch.Tensor:
         """See ``Card.upload``."""
         made = torch.empty(len(values), dtype=torch.uint8, device=self._device)
-        self._streams.here(lambda: made.copy_(torch.from_numpy(values)))()
+        self._copy(torch.from_numpy(values), made)
         return made
 
     def download(self, uploaded: torch.Tensor, out: Bytes) -> None:
         """See ``Card.download``."""
-        self._streams.here(lambda: torch.from_numpy(out).copy_(uploaded))()
+        self._copy(uploaded, torch.from_numpy(out))
+
+    def _copy(self, source: torch.Tensor, target: torch.Tensor) -> None:
+        def work() -> None:
+            target.copy_(source)
+
+        self._streams.here(work)()
 
     def call(
         self,

@@ -166,13 +166,15 @@ class TorchGossip(Trained):
         """
         return self._training.projections.add(function)
 
-    def average_parameters(self, *, check_masks: bool = True) -> None:
+    def average_parameters(self, *, check_masks: bool = True, exact: bool = False) -> None:
         """Replace the weights on all nodes by their mean, with equal bits; all ranks must call.
 
         Every node has the same weight in the mean, whatever its number of ranks.
 
         Args:
             check_masks: whether to compare the pruning masks of the modules that hold the weights.
+            exact: with ``recipe="sparse"``, whether to send all weights for their mean. Otherwise
+                all nodes take the model that they share, and send nothing.
 
         Raises:
             ConfigError: on every rank, before weights change, if ranks have different masks.
@@ -189,7 +191,7 @@ class TorchGossip(Trained):
             shapes = {p.shape for p in self._training.parameters.exchanged}
             require_equal_masks(self._owners.untrained(self._training.parameters.names), shapes)
         with self._training.projections.averaging(self._training.parameters.names):
-            super().average_parameters()
+            super().average_parameters(exact=exact)
 
     def drain(self) -> None:  # noqa: D102 - inherits its text
         with self._training.projections.draining(self._training.parameters.names):

@@ -25,3 +25,25 @@ def test_fit_learns_one_shared_model(me: Rank) -> None:
     losses = model.history.history["loss"]
     assert np.mean(me.gather(losses[-1] - losses[0])) < 0
     assert optimizer.gossip.state_dict()["state"]["ratio"] == 20
+
+
+@on_ranks(on(BOTH[:1], [Job(2)]))
+def test_a_tape_in_a_graph_gets_one_model_from_different_starts(me: Rank) -> None:
+    import tensorflow as tf
+
+    import gossip_hvd.tensorflow as plain
+
+    weights = tf.Variable(np.full(5000, me.rank, np.float32))
+
+    @tf.function
+    def step() -> None:
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_sum((weights - 3.0 - me.rank) ** 2)
+        tape = plain.DistributedGradientTape(tape, recipe="sparse", compression_ratio=20)
+        weights.assign_sub(0.02 * tape.gradient(loss, [weights])[0])
+
+    for _ in range(40):
+        step()
+    plain.gossip_of([weights]).average_parameters()
+    assert not differ(me.gather(weights.numpy()))
+    assert 2 < weights.numpy().mean() < 4

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-import copy
+from pathlib import Path
 from typing import Any
 
 import torch
 from rank import Rank
 from ranks import Job, on_ranks
+from test_torch_sharded import NODES, a_folder, fsdp2, fully
+from test_torch_sharded import Run as Sharded
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.analysis.report.report import Report
+from gossip_hvd.analysis.report.run import read_run
 
 JOBS = [Job(2), Job(3), Job(3, "world", 2), Job(4, sites="0,2;1;3")]
 
@@ -58,8 +62,7 @@ class Run:
         return torch.nn.utils.parameters_to_vector(self.model.parameters()).detach()
 
     def sent(self) -> int:
-        """Bytes, by the counter of the link."""
-        return self.optimizer.gossip._model.engine.ctx.record.bytes_sent
+        return self.optimizer.gossip.bytes_sent
 
 
 @on_ranks(JOBS)
@@ -81,19 +84,61 @@ def test_it_learns_in_few_bytes_and_merges_without_any(me: Rank) -> None:
 @on_ranks(JOBS[:3])
 def test_a_resume_is_exact(me: Rank) -> None:
     run = Run(me, compression_ratio=100).train(range(4))
-    saved = [copy.deepcopy(one.state_dict()) for one in (run.model, run.optimizer)]
-    gossip = run.optimizer.gossip.state_dict()
-    run.train(range(4, 9)).optimizer.gossip.drain()
-    again = Run(me, seed=1, compression_ratio=100)
-    again.model.load_state_dict(saved[0])
-    again.optimizer.load_state_dict(saved[1])
-    again.optimizer.gossip.load_state_dict(gossip)
+    with a_folder(me) as folder:
+        hvd.save_checkpoint(folder, model=run.model, optimizer=run.optimizer)
+        run.train(range(4, 9)).optimizer.gossip.drain()
+        again = Run(me, seed=1, compression_ratio=100)
+        hvd.restore(folder, model=again.model, optimizer=again.optimizer)
     again.train(range(4, 9)).optimizer.gossip.drain()
     assert torch.equal(run.weights(), again.weights())
 
 
 @on_ranks(JOBS[:2])
-def test_all_ranks_choose_one_ratio(me: Rank) -> None:
+def test_all_ranks_choose_one_ratio_and_may_ask_for_the_exact_mean(me: Rank) -> None:
     run = Run(me, compression_ratio="auto").train(range(10))
     state = run.optimizer.gossip.state_dict(drain=True)["state"]
     assert me.gather(state) == [{**state, "trials": 0}] * me.size
+    mean = torch.stack(me.gather(run.weights())).mean(0)
+    run.optimizer.gossip.average_parameters(exact=True)
+    torch.testing.assert_close(run.weights(), mean)
+
+
+@on_ranks(JOBS[1:3])
+def test_skipped_steps_and_different_starts_leave_one_shared_model(me: Rank) -> None:
+    run = Run(me, seed=me.node)
+    for step in range(8):
+        if step == 3 + me.node:  # As a loss scaler does after an overflow.
+            for half in range(2):
+                run.loss(half).backward()
+            run.optimizer.synchronize()
+        else:
+            run.train(range(step, step + 1))
+    hvd.average_parameters(run.model)
+    assert all(torch.equal(run.weights(), other) for other in me.gather(run.weights()))
+
+
+@on_ranks(JOBS[2:3])
+def test_the_report_reads_an_observed_run(me: Rank) -> None:
+    with a_folder(me) as folder:
+        run, observation = Run(me), hvd.observe(folder, every=2)
+        hvd.average_parameters(run.train(range(6)).model)
+        run.train(range(6, 8)).optimizer.gossip.drain()
+        observation.close()
+        me.gather(None)
+        report = Report(read_run(Path(folder)))
+        assert ("Sparse" in report.method, report.steps) == (True, 8)
+        assert [*report.sentences()]
+        assert [*report.time_charts, *report.segment_charts, *report.pair_charts]
+
+
+@fsdp2
+@on_ranks(NODES)
+def test_sharded_nodes_learn_one_model(me: Rank) -> None:
+    run = Sharded(fully, recipe="sparse")
+    first = run.weights()
+    run.train(8)
+    hvd.average_parameters(run.model)
+    last = run.weights()
+    assert not torch.equal(first, last)
+    assert all(torch.equal(last, other) for other in me.gather(last))
+    assert 0 < sum(me.gather(run.gossip.bytes_sent)) < 2 * 8 * 4 * len(last) / 200
