@@ -1,15 +1,20 @@
-"""``GossipStrategy`` for a ``Trainer`` of ``pytorch_lightning``, Lightning's older package.
+"""``GossipCallback`` and ``GossipStrategy`` for ``pytorch_lightning``, Lightning's older package.
 
-    from gossip_hvd.torch.pytorch_lightning import GossipStrategy
+    from gossip_hvd.torch.pytorch_lightning import GossipCallback
 
-The strategy for ``lightning.pytorch`` is in ``gossip_hvd.torch.lightning``.
+Those for ``lightning.pytorch`` are in ``gossip_hvd.torch.lightning``.
 """
 
 from __future__ import annotations
 
+from pytorch_lightning import Callback
 from pytorch_lightning.strategies.parallel import ParallelStrategy
 
-from gossip_hvd.torch.strategy import Gossiping
+from gossip_hvd.torch.strategy import Attaching, Gossiping
+
+
+class GossipCallback(Attaching, Callback):  # type: ignore[misc] # noqa: D101
+    __doc__ = Attaching.__doc__
 
 
 class GossipStrategy(Gossiping, ParallelStrategy):  # type: ignore[misc] # noqa: D101

@@ -1,4 +1,4 @@
-"""The part of ``GossipStrategy`` that is the same for both packages of Lightning."""
+"""``GossipCallback`` and ``GossipStrategy``, as far as both packages of Lightning share them."""
 
 from __future__ import annotations
 
@@ -11,12 +11,16 @@ from typing import Any, TypeVar
 
 import torch
 from lightning_utilities.core.rank_zero import rank_zero_only
+from torch.nn.parallel import DistributedDataParallel
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.adapter.registry import run_all_pending
+from gossip_hvd.errors import ConfigError
 from gossip_hvd.topology.sites import Sites
+from gossip_hvd.torch import ddp
+from gossip_hvd.torch.averaging import average_parameters
 from gossip_hvd.torch.buffers import broadcast_model
 from gossip_hvd.torch.distributed import init_process_group, wait_for_all
-from gossip_hvd.torch.synced_layers import SyncedLayers
 
 T = TypeVar("T")
 MODULES = {
@@ -25,14 +29,71 @@ MODULES = {
 }
 """Lightning's packages, which have no common classes, and the module of the strategy for each."""
 
-REDUCTIONS = {
-    "sum": hvd.Sum,
-    "mean": hvd.Average,
-    "avg": hvd.Average,
-    "max": hvd.Max,
-    "min": hvd.Min,
-    "product": hvd.Product,
-}
+REDUCTIONS = {"mean": "Average", "avg": "Average"}
+"""Horovod's names, where they are not Lightning's with a capital."""
+
+
+class Attaching:
+    """Lets a ``Trainer`` of Lightning train by gossip, with its own strategy ``"ddp"``.
+
+    The replicas are merged before each validation and checkpoint, and when training ends.
+
+    Args:
+        options: those of ``gossip_hvd.torch.ddp.attach``, such as ``method`` and ``recipe``.
+
+    Example:
+        >>> from lightning.pytorch import Trainer
+        >>> from gossip_hvd.torch.lightning import GossipCallback
+        >>> trainer = Trainer(callbacks=[GossipCallback(recipe="accurate")], logger=False)
+    """
+
+    def __init__(self, **options: Any) -> None:
+        self._options = options
+        self._optimizers: list[Any] = []
+        self._saved_rounds: list[int] = []
+        self._replicas_differ = False
+
+    def on_fit_start(self, trainer: Any, _: Any) -> None:
+        """Attach gossip to the model and all its optimizers.
+
+        Raises:
+            ConfigError: if there are several ranks, and the strategy does not use DDP.
+        """
+        model = trainer.strategy.model
+        if trainer.world_size > 1 and not isinstance(model, DistributedDataParallel):
+            name = type(trainer.strategy).__name__
+            raise ConfigError(f'GossipCallback needs strategy="ddp", not {name}.')
+        _keep_ranks_independent(trainer)
+        self._optimizers = list(trainer.optimizers)
+        for optimizer in self._optimizers:
+            ddp.attach(model, optimizer, **self._options)
+
+    def on_train_start(self, *_: Any) -> None:
+        """A resumed job goes on at the rounds of its checkpoint."""
+        for optimizer, number in zip(self._optimizers, self._saved_rounds, strict=False):
+            optimizer.gossip.begin_at(number)
+        self._saved_rounds = []
+
+    def on_train_batch_end(self, *_: Any) -> None:
+        """Run the round of a step that the loss scaler has left out, since peers wait for it."""
+        run_all_pending()
+        self._replicas_differ = True
+
+    def on_train_end(self, _: Any, module: torch.nn.Module, *__: Any) -> None:
+        """Merge the replicas; a checkpoint's tensors share their memory with the model."""
+        if self._replicas_differ:
+            average_parameters(module, buffers="auto")
+            self._replicas_differ = False
+
+    on_validation_start = on_save_checkpoint = on_train_end
+
+    def state_dict(self) -> dict[str, Any]:
+        """What Lightning puts into a checkpoint."""
+        return {"rounds": [optimizer.gossip.round for optimizer in self._optimizers]}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Take note of a checkpoint's rounds."""
+        self._saved_rounds = state_dict["rounds"]
 
 
 class Gossiping:
@@ -201,6 +262,8 @@ class Gossiping:
         self._agree_on_seeds()
         fitting = trainer.state.fn == "fit"
         if fitting and self._layer_sync is not None:
+            from gossip_hvd.torch.synced_layers import SyncedLayers  # It needs Horovod.
+
             # Lightning's own layers span all nodes. A plugin of the user stays in place.
             is_lightnings = type(self._layer_sync).__name__ == "TorchSyncBatchNorm"
             self._synced = SyncedLayers() if is_lightnings else self._layer_sync
@@ -277,7 +340,7 @@ class Gossiping:
             op = getattr(torch.distributed.ReduceOp, name.replace("mean", "sum").upper())
             torch.distributed.all_reduce(tensor := tensor.clone(), op, group)
             return tensor / group.size() if name == "mean" else tensor
-        return hvd.allreduce(tensor, op=REDUCTIONS[name])
+        return hvd.allreduce(tensor, op=getattr(hvd, REDUCTIONS.get(name, name.capitalize())))
 
 
 def _is_world(group: Any) -> bool:

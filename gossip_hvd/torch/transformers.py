@@ -1,15 +1,17 @@
-"""Hugging Face's ``Trainer`` with gossip; needs the extra ``transformers``.
+"""Gossip for Hugging Face's trainers; needs the extra ``transformers``.
 
-    from gossip_hvd.torch.transformers import Trainer, TrainingArguments    # was: from transformers
+    trainer = Seq2SeqTrainer(model, args, callbacks=[GossipCallback(recipe="accurate")])
 
-Start the program with ``horovodrun -np N`` or ``mpirun``. The trainer gets a ``GossipAccelerator``,
-which divides the data and wraps the optimizer, and a ``torch.distributed`` group of all ranks.
+``GossipCallback`` serves every trainer, on its own DDP path. ``Trainer`` and ``TrainingArguments``
+replace Hugging Face's classes under ``horovodrun`` or ``launch``, and train without DDP.
 """
 
 from __future__ import annotations
 
-__all__ = ["Trainer", "TrainingArguments"]
+__all__ = ["GossipCallback", "Trainer", "TrainingArguments"]
 
+import logging
+import weakref
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property
@@ -18,13 +20,24 @@ from typing import Any
 
 import torch
 import transformers
+from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.utils import DistributedType
+from torch.nn.modules.module import register_module_module_registration_hook
+from torch.nn.parallel import DistributedDataParallel
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.job import session
+from gossip_hvd.job.environment import several_ranks
+from gossip_hvd.torch import ddp
 from gossip_hvd.torch.accelerate import GossipAccelerator, in_two_turns, job_in_states
+from gossip_hvd.torch.averaging import average_parameters
 from gossip_hvd.torch.buffers import broadcast_model
 from gossip_hvd.torch.distributed import wait_for_all
+from gossip_hvd.torch.training.wrapped import is_distributed, weakly
+
+log = logging.getLogger("gossip_hvd")
 
 REFUSED = {
     "deepspeed": "every rank needs the whole model",
@@ -59,6 +72,8 @@ class TrainingArguments(transformers.TrainingArguments):  # type: ignore[misc]
     def _setup_devices(self) -> torch.device:
         if not hvd.is_initialized():
             hvd.init()
+        if __name__ not in (closers := session.current().closers):
+            closers[__name__] = register_module_module_registration_hook(_warn_of_ddp).remove
         with job_in_states():
             device: torch.device = super()._setup_devices
         if device.type == "cuda":  # one GPU for each rank, not DataParallel over all
@@ -73,23 +88,103 @@ class TrainingArguments(transformers.TrainingArguments):  # type: ignore[misc]
         return in_two_turns((hvd.local_rank() if local else hvd.rank()) == 0)
 
 
+def _warn_of_ddp(parent: torch.nn.Module, name: str, _: Any) -> None:
+    """Another trainer has been given our arguments, and wraps its model."""
+    wraps = isinstance(parent, DistributedDataParallel) and name == "module"
+    if wraps and not _callbacks and hvd.rank() == 0:
+        log.warning(
+            "gossip_hvd: this trainer trains by plain DDP, without gossip. Give it "
+            "callbacks=[%s.GossipCallback()].",
+            __name__,
+        )
+
+
 class _Merging(transformers.TrainerCallback):  # type: ignore[misc]
-    """Knows whether the replicas differ, and merges them; the first of a trainer's callbacks."""
+    """Knows whether the replicas differ, and merges them."""
 
-    def __init__(self, args: TrainingArguments) -> None:
-        self.replicas_differ = False
-        self._copies_buffers = args.ddp_broadcast_buffers is not False
+    replicas_differ = False
 
-    def merge(self, model: torch.nn.Module) -> None:
+    def merge(self, args: Any, model: torch.nn.Module) -> None:
         if self.replicas_differ:
-            hvd.average_parameters(model, buffers="auto" if self._copies_buffers else "statistics")
+            copies = args.ddp_broadcast_buffers is not False
+            average_parameters(model, buffers="auto" if copies else "statistics")
             self.replicas_differ = False
 
     def on_step_end(self, *_: Any, **__: Any) -> None:
+        # Peers wait for the round of a step that the loss scaler has left out.
+        run_all_pending()
         self.replicas_differ = True
 
-    def on_train_end(self, *_: Any, model: torch.nn.Module, **__: Any) -> None:
-        self.merge(model)
+    def on_train_end(self, args: Any, *_: Any, model: torch.nn.Module, **__: Any) -> None:
+        self.merge(args, model)
+
+
+class GossipCallback(_Merging):
+    """Lets Hugging Face's ``Trainer``, or any trainer derived from it, train by gossip.
+
+    The replicas are merged before each evaluation and checkpoint, and when training ends. Put it
+    after callbacks that ask for these.
+
+    Args:
+        options: those of ``gossip_hvd.torch.ddp.attach``, such as ``method`` and ``recipe``.
+    """
+
+    def __init__(self, **options: Any) -> None:
+        self._options, self._bare = options, False
+        self._wrappers: list[weakref.ref[torch.nn.Module]] = []
+        # Callbacks are given the model, but not its wrapper.
+        handle = register_module_module_registration_hook(weakly(self._note_wrapper))
+        weakref.finalize(self, handle.remove)
+        _callbacks.add(self)
+
+    def _note_wrapper(self, parent: torch.nn.Module, *_: Any) -> None:
+        if isinstance(parent, DistributedDataParallel):
+            self._wrappers.insert(0, weakref.ref(parent))
+
+    def on_train_begin(self, args: Any, state: Any, *_: Any, model: Any, **given: Any) -> None:
+        """Attach gossip to the trainer's model and optimizer; a resumed job goes on at its step.
+
+        Raises:
+            ConfigError: if there are several ranks, and the trainer does not use DDP.
+        """
+        if args.fsdp or args.deepspeed or (args.world_size == 1 and several_ranks()):
+            raise ConfigError(
+                "GossipCallback needs the trainer's DDP. Leave out fsdp and deepspeed; without "
+                "GPUs, set use_cpu=True."
+            )
+        optimizer = given["optimizer"]
+        while isinstance(optimizer, AcceleratedOptimizer):
+            optimizer = optimizer.optimizer
+        if not is_distributed(optimizer):
+            alive = (wrapper for one in self._wrappers if (wrapper := one()) is not None)
+            wrapper = next((one for one in alive if model in one.modules()), None)
+            self._bare = wrapper is None and args.world_size > 1
+            ddp.attach(model if wrapper is None else wrapper, optimizer, **self._options)
+        if self._bare:  # After ``evaluate``, Accelerate takes the model for wrapped already.
+            for tensor in model.state_dict().values():
+                torch.distributed.broadcast(tensor, 0)
+            model.no_sync = optimizer.gossip.no_sync
+        if state.global_step:
+            optimizer.gossip.begin_at(state.global_step)
+
+    def on_train_end(self, args: Any, *_: Any, model: torch.nn.Module, **__: Any) -> None:
+        """Merge the replicas."""
+        self.merge(args, model)
+        if self._bare:
+            del model.no_sync
+
+    def on_step_end(self, *args: Any, **kwargs: Any) -> None:
+        """Merge the replicas if the trainer is about to evaluate, save or stop."""
+        super().on_step_end()
+        self.on_epoch_end(*args, **kwargs)
+
+    def on_epoch_end(self, args: Any, _: Any, control: Any, model: Any, **__: Any) -> None:
+        """As after a step."""
+        if control.should_evaluate or control.should_save or control.should_training_stop:
+            self.merge(args, model)
+
+
+_callbacks: weakref.WeakSet[GossipCallback] = weakref.WeakSet()
 
 
 class Trainer(transformers.Trainer):  # type: ignore[misc]
@@ -122,10 +217,11 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         if not isinstance(args, TrainingArguments):
             raise ConfigError(
                 f"these {type(args).__name__} know of one process only. Import both classes from "
-                f"here: from {__name__} import Trainer, TrainingArguments"
+                f"here: from {__name__} import Trainer, TrainingArguments. Or keep both, and add "
+                "callbacks=[GossipCallback()]."
             )
         self._gossip_options = gossip
-        self._merging = _Merging(args)
+        self._merging = _Merging()
         super().__init__(model, args, *more, **named)
         self.callback_handler.callbacks.insert(0, self._merging)
 
@@ -138,7 +234,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate the merged model; all ranks must call this."""
-        self._merging.merge(self.model)
+        self._merging.merge(self.args, self.model)
         # The trainer would subtract the first evaluation's broadcast from every later one's time.
         self.__dict__.pop("model_preparation_time", None)
         return super().evaluation_loop(*args, **kwargs)
@@ -155,7 +251,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         super()._maybe_log_save_evaluate(tr_loss, *args, **kwargs)
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-        self._merging.merge(self.model)
+        self._merging.merge(self.args, self.model)
         super()._save_checkpoint(*args, **kwargs)
         wait_for_all("Trainer saves a checkpoint")
         # Other hosts may not see rank 0's folder.
@@ -188,7 +284,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             self.optimizer.optimizer.gossip.begin_at(step)
 
     def _load_best_model(self) -> None:
-        self._merging.merge(self.model)
+        self._merging.merge(self.args, self.model)
         super()._load_best_model()
         # Other hosts may not see rank 0's folder.
         broadcast_model(self.model)

@@ -6,10 +6,12 @@ samples, and report its losses.
 
 from __future__ import annotations
 
+import logging
 import runpy
 import sys
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import tokenizers
@@ -151,6 +153,13 @@ def knows_that_it_is_distributed() -> None:
     assert trainer.model_wrapped is trainer.model
 
 
+def another_trainer_without_the_callback_is_named() -> None:
+    args = trainer_of("foreign").args
+    with mock.patch.object(logging.getLogger("gossip_hvd"), "warning") as warning:
+        transformers.Trainer(gpt2(0), args, None, SAMPLES).train()
+    assert ("trains by plain DDP" in str(warning.call_args_list)) == (hvd.rank() == 0)
+
+
 def refuses_by_name() -> None:
     with pytest.raises(ConfigError, match="auto_find_batch_size cannot be used"):
         trainer_of("refused", auto_find_batch_size=True)
@@ -167,5 +176,6 @@ if __name__ == "__main__":
     merges_buffers_as_ddp_does()
     the_example_learns()
     knows_that_it_is_distributed()
+    another_trainer_without_the_callback_is_named()
     refuses_by_name()
     print("all passed")

@@ -23,7 +23,7 @@ from gossip_hvd.settings import PREFIX, VARIABLES
 TORCH = (
     *("accelerate", "compression", "elastic", "elastic.sampler", "elastic.state", "functions"),
     *("large_batch", "lightning", "mpi_ops", "optimizer", "pytorch_lightning", "shuffle"),
-    "sync_batch_norm",
+    *("sync_batch_norm", "ddp", "distributed", "transformers"),
 )
 KERAS = ("callbacks", "elastic", "shuffle")
 PUBLIC = (

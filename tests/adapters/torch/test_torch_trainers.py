@@ -61,6 +61,20 @@ def test_hugging_faces_trainer(tmp_path: Path) -> None:
     assert done.out.count("all passed") == 2
 
 
+@pytest.mark.parametrize("launcher", ["torchrun", "mpirun"])
+def test_callbacks_give_what_ddp_gives(launcher: str, tmp_path: Path) -> None:
+    if not all(map(importlib.util.find_spec, ("transformers", "lightning"))):
+        pytest.skip("transformers or lightning is not installed")
+    environ = {"GOSSIP_HVD_NODE_SIZE": "1", **with_packages("transformers")}
+    environ["GOSSIP_TESTS_HIDDEN"] += " tensorflow"
+    program = PROGRAMS / "callbacks_job.py"
+    done = launch(
+        program, 2, f"{tmp_path}", launcher=launcher, limit=120, environ=environ, cold=True
+    )
+    assert done.code == 0, done.text
+    assert done.out.count("all passed") == 2
+
+
 LOSING = """
 import os, signal, torch
 from accelerate import utils

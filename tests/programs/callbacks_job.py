@@ -1,0 +1,169 @@
+"""Each library's own DDP path with gossip attached, on two nodes: python callbacks_job.py FOLDER.
+
+Two nodes mix to the exact mean. So with plain SGD they learn what the library learns by plain DDP.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import warnings
+from pathlib import Path
+from typing import Any
+
+if "TORCHELASTIC_RUN_ID" in os.environ:
+    sys.modules.update(horovod=None, mpi4py=None)
+else:
+    import gossip_hvd.torch as hvd
+    from gossip_hvd.torch.distributed import init_process_group
+
+    hvd.init()
+    init_process_group()
+
+import lightning.pytorch as pl
+import torch
+import transformers
+from accelerate import Accelerator
+from torch import distributed as dist
+from torch.nn.utils import parameters_to_vector
+from torch.utils.data import DataLoader
+
+from gossip_hvd.torch import accelerate, lightning
+from gossip_hvd.torch.transformers import GossipCallback
+
+warnings.simplefilter("ignore")
+FOLDER = Path(sys.argv[1])
+ROWS = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
+
+
+class Net(pl.LightningModule):
+    def __init__(self, manual: bool = False) -> None:
+        super().__init__()
+        torch.manual_seed(int(os.environ["RANK"]))
+        self.first, self.second = torch.nn.Linear(4, 4), torch.nn.Linear(4, 1)
+        self.automatic_optimization = not manual
+
+    def forward(self, rows):
+        return {"loss": self.second(self.first(rows).tanh()).square().mean()}
+
+    def training_step(self, batch, index):
+        if self.automatic_optimization:
+            return self(batch)["loss"]
+        for optimizer in self.optimizers():
+            with optimizer.toggle_model():
+                optimizer.zero_grad()
+                self.manual_backward(self(batch)["loss"])
+                optimizer.step()
+        return None
+
+    def configure_optimizers(self):
+        parts = [self] if self.automatic_optimization else [self.first, self.second]
+        return [torch.optim.SGD(part.parameters(), 0.1) for part in parts]
+
+
+def weights(model: Any) -> torch.Tensor:
+    return parameters_to_vector(model.parameters()).detach()
+
+
+def assert_saved(model: Any, state: dict[str, torch.Tensor]) -> None:
+    """On every rank the model is the saved one, although delayed timing leaves replicas apart."""
+    torch.testing.assert_close(dict(model.state_dict()), dict(state), rtol=0, atol=0)
+
+
+def hugging_face() -> None:
+    def trained(name: str, *callbacks: Any, resume: str | None = None) -> Any:
+        args = transformers.Seq2SeqTrainingArguments(
+            f"{FOLDER / name}",
+            max_steps=4,
+            per_device_train_batch_size=2,
+            gradient_accumulation_steps=2,
+            optim="sgd",
+            learning_rate=0.1,
+            max_grad_norm=0,
+            save_steps=2,
+            use_cpu=True,
+            disable_tqdm=True,
+            report_to="none",
+        )
+        samples = [{"rows": row} for row in ROWS]
+        trainer = transformers.Seq2SeqTrainer(Net(), args, None, samples, callbacks=[*callbacks])
+        if name == "evaluated":  # Then Accelerate may leave out the wrapper.
+            trainer.evaluate(samples)
+        trainer.train(resume)
+        dist.barrier()
+        return trainer
+
+    control = trained("ddp")
+    whole = trained("whole", GossipCallback(method="crossover"))
+    resumed = trained("resumed", GossipCallback(), resume=f"{FOLDER}/whole/checkpoint-2")
+    for one in (whole, resumed, trained("evaluated", GossipCallback())):
+        assert one.optimizer.optimizer.gossip.round == 4, "one exchange a step"
+        torch.testing.assert_close(weights(one.model), weights(control.model))
+    delayed, saved = trained("delayed", GossipCallback(timing="delayed")), Net()
+    delayed._load_from_checkpoint(f"{FOLDER}/delayed/checkpoint-4", saved)
+    assert_saved(delayed.model, saved.state_dict())
+    assert not torch.allclose(weights(delayed.model), weights(control.model))
+
+
+def with_lightning() -> None:
+    def fitted(name: str, *callbacks: Any, manual: bool = False, resume: Any = None) -> Any:
+        keep = pl.callbacks.ModelCheckpoint(FOLDER / name, "{epoch}", save_top_k=-1)
+        trainer = pl.Trainer(
+            accelerator="cpu",
+            devices=2,
+            strategy="ddp_find_unused_parameters_true" if manual else "ddp",
+            max_epochs=2,
+            accumulate_grad_batches=1 if manual else 2,
+            callbacks=[*callbacks, keep],
+            logger=False,
+            enable_progress_bar=False,
+            enable_model_summary=False,
+        )
+        trainer.fit(Net(manual), DataLoader(ROWS, 4), ckpt_path=resume)
+        return trainer
+
+    control = fitted("l-ddp")
+    whole = fitted("l-whole", lightning.GossipCallback())
+    resumed = fitted("l-again", lightning.GossipCallback(), resume=FOLDER / "l-whole/epoch=0.ckpt")
+    for one in (whole, resumed):
+        assert one.optimizers[0].gossip.round == 4
+        torch.testing.assert_close(weights(one.model), weights(control.model))
+    delayed = fitted("l-delayed", lightning.GossipCallback(timing="delayed"))
+    assert_saved(
+        delayed.lightning_module, torch.load(FOLDER / "l-delayed/epoch=1.ckpt")["state_dict"]
+    )
+    control = fitted("m-ddp", manual=True)
+    two = fitted("m-gossip", lightning.GossipCallback(), manual=True)
+    assert [optimizer.gossip.round for optimizer in two.optimizers] == [8, 8]
+    torch.testing.assert_close(weights(two.model), weights(control.model))
+
+
+def with_accelerate() -> None:
+    def trained(*, attached: bool, resume: bool = False) -> Any:
+        accelerator, model = Accelerator(cpu=True, gradient_accumulation_steps=2), Net()
+        (sgd,) = model.configure_optimizers()
+        model, optimizer, loader = accelerator.prepare(model, sgd, DataLoader(ROWS, 4))
+        gossip = accelerate.attach(accelerator, model, optimizer) if attached else None
+        if resume:
+            accelerator.load_state(FOLDER / "state")
+        for epoch in range(resume, 2):
+            for rows in loader:
+                with accelerator.accumulate(model):
+                    accelerator.backward(model(rows)["loss"])
+                    optimizer.step()
+                    optimizer.zero_grad()
+            if attached and not epoch:
+                accelerator.save_state(FOLDER / "state")
+                accelerator.wait_for_everyone()
+        assert gossip is None or gossip.round == 4
+        return weights(model)
+
+    control = trained(attached=False)
+    torch.testing.assert_close(trained(attached=True), control)
+    torch.testing.assert_close(trained(attached=True, resume=True), control)
+
+
+hugging_face()
+with_accelerate()
+with_lightning()
+print("all passed")
