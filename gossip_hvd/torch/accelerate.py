@@ -121,6 +121,8 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         >>> accelerator.backward(model(torch.ones(8, 3, device=accelerator.device)).sum())
     """
 
+    dataloader_config: DataLoaderConfiguration
+
     def __init__(
         self,
         *,
@@ -148,7 +150,7 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         self._adopted: list[weakref.ref[torch.optim.Optimizer]] = []
         _turn_off_local_sgd()
         # Accelerate would dispatch an IterableDataset from rank 0, for which all wait in each step.
-        config: DataLoaderConfiguration = self.dataloader_config
+        config = self.dataloader_config
         self.dataloader_config = replace(config, dispatch_batches=bool(config.dispatch_batches))
         # It only saves memory of sharded models, and would cost an exchange for each batch.
         self.gradient_state.plugin_kwargs.pop("sync_each_batch", None)
@@ -317,7 +319,7 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
 
     def gather(self, tensor: Any) -> Any:
         """Put the rows of all ranks together, for tensors in nested lists, tuples and dicts."""
-        return _each(lambda t: hvd.allgather(torch.atleast_1d(t)), tensor)
+        return _each(lambda t: hvd.allgather(t if t.dim() else t.unsqueeze(0)), tensor)
 
     def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
         """The ``"sum"``, ``"mean"`` or ``"max"`` over all ranks; ``"none"`` changes nothing."""
@@ -413,13 +415,13 @@ def _parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [p for group in optimizer.param_groups for p in group["params"]]
 
 
-def _after_first_backward(parameter: torch.Tensor, function: Callable[[], None]) -> None:
-    @torch.utils.hooks.unserializable_hook
+def _after_first_backward(parameter: Any, function: Callable[[], None]) -> None:
     def once(_: torch.Tensor) -> None:
         handle.remove()
         function()
 
-    handle = parameter.register_hook(once)
+    hooks: Any = torch.utils.hooks
+    handle = parameter.register_hook(hooks.unserializable_hook(once))
 
 
 _each = partial(recursively_apply, error_on_other_type=True)
