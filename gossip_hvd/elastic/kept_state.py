@@ -193,6 +193,8 @@ class KeepingNodes(ElasticNodes):
         """No mean: a new node begins with the weights that it has fetched, as does a lonely one."""
         self._enter_newest_view()
         if not (self._trained or self.engine.alone):
+            if edits := self.engine.edits:  # Steps that were taken alone are no edit.
+                edits.restore({})
             self.engine.do(Action("begin", self.engine.number))
             self.engine.rounds.origin, self._trained = 0.0, True
         yield from ()

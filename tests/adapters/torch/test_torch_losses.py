@@ -18,6 +18,7 @@ pytestmark = pytest.mark.slow
 LOSING_TWO = PROGRAMS / "lasting_job.py"
 RETURNING = PROGRAMS / "returning_job.py"
 RECIPES = PROGRAMS / "elastic_recipes.py"
+KEEPING = PROGRAMS / "kept_state_job.py"
 EPOCHS = PROGRAMS / "lasting_epochs.py"
 SAVING = PROGRAMS / "lasting_checkpoints.py"
 
@@ -55,6 +56,18 @@ def test_recipes_and_auto_survive_a_lost_node(options: dict[str, str]) -> None:
     """The program compares the weights, and under all-reduce the optimizer's state."""
     outcome = train([str(RECIPES), json.dumps(options)])
     assert outcome.out.splitlines() == ["2 ranks, 40 rounds"] * 2, outcome.text
+
+
+@pytest.mark.parametrize(
+    ("nodes", "options"),
+    [(2, {"recipe": "sparse", "compression_ratio": 20}), (3, {"method": "diloco", "period": 5})],
+    ids=["sparse", "diloco"],
+)
+def test_a_node_leaves_and_returns_without_a_dense_mean(nodes: int, options: dict) -> None:
+    outcome = train(
+        [str(KEEPING), json.dumps(options)], "--restart", "1", lost=0, nodes=nodes, limit=120.0
+    )
+    assert outcome.out == f"{nodes} nodes\n", outcome.text
 
 
 @pytest.mark.parametrize("timing", ["backward", "awc", "accurate"])
