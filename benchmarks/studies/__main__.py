@@ -37,6 +37,7 @@ from benchmarks.studies.recipe import RECIPE
 from benchmarks.studies.results import FOLDER, Results, complete
 from benchmarks.studies.scaling import SCALING
 from benchmarks.studies.sites import SITES
+from benchmarks.studies.sparse import SPARSE_IMAGES, SPARSE_PRETRAINED, SPARSE_TEXT
 from benchmarks.studies.survival import Survival
 from benchmarks.studies.text import TEXT
 from benchmarks.studies.timings import TIMINGS
@@ -55,6 +56,9 @@ STUDIES: Mapping[str, Study] = {
     "outer": OUTER,
     "outer_tuned": OUTER_TUNED,
     "outer_long": OUTER_LONG,
+    "sparse_text": SPARSE_TEXT,
+    "sparse_images": SPARSE_IMAGES,
+    "sparse_pretrained": SPARSE_PRETRAINED,
     "late": LATE,
     "contraction": Contraction(),
     "scaling": SCALING,

@@ -23,6 +23,7 @@ QUESTIONS = {
         "accurate_text accurate_adamw accurate_adamw_4 overlap_adamw rotated_adamw pretrained"
     ),
     "Is a hundredth of the bytes enough?": "outer outer_tuned outer_long",
+    "What do 250 times fewer bytes cost?": "sparse_text sparse_images sparse_pretrained",
     "How soon is a loss reached on slow links?": "links unlimited unlimited_rotated",
     "What does fault tolerance cost?": "losses survival",
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,9 @@ from benchmarks.studies.contraction import GRAPHS, Contraction
 from benchmarks.studies.grid import Claim, Grid, next_power
 from benchmarks.studies.late import LATE, Directions
 from benchmarks.studies.results import FOLDER, Results
+from benchmarks.studies.sparse import SPARSE_IMAGES
+from benchmarks.studies.sparse_rivals import PowerSGD, SparseLoCo
+from gossip_hvd.analysis.simulation.optimizers import SGD
 from gossip_hvd.cli import main
 
 
@@ -113,6 +117,41 @@ def test_a_late_mean_with_all_directions_in_time_is_allreduce() -> None:
     assert LATE.run(f"{task} --timely 64 --exact 0")["loss"] == wanted
     assert LATE.run(f"{task} --timely 0 --exact 8")["loss"] == wanted
     assert LATE.run(f"{task} --timely 0 --exact 0")["loss"] != wanted
+
+
+def test_the_sparse_study_tunes_the_rivals_and_interpolates_the_steps() -> None:
+    found: dict[str, Any] = {}
+    while keys := SPARSE_IMAGES.wanted(found):
+        run = json.loads(keys[0])
+        loss = abs(np.log2(run["rate"] / 0.025)) + run["seed"] + 1 - run["steps"] / 600
+        loss += {"all-reduce": 0, "sparse": 0.1 * run["nodes"], "SparseLoCo": 0.3}.get(
+            run["rule"], 9
+        )
+        loss += run["rule"] == "SparseLoCo" and run["period"] != 20
+        found[keys[0]] = {"loss": loss, "ratio": run.get("ratio")}
+    findings = SPARSE_IMAGES.findings(found)
+    assert [one.verdict for one in findings] == ["held"] * 2 + ["refuted"] * 4
+    needed = [one.reason.partition("needed: ")[2] for one in findings[::2]]
+    assert needed == ["1.20.", "1.40.", "more than 2.5."]
+    assert "SparseLoCo: -0.100" in findings[1].reason
+
+
+@pytest.mark.parametrize("rival", ["PowerSGD", "SparseLoCo"])
+def test_a_rival_keeps_to_its_bits_and_is_allreduce_with_enough(rival: str) -> None:
+    def trained(bits: float, steps: int) -> tuple[Any, float]:
+        """Two nodes have gradients of rank 1, whose entries have one magnitude."""
+        signs = np.outer(*np.random.default_rng(0).choice([-1, 1], (2, 64))).ravel()
+        x, inner = np.zeros((2, 4096), np.float32), SGD(0)
+        rule: Any = SparseLoCo(inner, x, bits, 1, 1.0, False)
+        if rival == "PowerSGD":
+            rule = PowerSGD(inner, lambda rows: {"w": rows.reshape(1, 64, 64)}, x, bits, 1)
+        for _ in range(steps):
+            gradients = np.outer([1, 3], signs).astype(np.float32)
+            rule.step({"weights": x, "gradients": gradients, "momentum": 0 * x}, 0.5)
+        return x * signs, 8 * rule.sent / 4096 / steps
+
+    np.testing.assert_allclose(trained(32, 3)[0], -3, rtol=1e-5)
+    assert trained(0.125, 40)[1] == pytest.approx(0.125, rel=0.03)
 
 
 def test_graphs_need_as_many_rounds_as_theory_predicts() -> None:
