@@ -33,7 +33,7 @@ SPEEDS = {
         "0.50 times the step of DDP in fp16 at 40 ms, with half its bits and more TCP connections"
     ),
     "decentralized": "not measured",
-    "sparse": "250 times fewer bytes than Horovod, hidden behind the next step",
+    "sparse": "about 250 times fewer bytes than Horovod; step time not measured",
     "node-loss": "while no node is lost, the time of a gossip step changes by −1.7 ±2.6 %",
 }
 """Each row's measured speed against the best baseline of about its bits; see docs/results.md.
@@ -49,13 +49,13 @@ ANY = range(1, 1 << 31)
 LEGEND = (
     "*Transfer* is the time in which a node's link carries one float32 copy of the model (100 MB "
     "at 1 Gbit/s: 0.8 s), and *compute* that of a step on one node. *High latency* is a round trip "
-    "of a twentieth of compute or more. If the row for high latency or that for many nodes with "
-    "stragglers fits, take it; otherwise the first row that fits. If your script needs equal "
-    "gradients on all nodes, count only the rows that keep them. The bounds are rules of thumb; "
-    "`python -m gossip_hvd plan` decides for your numbers. Keras does not overlap with backward, "
-    "so it needs the later rows sooner. Accuracy is against all-reduce, from small simulated "
-    "tasks, ± a 95 % interval: points on Fashion-MNIST (higher is better), and test loss on text "
-    "(lower is better)."
+    "of a twentieth of compute or more. If the row for high latency, many nodes with stragglers or "
+    "the slowest links fits, take it; otherwise the first row that fits. If your script needs "
+    "equal gradients on all nodes, count only the rows that keep them. The bounds are rules of "
+    "thumb; `python -m gossip_hvd plan` decides for your numbers. Keras does not overlap with "
+    "backward, so it needs the later rows sooner. Accuracy is against all-reduce, from small "
+    "simulated tasks, ± a 95 % interval: points on Fashion-MNIST (higher is better), and test loss "
+    "on text (lower is better)."
 )
 
 LAST_RESORT = (
@@ -172,7 +172,7 @@ CHOICES = (
         "sparse",
         f"The slowest links: transfer above 10 times compute; up to {FEW} nodes",
         {"recipe": "sparse"},
-        "more steps for the same loss, the more so with many nodes",
+        "hardly measured: with one seed on images, 1.25 times the steps sufficed on 2 and 4 nodes",
         range(2, FEW + 1),
         steps=2.0,
     ),
