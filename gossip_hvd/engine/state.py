@@ -108,6 +108,7 @@ def plain_state(engine: Engine) -> dict[str, Any]:
         "round": engine.number,
         **({"cell": ctx.saved_chunk} if ctx.saved_chunk else {}),
         **({"interleaved": True} if ctx.interleaved else {}),
+        **({"stripes": len(ctx.shard)} if len(ctx.shard) > 1 else {}),
         **({"chosen": chosen._asdict()} if (chosen := _choice(engine)) else {}),
         **({"split": engine.rounds.vectors.saved()} if engine.rounds.vectors else {}),
         **({"edits": engine.edits.saved()} if engine.edits else {}),
@@ -240,6 +241,7 @@ def checked(plain: Any, engine: Engine) -> Saved:
     if not 0 <= number < LARGEST:
         raise CheckpointError(f"the saved state's round is {number}.")
     own = _own(plain, ctx.rank)
+    _require_stripes(plain, len(ctx.shard))
     state = completed(engine.state, take(plain, "state", Mapping), first=is_first(plain))
     _require_state(engine.state, state, "state")
     begun = take(plain, "begun", bool)
@@ -277,6 +279,16 @@ def _own(plain: Mapping[str, Any], rank: int) -> bool:
             "load its own, as save_checkpoint and restore do."
         )
     return False
+
+
+def _require_stripes(plain: Mapping[str, Any], here: int) -> None:
+    """Refuse a shard of other ranges: it may have the same size, and other weights' values."""
+    there = take(plain, "stripes", int) if "stripes" in plain else 1
+    if there != here and (plain.get("arrays") or plain.get("in_flight")):
+        raise CheckpointError(
+            f"the saved state differs in the stripes of this rank's shard: saved {there}, here "
+            f"{here}. Only a job with sites has several. {REMEDY}"
+        )
 
 
 def _require_state(start: Any, plain: Any, where: str) -> None:

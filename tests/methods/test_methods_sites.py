@@ -22,6 +22,8 @@ from rows import (
 )
 
 from gossip_hvd.buffer import layout
+from gossip_hvd.engine.state import checked, plain_state
+from gossip_hvd.errors import CheckpointError
 from gossip_hvd.methods import Crossover, Gossip
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.simulate import Simulation, VectorSimulation
@@ -83,6 +85,31 @@ def test_the_engine_has_the_bits_of_the_vectorised_simulation(name, stripes, mon
         train_both(sim, fast, row, task, t)
     assert_ranks_agree(sim)
     assert len(sim.engines[0].ctx.shard) == stripes
+
+
+@pytest.mark.parametrize(
+    ("method", "timing", "has_shard"),
+    [
+        (ROWS["diloco"].method, "blocking", True),
+        (Crossover(), "delayed", True),
+        (Crossover(), "blocking", False),
+    ],
+)
+def test_a_saved_shard_does_not_pass_between_sites_and_flat_nodes(method, timing, has_shard):
+    model = layout.Layout.blocks([layout.Field("weight", "float32", 1 << 20, 4)])
+    engines = []
+    for cluster in Cluster.grouped(4, 2), sites_of((2, 2)):
+        sim = Simulation(cluster, method, model, timing=timing)
+        sim.step()
+        engines.append(sim.engines[0])
+    for old, new in engines, engines[::-1]:
+        state = plain_state(old)
+        assert checked(state, old).round == 1
+        if has_shard:
+            with pytest.raises(CheckpointError, match="stripes of this rank's shard"):
+                checked(state, new)
+        else:
+            assert checked(state, new).round == 1
 
 
 def test_every_rank_of_a_site_sends_throughout_backward_and_to_few_peers():
