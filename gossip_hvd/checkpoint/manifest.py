@@ -58,6 +58,14 @@ class Manifest:
         """Whether a job with these nodes and machines can continue exactly."""
         return (self.nodes, self.writers) == (cluster.nodes, cluster.flat.nodes)
 
+    def why_merged(self, cluster: Cluster) -> str:
+        """Why a job with these nodes starts from the mean, as the words after the folder."""
+        if len(self.nodes) != len(cluster.nodes):
+            return f"was written by {len(self.nodes)} nodes, this job has {len(cluster.nodes)}"
+        if self.same_as(cluster):
+            return "is merged"
+        return "was written by nodes of other ranks or machines"
+
     def text(self) -> bytes:
         """The content of the manifest's file; the same bytes on every node."""
         entries = [

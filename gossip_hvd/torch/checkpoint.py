@@ -214,12 +214,11 @@ def _log_restored(party: Party, found: Found, merged: bool) -> None:
         log.info("gossip_hvd: restored %s", found.path)
         return
     log.warning(
-        "gossip_hvd: %s was written by %d nodes, this job has %d: every node starts from the mean "
-        "of their weights and of their optimizers' states, each method starts again at the saved "
-        "round, random generators are not restored, and `extra` is that of rank 0.",
+        "gossip_hvd: %s %s: every node starts from the mean of the saved weights and optimizer "
+        "states, each method starts again at the saved round, random generators are not restored, "
+        "and `extra` is that of rank 0.",
         found.path,
-        len(found.whole.nodes),
-        len(party.cluster.nodes),
+        found.whole.why_merged(party.cluster),
     )
 
 

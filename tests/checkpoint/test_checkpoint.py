@@ -377,6 +377,13 @@ def test_an_error_in_any_system_call_is_named_and_leaves_no_files(tmp_path: Path
 WHOLE = Manifest(3, ((0, 1), (2,)), (manifest.File(10, "0" * 64), manifest.File(11, "f" * 64)))
 
 
+def test_the_reason_for_a_merge_names_what_differs():
+    whole, machines = replace(WHOLE, nodes=((0, 1), (2, 3))), Cluster.grouped(4, 1)
+    assert whole.why_merged(machines) == "was written by 2 nodes, this job has 4"
+    assert "other ranks or machines" in whole.why_merged(machines.in_sites(whole.nodes))
+    assert whole.why_merged(Cluster.grouped(4, 2)) == "is merged"
+
+
 @st.composite
 def with_changes(draw: st.DrawFn, data: bytes) -> bytes:
     """The same bytes with some of them changed, removed or inserted."""

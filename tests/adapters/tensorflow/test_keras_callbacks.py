@@ -19,6 +19,7 @@ from keras_models import (
     compiled,
     data,
     differ,
+    lines,
     network,
     on,
     sgd,
@@ -328,7 +329,9 @@ def test_a_job_with_other_nodes_continues_from_the_mean(me: Rank) -> None:
     checkpoint = hvd.callbacks.GossipCheckpoint(folder)
     again = compiled(sgd())
     checkpoint.set_model(again)
-    assert checkpoint.restore() is not None
+    with lines() as said:
+        assert checkpoint.restore() is not None
+    assert any("this job has 1: every node starts from" in line for line in said) == (not me.rank)
     np.testing.assert_allclose(values(again), np.mean(replicas, axis=0), atol=1e-7)
     assert again._initial_epoch == 1
 

@@ -238,7 +238,14 @@ class GossipCheckpoint(Callback):
         )
         if loaded is None:
             return None
-        _, found, state, merged = loaded
+        party, found, state, merged = loaded
+        if merged and not party.world.rank:
+            log.warning(
+                "gossip_hvd: %s %s: every node starts from the mean of the saved weights and "
+                "optimizer states, and the method starts again at the saved round.",
+                found.path,
+                found.whole.why_merged(party.cluster),
+            )
         gossip = gossip_of(self.model)
         if gossip is not None and state["gossip"] is not None:
             if merged:
