@@ -18,7 +18,7 @@ def checks(node_size: int) -> tuple[int, list[tuple[str, str]]]:
         model = torch.nn.parallel.DistributedDataParallel(net)
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
         gossip = ddp.attach(model, optimizer, method=method, node_size=node_size)
-        model(torch.tensor([-float(rank)])).sum().backward()
+        model(torch.tensor([-float(rank)], device="cpu")).sum().backward()
         optimizer.step()
         gossip.average_parameters()
         weight, expected = net.weight.item(), (dist.get_world_size() - 1) / 2

@@ -215,10 +215,10 @@ def test_printed_parts_add_up(seconds: list[float]) -> None:
         ({}, {"timing": "backward", "wire_dtype": "int8"}, "Try timing='delayed'"),
         ({}, {"method": "AllReduce()", "timing": "backward"}, "Try recipe='accurate'. "),
         ({}, {"method": "RoundedAllReduce(bits=7)"}, "Try recipe='accurate', bits=4"),
-        ({}, {"method": "LocalSGD(base='none', period=16)"}, "less often"),
+        ({}, {"method": "LocalSGD(base='none', period=16)"}, "recipe='sparse'"),
         ({}, {"method": "Mine()", "timing": "atc"}, "Try wire_dtype='int8'"),
-        ({}, {"wire_dtype": "int8"}, "less often"),
-        ({}, {"method": "rotated_allreduce", "timing": "atc"}, "with larger batches"),
+        ({}, {"wire_dtype": "int8"}, "recipe='sparse'"),
+        ({}, {"method": "rotated_allreduce", "timing": "atc"}, "Use larger batches"),
         ({"compute": {2: 0.9}}, {}, "Others wait for rank 2"),
         ({"compute": {2: 0.2}}, {}, "wire_dtype='int8'"),  # slow, but a tenth of the wait
         ({"rate": {(0, 1): 4e6}}, {}, "slow links"),

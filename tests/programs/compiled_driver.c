@@ -33,6 +33,8 @@ void gossip_unscale(float *, const uint8_t *, long, int, int);
 void gossip_rotate(const float *, uint8_t *, const int64_t *, long, int, const float *,
                    const float *);
 void gossip_unrotate(float *, const uint8_t *, const int64_t *, long, int, const float *);
+void gossip_select(const float *, uint8_t *, int, int, int, int, int);
+void gossip_scatter(float *, const uint8_t *, int, int, int, int, int, float);
 double gossip_pump(int (*)(int, int, intptr_t, int *, void *), intptr_t, int, int, double, double);
 
 static float x[N], r[N], s[N], out[N], mirrors[128];
@@ -109,6 +111,15 @@ static void blocks(int bits) {
     floats("unrotate", bits, out, N);
 }
 
+static void largest(int k, int low) {
+    int nbytes = 4 + (k * (3 + low) + ((N - 1) >> low) + 7) / 8;
+    gossip_select(x, message, 1, N, nbytes, k, low);
+    bytes("select", k, message, (size_t)nbytes);
+    memcpy(out, s, sizeof out);
+    gossip_scatter(out, message, 1, N, nbytes, k, low, 0.3f);
+    floats("scatter", k, out, N);
+}
+
 static int probe(int source, int tag, intptr_t comm, int *found, void *status) {
     printf("pump %d %d %llx\n", source, tag, (unsigned long long)comm);
     memset(status, 0, 32);
@@ -136,6 +147,8 @@ int main(void) {
         optimizers();
         for (int bits = 4; bits <= 8; bits += 2) residues(bits, sizes[k]);
         for (int bits = 2; bits <= 8; bits++) blocks(bits);
+        largest(12, 7);
+        largest(100, 3);
     }
     return !(gossip_pump(probe, 0x7f1234567890, -1, -2, 1e9, 1e9) >= 0);
 }

@@ -120,10 +120,8 @@ def test_several_threads_predict_the_same_bits(rank: Rank) -> None:
 
 @on_ranks([Job(4)])
 def test_with_latency_the_order_keeps_the_bits_and_needs_no_timeout(rank: Rank) -> None:
-    def far(comm, round_trip, sockets):
-        wire = MpiWire(comm, 0.003, sockets)
-        wire.fragment = 4000
-        return wire
+    def far(comm, round_trip, sockets, fragment):
+        return MpiWire(comm, 0.003, sockets, 4000)
 
     def small_window(self, least, piece, sharing):
         return 12_000
