@@ -43,9 +43,6 @@ USUAL = (
     *("horovod-tuned", "horovod-fp16-tuned", "ddp-4", "ddp-fp16"),
 )
 
-PARALLEL, LONG = ("horovod-parallel", "ddp-parallel"), 50
-"""Baselines with several TCP connections, which run too from a round trip of so many ms."""
-
 LAYERS = 8
 
 FILE = RESULTS / "curve-sites.json"
@@ -87,7 +84,7 @@ def curve_of(saved: dict[str, Any]) -> Curve:
 def _row(asked: argparse.Namespace, point: Point) -> Iterator[Row]:
     """Every repeat of every runner; ours also have the step of one host a site in that repeat."""
     jobs: dict[str, Runs] = {"alone": [(point.job, "alone")]}
-    for name in asked.runners or (*USUAL, *PARALLEL * (point.round_trip >= LONG)):
+    for name in asked.runners:
         jobs.setdefault(RUNNERS[name].library, []).append((point, name))
     sizes = site_sizes(point.sites)
     if "gossip" in jobs and max(sizes) > 1:
@@ -206,7 +203,7 @@ def _parser() -> argparse.ArgumentParser:
     add = made.add_argument
     rows = f"by default {' '.join(ROWS)}"
     add("--rows", type=_row_name, nargs="+", default=list(ROWS), metavar="MBIT@MS/SITES", help=rows)
-    add("--runners", nargs="+", choices=_trainers())
+    add("--runners", nargs="+", choices=_trainers(), default=USUAL)
     add("--compute", type=float, help="seconds of sleep in a step; by default 1.2 or the row's own")
     add("--megabytes", type=float, default=8.4, help="of the model in float32")
     add("--repeats", type=int, default=3)
