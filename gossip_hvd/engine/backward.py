@@ -70,14 +70,17 @@ def pipelined_chunk(layout: Layout) -> int:
 
 
 class Source(Protocol):
-    """What an adapter knows during backward; ``accepts`` and ``read`` run on any thread."""
+    """What an adapter knows during backward; its methods run on any thread."""
 
     @property
     def intact(self) -> bool:
         """After backward: whether the gradients are still those that were ready."""
 
+    def is_averaged(self, field: int) -> bool:
+        """Whether the node's all-reduce of a field that is ready has ended."""
+
     def accepts(self, field: int) -> bool:
-        """Whether a field that is ready may be sent now."""
+        """Whether a field that is averaged may be sent now."""
 
     def read(self, chunk: Chunk, out: Bytes) -> None:
         """Write the predicted weights of a chunk, or its gradients; padding is zero."""
@@ -113,7 +116,7 @@ class ReadyChunks:
         """The chunks that have become complete, about ``BATCH`` bytes at a time."""
         batch: list[Chunk] = []
         room = BATCH
-        while self.fields:
+        while self.fields and self.source.is_averaged(self.fields[0]):
             for chunk in self._completed_by(self.fields.popleft()):
                 batch.append(chunk)
                 if (room := room - chunk.nbytes) <= 0:

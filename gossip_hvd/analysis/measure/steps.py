@@ -67,6 +67,9 @@ class _Zeros:
 
     intact = True
 
+    def is_averaged(self, field: int) -> bool:
+        return True
+
     def accepts(self, field: int) -> bool:
         return True
 

@@ -128,6 +128,10 @@ class Backward:
         self._predictor.clip(self._slots[GRADIENTS][None])
         self._predictor.learn(np.array([self._early]))
 
+    def is_averaged(self, field: int) -> bool:
+        """See ``Source``."""
+        return True
+
     def accepts(self, field: int) -> bool:
         """See ``Source``."""
         return self._engine.method.needs.replicated or bool(self._predictor.accepted[0, field])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -101,10 +101,10 @@ class Training:
             parameters.notice_load()  # Later it would discard the round that begins now.
             self._early.begin()
 
-    def ready(self, parameters: Sequence[torch.Tensor]) -> None:
-        """The node has averaged these gradients, and the round may send their chunks."""
+    def ready(self, parameters: Sequence[torch.Tensor], averaged: Callable[[], bool]) -> None:
+        """The round may send the chunks of these gradients, once the node has averaged them."""
         if self._early:
-            self.model.ready(self._early.add(parameters), self._early)
+            self.model.ready(self._early.add(parameters, averaged), self._early)
 
     def reducing(self) -> None:
         """This rank's gradients are on their way to the node; before any wait."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -9,7 +10,9 @@ from typing import Any
 
 import torch
 
+from gossip_hvd.failures.waits import Facts
 from gossip_hvd.torch.operations import compat
+from gossip_hvd.torch.operations.backend import horovod, watched
 from gossip_hvd.torch.operations.dtensors import is_dtensor
 from gossip_hvd.torch.training import sparse
 
@@ -46,7 +49,7 @@ class Launched:
         members: whose gradients it reduces.
         prepared: of each, what is reduced in place and how it was compressed.
         collected: whether its results are in ``grad``.
-        error: what the wait for it has raised during backward.
+        error: what it has raised during backward.
     """
 
     handles: tuple[Any, ...]
@@ -54,6 +57,29 @@ class Launched:
     prepared: list[tuple[torch.Tensor, Any]]
     collected: bool = False
     error: Exception | None = None
+    _results: list[Any] | None = None
+    _lock: threading.Lock = field(default_factory=threading.Lock)  # A handle gives its result once.
+
+    def has_ended(self) -> bool:
+        """Whether it has succeeded; this never waits, and any thread may ask about CPU tensors."""
+        if self._results is None and self.error is None and self._lock.acquire(blocking=False):
+            try:
+                if self._results is None and all(map(horovod.poll, self.handles)):
+                    self._results = [*map(horovod.synchronize, self.handles)]
+            except Exception as error:
+                self.error = error
+            finally:
+                self._lock.release()
+        return self._results is not None
+
+    def wait(self, facts: Callable[[], Facts]) -> list[Any]:
+        """What the handles give; ``facts`` says who waits for whom."""
+        with self._lock:
+            if self.error is not None:
+                raise self.error
+            if self._results is None:
+                self._results = [watched(handle, facts) for handle in self.handles]
+            return self._results
 
 
 def bundles_of(named: Sequence[Named], groups: Sequence[Sequence[str]]) -> list[Bundle]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import torch
 
@@ -36,6 +36,7 @@ class ReadyGradients:
         self._fields = {id(p): i for i, p in enumerate(parameters)}
         # This rank's part of each, the program's tensor, and its version.
         self._gradients: dict[int, tuple[torch.Tensor, torch.Tensor, int]] = {}
+        self._averaged: dict[int, Callable[[], bool]] = {}
         self._retried = False
         self._refused: Counter[str] = Counter()  # bytes that were ready and not sent, by cause
         self.intact, self.blocked_by = True, ""
@@ -44,8 +45,8 @@ class ReadyGradients:
         """A backward begins that ends with a reduction; the last one may have raised."""
         self._retried, self.intact = bool(self._gradients), False
 
-    def add(self, parameters: Iterable[torch.Tensor]) -> list[int]:
-        """These gradients are final; returns the fields that can be read as they lie."""
+    def add(self, parameters: Iterable[torch.Tensor], averaged: Callable[[], bool]) -> list[int]:
+        """These gradients are final once ``averaged()``; returns the fields that can be read."""
         fields = []
         for parameter in parameters:
             i, gradient = self._fields.get(id(parameter)), parameter.grad
@@ -56,6 +57,7 @@ class ReadyGradients:
             own = self._memory.part(parameter, gradient)
             if self._memory.fits(i, self._weights(i)) and self._memory.fits(i, own):
                 self._gradients[i] = own, gradient, gradient._version
+                self._averaged[i] = averaged
                 fields.append(i)
         self._memory.follow()
         return fields
@@ -72,13 +74,17 @@ class ReadyGradients:
             refused[NOT_READY] = sum(field.nbytes for field in missing)
         blocked = refused and 2 * refused.total() > sum(field.nbytes for field in layout.fields)
         self.blocked_by = refused.most_common(1)[0][0] if blocked else ""
-        self._gradients, self._retried, self._refused = {}, False, Counter()
+        self._gradients, self._averaged, self._retried, self._refused = {}, {}, False, Counter()
 
     def before_step(self) -> None:
         """The optimizer is about to step."""
 
     def after_step(self) -> None:
         """It has stepped."""
+
+    def is_averaged(self, field: int) -> bool:
+        """See ``Source``."""
+        return (averaged := self._averaged.get(field)) is not None and averaged()
 
     def accepts(self, field: int) -> bool:
         """All that is ready."""

@@ -45,8 +45,8 @@ class Listener(Protocol):
     def begins(self) -> None:
         """A backward pass begins that ends with a reduction."""
 
-    def ready(self, parameters: Sequence[torch.Tensor]) -> None:
-        """These gradients have been averaged over the node; in the order in which they began."""
+    def ready(self, parameters: Sequence[torch.Tensor], averaged: Callable[[], bool]) -> None:
+        """These gradients are the node's once ``averaged()``; in the order in which they began."""
 
     def reducing(self) -> None:
         """This rank's part of a reduction is under way; before any wait."""
@@ -236,16 +236,20 @@ class NodeReduction:
         return self._final.is_late(parameter) or not self._is_last_hook(parameter)
 
     def _announce(self, *, wait: bool) -> None:
-        """Tell the listener which gradients have been averaged; the order depends on no timing."""
+        """Tell the listener which gradients are averaged; the order depends on no timing."""
         listener, under_way = self._listener(), self._under_way
         if listener is None:
             return
         if not self._begun:
             self._begun = True
             listener.begins()
-        while under_way and (wait or self._has_ended(under_way[0])):
+        while under_way:
+            launched = under_way[0]
             try:
-                self._collect(launched := under_way[0])
+                if wait or (launched.error is None and launched.has_ended()):
+                    self._collect(launched)
+                elif not self._is_in_place(launched):
+                    return
             except Exception as error:
                 if wait:
                     raise
@@ -253,18 +257,25 @@ class NodeReduction:
                 launched.error = error
                 return
             under_way.popleft()
-            listener.ready([p for _, p in launched.members if not self._is_late(p)])
+            final = [p for _, p in launched.members if not self._is_late(p)]
+            listener.ready(final, launched.has_ended)
 
-    @staticmethod
-    def _has_ended(launched: Launched) -> bool:
-        return launched.error is None and all(map(hvd.poll, launched.handles))
+    def _is_in_place(self, launched: Launched) -> bool:
+        """Whether its result can be sent when it arrives, without waiting for the next hook.
+
+        On a GPU the hooks run ahead of the device, and the result belongs to the program's stream.
+        """
+        return launched.error is None and all(
+            tensor is parameter.grad and tensor.is_cpu and id(parameter) not in self._sparse
+            for (_, parameter), (tensor, _) in zip(launched.members, launched.prepared, strict=True)
+        )
 
     def _forget(self) -> None:
         """Drop what a backward that raised has left behind."""
         self._begun = False
         self._final.forget_pass()
         for launched in self._taken():
-            if not launched.collected:
+            if not launched.collected and launched.error is None:
                 self._wait(launched)
 
     def _at_end_of_backward(self) -> None:
@@ -512,8 +523,7 @@ class NodeReduction:
 
     def _wait(self, launched: Launched) -> list[Any]:
         """What the handles give."""
-        facts = functools.partial(self._facts, launched.members)
-        return [watched(handle, facts) for handle in launched.handles]
+        return launched.wait(functools.partial(self._facts, launched.members))
 
     def _facts(self, members: Sequence[Named]) -> Facts:
         """Who waits for whom; asked for only where there is something to wait for."""

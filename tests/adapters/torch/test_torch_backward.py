@@ -176,8 +176,8 @@ def test_all_reduce_keeps_its_bits_with_any_optimizer_and_clipping(rank: Rank) -
         assert len({one.numpy().tobytes() for one in rank.gather(run.weights())}) == 1
 
 
-@on_ranks(TWO)
-def test_bytes_travel_before_backward_ends(rank: Rank) -> None:
+@on_ranks([Job(2), Job(4, "node", 2)])
+def test_bytes_travel_before_the_next_gradient_is_computed(rank: Rank) -> None:
     def await_bytes(gossip, before, _):
         until = time.monotonic() + 60
         while gossip.bytes_sent == before:
@@ -185,9 +185,11 @@ def test_bytes_travel_before_backward_ends(rank: Rank) -> None:
             time.sleep(1e-3)
         seen.append(True)
 
-    seen = []
-    for options in {}, *MEANS:
-        wide = torch.nn.Sequential(*(torch.nn.Linear(600, 600, bias=False) for _ in range(4)))
+    # A gradient that the node averages in fp16 is copied back by the next hook.
+    seen, means = [], [one for one in MEANS if rank.size == 2 or "compression" not in one]
+    for options in {}, *means:
+        # Each rank of a node has a part of the last layer.
+        wide = torch.nn.Sequential(*(torch.nn.Linear(600, n, bias=False) for n in (600, 3000)))
         optimizer = hvd.DistributedOptimizer(momentum(wide.parameters()), **options)
         for last in False, True:
             optimizer.zero_grad()
@@ -197,7 +199,7 @@ def test_bytes_travel_before_backward_ends(rank: Rank) -> None:
                 hidden.register_hook(partial(await_bytes, gossip, gossip.bytes_sent))
             wide[1:](hidden).square().mean().backward()
             optimizer.step()
-    assert len(seen) == 1 + len(MEANS)
+    assert len(seen) == 1 + len(means)
 
 
 @on_ranks([Job(2), Job(4, "node", 2)])
