@@ -31,7 +31,7 @@ from gossip_hvd.job.horovod import counterparts
 from gossip_hvd.job.session import on_terminate, shutdown
 from gossip_hvd.methods import Method
 from gossip_hvd.topology.sites import Sites
-from gossip_hvd.torch import averaging, checkpoint, torchrun
+from gossip_hvd.torch import averaging, checkpoint, mesh, torchrun
 from gossip_hvd.torch.compiler import keep_compiler_out
 from gossip_hvd.torch.operations import dtensors
 from gossip_hvd.torch.operations.backend import horovod
@@ -75,16 +75,9 @@ def init(*, node_size: int | None = None, sites: Sites | None = None) -> None:
 
 
 def node_mesh(device_type: str | None = None) -> Any:
-    """The ``DeviceMesh`` of this rank's node, for ``fully_shard``; all ranks must call, once.
-
-    Args:
-        device_type: ``"cuda"`` or ``"cpu"``; by default ``"cuda"`` if there is a GPU.
-    """
+    """``hvd.node_mesh``: the mesh of this rank's node, for ``fully_shard``; all ranks must call."""
     init()
-    dtensors.require_node_meshes("node_mesh", ())
-    kind = device_type or ("cuda" if torch.cuda.is_available() else "cpu")
-    ranks = session.current().cluster.flat.nodes
-    return dist.DeviceMesh(kind, ranks, mesh_dim_names=("nodes", "node"))["node"]
+    return mesh.node_mesh(device_type)
 
 
 def attach(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any
 
 import torch
@@ -63,6 +64,7 @@ def node_mesh(device_type: str | None = None) -> Any:
     if (device_type, dist.group.WORLD) not in _meshes:
         dtensors.require_node_meshes(NAME, ())
         init_process_group()
+        _name_groups_by_ranks()
         nodes = [list(ranks) for ranks in current.cluster.flat.nodes]
         on_one_host = all(len({current.world.hosts[r] for r in node}) == 1 for node in nodes)
         # Otherwise gloo listens on the address of the host's name, which need not have one.
@@ -72,3 +74,17 @@ def node_mesh(device_type: str | None = None) -> Any:
         _meshes[device_type, dist.group.WORLD] = mesh
         current.closers[NAME] = _meshes.clear
     return _meshes[device_type, dist.group.WORLD]
+
+
+@cache
+def _name_groups_by_ranks() -> None:
+    """Let nodes make different groups at the same time, as ``reshard_after_forward=2`` does.
+
+    PyTorch only numbers groups, so those of two nodes would meet under one key of the store.
+    """
+    c10d, numbered = dist.distributed_c10d, dist.distributed_c10d._process_group_name
+
+    def name(ranks: list[int], use_hashed_name: bool) -> str:
+        return f"{numbered(ranks, use_hashed_name)}{f'-{min(ranks)}' if ranks else ''}"
+
+    c10d._process_group_name = name
