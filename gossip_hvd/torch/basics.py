@@ -24,7 +24,7 @@ def init(
     """Start MPI and Horovod; call it once on every rank, before the other functions.
 
     A second call with the same arguments does nothing. A job of several ranks also gets torchrun's
-    variables ``RANK``, ``WORLD_SIZE``, ``LOCAL_RANK`` and ``LOCAL_WORLD_SIZE``.
+    variables ``RANK``, ``WORLD_SIZE`` and ``LOCAL_WORLD_SIZE``.
 
     Args:
         comm: an mpi4py communicator or a list of world ranks; by default all ranks.

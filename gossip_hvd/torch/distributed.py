@@ -65,6 +65,8 @@ def init_process_group(on_resize: Callable[[], None] | None = None) -> None:
             "samplers would use the wrong ranks. Give init_process_group rank=hvd.rank() and "
             "world_size=hvd.size(), or leave that call out."
         )
+    if current.world.size > 1:  # Not without a group: then Accelerate would try to make one.
+        _export(current, {"LOCAL_RANK": current.world.local_rank})
     if on_resize is not None and hasattr(dist.group.WORLD, "on_resize"):
         dist.group.WORLD.on_resize = on_resize
 
@@ -72,9 +74,9 @@ def init_process_group(on_resize: Callable[[], None] | None = None) -> None:
 def export_ranks(current: Session) -> None:
     """Set torchrun's variables until ``shutdown``; data loaders and their workers read them."""
     world = current.world
-    if world.size > 1:  # Libraries take LOCAL_RANK as the sign of a distributed job.
-        ranks = {"RANK": world.rank, "LOCAL_RANK": world.local_rank}
-        _export(current, {**ranks, "WORLD_SIZE": world.size, "LOCAL_WORLD_SIZE": world.local_size})
+    values = {"RANK": world.rank, "WORLD_SIZE": world.size, "LOCAL_WORLD_SIZE": world.local_size}
+    if world.size > 1:
+        _export(current, values)
 
 
 def _export(current: Session, values: Mapping[str, object]) -> None:

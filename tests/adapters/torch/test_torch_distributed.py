@@ -14,7 +14,7 @@ from unittest import mock
 
 import pytest
 import torch
-from installed import has
+from installed import has, needs
 from rank import Rank
 from ranks import Job, on_ranks
 from torch import distributed as dist
@@ -44,9 +44,9 @@ def over_mpi() -> Iterator[None]:
 @on_ranks(JOBS)
 def test_the_group_is_gloo_and_the_variables_are_torchruns(me: Rank) -> None:
     names = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
-    assert [int(os.environ[name]) for name in names] == [me.rank, me.rank, me.size, me.size]
     hook = sys.excepthook
     init_process_group()
+    assert [int(os.environ[name]) for name in names] == [me.rank, me.rank, me.size, me.size]
     assert sys.excepthook is hook
     assert (dist.get_backend(), dist.get_rank()) == ("gloo", me.rank)
     assert os.environ["MASTER_ADDR"] == "127.0.0.1"
@@ -78,6 +78,16 @@ def test_two_groups_in_two_threads_keep_their_sums(me: Rank) -> None:
     refused = pytest.raises(ConfigError, match="no collectives in background threads")
     with over_mpi(), ThreadPoolExecutor() as pool, refused:
         pool.submit(dist.all_reduce, first).result()
+
+
+@needs("torch", "2.6", "node_mesh")
+@on_ranks([Job(4, "node", 2)])
+def test_nodes_make_groups_of_their_own_at_the_same_time(me: Rank) -> None:
+    """As ``fully_shard`` does for a number as ``reshard_after_forward``."""
+    for _ in range(3):
+        own = dist.DeviceMesh("cpu", hvd.node_mesh("cpu").mesh.view(-1, 2))
+        dist.all_reduce(total := torch.tensor(me.rank), group=own.get_group(1))
+        assert total == (1, 5)[me.rank // 2]
 
 
 @on_ranks([Job(2)])
@@ -200,3 +210,5 @@ def test_shutdown_destroys_the_group_and_ends_a_barrier_without_this_rank(me: Ra
     assert not dist.is_initialized()
     assert not {"RANK", "WORLD_SIZE", "MASTER_PORT"} & set(os.environ)
     hvd.init(node_size=1)
+    assert (os.environ["RANK"], os.environ["WORLD_SIZE"]) == (f"{me.rank}", "2")
+    assert "LOCAL_RANK" not in os.environ, "a plain Accelerator would look for MASTER_ADDR"
