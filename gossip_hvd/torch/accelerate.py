@@ -10,11 +10,10 @@ from __future__ import annotations
 
 __all__ = ["GossipAccelerator", "attach"]
 
-import gc
 import logging
 import os
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from copy import copy
 from dataclasses import replace
@@ -29,6 +28,7 @@ from accelerate.local_sgd import LocalSGD
 from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.state import AcceleratorState, PartialState
 from accelerate.utils import DataLoaderConfiguration, DistributedType, recursively_apply
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import IterableDataset, RandomSampler
 
 import gossip_hvd.torch as hvd
@@ -79,9 +79,8 @@ def attach(accelerator: Accelerator, model: Any, optimizer: Any, **options: Any)
         )
     known = [i for i, one in enumerate(accelerator._optimizers) if one is optimizer]
     name = f"gossip_round_{known[0] if known else 'plain'}.txt"
-    plain = optimizer.optimizer if isinstance(optimizer, AcceleratedOptimizer) else optimizer
-    gossip = ddp.attach(model, plain, **options)
-    alive = weakref.ref(plain)  # The hooks outlive ``free_memory``.
+    gossip = ddp.attach(model, plain(optimizer), **options)
+    alive = weakref.ref(plain(optimizer))  # The hooks outlive ``free_memory``.
 
     def save(_: Any, __: Any, folder: str) -> None:
         if (one := alive()) is not None and accelerator.is_local_main_process:
@@ -146,8 +145,8 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
     def _begin(self, gossip: dict[str, Any] | None) -> None:
         """What this class adds to an ``Accelerator`` that is initialized."""
         self._gossip = dict(gossip or {})
-        self._examined: set[int] = set()
-        self._adopted: list[weakref.ref[torch.optim.Optimizer]] = []
+        self._distributed: weakref.WeakSet[Any] = weakref.WeakSet()
+        weakref.finalize(self, register_optimizer_step_pre_hook(weakly(self._adopt)).remove)
         _turn_off_local_sgd()
         # Accelerate would dispatch an IterableDataset from rank 0, for which all wait in each step.
         config = self.dataloader_config
@@ -172,8 +171,6 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         # All that the evaluation mode leaves out is the wrapper.
         prepared = super().prepare_model(model, *args[:1], **{**kwargs, "evaluation_mode": True})
         broadcast_model(model)
-        if (first := next((p for p in model.parameters() if p.requires_grad), None)) is not None:
-            _after_first_backward(first, weakly(self._warn_of_plain_optimizers))
         return prepared
 
     def prepare_optimizer(
@@ -200,48 +197,14 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
             named = self._names(optimizer)
             all_named = len(named) == len(set(_parameters(optimizer)))
             hvd.DistributedOptimizer(optimizer, named if all_named else None, **self._gossip)
+        self._distributed.add(optimizer)
 
-    def _plain_optimizers(self) -> list[torch.optim.Optimizer]:
-        """Those that train parameters of prepared models without gossip, in the models' order."""
-        gossiped = [one.parameters.names for one in trainings(running())]
-        every = (p for model in self._models for p in model.parameters() if p.requires_grad)
-        left = [p for p in every if not any(p in names for names in gossiped)]
-        known, self._examined = self._examined, set(map(id, left))
-        if self._examined <= known:
-            return []
-        gc.collect()  # Nothing leads from a parameter to its optimizer; all ranks must find alike.
-        found = [one for one in gc.get_objects() if issubclass(type(one), torch.optim.Optimizer)]
-        owners = {
-            p: one
-            for one in found
-            if hasattr(one, "_optimizer_step_pre_hooks")
-            for p in _parameters(one)
-        }
-        return [*dict.fromkeys(owners[p] for p in left if p in owners)]
-
-    def _warn_of_plain_optimizers(self) -> None:
-        if self._plain_optimizers():
-            _warn(
-                "an optimizer has not passed through prepare, so its gradients are not averaged "
-                "and the ranks train apart. Prepare it, or call accelerator.backward(loss)."
-            )
-            self._examined = set()
-
-    def backward(self, loss: torch.Tensor, **kwargs: Any) -> None:
-        """Compute gradients; as under DDP, an optimizer need not have been prepared."""
-        self._adopt()
-        super().backward(loss, **kwargs)
-
-    def _adopt(self) -> None:
-        for optimizer in self._plain_optimizers():
-            self._distribute(optimizer)
-            self._adopted.append(weakref.ref(optimizer))
-
-    def _gossips(self) -> list[Any]:
-        """Those of the prepared optimizers, and of the others that train prepared models."""
-        self._adopt()
-        every = [*(one.optimizer for one in self._optimizers), *(one() for one in self._adopted)]
-        return [optimizer.gossip for optimizer in dict.fromkeys(every) if optimizer is not None]
+    def _adopt(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        """As under DDP, an optimizer need not be prepared: it is distributed at its first step."""
+        if not is_distributed(optimizer) and (named := self._names(optimizer)):
+            gossiped = {p for one in trainings(running()) for p in one.parameters.names}
+            if any(p.requires_grad and p not in gossiped for _, p in named):
+                self._distribute(optimizer)
 
     def prepare_data_loader(self, data_loader: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Divide a data loader's batches among ranks, all in the same random order.
@@ -276,8 +239,8 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
     def no_sync(self, model: Any) -> Iterator[None]:
         """Let backward passes accumulate gradients without averaging them."""
         with ExitStack() as stack:
-            for gossip in self._gossips():
-                stack.enter_context(gossip.no_sync())
+            for optimizer in filter(is_distributed, self._distributed):
+                stack.enter_context(optimizer.gossip.no_sync())
             yield
 
     @contextmanager
@@ -411,17 +374,13 @@ def _turn_off_local_sgd() -> None:
     LocalSGD.__init__ = wrapped
 
 
+def plain(optimizer: Any) -> Any:
+    """The optimizer inside Accelerate's wrappers."""
+    return plain(optimizer.optimizer) if isinstance(optimizer, AcceleratedOptimizer) else optimizer
+
+
 def _parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [p for group in optimizer.param_groups for p in group["params"]]
-
-
-def _after_first_backward(parameter: Any, function: Callable[[], None]) -> None:
-    def once(_: torch.Tensor) -> None:
-        handle.remove()
-        function()
-
-    hooks: Any = torch.utils.hooks
-    handle = parameter.register_hook(hooks.unserializable_hook(once))
 
 
 _each = partial(recursively_apply, error_on_other_type=True)

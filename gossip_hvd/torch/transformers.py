@@ -10,17 +10,14 @@ from __future__ import annotations
 
 __all__ = ["GossipCallback", "Trainer", "TrainingArguments"]
 
-import logging
 import weakref
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property
-from pathlib import Path
 from typing import Any
 
 import torch
 import transformers
-from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.utils import DistributedType
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
@@ -28,16 +25,13 @@ from torch.nn.parallel import DistributedDataParallel
 import gossip_hvd.torch as hvd
 from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.job import session
 from gossip_hvd.job.environment import several_ranks
 from gossip_hvd.torch import ddp
-from gossip_hvd.torch.accelerate import GossipAccelerator, in_two_turns, job_in_states
+from gossip_hvd.torch.accelerate import GossipAccelerator, in_two_turns, job_in_states, plain
 from gossip_hvd.torch.averaging import average_parameters
 from gossip_hvd.torch.buffers import broadcast_model
 from gossip_hvd.torch.distributed import wait_for_all
 from gossip_hvd.torch.training.wrapped import is_distributed, weakly
-
-log = logging.getLogger("gossip_hvd")
 
 REFUSED = {
     "deepspeed": "every rank needs the whole model",
@@ -52,6 +46,8 @@ REFUSED = {
 
 class TrainingArguments(transformers.TrainingArguments):  # type: ignore[misc]
     """Hugging Face's arguments, which know this job's ranks; calls ``hvd.init`` if nobody has.
+
+    Any trainer that gets them trains by gossip, as with a ``GossipCallback()``.
 
     Raises:
         ConfigError: for an argument that cannot be used with gossip, such as ``fsdp``.
@@ -72,8 +68,8 @@ class TrainingArguments(transformers.TrainingArguments):  # type: ignore[misc]
     def _setup_devices(self) -> torch.device:
         if not hvd.is_initialized():
             hvd.init()
-        if __name__ not in (closers := session.current().closers):
-            closers[__name__] = register_module_module_registration_hook(_warn_of_ddp).remove
+        if _OfArguments not in (defaults := transformers.trainer.DEFAULT_CALLBACKS):
+            defaults.append(_OfArguments)
         with job_in_states():
             device: torch.device = super()._setup_devices
         if device.type == "cuda":  # one GPU for each rank, not DataParallel over all
@@ -88,38 +84,7 @@ class TrainingArguments(transformers.TrainingArguments):  # type: ignore[misc]
         return in_two_turns((hvd.local_rank() if local else hvd.rank()) == 0)
 
 
-def _warn_of_ddp(parent: torch.nn.Module, name: str, _: Any) -> None:
-    """Another trainer has been given our arguments, and wraps its model."""
-    wraps = isinstance(parent, DistributedDataParallel) and name == "module"
-    if wraps and not _callbacks and hvd.rank() == 0:
-        log.warning(
-            "gossip_hvd: this trainer trains by plain DDP, without gossip. Give it "
-            "callbacks=[%s.GossipCallback()].",
-            __name__,
-        )
-
-
-class _Merging(transformers.TrainerCallback):  # type: ignore[misc]
-    """Knows whether the replicas differ, and merges them."""
-
-    replicas_differ = False
-
-    def merge(self, args: Any, model: torch.nn.Module) -> None:
-        if self.replicas_differ:
-            copies = args.ddp_broadcast_buffers is not False
-            average_parameters(model, buffers="auto" if copies else "statistics")
-            self.replicas_differ = False
-
-    def on_step_end(self, *_: Any, **__: Any) -> None:
-        # Peers wait for the round of a step that the loss scaler has left out.
-        run_all_pending()
-        self.replicas_differ = True
-
-    def on_train_end(self, args: Any, *_: Any, model: torch.nn.Module, **__: Any) -> None:
-        self.merge(args, model)
-
-
-class GossipCallback(_Merging):
+class GossipCallback(transformers.TrainerCallback):  # type: ignore[misc]
     """Lets Hugging Face's ``Trainer``, or any trainer derived from it, train by gossip.
 
     The replicas are merged before each evaluation and checkpoint, and when training ends. Put it
@@ -130,12 +95,12 @@ class GossipCallback(_Merging):
     """
 
     def __init__(self, **options: Any) -> None:
-        self._options, self._bare = options, False
+        self._options = options
+        self._has_begun = self._bare = self._replicas_differ = False
         self._wrappers: list[weakref.ref[torch.nn.Module]] = []
         # Callbacks are given the model, but not its wrapper.
         handle = register_module_module_registration_hook(weakly(self._note_wrapper))
         weakref.finalize(self, handle.remove)
-        _callbacks.add(self)
 
     def _note_wrapper(self, parent: torch.nn.Module, *_: Any) -> None:
         if isinstance(parent, DistributedDataParallel):
@@ -147,15 +112,13 @@ class GossipCallback(_Merging):
         Raises:
             ConfigError: if there are several ranks, and the trainer does not use DDP.
         """
-        if args.fsdp or args.deepspeed or (args.world_size == 1 and several_ranks()):
-            raise ConfigError(
-                "GossipCallback needs the trainer's DDP. Leave out fsdp and deepspeed; without "
-                "GPUs, set use_cpu=True."
-            )
-        optimizer = given["optimizer"]
-        while isinstance(optimizer, AcceleratedOptimizer):
-            optimizer = optimizer.optimizer
+        optimizer, self._has_begun = plain(given["optimizer"]), True
         if not is_distributed(optimizer):
+            if args.fsdp or args.deepspeed or (args.world_size == 1 and several_ranks()):
+                raise ConfigError(
+                    "GossipCallback needs the trainer's DDP. Leave out fsdp and deepspeed; without "
+                    "GPUs, set use_cpu=True."
+                )
             alive = (wrapper for one in self._wrappers if (wrapper := one()) is not None)
             wrapper = next((one for one in alive if model in one.modules()), None)
             self._bare = wrapper is None and args.world_size > 1
@@ -167,24 +130,41 @@ class GossipCallback(_Merging):
         if state.global_step:
             optimizer.gossip.begin_at(state.global_step)
 
-    def on_train_end(self, args: Any, *_: Any, model: torch.nn.Module, **__: Any) -> None:
-        """Merge the replicas."""
-        self.merge(args, model)
-        if self._bare:
-            del model.no_sync
-
     def on_step_end(self, *args: Any, **kwargs: Any) -> None:
         """Merge the replicas if the trainer is about to evaluate, save or stop."""
-        super().on_step_end()
-        self.on_epoch_end(*args, **kwargs)
+        if self._has_begun:
+            run_all_pending()  # Peers wait for the round of a step that a loss scaler has left out.
+            self._replicas_differ = True
+            self.on_epoch_end(*args, **kwargs)
 
     def on_epoch_end(self, args: Any, _: Any, control: Any, model: Any, **__: Any) -> None:
         """As after a step."""
         if control.should_evaluate or control.should_save or control.should_training_stop:
-            self.merge(args, model)
+            self._merge(args, model)
+
+    def on_train_end(self, args: Any, *_: Any, model: torch.nn.Module, **__: Any) -> None:
+        """Merge the replicas."""
+        self._merge(args, model)
+        if self._bare:
+            del model.no_sync
+
+    def _merge(self, args: Any, model: torch.nn.Module) -> None:
+        if self._replicas_differ:
+            copies = args.ddp_broadcast_buffers is not False
+            average_parameters(model, buffers="auto" if copies else "statistics")
+            self._replicas_differ = False
 
 
-_callbacks: weakref.WeakSet[GossipCallback] = weakref.WeakSet()
+class _OfArguments(GossipCallback):
+    """A default callback of all trainers; it begins after the others, if none has attached."""
+
+    def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
+        self._is_due = isinstance(args, TrainingArguments)
+
+    def on_epoch_begin(self, *args: Any, **given: Any) -> None:
+        if self._is_due and (self._has_begun or not is_distributed(plain(given["optimizer"]))):
+            super().on_train_begin(*args, **given)
+        self._is_due = False
 
 
 class Trainer(transformers.Trainer):  # type: ignore[misc]
@@ -221,9 +201,9 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
                 "callbacks=[GossipCallback()]."
             )
         self._gossip_options = gossip
-        self._merging = _Merging()
+        self._callback = GossipCallback()
         super().__init__(model, args, *more, **named)
-        self.callback_handler.callbacks.insert(0, self._merging)
+        self.callback_handler.callbacks.insert(0, self._callback)
 
     def create_accelerator_and_postprocess(self) -> None:
         """Make a ``GossipAccelerator``; the trainer has no argument for its accelerator's class."""
@@ -234,7 +214,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate the merged model; all ranks must call this."""
-        self._merging.merge(self.args, self.model)
+        self._callback._merge(self.args, self.model)
         # The trainer would subtract the first evaluation's broadcast from every later one's time.
         self.__dict__.pop("model_preparation_time", None)
         return super().evaluation_loop(*args, **kwargs)
@@ -251,7 +231,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         super()._maybe_log_save_evaluate(tr_loss, *args, **kwargs)
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-        self._merging.merge(self.args, self.model)
+        self._callback._merge(self.args, self.model)
         super()._save_checkpoint(*args, **kwargs)
         wait_for_all("Trainer saves a checkpoint")
         # Other hosts may not see rank 0's folder.
@@ -275,16 +255,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         finally:
             state.distributed_type = before
 
-    def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
-        super()._load_optimizer_and_scheduler(checkpoint)
-        # Older versions have not read the trainer's state yet.
-        name = transformers.trainer.TRAINER_STATE_NAME
-        if checkpoint is not None and (path := Path(checkpoint, name)).is_file():
-            step = transformers.TrainerState.load_from_json(path).global_step
-            self.optimizer.optimizer.gossip.begin_at(step)
-
     def _load_best_model(self) -> None:
-        self._merging.merge(self.args, self.model)
+        self._callback._merge(self.args, self.model)
         super()._load_best_model()
         # Other hosts may not see rank 0's folder.
         broadcast_model(self.model)

@@ -279,14 +279,12 @@ def an_optimizer_need_not_be_prepared() -> None:
         model = torch.nn.Linear(4, 2)
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
         model = accelerator.prepare(model)
-        loss = model(data[rank][0]).square().sum()
-        with mock.patch.object(logging.getLogger("gossip_hvd"), "warning") as warning:
+        for step in (1, 2):
+            optimizer.zero_grad()
+            loss = model(data[rank][0]).square().sum()
             accelerator.backward(loss) if through_accelerator else loss.backward()
-        told = "has not passed through prepare" in str(warning.call_args_list)
-        assert told == (rank == 0 and not through_accelerator)
-        if through_accelerator:
             optimizer.step()
-            assert optimizer.gossip.round == 1
+            assert optimizer.gossip.round == step
             assert_equal(model)
     accelerator.free_memory()
 

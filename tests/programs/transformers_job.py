@@ -6,12 +6,10 @@ samples, and report its losses.
 
 from __future__ import annotations
 
-import logging
 import runpy
 import sys
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import pytest
 import tokenizers
@@ -23,7 +21,7 @@ from transformers.trainer_pt_utils import distributed_concat
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.torch.transformers import Trainer, TrainingArguments
+from gossip_hvd.torch.transformers import GossipCallback, Trainer, TrainingArguments
 
 FOLDER = Path(sys.argv[1])
 STEPS, RATE = 3, 0.1
@@ -153,11 +151,17 @@ def knows_that_it_is_distributed() -> None:
     assert trainer.model_wrapped is trainer.model
 
 
-def another_trainer_without_the_callback_is_named() -> None:
-    args = trainer_of("foreign").args
-    with mock.patch.object(logging.getLogger("gossip_hvd"), "warning") as warning:
-        transformers.Trainer(gpt2(0), args, None, SAMPLES).train()
-    assert ("trains by plain DDP" in str(warning.call_args_list)) == (hvd.rank() == 0)
+def the_arguments_bring_gossip_to_another_trainer() -> None:
+    ours = trainer_of("ours")
+    ours.train()
+    for name, callbacks in (("crossover", []), ("allreduce", [GossipCallback(method="allreduce")])):
+        other = transformers.Trainer(gpt2(0), trainer_of(name).args, None, SAMPLES)
+        for callback in callbacks:
+            other.add_callback(callback)
+        other.train()
+        gossip = other.optimizer.optimizer.gossip
+        assert (gossip.method.name, gossip.round) == (name, STEPS)
+        torch.testing.assert_close(weights(other.model), weights(ours.model))
 
 
 def refuses_by_name() -> None:
@@ -176,6 +180,6 @@ if __name__ == "__main__":
     merges_buffers_as_ddp_does()
     the_example_learns()
     knows_that_it_is_distributed()
-    another_trainer_without_the_callback_is_named()
+    the_arguments_bring_gossip_to_another_trainer()
     refuses_by_name()
     print("all passed")
