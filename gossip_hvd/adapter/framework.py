@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
+from gossip_hvd.adapter.iterations import Watch
 from gossip_hvd.buffer.layout import Field
 from gossip_hvd.buffer.memory import Memory
 
@@ -57,6 +58,10 @@ class Framework(Protocol):
 
     name: str
     hvd: Any
+
+    @property
+    def forwards(self) -> Watch:
+        """Reports forward passes after SIGTERM."""
 
     def untraced(self, function: Action) -> Action:
         """The function, marked so that the framework's compiler does not trace into it."""

@@ -11,6 +11,7 @@ import torch
 
 from gossip_hvd.adapter import iterations
 from gossip_hvd.adapter.checks.checks import Checks
+from gossip_hvd.adapter.checks.sampling import is_sampled
 from gossip_hvd.adapter.model import Callbacks, Model
 from gossip_hvd.adapter.registry import Adapter, everywhere, register, running
 from gossip_hvd.buffer.blocks import Segments
@@ -20,8 +21,9 @@ from gossip_hvd.job.session import current
 from gossip_hvd.torch.training import mistakes
 from gossip_hvd.torch.training.checked_steps import CheckedSteps
 from gossip_hvd.torch.training.ddp_reduction import DdpReduction
+from gossip_hvd.torch.training.forwards import TorchForwards
 from gossip_hvd.torch.training.gradients import Named
-from gossip_hvd.torch.training.local_parameters import replicate
+from gossip_hvd.torch.training.local_parameters import note_gradients, replicate
 from gossip_hvd.torch.training.parameters import TrainedParameters
 from gossip_hvd.torch.training.projections import Projections
 from gossip_hvd.torch.training.ready import ReadyGradients
@@ -68,7 +70,7 @@ class Training:
         self._surplus = mistakes.SurplusExchanges()
         self.checks = Checks(model)
         self._checked = CheckedSteps(self.checks, optimizer, self.parameters, self.shadows)
-        replicate(session, self.parameters.names)
+        replicate(self.parameters.names)
         self._skipping = False
         self._early: ReadyGradients | None = None  # if the last backward has used it
         self._rates_before: list[float] = []  # learning rates when backward ended
@@ -110,6 +112,7 @@ class Training:
         """This rank's gradients are on their way to the node; before any wait."""
         model = self.model
         model.engine.ctx.record.mark("reduce")
+        self._steps.reducing()
         self.shadows.skip(UNUSED)
         if not self.shadows.following and (others := _undecided()):
             others[min(others)].shadows.word(LATER)
@@ -145,7 +148,13 @@ class Training:
         model.reduced()
         self._checked.reduced()
         self.shadows.pending = self.shadows.leader is not None
-        iterations.reduced(model)
+        if is_sampled(self.checks.count):
+            note_gradients(self.parameters.names)
+        iterations.reduced(model, TorchForwards)
+
+    def before_closure_step(self) -> None:
+        """The next forward pass lies inside a step, where a job must not stop."""
+        iterations.before_forward(self.model.session)
 
     def before_step(self, closure: Closure | None) -> Closure | None:
         """The optimizer is about to step; returns the closure that it is to call."""
@@ -344,7 +353,7 @@ class Training:
         new = [p for p in given if p not in self.parameters.names]
         _take_over(new, f"add_param_group, with more {RETRAINING}")
         self.reduction.add(self.parameters.add(new))
-        replicate(self.model.session, new)
+        replicate(new)
 
     def hand_over(self, ids: set[int], *, together: bool) -> None:
         """Train these parameters no more, since another optimizer does.

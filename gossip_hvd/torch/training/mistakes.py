@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import logging
 import sys
 from collections.abc import Mapping, Sequence
@@ -16,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import Method
 from gossip_hvd.torch.operations import compat, dtensors
+from gossip_hvd.torch.training import modules
 
 log = logging.getLogger("gossip_hvd")
 
@@ -164,9 +164,8 @@ class SurplusExchanges:
 def _warn_of_ddp(names: Mapping[torch.Tensor, str]) -> None:
     if not (distributed.is_available() and distributed.is_initialized()):
         return
-    # Nothing leads from a parameter to the modules that hold it.
-    for wrapper in gc.get_objects():
-        if not issubclass(type(wrapper), DistributedDataParallel):
+    for wrapper in modules.known():
+        if not isinstance(wrapper, DistributedDataParallel):
             continue
         name = next((names[p] for p in wrapper.parameters() if p in names), None)
         attached = hasattr(getattr(wrapper, "reducer", None), "reductions")  # see ``ddp.attach``

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 import shutil
 import tempfile
+from unittest import mock
 
 import pytest
 import torch
@@ -323,6 +325,27 @@ def test_a_merge_leaves_rank_local_parameters_alone(me: Rank) -> None:
     with warned(me):  # It is asked for by itself.
         hvd.average_parameters(model.table)
     assert equal_everywhere(me, model.table.weight)
+
+
+@on_ranks([Job(2)])
+def test_a_table_whose_gradients_were_not_seen_is_left_alone_or_named(me: Rank) -> None:
+    model = copy.deepcopy(Hybrid(me.rank))  # PyTorch reports no module of a copy.
+    model.steps(model.optimizers())
+    with warned(me, "'table.weight'", "local to a rank"):
+        hvd.average_parameters(model)
+    assert not equal_everywhere(me, model.table.weight)
+
+    model = Hybrid(me.rank)  # The table is trained by backward passes of its own, if at all.
+    optimizers = model.optimizers()
+    with warned(me, "'table.weight'", "far from their mean"):
+        hvd.average_parameters(model)
+    with tempfile.TemporaryDirectory() as mine:
+        folder, model.table = me.gather(mine)[0], Hybrid(me.rank).table
+        hvd.save_checkpoint(folder, model=model, optimizer=optimizers["shared"])
+        with mock.patch.object(logging.getLogger("gossip_hvd"), "warning") as warning:
+            hvd.restore(folder, model=model, optimizer=optimizers["shared"], merge=True)
+        assert ("give restore its optimizer" in str(warning.mock_calls)) == (me.rank == 0)
+        me.settle()
 
 
 @on_ranks([Job(2)], bare=True)
