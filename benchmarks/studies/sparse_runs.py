@@ -5,26 +5,34 @@ from __future__ import annotations
 import itertools
 import platform
 import time
+import warnings
 from collections.abc import Mapping
 from functools import cache, partial
 from typing import Any
 
 import numpy as np
+import torch
+from torch.func import functional_call, vmap
+from torch.nn.functional import cross_entropy
 
 from benchmarks.studies.sparse_rivals import PowerSGD, SparseLoCo
-from gossip_hvd.analysis.simulation.optimizers import SGD, AdamW, Optimizer
+from gossip_hvd.analysis.simulation.optimizers import SGD, Optimizer
 from gossip_hvd.analysis.simulation.problems.fashion import fashion_samples
 from gossip_hvd.analysis.simulation.problems.library import CHARACTERS, library_samples
-from gossip_hvd.analysis.simulation.problems.problem import layout_for, tensors
+from gossip_hvd.analysis.simulation.problems.problem import Weights, layout_for, tensors
 from gossip_hvd.analysis.simulation.problems.samples import Samples, Shards
 from gossip_hvd.analysis.simulation.study import SimulatedTraining
 from gossip_hvd.analysis.simulation.vector import VectorSimulation
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.methods import Sparse, method_of
+from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.torch.problems.convolutional import convolutional
 from gossip_hvd.torch.problems.modules import ModuleProblem
 from gossip_hvd.torch.problems.transformer import Transformer
+
+WARMUP = 0.1
+"""The part of the steps in which AdamW's rate rises; all-reduce is a weak baseline without."""
 
 DIVERGED = 99.0
 """The loss of a run whose values are not finite."""
@@ -40,6 +48,46 @@ class Divided(Shards):
     def at(self, step: int) -> Array:
         """See ``Shards.at``."""
         return super().at(step).reshape(self._nodes, -1)
+
+
+class Stacked(ModuleProblem):
+    """Computes all nodes in one call, which is faster for many nodes with a few samples each."""
+
+    def gradients(self, weights: Weights, step: int, out: Weights) -> Array:
+        """See ``Problem.gradients``."""
+        chosen = self._shards.at(step)
+        own = {name: torch.from_numpy(x).requires_grad_() for name, x in weights.items()}
+        inputs = torch.from_numpy(self._samples.inputs[chosen])
+        labels = torch.from_numpy(self._samples.labels[chosen]).flatten(1).long()
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "There is a performance drop")  # in attention
+            scores = vmap(partial(functional_call, self._module))(own, inputs)
+        losses = cross_entropy(scores.flatten(0, 1), labels.flatten(), reduction="none")
+        losses = losses.view(labels.shape).mean(dim=1)
+        for name, found in zip(
+            own, torch.autograd.grad(losses.sum(), [*own.values()]), strict=True
+        ):
+            out[name][...] = found.numpy()
+        return losses.detach().numpy()
+
+
+class ClippedAdamW(Optimizer):
+    """Clips each node's gradient to norm 1; then PyTorch's fused AdamW, for speed."""
+
+    name = "AdamW"
+    slots = (GRADIENTS,)
+    _inner: torch.optim.AdamW | None = None
+
+    def step(self, arrays: Mapping[str, Array], rate: float) -> None:
+        """See ``Optimizer.step``."""
+        if self._inner is None:
+            x = torch.from_numpy(arrays[WEIGHTS])
+            x.grad = torch.from_numpy(arrays[GRADIENTS])
+            self._inner = torch.optim.AdamW([x], betas=(0.9, 0.99), fused=True)
+        for row in arrays[GRADIENTS]:
+            row /= max(1, np.sqrt(row @ row))
+        self._inner.param_groups[0]["lr"] = rate
+        self._inner.step()
 
 
 @cache
@@ -77,15 +125,15 @@ def trained(run: Mapping[str, Any]) -> dict[str, Any]:
         run["seed"],
     )
     began = time.process_time()
-    problem = ModuleProblem(make, samples, Divided(samples, nodes, run["batch"], seed), seed=seed)
+    kind = Stacked if nodes > 4 else ModuleProblem
+    problem = kind(make, samples, Divided(samples, nodes, run["batch"], seed), seed=seed)
     layout = layout_for(problem, "blocks")
-    inner = SGD(0.9) if run["task"] == "images" else AdamW(0.9, 0.99)
+    inner = SGD(0.9) if run["task"] == "images" else ClippedAdamW()
     simulation = VectorSimulation(
         Cluster.grouped(nodes, 1),
         layout=layout,
         seed=seed,
         slots=inner.slots,
-        clip=None if run["task"] == "images" else 1.0,
         **_exchange(run, inner.name),
     )
     weights, split = simulation.values(), partial(tensors, problem, layout)
@@ -96,9 +144,12 @@ def trained(run: Mapping[str, Any]) -> dict[str, Any]:
     elif run["rule"] == "SparseLoCo":
         options = run["period"], run["outer_rate"], run["senders"]
         optimizer = SparseLoCo(inner, weights, dense / run["ratio"], *options)
-    training = SimulatedTraining(
-        simulation, problem, optimizer, lambda step: run["rate"] * (1 - step / steps)
-    )
+
+    def rate(step: int) -> float:
+        rising = 1 if isinstance(inner, SGD) else (step + 1) / (WARMUP * steps)
+        return float(run["rate"] * min(rising, 1 - step / steps))
+
+    training = SimulatedTraining(simulation, problem, optimizer, rate)
     with np.errstate(all="ignore"):
         for _ in itertools.islice(training.run(steps + 1, steps + 1), steps):  # It tests nothing.
             pass
