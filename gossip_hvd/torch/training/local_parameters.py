@@ -5,12 +5,14 @@ Gradients and optimizers may be gone when a model is merged, so parameters are m
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 
 import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 
+from gossip_hvd.adapter.checks.sampling import is_sampled
 from gossip_hvd.torch.training import modules
+from gossip_hvd.torch.training.observers import Observer
 
 Tensors = Mapping[str, torch.Tensor]
 
@@ -44,11 +46,15 @@ def replicate(parameters: Iterable[torch.Tensor]) -> None:
     _replicated.add(parameters)
 
 
-def note_gradients(replicas: Collection[torch.Tensor]) -> None:
-    """A backward pass has ended that reduces the gradients of these; mark all others with one."""
-    _replicated.add(replicas)  # The model may have moved since it was wrapped.
-    every = (p for module in modules.known() for p in modules.own(module) if p not in replicas)
-    _with_gradient.add(p for p in every if p.is_leaf and p.grad is not None)
+class GradientMarks(Observer):
+    """Marks the parameters that get gradients beside those of a distributed optimizer."""
+
+    def reduced(self) -> None:  # noqa: D102
+        if is_sampled(self.seen.checks.count):
+            replicas = self.seen.parameters.names
+            _replicated.add(replicas)  # The model may have moved since it was wrapped.
+            others = (p for one in modules.known() for p in modules.own(one) if p not in replicas)
+            _with_gradient.add(p for p in others if p.is_leaf and p.grad is not None)
 
 
 def held_by(optimizers: Iterable[torch.optim.Optimizer]) -> set[torch.Tensor]:

@@ -76,6 +76,27 @@ def test_a_failed_rank_ends_the_job_and_a_restart_resumes(tmp_path: Path) -> Non
     assert not done.left
 
 
+BOTH = """
+import sys, torch, torch.distributed as dist, gossip_hvd.torch as hvd
+
+hvd.init(node_size=1)
+dist.init_process_group("gloo", f"file://{sys.argv[1]}/store", rank=hvd.rank(), world_size=2)
+model = torch.nn.Linear(2, 1)
+optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), method="none")
+wrapper = torch.nn.parallel.DistributedDataParallel(model)
+wrapper(torch.ones(2)).sum().backward()
+optimizer.step()
+dist.destroy_process_group()
+"""
+
+
+def test_a_ddp_that_is_not_attached_is_named(tmp_path: Path) -> None:
+    environ = {"GLOO_SOCKET_IFNAME": "lo"}
+    done = launch(BOTH, 2, f"{tmp_path}", limit=120, environ=environ)
+    assert done.code == 0, done.text
+    assert done.text.count("two libraries average at once") == 1
+
+
 TERMINATED = """
 import os, signal, sys, time, torch, torch.distributed as dist
 from gossip_hvd.torch import ddp
