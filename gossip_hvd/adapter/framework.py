@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from gossip_hvd.adapter.iterations import Watch
 from gossip_hvd.buffer.layout import Field
 from gossip_hvd.buffer.memory import Memory
 
@@ -58,10 +57,6 @@ class Framework(Protocol):
 
     name: str
     hvd: Any
-
-    @property
-    def forwards(self) -> Watch:
-        """Reports forward passes after SIGTERM."""
 
     def untraced(self, function: Action) -> Action:
         """The function, marked so that the framework's compiler does not trace into it."""

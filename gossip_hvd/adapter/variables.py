@@ -412,8 +412,8 @@ class VariablesTraining:
 
     def _count_step(self) -> None:
         """For the stop after SIGTERM. No step is skipped here, and a tape's cannot be seen."""
-        iterations.reduced(self.model, self.framework.forwards)
-        iterations.stepped(self.model)
+        iterations.reduced(self.model)
+        iterations.stepped(self.model, on_loop_thread=False)
 
     def _learn(self, rate: float | None = None, loss: float | None = None) -> None:
         if rate is not None:

@@ -5,7 +5,7 @@ every rank for the number of its present one. The largest of these numbers belon
 iteration; until a rank knows it, the rank does not go beyond the number that it has named. So no
 rank waits for one that has stopped. These messages travel with the watchdog's, twice a second.
 
-The program may say where an iteration ends; otherwise see ``adapter.iterations``.
+The program may say where an iteration ends; otherwise ``adapter.iterations`` finds out.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from gossip_hvd.failures.waits import Facts, waiting
 LOOK = 0.1
 """Seconds between two checks of a rank that waits for the number of the last step."""
 
-NO_FORWARD = 16
-"""Reductions without a forward pass that was seen, after which the job stops inside a step."""
+NO_LOOP = 16
+"""Reductions without the end of a pass of any loop, after which the job stops inside a step."""
 
 EXIT = 128 + signal.SIGTERM
 """Exit code of a rank that has ended on SIGTERM."""
@@ -43,11 +43,9 @@ class Terminator:
         step: reductions of this rank; an iteration that the program marks counts at least once.
         latest: by the number of a model, ``step`` at its last reduction.
         steps_heard: by model, ``latest`` at the last step that any rank has announced.
-        order: by model, the place of its first step among those of all models.
         explicit: whether the program marks the ends of its iterations.
-        has_forward: whether the program's forward passes can be seen.
-        before_forward: whether the job is stopping before one.
-        stop: tells ranks that are out of data, and calls ``leave``; set while ``searching``.
+        has_loop: whether the steps are known to be made in a Python loop.
+        thread: the one that runs the training loop.
         callbacks: run after the last step, in order.
     """
 
@@ -57,9 +55,8 @@ class Terminator:
         self.step = self._step_at_mark = 0
         self.latest: dict[int, int] = {}
         self.steps_heard: dict[int, int] = {}
-        self.order: dict[int, int] = {}
-        self.explicit = self.has_forward = self.before_forward = self._leaving = False
-        self.stop: Callable[[str], None] | None = None
+        self.explicit = self.has_loop = self._leaving = False
+        self.thread = threading.main_thread().ident or 0
         self.callbacks: list[Callable[[], None]] = []
         self._rank, self._size, self._mailbox = rank, size, mailbox
         self._signal_came = self._reported = False
@@ -122,10 +119,9 @@ class Terminator:
         self._send([0], "stepped", model=model, step=self.latest.get(model, 0))
 
     def stepped(self) -> None:
-        """A step is over; the job stops here only if no forward pass can be seen."""
-        late = self.searching and self.step >= (self._last or 0) + NO_FORWARD
-        if late and self.stop and not self.has_forward:
-            self.stop("inside optimizer.step(), since no call of a module in training was seen")
+        """A step is over; the job stops here only if there seems to be no loop around it."""
+        if self.searching and not self.has_loop and self.step >= (self._last or 0) + NO_LOOP:
+            self.leave("inside optimizer.step(), since it is called by no Python loop")
 
     def iteration_ended(self) -> None:
         """The program marks the end of an iteration; from now on the job stops nowhere else."""

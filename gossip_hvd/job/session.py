@@ -180,8 +180,8 @@ def on_terminate(callback: Callable[[], None]) -> None:
 
     Batch systems send SIGTERM before they end a job. If any rank receives it, all ranks finish the
     same iteration of the training loop, call their functions, and exit with code 143. So a function
-    may save a checkpoint together with the other ranks. They stop in ``end_of_iteration`` if the
-    program calls it, and else with a warning before the next forward pass after a step.
+    may save a checkpoint together with the other ranks. An iteration is a pass of the innermost
+    loop in which every optimizer steps, unless the program calls ``end_of_iteration``.
 
     Call ``on_terminate`` in the main thread of every rank, after ``init`` and before the first
     step. The launcher must leave enough time: when mpirun itself is ended, it gives its ranks one
@@ -201,8 +201,9 @@ def on_terminate(callback: Callable[[], None]) -> None:
 def end_of_iteration() -> None:
     """Mark where the job may stop after SIGTERM; from the first call on it stops nowhere else.
 
-    Without it the job stops before a forward pass, when the loop may have fetched its next batch.
-    Call it on every rank, in Python and not inside ``tf.function``. It waits for no other rank.
+    Most loops need no mark: see ``on_terminate``. One is needed where an iteration has an inner
+    loop in which every optimizer steps, as in PPO, or adds up the gradients of several tapes. Call
+    it on every rank, in Python and not inside ``tf.function``. It waits for no other rank.
 
     Raises:
         SystemExit: after SIGTERM, once the functions of ``on_terminate`` have run.

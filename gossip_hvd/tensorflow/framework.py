@@ -21,7 +21,6 @@ from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.tensorflow.averaging import average_gradients, average_number
-from gossip_hvd.tensorflow.forwards import TensorFlowForwards
 from gossip_hvd.tensorflow.variable_memory import TensorFlowMemory, field_of, native
 
 
@@ -30,7 +29,6 @@ class TensorFlow:
 
     name = "tensorflow"
     hvd = horovod
-    forwards = TensorFlowForwards
 
     def untraced(self, function: Action) -> Action:
         """The function, whose code AutoGraph then leaves alone; its operations are still traced."""

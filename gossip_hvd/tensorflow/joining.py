@@ -72,7 +72,7 @@ def follow_until_all_join(*, in_graph: bool = False) -> int:
     repeaters = functools.cache(functools.partial(_repeater, in_graph=in_graph))
 
     def follow(step: str) -> None:
-        current.terminator.has_forward = True  # that of the others
+        current.terminator.has_loop = True  # that of the others
         if step == STOP:
             current.terminator.leave()
         repeaters(step)()

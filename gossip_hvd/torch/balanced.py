@@ -144,7 +144,6 @@ class BalancedDataLoader(DataLoader[Any]):
         sampler.balance = _balance(sampler.batch_size, speed, max_batch_size, ahead)
         self.shares, self.weight = sampler.shares(0, 0) if len(dataset) else (), 1.0
         self._done, self._begun = 0, False  # samples handed out; whether a batch is complete
-        self._fetched = 0, 0  # where the current batch begins, and the reductions before it
         self._loop = object()  # identifies the newest one
         if sampler.balance.measures:
             current.sample_weight.synchronize = _wait_for_gpu
@@ -164,9 +163,7 @@ class BalancedDataLoader(DataLoader[Any]):
     def state_dict(self) -> dict[str, Any]:
         """The position after the program's current batch; equal on all ranks."""
         sampler = self._sampler
-        terminator, (begin, reductions) = self._session.terminator, self._fetched
-        unused = terminator.before_forward and terminator.step == reductions  # after SIGTERM
-        position = {"epoch": sampler.epoch, "samples": begin if unused else self._done}
+        position = {"epoch": sampler.epoch, "samples": self._done}
         return {**position, "speeds": list(sampler.balance.speeds), **self._order}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -195,7 +192,6 @@ class BalancedDataLoader(DataLoader[Any]):
         self._session.sample_weight.end_loop(self._loop)
         self._sampler.epoch, self._sampler.start = epoch, done
         self._done, self._begun, self._loop = done, False, object()
-        self._fetched = done, 0
 
     def __iter__(self) -> Any:
         """Yield this rank's part of each batch of an epoch."""
@@ -216,7 +212,6 @@ class BalancedDataLoader(DataLoader[Any]):
                 self.shares = sampler.shares(balance.batches, begin)
                 self.weight = weight_of(sampler.rank, self.shares)
                 self._done = begin + sum(self.shares)
-                self._fetched = begin, self._session.terminator.step
                 weight.begin_batch(loop, self.weight)
                 yield batch
                 if loop is not self._loop:

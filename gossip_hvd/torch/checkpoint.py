@@ -11,12 +11,14 @@ See docs/checkpoints.md. Files are plain tensors and JSON; nothing is unpickled.
 from __future__ import annotations
 
 import logging
+import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 
 from gossip_hvd.adapter.buffers import is_statistic, warn_of_unlike
@@ -31,12 +33,11 @@ from gossip_hvd.checkpoint.together import load_newest, with_all_ranks
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.torch.buffers import saved_buffers
-from gossip_hvd.torch.operations import generators
 from gossip_hvd.torch.operations.dtensors import SHARDING, as_shards, load_shards, state_of
 from gossip_hvd.torch.operations.values import KINDS
 from gossip_hvd.torch.saved import FORMAT, from_saved
 from gossip_hvd.torch.training.events import trainings
-from gossip_hvd.torch.training.local_parameters import held_by, local_among, undecided_among
+from gossip_hvd.torch.training.local_parameters import local_among
 from gossip_hvd.torch.training.torch_front import TorchGossip
 
 log = logging.getLogger("gossip_hvd")
@@ -122,7 +123,7 @@ def save_checkpoint(
             "model": {name: as_shards(dict(state_of(one))) for name, one in models.items()},
             "optimizer": {name: as_shards(state_of(one)) for name, one in optimizers.items()},
             "gossip": gossip,
-            "random": generators.states(),
+            "random": _generators(),
             "extra": extra,
         }
         changes: list[str] = []
@@ -196,7 +197,7 @@ def restore(
             gossip.load_state_dict(state["gossip"].get(name, {}))
         rounds[name] = gossip.round
     if not merged:
-        party.together(RESTORE, lambda: generators.restore(state["random"]))
+        party.together(RESTORE, lambda: _set_generators(state["random"]))
     _log_restored(party, found, merged)
     return Restored(found.path, state["extra"], merged, rounds)
 
@@ -231,8 +232,7 @@ def _mean(found: Found, models: Mapping[str, Any], optimizers: Mapping[str, Any]
     try:
         gossip = files.plain(["gossip"])
         masses = _masses(gossip)
-        plain = held_by(o for o in optimizers.values() if not hasattr(o, "gossip"))
-        local = {name: _local(files, name, model, plain) for name, model in models.items()}
+        local = {name: _local(files, name, model) for name, model in models.items()}
         tensors = {p for its in local.values() for p in its.values()}
         state = {
             "model": {n: _merged_model(files, n, m, masses, local[n]) for n, m in models.items()},
@@ -250,23 +250,12 @@ def _mean(found: Found, models: Mapping[str, Any], optimizers: Mapping[str, Any]
     return state
 
 
-def _local(
-    files: Merge, name: str, model: Model, plain: set[torch.Tensor]
-) -> dict[str, torch.Tensor]:
+def _local(files: Merge, name: str, model: Model) -> dict[str, torch.Tensor]:
     """By their keys, the rank-local parameters of a model whose saved values differ."""
-    replicas = {p for one in trainings(running()) for p in one.parameters.names}
+    replicas = (p for one in trainings(running()) for p in one.parameters.names)
     state = state_of(model, keep_vars=True)
     named = {key: p for key, p in state.items() if isinstance(p, torch.nn.Parameter)}
-    local = local_among(named, replicas, plain)
-    rest = undecided_among(named, replicas).keys() - local.keys()
-    merged = [key for key in sorted(rest) if files.differs(["model", name, key])]
-    if any(named[key].dim() > 1 for key in merged) and session.current().world.rank == 0:
-        log.warning(
-            "gossip_hvd: restore averages %s, which no distributed optimizer trains. If it is "
-            "local to each rank, like a sharded embedding table, give restore its optimizer too. "
-            "If it is a moving average, set requires_grad=False.",
-            listed(merged),
-        )
+    local = local_among(named, replicas, search=True)
     return {key: p for key, p in local.items() if files.differs(["model", name, key])}
 
 
@@ -375,3 +364,37 @@ def _by_name(given: Any) -> dict[str, Any]:
 
 def _gossips(optimizers: Mapping[str, Any]) -> dict[str, TorchGossip]:
     return {n: o.gossip for n, o in optimizers.items() if hasattr(o, "gossip")}
+
+
+# Random generators -------------------------------------------------------------------------------
+
+
+def _generators() -> dict[str, Any]:
+    """The states of this process's global generators."""
+    state: dict[str, Any] = {"torch": torch.get_rng_state(), "python": random.getstate()}
+    numpy = np.random.get_state(legacy=True)
+    if isinstance(numpy, tuple):
+        state["numpy"] = [part.tolist() if isinstance(part, np.ndarray) else part for part in numpy]
+    if torch.cuda.is_available():
+        state["cuda"] = torch.cuda.get_rng_state()
+    return state
+
+
+def _set_generators(state: Any) -> None:
+    setters: dict[str, Callable[[Any], Any]] = {
+        "torch": torch.set_rng_state,
+        "python": random.setstate,
+        "numpy": lambda kept: np.random.set_state(
+            (kept[0], np.array(kept[1], np.uint32), *kept[2:])
+        ),
+    }
+    if torch.cuda.is_available():
+        setters["cuda"] = torch.cuda.set_rng_state
+    for name in state if isinstance(state, dict) else ():
+        try:
+            if name in setters:
+                setters[name](state[name])
+        except (RuntimeError, ValueError, TypeError, IndexError, KeyError) as error:
+            raise CheckpointError(
+                f"the saved state of the random generator of {name!r} does not fit: {error}"
+            ) from None

@@ -14,7 +14,6 @@ from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.torch.operations import compat
 from gossip_hvd.torch.operations.backend import countable
-from gossip_hvd.torch.training.forwards import TorchForwards
 from gossip_hvd.torch.training.reduction import NATIVE
 from gossip_hvd.torch.training.tensor_memory import TorchMemory, field_of
 
@@ -52,7 +51,6 @@ class Torch:
 
     name = "torch"
     hvd = horovod
-    forwards = TorchForwards
 
     def untraced(self, function: Action) -> Action:
         """The function, excluded from ``torch.compile`` (Keras's ``jit_compile=True``)."""

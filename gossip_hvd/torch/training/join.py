@@ -85,7 +85,7 @@ def join(device: int = -1) -> int:
 def _follow(by_key: dict[str, Training], key: str) -> None:
     """One step of an optimizer that some other rank still steps."""
     terminator = session.current().terminator
-    terminator.has_forward = True  # that of the others, who find the end of its iteration
+    terminator.has_loop = True  # that of the others, who find the end of its iteration
     if key == STOP:
         terminator.leave()
     if key not in by_key:

@@ -1,16 +1,16 @@
 """Where a step of an optimizer begins and ends, also where it fails, or calls another one's step.
 
-PyTorch calls hooks before and after ``step``, but none where it raises. So ``optimizer.step`` is
-wrapped in try/finally. The hooks remain, since a program may have taken the method before that.
+PyTorch calls hooks before and after ``step``, but none where it raises. So a step that has begun is
+known by its frame: once that is not on the stack any more, the step is over.
 """
 
 from __future__ import annotations
 
-import functools
-import inspect
+import sys
+import threading
 import weakref
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from types import FrameType
 from typing import Any, Protocol
 
 Closure = Callable[[], Any]
@@ -21,9 +21,6 @@ class StepListener(Protocol):
 
     def before_step(self, closure: Closure | None) -> Closure | None:
         """Directly before the outermost step; returns the closure to call in its place."""
-
-    def before_closure_step(self) -> None:
-        """Before that, if the step has a closure; it has not begun yet."""
 
     def after_step(self) -> None:
         """Directly after it."""
@@ -44,14 +41,12 @@ class StepHooks:
 
     def __init__(self, listener: StepListener) -> None:
         self._told = weakref.ref(listener)  # the optimizer keeps it
-        self._depth, self._guards, self._failed = 0, 0, False
+        self._steps: list[tuple[int, int]] = []  # thread and frame of each, the outermost first
 
     def in_step(self) -> bool:
         """Whether a step is being taken; if one has failed, the listener is told first."""
-        if self._failed:
-            self._failed = False
-            self._listener.step_failed()
-        return self._depth > 0
+        self._notice_failure(sys._getframe(1))
+        return bool(self._steps)
 
     @property
     def _listener(self) -> StepListener:
@@ -59,84 +54,49 @@ class StepHooks:
         assert listener is not None, "the optimizer keeps it"
         return listener
 
-    @contextmanager
-    def guard(self) -> Iterator[None]:
-        """A step that begins within it is over at its end."""
-        depth = self._depth
-        self._guards += 1
-        try:
-            yield
-        finally:
-            self._guards -= 1
-            self._end_at(depth)
-
-    def reducing(self) -> None:
-        """A step that went round the wrapper has failed, if gradients come without its closure."""
-        if not self._guards:
-            self._end_at(0)
-
-    def _end_at(self, depth: int) -> None:
-        if self._depth > depth:
-            self._depth, self._failed = depth, not depth
-
     def before(
         self, _: object, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
         """PyTorch's hook before a step; may replace its closure."""
-        if self.in_step():
-            self._depth += 1
+        frame = sys._getframe(1)
+        self._notice_failure(frame.f_back)
+        outermost = not self._steps
+        self._steps.append((threading.get_ident(), id(frame)))
+        if not outermost:
             return None
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
-        if callable(closure):
-            self._listener.before_closure_step()
-        with self.guard():
-            self._depth = 1
-            other = self._listener.before_step(closure if callable(closure) else None)
-            self._depth = 0
-        self._depth = 1
+        other = self._listener.before_step(closure if callable(closure) else None)
         if other is None:
             return None
-        other = self.guard()(other)
         if "closure" in kwargs:
             return args, {**kwargs, "closure": other}
         return (args[0], other, *args[2:]), kwargs
 
     def after(self, *_: Any) -> None:
         """PyTorch's hook after a step."""
-        if self._depth:
-            self._depth -= 1
-            if not self._depth:
+        if self._steps:
+            self._steps.pop()
+            if not self._steps:
                 self._listener.after_step()
 
+    def _notice_failure(self, frame: FrameType | None) -> None:
+        """Forget steps that are not on the stack any more."""
+        if not self._steps:
+            return
+        # On a GPU this may be the thread of backward, and the step another thread's.
+        here = threading.get_ident()
+        going = [
+            (thread, begun)
+            for thread, begun in self._steps
+            if _on_stack(begun, frame if thread == here else sys._current_frames().get(thread))
+        ]
+        failed, self._steps = len(going) < len(self._steps), going
+        if failed and not going:
+            self._listener.step_failed()
 
-class GuardedStep:
-    """``optimizer.step`` within ``StepHooks.guard``.
 
-    Schedulers take it apart as a bound method. A real one would keep its optimizer in a cycle.
-    """
-
-    def __init__(self, optimizer: Any, hooks: StepHooks) -> None:
-        earlier = vars(optimizer).get("step")  # that of a scheduler, say
-        functools.update_wrapper(self, earlier or type(optimizer).step)
-        vars(self).pop("__wrapped__")
-
-        @functools.wraps(type(optimizer).step)
-        def step(itself: Any, /, *args: Any, **kwargs: Any) -> Any:
-            with hooks.guard():
-                if earlier is not None:
-                    return earlier(*args, **kwargs)
-                return type(itself).step(itself, *args, **kwargs)
-
-        self.__func__, self.__signature__ = step, inspect.signature(optimizer.step)
-        self._optimizer = weakref.ref(optimizer)
-
-    @property
-    def __self__(self) -> Any:
-        """The optimizer."""
-        if (optimizer := self._optimizer()) is None:
-            raise ReferenceError("the optimizer of this step is gone: keep a reference to it.")
-        return optimizer
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Take the step."""
-        return self.__func__(self.__self__, *args, **kwargs)
+def _on_stack(wanted: int, frame: FrameType | None) -> bool:
+    """Whether the frame with this id is ``frame``, or one of its callers."""
+    while frame is not None and id(frame) != wanted:
+        frame = frame.f_back
+    return frame is not None

@@ -20,7 +20,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods.plan import MOMENTUM, VARIANCE
 from gossip_hvd.torch.operations import compat
-from gossip_hvd.torch.training.steps import GuardedStep, StepHooks
+from gossip_hvd.torch.training.steps import StepHooks
 
 T = TypeVar("T")
 
@@ -101,23 +101,19 @@ class WrappedOptimizer:
             refusal.remove()
             vars(optimizer).pop("gossip", None)
         self._hooks = [compat.after_loading(optimizer, weakly(loaded))]
-        self._given: list[tuple[weakref.ref[Any], str, int, Any]] = []
         for each in (optimizer, *_inside(optimizer)):
-            self._give(each, "step", GuardedStep(each, steps))
             self._hooks.append(each.register_step_pre_hook(steps.before))
             self._hooks.append(each.register_step_post_hook(steps.after))
+        # Not the values: they hold what holds this.
+        self._ours = {name: id(value) for name, value in attributes.items()}
+        self._before = {name: own for name, own in vars(optimizer).items() if name in attributes}
         for name, value in attributes.items():
-            self._give(optimizer, name, value)
+            setattr(optimizer, name, value)
         # It must not hold the optimizer, which would then never be deleted.
         self._end = weakref.finalize(optimizer, _off, number, on_parameters)
         self._end.atexit = False
         _attached.add(self)
         session.current().closers.setdefault("optimizers", _detach_all)
-
-    def _give(self, optimizer: torch.optim.Optimizer, name: str, value: object) -> None:
-        # Not the value: it holds what holds this.
-        self._given.append((weakref.ref(optimizer), name, id(value), vars(optimizer).get(name)))
-        setattr(optimizer, name, value)
 
     def detach(self, why: str = TAKEN_OVER) -> None:
         """Make the optimizer a plain one again, whose steps are refused until it is wrapped."""
@@ -130,14 +126,13 @@ class WrappedOptimizer:
             return
         if optimizer not in _retired:
             _retired[optimizer] = optimizer.register_step_pre_hook(functools.partial(_refuse, why))
-        for found, name, ours, before in self._given:
-            if (name, why) == ("gossip", ENDED):  # Programs read its counts in the end.
-                continue
-            # Somebody may have replaced it since.
-            if (each := found()) is not None and id(vars(each).get(name)) == ours:
-                delattr(each, name)
-                if before is not None:
-                    setattr(each, name, before)
+        if why == ENDED:
+            del self._ours["gossip"]  # Programs read its counts in the end.
+        for name, ours in self._ours.items():
+            if id(vars(optimizer).get(name)) == ours:  # else somebody has replaced it since
+                delattr(optimizer, name)
+                if name in self._before:
+                    setattr(optimizer, name, self._before[name])
 
     def extended(
         self,

@@ -97,20 +97,3 @@ def test_fit_resumes_inside_an_epoch_to_the_bit(me: Rank) -> None:
         assert fitted(f"{folder}/{last}") == whole, last
     me.settle()
     shutil.rmtree(folder, ignore_errors=True)
-
-
-@pytest.mark.slow
-@on_ranks([Job(2, adapter="tensorflow"), Job(2, adapter="keras-torch")], bare=True)
-def test_fit_without_our_callback_stops_between_two_batches(me: Rank) -> None:
-    ended, saved = [], []
-    hvd.init(node_size=1)
-    hvd.on_terminate(lambda: saved.extend([len(ended), int(model.optimizer.iterations.numpy())]))
-    agree_on(2)
-    model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(1)])
-    model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.1)), "mse")
-    counts = keras.callbacks.LambdaCallback(on_train_batch_end=lambda *_, **__: ended.append(1))
-    x = np.ones((16, 3), "float32")
-    with pytest.raises(SystemExit, match="143"):
-        model.fit(x, x[:, :1], batch_size=2, callbacks=[counts], verbose=0)
-    hvd.shutdown()
-    assert saved in ([2, 2], [3, 3])  # A graph is known to train once it has been seen to.

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import copy
 import logging
 import shutil
 import tempfile
-from unittest import mock
 
 import pytest
 import torch
@@ -327,27 +325,6 @@ def test_a_merge_leaves_rank_local_parameters_alone(me: Rank) -> None:
     assert equal_everywhere(me, model.table.weight)
 
 
-@on_ranks([Job(2)])
-def test_a_table_whose_gradients_were_not_seen_is_left_alone_or_named(me: Rank) -> None:
-    model = copy.deepcopy(Hybrid(me.rank))  # PyTorch reports no module of a copy.
-    model.steps(model.optimizers())
-    with warned(me, "'table.weight'", "local to a rank"):
-        hvd.average_parameters(model)
-    assert not equal_everywhere(me, model.table.weight)
-
-    model = Hybrid(me.rank)  # The table is trained by backward passes of its own, if at all.
-    optimizers = model.optimizers()
-    with warned(me, "'table.weight'", "far from their mean"):
-        hvd.average_parameters(model)
-    with tempfile.TemporaryDirectory() as mine:
-        folder, model.table = me.gather(mine)[0], Hybrid(me.rank).table
-        hvd.save_checkpoint(folder, model=model, optimizer=optimizers["shared"])
-        with mock.patch.object(logging.getLogger("gossip_hvd"), "warning") as warning:
-            hvd.restore(folder, model=model, optimizer=optimizers["shared"], merge=True)
-        assert ("give restore its optimizer" in str(warning.mock_calls)) == (me.rank == 0)
-        me.settle()
-
-
 @on_ranks([Job(2)], bare=True)
 def test_a_merging_restore_leaves_rank_local_parameters_alone(me: Rank) -> None:
     folder = me.gather(tempfile.mkdtemp() if me.rank == 0 else None)[0]
@@ -418,16 +395,3 @@ def test_a_parameter_with_a_distributed_master_copy_is_not_local() -> None:
     named, direct = dict(model.named_parameters()), list(model[1].parameters())
     assert list(local_among(named, direct)) == ["0.weight"]
     assert not local_among(named, [*direct, model[0].weight.detach().clone()])
-
-
-@on_ranks([Job(2)])
-def test_several_rounds_for_each_step_are_named_once(me: Rank) -> None:
-    model = nn.Linear(2, 1)
-    optimizer = hvd.DistributedOptimizer(sgd(model.parameters()), timing="blocking")
-    hvd.broadcast_parameters(model.state_dict(), 0)
-    with warned(me, "2 backward passes", "backward_passes_per_step=2"):
-        for _ in range(4):
-            optimizer.zero_grad()
-            for _ in range(2):
-                model(torch.ones(2)).sum().backward()
-            optimizer.step()

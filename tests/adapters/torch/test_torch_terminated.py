@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import sys
 import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -178,21 +179,6 @@ def in_a_thread(p):
         worker.submit(cleared_at_the_end, p).result()
 
 
-def evaluated(p):
-    """One rank evaluates after each step, before the iteration is over."""
-    for _ in range(p.done, p.total):
-        p.first.zero_grad()
-        p.loss().backward()
-        p.first.step()
-        if hvd.rank() == 0:
-            with torch.no_grad():
-                p.a(torch.ones(4))
-            p.a.eval()(torch.ones(4))
-            p.a.train()
-        hvd.barrier()
-        p.finish()
-
-
 def marked(p):
     """As PPO: the inner loop looks like a training loop."""
     for _ in range(p.done, p.total):
@@ -211,8 +197,8 @@ LOOPS = [
     (one_backward, {}, {3: 2, 4: 2}),
     (one_backward, {"recipe": "accurate", "timing": "awc"}, {3: 2}),
     (cleared_at_the_end, {**ONE, "timing": "awc"}, {2: 2}),
-    (gan, {}, {1: 1, 8: 2, 11: 2}),
-    (in_turns, {}, {1: 1, 3: 2, 4: 2}),
+    (gan, {}, {1: 1, 8: 2, 11: 3}),
+    (in_turns, {}, {1: 1, 4: 3}),
     (micro_batches, ONE, {3: 2, 4: 2}),
     (micro_batches, PASSES, {2: 2}),
     (every_second, ONE, {3: 4}),
@@ -223,13 +209,13 @@ LOOPS = [
     (in_a_thread, ONE, {2: 2}),
     (marked, ONE, {3: 2}),
     (line_search, ONE, {1: 1}),
-    (evaluated, ONE, {2: 2}),
 ]
 
 
 @contextmanager
 def terminated(me, callback=None, at=None):
     """A job that exits with 143, once ``at`` reductions are agreed; gives its warnings."""
+    tracing = sys.gettrace()
     hvd.init(node_size=me.job.node_size, horovod_scope=me.job.scope)
     hvd.on_terminate(callback)
     if at is not None:
@@ -237,7 +223,7 @@ def terminated(me, callback=None, at=None):
     with mock.patch.object(output, "warn") as warn, pytest.raises(SystemExit, match="143"):
         yield warn
     hvd.shutdown()
-    assert not nn.modules.module._global_forward_pre_hooks
+    assert sys.gettrace() is tracing
 
 
 def assert_resumes(me, loop, options, folder, total=ITERATIONS):
@@ -272,8 +258,7 @@ def test_loops_stop_between_iterations_and_resume_to_the_bit(me: Rank) -> None:
                 with terminated(me, lambda: programs[-1].save(folder), at) as warn:
                     programs.append(Program(**options))
                     loop(programs[-1])
-                warns = me.rank == 0 and loop is not marked
-                assert (programs.pop().done, warn.call_count) == (done, warns), (loop.__name__, at)
+                assert (programs.pop().done, warn.call_count) == (done, 0), (loop.__name__, at)
                 assert_resumes(me, loop, options, folder)
 
 
@@ -308,43 +293,40 @@ def test_a_rank_that_is_out_of_data_saves_too(me: Rank) -> None:
         assert os.listdir(folder)
 
 
-def without_a_module(p):
-    for _ in range(100):
-        p.first.zero_grad()
-        (p.a.weight.sum() + p.a.bias.sum()).backward()
-        p.first.step()
+def one_step(p):
+    p.first.zero_grad()
+    p.a(torch.ones(4)).sum().backward()
+    p.first.step()
+    p.done += 1
+
+
+def without_a_loop(p):
+    list(map(one_step, [p] * 100))
 
 
 def with_an_idle_optimizer(p):
     for _ in range(100):
-        p.first.zero_grad()
-        p.a(torch.ones(4)).sum().backward()
-        p.first.step()
+        one_step(p)
+
+
+def one_or_the_other(p):
+    for i in range(100):
+        name = "ab"[i % 2]
+        p.optimizers[name].zero_grad()
+        p.models[name](torch.ones(4)).sum().backward()
+        p.optimizers[name].step()
 
 
 @pytest.mark.slow
 @on_ranks([Job(2)], bare=True)
 def test_a_loop_without_clear_iterations_still_saves_and_is_warned(me: Rank) -> None:
-    for loop, words, joins in (
-        (without_a_module, "no call of a module", False),
-        (without_a_module, "no call of a module", True),
-        (with_an_idle_optimizer, "before a forward pass", False),
+    for loop, words in (
+        (without_a_loop, "no Python loop"),
+        (with_an_idle_optimizer, "has not stepped"),
+        (one_or_the_other, "without a pass"),
     ):
         save = mock.Mock()
         with terminated(me, save, 1) as warn:
-            program = Program()
-            hvd.join() if joins and me.rank else loop(program)
+            loop(Program())
         assert save.call_count == 1
         assert [words in call.args[0] for call in warn.call_args_list] == [True] * (me.rank == 0)
-
-
-@pytest.mark.slow
-@on_ranks([Job(2)], bare=True)
-def test_the_position_of_a_balanced_loader_lacks_the_batch_that_was_only_fetched(me: Rank) -> None:
-    states = []
-    with terminated(me, lambda: states.append(loader.state_dict()), 2):
-        program, loader = Program("a"), hvd.BalancedDataLoader(torch.ones(40, 4), 8, speed=1)
-        for batch in loader:
-            program.a(batch).sum().backward()
-            program.first.step()
-    assert states[0]["samples"] == 16

@@ -809,31 +809,6 @@ def test_a_closure_that_raises_does_not_affect_the_next_step(me: Rank) -> None:
     assert optimizer.gossip.round == (3 if len(me.nodes) > 1 else 0)
 
 
-@on_ranks([Job(2)])
-def test_a_step_that_raises_is_over_also_if_its_method_was_taken_before(me: Rank) -> None:
-    def fail(*_: object) -> None:
-        raise RuntimeError("out of memory, say")
-
-    results = []
-    for taken_before in (False, True):
-        model = mlp()
-        optimizer = torch.optim.SGD(model.parameters(), 0.1)
-        early = optimizer.step
-        hvd.DistributedOptimizer(optimizer, model.named_parameters())
-        step = early if taken_before else optimizer.step
-        for number in range(4):
-            optimizer.zero_grad()
-            model(batch(me.rank, number, torch.float64, 5, 3)[0]).sum().backward()
-            if number == 1:
-                with optimizer.register_step_pre_hook(fail), pytest.raises(RuntimeError):
-                    step()
-            else:
-                step()
-        assert optimizer.gossip.round == 4
-        results.append(torch.nn.utils.parameters_to_vector(model.parameters()))
-    assert torch.allclose(*results, atol=1e-12)
-
-
 class Sharp(torch.optim.SGD):
     """An optimizer like SAM: its step computes gradients at other weights, then restores them."""
 
