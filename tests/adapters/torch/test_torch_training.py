@@ -403,8 +403,8 @@ def test_gradients_of_neighbouring_parameters_are_reduced_together(me: Rank) -> 
 
 @on_ranks([Job(2, "node", 2), *TWO_BY_TWO])
 def test_a_reduction_that_fails_is_tried_again_by_the_next_backward(me: Rank) -> None:
-    def failing(handle: int, facts: Any) -> None:
-        watched(handle, facts)
+    def failing(handle: int) -> None:
+        horovod.synchronize(handle)
         raise HorovodInternalError("once")
 
     model = torch.nn.Sequential(mlp(torch.float64), mlp(torch.float32))
@@ -418,9 +418,8 @@ def test_a_reduction_that_fails_is_tried_again_by_the_next_backward(me: Rank) ->
     expected = [p.grad.clone() for p in model.parameters()]
     for _ in range(2):
         optimizer.zero_grad()
-        watched = reduction.watched
         with (
-            mock.patch.object(reduction, "watched", failing),
+            mock.patch.object(reduction.hvd, "synchronize", failing),
             pytest.raises(HorovodInternalError, match="once"),
         ):
             loss().backward()
