@@ -102,7 +102,7 @@ class Meter:
             self.overslept = max(self.overslept, now - last - PERIOD)
             last = now
             if self.keep:
-                self.samples.append((now, *_link_bytes()))
+                self.samples.append((now, *link_bytes()))
 
 
 @dataclass
@@ -256,7 +256,7 @@ class Rank:
         thread.join()
 
 
-def _link_bytes() -> tuple[int, int]:
+def link_bytes() -> tuple[int, int]:
     """Bytes received and sent so far on this host's link."""
     for line in Path("/proc/self/net/dev").read_text().splitlines():
         name, _, counts = line.partition(":")
