@@ -8,11 +8,12 @@ names inside the directory, links are not followed, and only their owner may rea
 from __future__ import annotations
 
 import hashlib
+import itertools
 import os
 import re
 import stat
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import numpy as np
@@ -119,20 +120,33 @@ class Copy:
         self._directory, self._number, self._name = directory, number, file_of(node)
         self._folder = directory / name_of(number)
         self._draft = f"{self._name}.node{writer:04d}{DRAFT}"
+        self._original, self._begun = (directory, number, node), False
 
-    def read(self, piece: Bytes, start: int) -> None:
-        """Fill a piece from the original; what a damaged file lacks is left to its digest."""
+    def extents(self, size: int) -> list[tuple[int, int, str]]:
+        """Start, length and digest of the original's pieces, which begin where its tensors do."""
+        starts = {0}
+        with suppress(CheckpointError), closing(Reader(*self._original)) as reader:
+            starts |= {place.start for place in reader.header.places.values()}
+        bounds = itertools.pairwise([*sorted(start for start in starts if start < size), size])
+        cut = [
+            (at, min(PIECE, stop - at)) for one, stop in bounds for at in range(one, stop, PIECE)
+        ]
+        return [(*one, hashlib.sha256(self.read(*one).data).hexdigest()[:32]) for one in cut]
+
+    def read(self, start: int, length: int) -> Bytes:
+        """A piece of the original; what a damaged file lacks is left to its digest."""
         with _readable(self._directory, self._number, self._name) as file:
-            length = max(0, min(piece.size, os.fstat(file).st_size - start))
-            piece[:length], piece[length:] = _read(file, start, length), 0
+            found = _read(file, start, max(0, min(length, os.fstat(file).st_size - start)))
+        return np.pad(found, (0, length - found.size))
 
-    def write(self, piece: Bytes, start: int) -> None:
-        """Add a piece to the copy."""
+    def write(self, pieces: Iterable[tuple[int, Bytes]]) -> None:
+        """Add pieces to the copy, each at its start."""
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._folder.mkdir(mode=0o700, exist_ok=True)
-        flags = os.O_WRONLY | os.O_CREAT | (0 if start else os.O_TRUNC)
+        flags, self._begun = os.O_WRONLY | os.O_CREAT | (0 if self._begun else os.O_TRUNC), True
         with _opened(self._folder) as folder, _file(folder, self._draft, flags, 0o600) as file:
-            _write(file, piece, start)
+            for start, piece in pieces:
+                _write(file, piece, start)
             os.fsync(file)
 
     def finish(self) -> None:

@@ -1,14 +1,15 @@
 """Prepares a restore if the job or the checkpoint has sites, whose machines share no file system.
 
 A machine that continues exactly needs its own file, and for a mean it needs all. What it lacks, it
-gets from a machine that has it; one copy of such a file crosses each uplink.
+gets from a machine that has it. The files of a site hold mostly the same tensors, and each of those
+crosses an uplink once.
 """
 
 from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -25,6 +26,9 @@ from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.topology.sites import by_ranks
 
 log = logging.getLogger("gossip_hvd")
+
+Sent = dict[str, tuple[Copy, int]]
+"""By their digests, the file and the start of pieces that all machines have."""
 
 
 @dataclass(frozen=True)
@@ -69,8 +73,9 @@ class Restore:
         if set(wanted) <= set(holders):  # Otherwise the checkpoint is refused.
             if wanted and not party.world.rank:
                 log.warning("gossip_hvd: copying %d files of %s between hosts.", len(wanted), path)
+            sent: Sent = {}
             for node in wanted:
-                self._copy(whole, node, holders[node], node in lacks)
+                self._copy(whole, node, holders[node], node in lacks, {} if same else sent)
             if wanted:
                 commit = partial(folder.Draft(self.directory, number, party.node).commit, whole)
                 party.leaders(RESTORE, commit if MANIFEST not in names else lambda: None)
@@ -110,14 +115,47 @@ class Restore:
                 name,
             )
 
-    def _copy(self, whole: Manifest, node: int, holder: int, wanted: bool) -> None:
-        """Send one file to the machines that want it."""
+    def _copy(self, whole: Manifest, node: int, holder: int, wanted: bool, sent: Sent) -> None:
+        """Send one file to the machines that want it; they read what was ``sent`` from disk."""
         party, size = self.party, whole.files[node].nbytes
-        copy = Copy(self.directory, whole.number, node, party.node)
-        for start in range(0, size, PIECE):
-            piece = np.empty(min(PIECE, size - start), np.uint8)
-            holds = party.world.rank == holder
-            party.together(RESTORE, partial(copy.read, piece, start) if holds else lambda: None)
-            self.broadcast(piece, holder, RESTORE)
-            party.together(RESTORE, partial(copy.write, piece, start) if wanted else lambda: None)
-        party.together(RESTORE, copy.finish if wanted else lambda: None)
+        copy, holds = (
+            Copy(self.directory, whole.number, node, party.node),
+            party.world.rank == holder,
+        )
+        mine = party.together(RESTORE, lambda: copy.extents(size) if holds else [])
+        extents = gather_values(party.world, mine, RESTORE)[holder]
+        for batch in _batches((at, length) for at, length, key in extents if key not in sent):
+            self._send(copy, batch, holder, wanted)
+
+        def finish() -> None:
+            known = ((at, length, *sent[key]) for at, length, key in extents if key in sent)
+            copy.write((at, other.read(start, length)) for at, length, other, start in known)
+            copy.finish()
+
+        party.together(RESTORE, finish if wanted else lambda: None)
+        sent.update({key: (copy, at) for at, _, key in extents})
+
+    def _send(self, copy: Copy, batch: list[tuple[int, int]], holder: int, wanted: bool) -> None:
+        """Several pieces of a file, by their starts and lengths, in one broadcast."""
+        party, (starts, lengths) = self.party, zip(*batch, strict=True)
+        data = party.together(
+            RESTORE,
+            lambda: (
+                np.concatenate([copy.read(*one) for one in batch])
+                if party.world.rank == holder
+                else np.empty(sum(lengths), np.uint8)
+            ),
+        )
+        self.broadcast(data, holder, RESTORE)
+        pieces = zip(starts, np.split(data, np.cumsum(lengths[:-1], dtype=int)), strict=True)
+        party.together(RESTORE, partial(copy.write, pieces) if wanted else lambda: None)
+
+
+def _batches(extents: Iterable[tuple[int, int]]) -> list[list[tuple[int, int]]]:
+    """Starts and lengths, in groups of about ``PIECE`` bytes."""
+    batches: dict[int, list[tuple[int, int]]] = {}
+    total = 0
+    for start, length in extents:
+        batches.setdefault(total // PIECE, []).append((start, length))
+        total += length
+    return list(batches.values())

@@ -59,6 +59,7 @@ def with_torch():
     own, state = f"{folder}/{socket.gethostname()}", {"model": model, "optimizer": optimizer}
     measure("save", lambda: hvd.save_checkpoint(own, **state))
     measure("restore", lambda: hvd.restore(own, **state))
+    measure("merging restore", lambda: hvd.restore(own, merge=True, **state))
 
 
 def with_keras():

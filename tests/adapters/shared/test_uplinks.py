@@ -48,6 +48,7 @@ def test_one_copy_crosses_each_uplink(adapter: str, sizes: tuple[int, ...], tmp_
     print(copies)
     assert copies.pop("nodes") == len(sizes)
     expected = {"save": 0, "restore": 0, "average of what is not gossiped": mean}
+    expected["merging restore"] = 2  # weights and momentum
     assert copies == pytest.approx({what: expected.get(what, 1) for what in copies}, abs=0.1)
 
 
