@@ -55,6 +55,11 @@ RESTARTS, WITHIN = 5, 500
 GOLDEN = (5**0.5 - 1) / 2
 
 
+def clears_pruned(method: Method) -> bool:
+    """Whether its arrays are cleared where a weight is zero, so that pruned weights stay so."""
+    return bool(method.arrays) and not method.needs.shared
+
+
 def places_in(size: int) -> Array:
     """Which values of a tensor are sampled: one in each equal part, in no fixed column."""
     if size <= VALUES:
@@ -111,6 +116,12 @@ class Edits:
         self._looks = 0
         sample = 4 * nodes * sum(some.size for some in self.places)
         self.sizes = {"numbers": self._numbers.nbytes, "seen": sample, "averaged": sample}
+
+    @classmethod
+    def of(cls, method: Method, layout: Layout, nodes: int = 1, *, reducer: bool) -> Edits | None:
+        """For a method that runs with or without a ``Reducer``; None if no edit concerns it."""
+        masks = reducer or bool(method.needs.shared)
+        return cls(layout, nodes, masks=masks) if method.anchored or masks else None
 
     def found(self, now: Array, *, surely: bool = True) -> Array:
         """For each node, whether the program has edited its weights since they were last seen.

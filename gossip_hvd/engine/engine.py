@@ -104,8 +104,7 @@ class Engine:
             The operation that runs it, if the local step needs its result; otherwise None.
         """
         with self.membership.newest():
-            self._notice_edit()
-            self._changes.reduced()
+            self._changes.reduced(self.replaced)
             actions = list(self.scheduler.actions("reduced"))
             while actions and actions[0].kind not in ROUNDS:
                 self.do(actions.pop(0))
@@ -115,7 +114,7 @@ class Engine:
 
     def before_step(self) -> None:
         """The optimizer is about to step."""
-        self.rounds.unpruned = bool(self.method.arrays) and not self.method.needs.shared
+        self._changes.before_step()
         for action in self.scheduler.actions("before_step"):
             self.do(action)
 
@@ -129,12 +128,7 @@ class Engine:
         actions = list(self.scheduler.actions("after_step"))
         if actions and actions[0].kind == "after_step":  # The method's hook completes the step.
             self.do(actions.pop(0))
-        # Rounds on a copy change nothing: the next reduction looks for an edit.
-        if changes := self.deferred is None:
-            self._changes.stepped()
-        yield from self._carry_out(actions)
-        if changes and WEIGHTS in self.method.writes:
-            self._changes.mixed()
+        yield from self._changes.after_step(self._carry_out(actions))
 
     def step_failed(self) -> bool:
         """The local step has raised; returns whether the method had changed the weights for it."""
@@ -147,10 +141,6 @@ class Engine:
             self.do(action)
         if self.rounds.vectors:
             self.rounds.vectors.reducer.replaced()
-
-    def _notice_edit(self) -> None:
-        if self._changes.notice_edit():
-            self.replaced()
 
     # The scheduler's actions -------------------------------------------------------------------
 
@@ -203,23 +193,20 @@ class Engine:
 
     def run_pending(self) -> Steps:
         """Run every pending round, even if staleness allows to wait: peers may need it."""
-        if changes := bool(self.pending) and self.deferred is None:
-            self._notice_edit()
+        mixes = bool(self.pending) and self.deferred is None
+        yield from self._changes.between_steps(self._due(), self.replaced) if mixes else self._due()
+
+    def _due(self) -> Steps:
         yield from self._carry_out(self.scheduler.due(awaited=True))
-        if changes:
-            self._changes.mixed()
 
     def drain(self) -> Steps:
         """Run every pending round, and merge those in flight."""
-        if changes := self.edits is not None and (self.weights_pending or bool(self.deferred)):
-            self._notice_edit()
-        yield from self._drain()
-        if changes:
-            self._changes.mixed()
+        mixes, steps = self.weights_pending or bool(self.deferred), self._drain()
+        yield from self._changes.between_steps(steps, self.replaced) if mixes else steps
 
     def _drain(self) -> Steps:
         self.commit()
-        yield from self._carry_out(self.scheduler.due(awaited=True))
+        yield from self._due()
         yield from self.membership.settle()
         yield from self.rounds.merge_all()
 
@@ -252,7 +239,7 @@ class Engine:
         yield from self.together(lambda: self._average(slot, shared=shared))
 
     def _average(self, slot: str, *, shared: bool) -> Steps:
-        self._notice_edit()
+        self._changes.notice_edit(self.replaced)
         self.ctx.values.memory.load([slot])
         # The method knows how much each node counts in the mean of the weights.
         method = self.method if slot == WEIGHTS else Method()

@@ -6,10 +6,12 @@ The rule is in ``methods/contract.py``; ``edits.py`` has the heuristics by which
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.edits import Edits, PruningNotice, RestartNotice, sample_of
+from gossip_hvd.engine.edits import Edits, PruningNotice, RestartNotice, clears_pruned, sample_of
+from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import Rounds
 from gossip_hvd.methods.plan import WEIGHTS
 
@@ -27,9 +29,7 @@ class WeightChanges:
         """Forget all weights that have been seen."""
         rounds = self._rounds
         self._vectors = rounds.vectors
-        masks = rounds.vectors is not None or bool(rounds.method.needs.shared)
-        watched = rounds.method.anchored or masks
-        self._edits = Edits(rounds.ctx.layout, masks=masks) if watched else None
+        self._edits = Edits.of(rounds.method, rounds.ctx.layout, reducer=rounds.vectors is not None)
         self._overwritten: list[tuple[Chunk, Array]] = []
 
     @property
@@ -49,10 +49,10 @@ class WeightChanges:
             return self._rounds.method.anchored
         return bool(self.edits.found(now, surely=False)[0])
 
-    def notice_edit(self) -> bool:
-        """Whether the program has edited the weights, so that the method must start again."""
+    def notice_edit(self, replaced: Callable[[], None]) -> None:
+        """Call ``replaced`` if the program has edited the weights: the method must start again."""
         if not (self.edits and (now := self._sample()) is not None and self.edits.notice(now)[0]):
-            return False
+            return
         ctx, method, number = (
             self._rounds.ctx,
             self._rounds.method,
@@ -64,7 +64,7 @@ class WeightChanges:
             *(ctx.rank, number, method.name),
         )
         self._restarts.restarted(ctx, method, number)
-        return True
+        replaced()
 
     def begun(self) -> None:
         """The method's state has begun with the present weights."""
@@ -73,15 +73,31 @@ class WeightChanges:
         if self._rounds.method.needs.shared and not self._rounds.alone:
             self._rounds.origin = self._rounds.ctx.values.checksum()
 
-    def reduced(self) -> None:
-        """Training goes on."""
+    def reduced(self, replaced: Callable[[], None]) -> None:
+        """Training goes on; see ``notice_edit``."""
+        self.notice_edit(replaced)
         if self._rounds.ctx.wire_dtype:
             self._pruning.reduced(self._rounds.ctx)
 
-    def stepped(self) -> None:
-        """The optimizer has changed the weights."""
-        if self.edits and (now := self._sample()) is not None:
+    def before_step(self) -> None:
+        """The step's first exchange is to clear the method's arrays where weights are zero."""
+        self._rounds.unpruned = clears_pruned(self._rounds.method)
+
+    def after_step(self, rounds: Steps) -> Steps:
+        """The optimizer has changed the weights; run the rounds of its step."""
+        # Rounds on a copy change nothing: the next reduction looks for an edit.
+        changes = self._rounds.ctx.values.deferred is None
+        if changes and self.edits and (now := self._sample()) is not None:
             self.edits.stepped(now)
+        yield from rounds
+        if changes and WEIGHTS in self._rounds.method.writes:
+            self.mixed()
+
+    def between_steps(self, rounds: Steps, replaced: Callable[[], None]) -> Steps:
+        """Run rounds that mix weights which the program may have edited; see ``notice_edit``."""
+        self.notice_edit(replaced)
+        yield from rounds
+        self.mixed()
 
     def mixed(self, *, or_back: bool = False) -> None:
         """Rounds have changed them; ``or_back`` if the program may put the old ones back."""

@@ -96,7 +96,7 @@ def average_parameters(
     for training in trainers:
         with training.projections.averaging(training.parameters.names):
             training.model.run(training.model.engine.average(exact=exact))
-    frozen = {t: n for n, t in rest.items() if trainers and t.dim() > 1 and not t.requires_grad}
+    untrained = {t: n for n, t in rest.items() if trainers and t.dim() > 1}
     if isinstance(buffers, str):
         rest.update(to_merge(model, copying=buffers == "auto"))
     elif buffers:
@@ -110,13 +110,13 @@ def average_parameters(
     if shards := [(n, floats.pop(n)) for n in [*floats] if dtensors.is_dtensor(floats[n])]:
         dtensors.require_node_meshes("average_parameters", named.items())
         dtensors.average_shards((tensor for _, tensor in shards), "average_parameters")
-    moved = _average(_different([*floats.values()]), weight, parts, frozen)
-    if (far := [frozen[t] for t in moved]) and current.reports is not None:
+    moved = _average(_different([*floats.values()]), weight, parts, untrained)
+    if (far := [untrained[t] for t in moved]) and current.reports is not None:
         current.reports.warn(
             "far from the mean",
             f"average_parameters: no distributed optimizer trains {listed(far)}, and the ranks' "
             "values were far from their mean. If forward updates it, as a codebook, the mean is "
-            "not valid: make it a buffer.",
+            "not valid: make it a buffer. If it is local to a rank, merge the other layers alone.",
         )
 
 

@@ -255,7 +255,7 @@ def _local(files: Merge, name: str, model: Model) -> dict[str, torch.Tensor]:
     replicas = (p for one in trainings(running()) for p in one.parameters.names)
     state = state_of(model, keep_vars=True)
     named = {key: p for key, p in state.items() if isinstance(p, torch.nn.Parameter)}
-    local = local_among(named, replicas, search=True)
+    local = local_among(named, replicas)
     return {key: p for key, p in local.items() if files.differs(["model", name, key])}
 
 

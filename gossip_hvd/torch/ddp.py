@@ -28,7 +28,7 @@ from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.horovod import counterparts
-from gossip_hvd.job.session import on_terminate, shutdown
+from gossip_hvd.job.session import end_of_iteration, on_terminate, shutdown
 from gossip_hvd.methods import Method
 from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch import averaging, checkpoint, mesh, torchrun
@@ -42,7 +42,16 @@ from gossip_hvd.torch.training.reducers import ReductionOptions
 from gossip_hvd.torch.training.torch_front import TorchGossip
 from gossip_hvd.transport.implementations import OF_MPIRUN
 
-__all__ = ["Attached", "attach", "init", "node_mesh", "observe", "on_terminate", "shutdown"]
+__all__ = [
+    "Attached",
+    "attach",
+    "end_of_iteration",
+    "init",
+    "node_mesh",
+    "observe",
+    "on_terminate",
+    "shutdown",
+]
 
 log = logging.getLogger("gossip_hvd")
 

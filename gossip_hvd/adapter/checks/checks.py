@@ -61,10 +61,10 @@ class Checks:
         self._hyperparameters = Hyperparameters(
             self._send_hyperparameters, self._hyperparameters_differ
         )
-        self._updates = SharedUpdates(method.name, self._warn)
+        self._updates = SharedUpdates(method.name, self.warn)
         watches_rows = self._on and exchanges and current.world.rank == 0
-        self.rows = RareRows(method.name, self._warn, enabled=watches_rows, gossips=self._gossips)
-        self.overlap = Overlap(self._warn)
+        self.rows = RareRows(method.name, self.warn, enabled=watches_rows, gossips=self._gossips)
+        self.overlap = Overlap(self.warn)
         self._reports.listen(number, self)
 
     def __enter__(self) -> None:
@@ -208,7 +208,7 @@ class Checks:
     def _send(self, ranks: Iterable[int], kind: str, **content: Any) -> None:
         self._reports.send(ranks, self._number, kind, era=self._era, **content)
 
-    def _warn(self, topic: str, text: str) -> None:
+    def warn(self, topic: str, text: str) -> None:
         """Once for each model: a later one may be trained wrongly for another reason."""
         if self._on:
             self._reports.warn(f"{topic} of {self._number}", text)
@@ -216,9 +216,9 @@ class Checks:
     def _weights_differ(self, other: int, where: str, count: int) -> None:
         ranks = sorted((self._reports.rank, other))
         if count <= START:
-            self._warn("start", replicas.began_apart(ranks[0], ranks[1], where))
+            self.warn("start", replicas.began_apart(ranks[0], ranks[1], where))
         elif not self._differed:
-            self._warn("drift", replicas.drifted(ranks[0], ranks[1], where, count))
+            self.warn("drift", replicas.drifted(ranks[0], ranks[1], where, count))
             self._send([0], "differs")
 
     def _send_hyperparameters(self, report: dict[str, Any]) -> None:
@@ -231,7 +231,7 @@ class Checks:
         self, other: int, what: str, mine: object, theirs: object, count: int
     ) -> None:
         (a, first), (b, second) = sorted({self._reports.rank: mine, other: theirs}.items())
-        self._warn(
+        self.warn(
             "hyperparameters",
             f"ranks differ in {what}: rank {a} has {first} and rank {b} has {second}, after "
             f"{count} gradient reductions. Under gossip each node has its own weights, gradients "

@@ -7,7 +7,6 @@ a DTensor itself, which could start a collective of PyTorch.
 
 from __future__ import annotations
 
-import gc
 import json
 import sys
 from collections.abc import Iterable, Iterator, Mapping
@@ -84,9 +83,10 @@ def is_fsdp(module: object) -> TypeGuard[Any]:
 
 
 def fsdp_modules() -> list[torch.nn.Module]:
-    """All of this process; nothing leads from a parameter to its module."""
+    """All of this process, from PyTorch's own list; nothing leads from a parameter to them."""
     possible = "torch.distributed.fsdp" in sys.modules and torch.distributed.is_initialized()
-    return [*filter(is_fsdp, gc.get_objects())] if possible else []
+    listed = sys.modules.get("torch.distributed._composable_state") if possible else None
+    return [*filter(is_fsdp, [*listed._module_state_mapping])] if listed else []
 
 
 def refuse_fsdp1(parameters: Iterable[torch.Tensor]) -> None:

@@ -9,51 +9,40 @@ import numpy as np
 import torch
 
 from gossip_hvd.adapter.checks import hyperparameters, rare_rows, shared_updates
-from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.checks.hyperparameters import Details, Reading
 from gossip_hvd.adapter.checks.sampling import Floats, Sample, places_in, spread
 from gossip_hvd.adapter.checks.shared_updates import Probe
 from gossip_hvd.torch.operations.dtensors import local
 from gossip_hvd.torch.training import mistakes
-from gossip_hvd.torch.training.parameters import TrainedParameters
-from gossip_hvd.torch.training.shadows import Shadows
-from gossip_hvd.torch.training.wrapped import WrappedOptimizer, weakly
+from gossip_hvd.torch.training.observers import Observed, Observer
+from gossip_hvd.torch.training.wrapped import weakly
 
 
-class CheckedSteps:
+class CheckedSteps(Observer):
     """Tells the checks of a model about the steps of its optimizer, on a rank that has data."""
 
-    def __init__(
-        self,
-        checks: Checks,
-        optimizer: WrappedOptimizer,
-        parameters: TrainedParameters,
-        shadows: Shadows,
-    ) -> None:
-        self._checks, self._optimizer, self._parameters = checks, optimizer, parameters
-        self._shadows = shadows
+    def __init__(self, seen: Observed) -> None:
+        super().__init__(seen)
+        self._checks, self._optimizer, self._parameters = (
+            seen.checks,
+            seen.optimizer,
+            seen.parameters,
+        )
+        self._shadows = seen.shadows
         self._probe: Probe | None = None
         self._places: dict[torch.Tensor, torch.Tensor] = {}
         self._start: Sample | None = None
-        self._trained = parameters.exchanged
-        checks.sample = weakly(self._weights)
+        self._trained = seen.parameters.exchanged
+        seen.checks.sample = weakly(self._weights)
 
-    def begins(self) -> None:
-        """Backward has its first gradient; from now on hooks of the program may change weights."""
+    def begins(self) -> None:  # noqa: D102
         if self._checks.enabled and not self._checks.count:
             with self._checks:
                 self._start = self._weights()
 
-    def reduced_in_node(self, rounds: int, blocked_by: str | None) -> None:
-        """The gradients are the node's own; no round has changed them.
-
-        Args:
-            rounds: the engine's count of reductions.
-            blocked_by: why most of the model was not sent during backward; empty if it was, and
-                None if it was not meant to be.
-        """
+    def reduced_in_node(self) -> None:  # noqa: D102
         checks = self._checks
-        checks.reduced(rounds)
+        checks.reduced(self.seen.model.engine.scheduler.reductions)
         start, self._start = self._start, None
         with checks:
             if checks.weighing and not self._shadows.following:
@@ -63,8 +52,6 @@ class CheckedSteps:
                 checks.added(self._weights(but=before))
             if checks.rows.watching:
                 self._see_rows()
-            if blocked_by is not None:
-                checks.overlap.backward_ended(blocked_by)
 
     def _weights(self, but: Collection[torch.Tensor] = ()) -> Sample | None:
         """This rank's shards of all that is trained."""
@@ -86,28 +73,24 @@ class CheckedSteps:
                 rows.see(name, parameter.shape, *found, kind, sparse=gradient.is_sparse)
         rows.seen()
 
-    def reduced(self) -> None:
-        """The gradients are those that the program gets."""
+    def reduced(self) -> None:  # noqa: D102
         with self._checks:
             if (probe := self._due()) is not None:
                 probe.gradient, probe.used = self._sample(p.grad for p in self._places), None
 
-    def before_step(self) -> None:
-        """The program has done with the gradients, unless the step has a closure."""
+    def before_step(self) -> None:  # noqa: D102
         with self._checks:
             reads = self._checks.reads_hyperparameters and not self._shadows.following
             self._checks.stepping(Reading(self._rates(), self._details) if reads else None)
             if (probe := self._due()) is not None:
                 probe.used = self._sample(p.grad for p in self._places)
 
-    def prepared(self) -> None:
-        """The weights are those that the optimizer begins with."""
+    def prepared(self) -> None:  # noqa: D102
         if self._probe is not None:
             with self._checks:
                 self._probe.before = self._sample(self._places)
 
-    def after_step(self) -> None:
-        """The optimizer has stepped, and nothing is mixed yet."""
+    def after_step(self) -> None:  # noqa: D102
         probe, self._probe = self._probe, None
         if probe is not None and probe.gradient is not None and probe.before is not None:
             with self._checks:

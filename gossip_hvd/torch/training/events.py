@@ -18,10 +18,11 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.deadlock import RETRAINING
 from gossip_hvd.job.session import current
 from gossip_hvd.torch.training import mistakes
-from gossip_hvd.torch.training.checked_steps import CheckedSteps
 from gossip_hvd.torch.training.ddp_reduction import DdpReduction
 from gossip_hvd.torch.training.gradients import Named
+from gossip_hvd.torch.training.habits import OBSERVERS
 from gossip_hvd.torch.training.local_parameters import replicate
+from gossip_hvd.torch.training.observers import Observed, Observers
 from gossip_hvd.torch.training.parameters import TrainedParameters
 from gossip_hvd.torch.training.projections import Projections
 from gossip_hvd.torch.training.ready import ReadyGradients
@@ -63,12 +64,10 @@ class Training:
         self.parameters.build(layout)
         self.shadows = Shadows(model, self.parameters, optimizer)
         self.projections = Projections(model)
-        session = model.session
-        self._may_resume = model.method.phased and not (session.world.rank or model.engine.alone)
-        self._surplus = mistakes.SurplusExchanges()
         self.checks = Checks(model)
-        self._checked = CheckedSteps(self.checks, optimizer, self.parameters, self.shadows)
-        replicate(session, self.parameters.names)
+        seen = Observed(model, optimizer, self.parameters, self.shadows, self.checks)
+        self._observers = Observers(OBSERVERS, seen)
+        replicate(self.parameters.names)
         self._skipping = False
         self._early: ReadyGradients | None = None  # if the last backward has used it
         self._rates_before: list[float] = []  # learning rates when backward ended
@@ -93,10 +92,10 @@ class Training:
 
     def begins(self) -> None:
         """A backward pass begins that ends with a reduction."""
-        self._checked.begins()
+        self._observers.tell("begins")
         parameters = self.parameters
         unusual = self.shadows.following or parameters.resting or parameters.changed
-        self._early = None if unusual else parameters.early
+        self._early = self._observers.seen.early = None if unusual else parameters.early
         if self._early:
             parameters.notice_load()  # Later it would discard the round that begins now.
             self._early.begin()
@@ -123,36 +122,24 @@ class Training:
 
     def reduced(self) -> None:
         """The node has averaged its gradients."""
-        model = self.model
-        model.end_of_backward()
+        self.model.end_of_backward()
         if self._early:
             self._early.end()
         if self.parameters.resting:
             return
-        if not model.delegated:
-            self._surplus.rounds += not model.engine.alone
-            overdue = not self._steps.in_step() and model.engine.scheduler.overdue
-            self.shadows.find_leader(self._number, overdue)
-        if model.method.needs_rate:
-            self._rates_before = self._rates()
-            model.engine.learn(self._rates_before)
-        if model.method.needs_loss:
-            self._hear_loss()
-        self.parameters.notice_load()
-        overlaps = model.engine.backward and not model.engine.alone
-        blocked_by = self._early.blocked_by if self._early and overlaps else None
-        self._checked.reduced_in_node(model.engine.scheduler.reductions, blocked_by)
-        model.reduced()
-        self._checked.reduced()
+        self._find_leader()
+        self._inform_engine()
+        self._observers.tell("reduced_in_node")
+        self.model.reduced()
+        self._observers.tell("reduced")
         self.shadows.pending = self.shadows.leader is not None
-        iterations.reduced(model)
+        iterations.reduced(self.model)
 
     def before_step(self, closure: Closure | None) -> Closure | None:
         """The optimizer is about to step; returns the closure that it is to call."""
         model = self.model
         self._refuse_wrong_step(closure)
-        if not (self.checks.count or model.session.world.rank):
-            mistakes.warn_of_late_sharding(self.parameters.names)
+        self._observers.tell("called")
         if closure is None and not self._skipping:
             self._synchronize()
         # The learning rates may have changed since backward.
@@ -163,26 +150,22 @@ class Training:
             model.engine.learn(rates)
         self._rates_before = []
         if not self.parameters.resting:
-            self._checked.before_step()
+            self._observers.tell("before_step")
             if self._early:
                 self._early.before_step()
             self.projections.before_step()
             model.before_step()
             self.parameters.share()
-            self._checked.prepared()
-        if self._may_resume:
-            self._notice_resume()
+            self._observers.tell("prepared")
         return None if closure is None else self._synchronizing(closure)
 
     def after_step(self) -> None:
         """The optimizer has stepped."""
-        self._checked.after_step()
+        self._observers.tell("after_step")
         if self._early:
             self._early.after_step()
         self.reduction.used()
         self.shadows.agree_on(STEPPED)
-        if self.model.session.world.rank == 0:
-            self._surplus.stepped(self.parameters.names)
         if not self.parameters.resting:
             self.parameters.copies.require_named()
             self.projections.after_step(self.parameters.names)
@@ -258,6 +241,20 @@ class Training:
         # Zero for one that the program has taken out of the groups: it is not trained.
         return [by_id.get(id(p), 0.0) for p in self.parameters.of_fields]
 
+    def _find_leader(self) -> None:
+        if not self.model.delegated:
+            overdue = not self._steps.in_step() and self.model.engine.scheduler.overdue
+            self.shadows.find_leader(self._number, overdue)
+
+    def _inform_engine(self) -> None:
+        """Of what the method needs for its round, and of weights that the program has loaded."""
+        if self.model.method.needs_rate:
+            self._rates_before = self._rates()
+            self.model.engine.learn(self._rates_before)
+        if self.model.method.needs_loss:
+            self._hear_loss()
+        self.parameters.notice_load()
+
     def _hear_loss(self) -> None:
         engine, loss = self.model.engine, self.loss.mean()
         if loss is None and engine.loss is None and self.shadows.following:
@@ -271,12 +268,6 @@ class Training:
         if len(self.parameters.known) > len(self.parameters.names):
             trained = {id(p) for one in trainings(running()) for p in one.parameters.names}
             mistakes.refuse_abandoned(self.optimizer.groups, trained)
-
-    def _notice_resume(self) -> None:
-        """Warn if the optimizer has a history at its first step, and the method begins again."""
-        model, self._may_resume = self.model, False
-        if model.engine.number == 0 and (steps := self.optimizer.steps_taken()) is not None:
-            model.session.notices.resumes(model.method.name, steps)
 
     # What the model asks -----------------------------------------------------------------------
 
@@ -344,7 +335,7 @@ class Training:
         new = [p for p in given if p not in self.parameters.names]
         _take_over(new, f"add_param_group, with more {RETRAINING}")
         self.reduction.add(self.parameters.add(new))
-        replicate(self.model.session, new)
+        replicate(new)
 
     def hand_over(self, ids: set[int], *, together: bool) -> None:
         """Train these parameters no more, since another optimizer does.

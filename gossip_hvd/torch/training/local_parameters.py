@@ -1,20 +1,21 @@
-"""Tells rank-local parameters from replicas: which kind of optimizer has trained them.
+"""Tells rank-local parameters from replicas: they get gradients, and no distributed optimizer.
 
-The optimizers may be gone when a model is merged, so their parameters are marked while they step.
+Gradients and optimizers may be gone when a model is merged, so parameters are marked in training.
 """
 
 from __future__ import annotations
 
 import gc
-import weakref
-from collections.abc import Hashable, Iterable, Mapping
-from typing import Any
+from collections.abc import Iterable, Mapping
 
 import torch
 from torch.multiprocessing.reductions import StorageWeakRef
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from gossip_hvd.job.context import Session
+from gossip_hvd.adapter.checks.sampling import is_sampled
+from gossip_hvd.torch.training import modules
+from gossip_hvd.torch.training.observers import Observer
+
+Tensors = Mapping[str, torch.Tensor]
 
 
 class Marks:
@@ -38,51 +39,49 @@ def _storage(tensor: torch.Tensor) -> StorageWeakRef | None:
     return StorageWeakRef(tensor.untyped_storage()) if plain else None  # type: ignore[no-untyped-call]
 
 
-_replicated, _stepped = Marks(), Marks()
-_sizes: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
-"""For each optimizer whose parameters are marked, how many groups it had."""
+_replicated, _with_gradient = Marks(), Marks()
 
 
-def replicate(current: Session, parameters: Iterable[torch.Tensor]) -> None:
-    """A distributed optimizer has these parameters; from now on follow all others too."""
+def replicate(parameters: Iterable[torch.Tensor]) -> None:
+    """A distributed optimizer has these parameters."""
     _replicated.add(parameters)
-    if "plain optimizers" not in current.closers:
-        current.closers["plain optimizers"] = register_optimizer_step_post_hook(_mark).remove
 
 
-def _mark(optimizer: torch.optim.Optimizer, *_: Any) -> None:
-    if isinstance(optimizer, Hashable) and _sizes.get(optimizer) != len(optimizer.param_groups):
-        _sizes[optimizer] = len(optimizer.param_groups)
-        # Again for a distributed one: the model may have moved since it was wrapped.
-        (_replicated if "gossip" in vars(optimizer) else _stepped).add(_held(optimizer))
+class GradientMarks(Observer):
+    """Marks the parameters that get gradients beside those of a distributed optimizer."""
+
+    def reduced(self) -> None:  # noqa: D102
+        if is_sampled(self.seen.checks.count):
+            replicas = self.seen.parameters.names
+            _replicated.add(replicas)  # The model may have moved since it was wrapped.
+            others = (p for one in modules.known() for p in modules.own(one) if p not in replicas)
+            _with_gradient.add(p for p in others if p.is_leaf and p.grad is not None)
 
 
-def _held(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
-    return [p for group in vars(optimizer).get("param_groups", ()) for p in group["params"]]
-
-
-def local_among(
-    named: Mapping[str, torch.Tensor], replicas: Iterable[torch.Tensor], *, search: bool = False
-) -> dict[str, torch.Tensor]:
+def local_among(named: Tensors, replicas: Iterable[torch.Tensor]) -> dict[str, torch.Tensor]:
     """Those of a model's parameters that are trained apart; none unless others are replicas.
 
     Args:
         named: the model's.
         replicas: those of the distributed optimizers that still exist.
-        search: whether to look for optimizers that have not stepped yet; it takes a moment.
     """
     known = set(replicas)
     others = {n: p for n, p in named.items() if p not in known and p not in _replicated}
     if len(others) == len(named):
         return {}
     others = {name: p for name, p in others.items() if p.requires_grad}
-    held: set[torch.Tensor] = set()
-    if search and others:
-        optimizers = (
-            one for one in gc.get_objects() if issubclass(type(one), torch.optim.Optimizer)
-        )
-        held = {p for optimizer in optimizers for p in _held(optimizer)}
-    # A gradient shows one that the program updates by hand, unless it does so from a master copy.
-    masters = {p.shape for p in known.difference(named.values())}
-    by_hand = {p for p in others.values() if p.grad is not None and p.shape not in masters}
-    return {n: p for n, p in others.items() if p in _stepped or p in held or p in by_hand}
+    # A replica that no module holds is a master copy, from which the program updates the model.
+    held = {p for module in modules.holders(known) for p in modules.own(module)}
+    masters = {p.shape for p in known.difference(named.values(), held)}
+    local = {p for p in others.values() if p.grad is not None or p in _with_gradient}
+    local = {p for p in local if p.shape not in masters}
+    if not local.issuperset(others.values()):  # Before the first step nothing has a gradient.
+        local |= _in_any_optimizer()
+    return {name: p for name, p in others.items() if p in local}
+
+
+def _in_any_optimizer() -> set[torch.Tensor]:
+    """It takes a moment; PyTorch keeps no list of optimizers."""
+    optimizers = (one for one in gc.get_objects() if issubclass(type(one), torch.optim.Optimizer))
+    groups = (group for one in optimizers for group in vars(one).get("param_groups", ()))
+    return {p for group in groups for p in group["params"]}

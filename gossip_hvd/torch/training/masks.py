@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import gc
-import weakref
 from collections.abc import Mapping
 
 import torch
@@ -12,33 +10,18 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import digest, gather_values
 from gossip_hvd.torch.operations.dtensors import is_dtensor, local
+from gossip_hvd.torch.training import modules
 from gossip_hvd.torch.training.gradients import Names
 
 
-class Owners:
-    """The modules that hold an optimizer's parameters, and so their masks."""
-
-    def __init__(self) -> None:
-        self._searched = 0
-        self._modules: list[weakref.ref[torch.nn.Module]] = []
-
-    def untrained(self, names: Names) -> dict[str, torch.Tensor]:
-        """Their buffers and frozen parameters, each named after a parameter beside it."""
-        if self._searched != len(names):  # Nothing leads from a parameter to its module.
-            modules = (one for one in gc.get_objects() if issubclass(type(one), torch.nn.Module))
-            self._modules = [weakref.ref(one) for one in modules if self._held_by(one, names)]
-            self._searched = len(names)
-        return {
-            f"{min(held)}: {name}": tensor
-            for found in self._modules
-            if (module := found()) is not None and (held := self._held_by(module, names))
-            for name, tensor in (*module.named_buffers(), *module.named_parameters(recurse=False))
-            if not tensor.requires_grad
-        }
-
-    def _held_by(self, module: torch.nn.Module, names: Names) -> list[str]:
-        held = vars(module).get("_parameters", {}).values()
-        return [names[p] for p in held if p in names]
+def untrained_beside(names: Names) -> dict[str, torch.Tensor]:
+    """Buffers and frozen parameters of the modules that hold these, named after one of these."""
+    return {
+        f"{min(names[p] for p in modules.own(module) if p in names)}: {name}": tensor
+        for module in modules.holders(names)
+        for name, tensor in (*module.named_buffers(), *module.named_parameters(recurse=False))
+        if not tensor.requires_grad
+    }
 
 
 def require_equal_masks(tensors: Mapping[str, torch.Tensor], shapes: set[torch.Size]) -> None:

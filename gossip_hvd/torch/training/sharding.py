@@ -10,7 +10,6 @@ machine of the site, and these divide their shard again.
 
 from __future__ import annotations
 
-import gc
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -25,6 +24,7 @@ from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.torch.operations import dtensors
 from gossip_hvd.torch.operations.backend import horovod
+from gossip_hvd.torch.training import modules
 from gossip_hvd.torch.training.gradients import Named
 
 WHAT = "gathering the parameters that are not sharded"
@@ -77,9 +77,12 @@ class Sharding:
             ranks = [rank for rank, theirs in enumerate(every) if theirs[i] == mine[i]]
             if len(ranks) > 1:
                 self._replicas[p] = ranks
-        own, modules = {p for _, p in named}, dtensors.fsdp_modules()
-        self._modules = [weakref.ref(m) for m in modules if not own.isdisjoint(m.parameters())]
-        for module in _holders(own):
+        own, sharded = {p for _, p in named}, dtensors.fsdp_modules()
+        self._modules = [weakref.ref(m) for m in sharded if not own.isdisjoint(m.parameters())]
+        inside = [inner for module in sharded for inner in module.modules()]
+        for module in (*inside, *modules.known()):
+            if own.isdisjoint(modules.own(module)):
+                continue
             if _saves_model not in module._state_dict_pre_hooks.values():
                 module.register_state_dict_pre_hook(_saves_model)  # type: ignore[no-untyped-call]
 
@@ -126,14 +129,6 @@ class Sharding:
                 if rank != self._me and rows.numel():
                     data = bytearray(every[rank][start : read[rank]])
                     rows.copy_(torch.frombuffer(data, dtype=rows.dtype).view(rows.shape))
-
-
-def _holders(parameters: set[torch.Tensor]) -> list[torch.nn.Module]:
-    """The modules whose own they are; nothing leads from a parameter to its module."""
-    modules = (one for one in gc.get_objects() if issubclass(type(one), torch.nn.Module))
-    return [
-        m for m in modules if not parameters.isdisjoint(vars(m).get("_parameters", {}).values())
-    ]
 
 
 def _saves_model(*_: object) -> None:

@@ -25,7 +25,7 @@ from gossip_hvd.torch.operations.backend import horovod
 from gossip_hvd.torch.operations.dtensors import is_dtensor, refuse_fsdp1
 from gossip_hvd.torch.training.events import Training
 from gossip_hvd.torch.training.gradients import Named
-from gossip_hvd.torch.training.masks import Owners, require_equal_masks
+from gossip_hvd.torch.training.masks import require_equal_masks, untrained_beside
 from gossip_hvd.torch.training.parameters import compared, require_own_cards
 from gossip_hvd.torch.training.prediction import Predictions
 from gossip_hvd.torch.training.reducers import ReductionOptions
@@ -104,7 +104,6 @@ class TorchGossip(Trained):
         self._training = Training(self._model, wrapped, named, reduction, segments, copies)
         self._training.parameters.offered = offered
         self._take_layout_of = self._training.parameters.take_layout_of
-        self._owners = Owners()
         self._training.attach(self)
 
     def report_loss(self, loss: float | torch.Tensor) -> None:
@@ -173,6 +172,8 @@ class TorchGossip(Trained):
 
         Args:
             check_masks: whether to compare the pruning masks of the modules that hold the weights.
+                A model that was made before ``init``, or copied as a whole, needs
+                ``hvd.average_parameters(model)`` for this, unless ``prune`` has changed it since.
             exact: with ``recipe="sparse"``, whether to send all weights for their mean. Otherwise
                 all nodes take the model that they share, and send nothing.
 
@@ -189,7 +190,7 @@ class TorchGossip(Trained):
             self._model.ended or self._model.broken or self._model.engine.alone
         ):
             shapes = {p.shape for p in self._training.parameters.exchanged}
-            require_equal_masks(self._owners.untrained(self._training.parameters.names), shapes)
+            require_equal_masks(untrained_beside(self._training.parameters.names), shapes)
         with self._training.projections.averaging(self._training.parameters.names):
             super().average_parameters(exact=exact)
 

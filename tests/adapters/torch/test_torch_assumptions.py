@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+import gc
 import logging
 import shutil
 import tempfile
@@ -325,6 +327,23 @@ def test_a_merge_leaves_rank_local_parameters_alone(me: Rank) -> None:
     assert equal_everywhere(me, model.table.weight)
 
 
+@on_ranks([Job(2)])
+def test_a_table_whose_gradients_were_not_seen_is_left_alone_or_named(me: Rank) -> None:
+    model = copy.deepcopy(Hybrid(me.rank))  # PyTorch reports no module of a copy.
+    optimizers = model.optimizers()
+    model.steps(optimizers)
+    with warned(me, "'table.weight'", "local to a rank"):
+        hvd.average_parameters(model)
+    assert not equal_everywhere(me, model.table.weight)
+
+    model = Hybrid(me.rank)  # No gradient was seen, and the table's optimizer is gone.
+    shared = model.optimizers()["shared"]
+    gc.collect()
+    with warned(me, "'table.weight'", "far from their mean"):
+        hvd.average_parameters(model)
+    assert shared.gossip.round == 0
+
+
 @on_ranks([Job(2)], bare=True)
 def test_a_merging_restore_leaves_rank_local_parameters_alone(me: Rank) -> None:
     folder = me.gather(tempfile.mkdtemp() if me.rank == 0 else None)[0]
@@ -395,3 +414,16 @@ def test_a_parameter_with_a_distributed_master_copy_is_not_local() -> None:
     named, direct = dict(model.named_parameters()), list(model[1].parameters())
     assert list(local_among(named, direct)) == ["0.weight"]
     assert not local_among(named, [*direct, model[0].weight.detach().clone()])
+
+
+@on_ranks([Job(2)])
+def test_several_rounds_for_each_step_are_named_once(me: Rank) -> None:
+    model = nn.Linear(2, 1)
+    optimizer = hvd.DistributedOptimizer(sgd(model.parameters()), timing="blocking")
+    hvd.broadcast_parameters(model.state_dict(), 0)
+    with warned(me, "2 backward passes", "backward_passes_per_step=2"):
+        for _ in range(4):
+            optimizer.zero_grad()
+            for _ in range(2):
+                model(torch.ones(2)).sum().backward()
+            optimizer.step()

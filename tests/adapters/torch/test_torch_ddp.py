@@ -74,3 +74,75 @@ def test_a_failed_rank_ends_the_job_and_a_restart_resumes(tmp_path: Path) -> Non
     assert "ZeroDivisionError: the cause" in done.err
     assert "resumed after 1 and made 4" in done.out
     assert not done.left
+
+
+BOTH = """
+import sys, torch, torch.distributed as dist, gossip_hvd.torch as hvd
+
+hvd.init(node_size=1)
+dist.init_process_group("gloo", f"file://{sys.argv[1]}/store", rank=hvd.rank(), world_size=2)
+model = torch.nn.Linear(2, 1)
+optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), method="none")
+wrapper = torch.nn.parallel.DistributedDataParallel(model)
+wrapper(torch.ones(2)).sum().backward()
+optimizer.step()
+dist.destroy_process_group()
+"""
+
+
+def test_a_ddp_that_is_not_attached_is_named(tmp_path: Path) -> None:
+    environ = {"GLOO_SOCKET_IFNAME": "lo"}
+    done = launch(BOTH, 2, f"{tmp_path}", limit=120, environ=environ)
+    assert done.code == 0, done.text
+    assert done.text.count("two libraries average at once") == 1
+
+
+TERMINATED = """
+import os, signal, sys, time, torch, torch.distributed as dist
+from gossip_hvd.torch import ddp
+
+dist.init_process_group("gloo")
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+
+def run(folder, steps, resumes=False):
+    torch.manual_seed(0)
+    layers = torch.nn.Linear(4, 4), torch.nn.BatchNorm1d(4), torch.nn.Dropout(0.2)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers))
+    optimizer = torch.optim.Adam(model.parameters(), 0.05)
+    gossip = ddp.attach(model, optimizer, node_size=1)
+    schedule, done = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99), 0
+    torch.manual_seed(1 + dist.get_rank())
+    if resumes:
+        done, state = gossip.restore(folder).extra
+        schedule.load_state_dict(state)
+    elif folder:
+        save = lambda: gossip.save_checkpoint(folder, extra=(done, schedule.state_dict()))
+        ddp.on_terminate(save)
+    try:
+        while done < steps:
+            if folder and not resumes and done >= 2:
+                if (done, dist.get_rank()) == (2, 1):
+                    os.kill(os.getpid(), signal.SIGTERM)
+                time.sleep(0.1)
+            optimizer.zero_grad()
+            (model(torch.randn(3, 4)) - 1).square().mean().backward()
+            optimizer.step()
+            schedule.step()
+            done += 1
+    except SystemExit as error:
+        assert error.code == 143
+    ddp.shutdown()
+    return done, [value.tolist() for value in model.state_dict().values()]
+
+stopped, _ = run(sys.argv[1], 10**6)
+assert run(sys.argv[1], stopped + 3, resumes=True) == run(None, stopped + 3)
+print("resumed exactly")
+dist.destroy_process_group()
+"""
+
+
+def test_a_job_that_sigterm_has_stopped_resumes_to_the_bit(tmp_path: Path) -> None:
+    environ = {"GLOO_SOCKET_IFNAME": "lo"}
+    done = launch(TERMINATED, 2, f"{tmp_path}", launcher="torchrun", limit=120, environ=environ)
+    assert done.code == 0, done.text
+    assert done.out.count("resumed exactly") == 2
