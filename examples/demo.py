@@ -1,14 +1,14 @@
-"""Compares all-reduce and Crossover-SGD on four ranks of this machine, over three seeds.
+"""Trains one model over an emulated slow link, by all-reduce and by the advice of README.
 
 ``make demo`` runs it with ``torch_digits.py``, and ``make demo-keras`` with ``keras_digits.py``.
-The ranks start once and run that example four times: with each method, the ranks as four nodes
-of one and as two nodes of two. It prints a sentence and a table, and ends with an error if the
-accuracy of a merged model is too low.
+Four ranks of this machine are four nodes. It prints the seconds to the same accuracy, draws
+build/demo.png, and ends with an error if the accuracy of a merged model is too low.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import os
 import re
 import shlex
@@ -21,6 +21,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from matplotlib.figure import Figure
 from rich.box import SIMPLE_HEAD
 from rich.console import Console
 from rich.progress import (
@@ -36,13 +37,18 @@ from gossip_hvd.elastic.launching.attended import Attended
 from gossip_hvd.elastic.launching.hosts import MPIRUN
 
 EXAMPLE = Path(__file__).with_name(sys.argv[1] if sys.argv[1:] else "torch_digits.py")
+PLOT = Path(__file__).resolve().parents[1] / "build" / "demo.png"
 RANKS = 4
-SEEDS = (0, 1, 2)
+SEEDS = (0, 1)
 EPOCHS = 10
-NODE_SIZES = (1, 2)
-METHODS = ("allreduce", "crossover")
-LEAST_ACCURACY = 0.97
-LARGEST_LOSS = 0.01
+MEGABITS, ROUND_TRIP = 25, 20
+EXACT, ADVICE = 'method="allreduce"', 'timing="delayed", wire_dtype="int4"'
+WAYS = {
+    EXACT: ["--method", "allreduce", "--timing", "backward"],
+    ADVICE: ["--method", "crossover", "--timing", "delayed", "--wire-dtype", "int4"],
+}
+TARGET = 0.95
+LEAST_ACCURACY = 0.96
 LONGEST_SECONDS = 2400.0
 
 # There may be more ranks than cores: a rank uses one thread and yields its core while it waits.
@@ -55,17 +61,19 @@ ENVIRONMENT = {
     "TF_CPP_MIN_LOG_LEVEL": "3",
     "TF_ENABLE_ONEDNN_OPTS": "1",
     "TF_NUM_INTRAOP_THREADS": "1",
+    "GOSSIP_HVD_EMULATE_LINK": f"{MEGABITS}mbit,{ROUND_TRIP}ms",
 }
 
 # (name, title of the column, factor from the unit of the JSON file to that of the table, format)
 COLUMNS = (
-    ("merged_accuracy", "merged\naccuracy\n%", 100, ".1f"),
-    ("replicas_accuracy", "mean of\nreplicas\n%", 100, ".1f"),
-    ("seconds", "training\n\nseconds", 1, ".1f"),
-    ("bytes_per_rank", "sent a\nrank\nMB", 1e-6, ".0f"),
-    ("bytes_per_node", "sent a\nnode\nMB", 1e-6, ".0f"),
-    ("consensus_distance", "consensus\ndistance\n10⁻³", 1e3, ".1f"),
+    ("to_target", f"seconds\nto {TARGET:.0%}", 1, ".1f"),
+    ("seconds", "seconds\nin all", 1, ".1f"),
+    ("merged_accuracy", "final\naccuracy, %", 100, ".1f"),
+    ("bytes_per_node", "MB that a\nnode sent", 1e-6, ".0f"),
 )
+
+Found = dict[str, list[dict]]
+"""For each way, the results of all seeds."""
 
 
 class DemoError(Exception):
@@ -76,9 +84,10 @@ def main() -> int:
     started = time.monotonic()
     console = Console()
     console.print(
-        f"{RANKS} ranks learn to read handwritten digits, {EPOCHS} epochs, "
-        f"seeds {', '.join(map(str, SEEDS))}."
-        " With PyTorch this takes about two minutes on two cores."
+        f"{RANKS} nodes learn to read handwritten digits over an EMULATED link of {MEGABITS} "
+        f"Mbit/s and {ROUND_TRIP} ms: {EPOCHS} epochs, {len(SEEDS)} seeds. With PyTorch this takes "
+        "about two minutes on two cores.",
+        highlight=False,
     )
     try:
         found = run_all(console)
@@ -88,12 +97,15 @@ def main() -> int:
     except KeyboardInterrupt:
         console.print("\nmake demo: interrupted")
         return 130
-    console.print(f"\n{summary(found)}", highlight=False)
+    draw(found)
     console.print(table(found))
     console.print(
-        "Mean ± standard deviation over seeds, on test data. Seconds are of "
-        "training alone. Sent is what gossip_hvd itself sends to other nodes. "
-        "Between two nodes ½ + ½ is the exact mean, so their distance is zero."
+        "Mean ± standard deviation over seeds. Seconds are those of training. After each epoch "
+        "the replicas are tested, and in the end the merged model.\n\n"
+        f"{summary(found)} The plot: {PLOT}\n\n"
+        "To try your own script on this link:\n"
+        f"GOSSIP_HVD_EMULATE_LINK={MEGABITS}mbit,{ROUND_TRIP}ms horovodrun -np 4 python train.py\n",
+        highlight=False,
     )
     complaints = judge(found)
     for complaint in complaints:
@@ -102,9 +114,8 @@ def main() -> int:
     return 1 if complaints else 0
 
 
-def run_all(console: Console) -> dict[tuple[str, int], list[dict]]:
-    """Return the results of all seeds, by method and size of a node."""
-    settings = [(method, size) for size in NODE_SIZES for method in METHODS]
+def run_all(console: Console) -> Found:
+    """Train in every way."""
     columns = (
         TextColumn("{task.description}"),
         BarColumn(),
@@ -113,15 +124,17 @@ def run_all(console: Console) -> dict[tuple[str, int], list[dict]]:
         TimeElapsedColumn(),
     )
     with tempfile.TemporaryDirectory() as folder, Progress(*columns, console=console) as progress:
-        files = {setting: Path(folder) / f"{i}.json" for i, setting in enumerate(settings)}
+        files = {way: Path(folder) / f"{i}.json" for i, way in enumerate(WAYS)}
         runs = []
-        for (method, node_size), file in files.items():
-            title = f"{method}, {nodes(node_size)}"
-            progress.add_task(title, start=not runs, total=EPOCHS * len(SEEDS))
-            options = ["--method", method, "--node-size", f"{node_size}", "--json", f"{file}"]
-            runs.append(shlex.join([*options, "--epochs", f"{EPOCHS}", "--seed", *map(str, SEEDS)]))
+        for way, file in files.items():
+            progress.add_task(way, start=not runs, total=EPOCHS * len(SEEDS))
+            options = [*WAYS[way], "--curve", "--json", f"{file}", "--epochs", f"{EPOCHS}"]
+            runs.append(shlex.join([*options, "--seed", *map(str, SEEDS)]))
         launch(runs, lambda: advance(progress))
-        return {setting: json.loads(file.read_text())["runs"] for setting, file in files.items()}
+        found = {way: json.loads(file.read_text())["runs"] for way, file in files.items()}
+    for run in (run for runs in found.values() for run in runs):
+        run["to_target"] = next((at for at, right in run["curve"] if right >= TARGET), math.inf)
+    return found
 
 
 def advance(progress: Progress) -> None:
@@ -163,64 +176,66 @@ def launch(runs: list[str], epoch_done: Callable[[], None]) -> None:
         raise DemoError(f"{shlex.join(command)} {why}:\n{''.join(lines[-60:])}")
 
 
-def summary(found: dict[tuple[str, int], list[dict]]) -> str:
-    """Return how gossip compares with all-reduce when every rank is a node."""
-    gossip, exact = (
-        {name: statistics.mean(run[name] for run in found[method, 1]) for name, *_ in COLUMNS}
-        for method in ("crossover", "allreduce")
+def summary(found: Found) -> str:
+    """Return how the advice compares with all-reduce."""
+    exact, advice = (
+        statistics.fmean(run["to_target"] for run in found[way]) for way in (EXACT, ADVICE)
     )
-
-    def compared(name: str) -> str:
-        percent = round(100 * (gossip[name] / exact[name] - 1))
-        return f"{abs(percent)}% {'more' if percent > 0 else 'fewer'}" if percent else "as many"
-
+    if math.inf in (exact, advice):
+        return f"Not every run has reached {TARGET:.0%}."
     return (
-        f"On {RANKS} nodes gossip read {gossip['merged_accuracy']:.1%} of the digits right and "
-        f"all-reduce {exact['merged_accuracy']:.1%}; gossip sent {compared('bytes_per_node')} "
-        f"bytes and took {compared('seconds')} seconds. Seconds on one machine say little: "
-        f"fewer bytes save time where links are slow."
+        f"On the emulated link gossip read {TARGET:.0%} of the digits right after {advice:.1f} s, "
+        f"and all-reduce in float32 after {exact:.1f} s, which is {exact / advice:.1f} times that."
     )
 
 
-def table(found: dict[tuple[str, int], list[dict]]) -> Table:
-    """Return the table of results, one line for each method and size of a node."""
+def table(found: Found) -> Table:
+    """Return the table of results, one line for each way."""
     result = Table(box=SIMPLE_HEAD, padding=(0, 1, 0, 0), pad_edge=False)
-    result.add_column("method", no_wrap=True)
-    result.add_column("nodes", no_wrap=True)
+    result.add_column("options")
     for _, title, _, _ in COLUMNS:
         result.add_column(title, justify="right", no_wrap=True)
-    for (method, node_size), runs in found.items():
+    for way, runs in found.items():
         cells = [
             mean_and_spread([run[name] * unit for run in runs], form)
             for name, _, unit, form in COLUMNS
         ]
-        result.add_row(method, nodes(node_size), *cells)
+        result.add_row(way, *cells)
     return result
+
+
+def draw(found: Found) -> None:
+    """Draw every run's accuracy against its seconds."""
+    figure = Figure((7, 4), layout="constrained")
+    title = f"{RANKS} nodes on an emulated link of {MEGABITS} Mbit/s and {ROUND_TRIP} ms"
+    axes = figure.add_subplot(title=title, xlabel="seconds of training", ylabel="test accuracy")
+    for colour, (way, runs) in enumerate(found.items()):
+        for run in runs:
+            label = way if run is runs[0] else None
+            axes.plot(*zip(*run["curve"], strict=True), ".-", color=f"C{colour}", label=label)
+    axes.axhline(TARGET, color="grey", linestyle=":")
+    axes.set(xlim=(0, None), ylim=(0.5, 1))
+    axes.legend(loc="lower right")
+    PLOT.parent.mkdir(exist_ok=True)
+    figure.savefig(PLOT, dpi=120)
 
 
 def mean_and_spread(values: list[float], form: str) -> str:
     """Return a text such as ``98.9 ±0.2``; without ``±`` if all values are equal."""
-    spread = statistics.stdev(values)
+    if math.inf in values:
+        return "never"
+    spread = statistics.stdev(values) if len(values) > 1 else 0
     return f"{statistics.mean(values):{form}}" + (f" ±{spread:{form}}" if spread else "")
 
 
-def judge(found: dict[tuple[str, int], list[dict]]) -> list[str]:
-    """Return a sentence for each result that is too low."""
-    complaints = []
-    merged = {key: [run["merged_accuracy"] for run in runs] for key, runs in found.items()}
-    for (method, node_size), values in merged.items():
-        where, least = f"{method}, {nodes(node_size)}", min(values)
-        if least < LEAST_ACCURACY:
-            complaints.append(f"{where}: accuracy {least:.1%}, less than {LEAST_ACCURACY:.0%}")
-        loss = statistics.mean(merged["allreduce", node_size]) - statistics.mean(values)
-        if loss > LARGEST_LOSS:
-            complaints.append(f"{where}: {100 * loss:.1f} points below all-reduce")
-    return complaints
-
-
-def nodes(node_size: int) -> str:
-    """Return the number of nodes and their size, such as ``2 of 2``."""
-    return f"{RANKS // node_size} of {node_size}"
+def judge(found: Found) -> list[str]:
+    """Return a sentence for each way whose accuracy is too low."""
+    least = {way: min(run["merged_accuracy"] for run in runs) for way, runs in found.items()}
+    return [
+        f"{way}: accuracy {right:.1%}, less than {LEAST_ACCURACY:.0%}"
+        for way, right in least.items()
+        if right < LEAST_ACCURACY
+    ]
 
 
 if __name__ == "__main__":

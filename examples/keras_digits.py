@@ -106,7 +106,11 @@ def train(args: Any, seed: int) -> tuple[str, dict]:
     loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
     model.compile(optimizer=optimizer, loss=loss, metrics=["accuracy"])
 
-    training = report.Training(seed, args.epochs)
+    def test() -> float:
+        scores = keras.ops.convert_to_numpy(model(test_set[0]))
+        return float(np.mean(scores.argmax(1) == test_set[1]))
+
+    training = report.Training(seed, args.epochs, test if args.curve else None)
     replicas = Replicas(test_set)
     callbacks = [
         hvd.callbacks.BroadcastGlobalVariablesCallback(0),
@@ -129,7 +133,7 @@ def train(args: Any, seed: int) -> tuple[str, dict]:
 
 
 def main() -> None:
-    args = report.options(__doc__.partition("\n")[0], epochs=10).parse_args()
+    args = report.options(__doc__.partition("\n")[0], epochs=10, curve=True).parse_args()
     hvd.init(horovod_scope=args.scope, node_size=args.node_size)
     runs = [train(args, seed) for seed in args.seed]
     report.finish(args, runs[0][0], [run for _, run in runs])

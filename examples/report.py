@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,13 +18,14 @@ from gossip_hvd.job import session
 BAR = 20
 
 
-def options(description: str, epochs: int) -> argparse.ArgumentParser:
+def options(description: str, epochs: int, *, curve: bool = False) -> argparse.ArgumentParser:
     """Return a parser of the options of all examples; gossip_hvd has defaults for most of them."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--method", help="allreduce, crossover (the default) or gossip")
     parser.add_argument(
         "--timing", help="atc: exchange after the step (the default here); backward; awc: delayed"
     )
+    parser.add_argument("--wire-dtype", help="quantize what gossip sends: int8, int4, bfloat16")
     parser.add_argument("--scope", help="the ranks in one Horovod: node (the default) or world")
     parser.add_argument(
         "--node-size", type=int, help="number of ranks of a node (by default those of a machine)"
@@ -35,13 +36,15 @@ def options(description: str, epochs: int) -> argparse.ArgumentParser:
     parser.add_argument(
         "--seed", type=int, nargs="+", default=[0], help="train once for each of these (0)"
     )
+    if curve:
+        parser.add_argument("--curve", action="store_true", help="test after every epoch too")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results here too")
     return parser
 
 
 def chosen(args: argparse.Namespace, seed: int) -> dict[str, Any]:
     """Return arguments of ``DistributedOptimizer``: the seed, and the options that were given."""
-    given = {"method": args.method, "timing": args.timing or "atc"}
+    given = {"method": args.method, "timing": args.timing or "atc", "wire_dtype": args.wire_dtype}
     return {"seed": seed, **{name: value for name, value in given.items() if value is not None}}
 
 
@@ -49,22 +52,26 @@ class Training:
     """Counts epochs and seconds; rank 0 prints the progress after each epoch.
 
     A launcher puts a prefix before every line of a rank, so each epoch prints a new line, and no
-    line is redrawn.
+    line is redrawn. With ``test``, ``curve`` gets the seconds and the replicas' mean score after
+    each epoch.
     """
 
-    def __init__(self, seed: int, epochs: int) -> None:
+    def __init__(self, seed: int, epochs: int, test: Callable[[], float] | None = None) -> None:
         self.seed, self.seconds = seed, 0.0
-        self._epochs = epochs
+        self.curve: list[tuple[float, float]] = []
+        self._epochs, self._test = epochs, test
         self._losses: list[float] = []
 
     def epochs(self) -> Iterator[int]:
         """Yield the numbers of the epochs, and measure the time that the caller trains."""
         hvd.barrier()
-        started = time.monotonic()
         for epoch in range(self._epochs):
             self._losses.clear()
+            started = time.monotonic()
             yield epoch
-            self.seconds = time.monotonic() - started
+            self.seconds += time.monotonic() - started
+            if self._test:
+                self.curve.append((self.seconds, mean_over_ranks(self._test(), "score")))
             if hvd.rank() == 0:
                 self._show(epoch + 1)
 
@@ -98,6 +105,7 @@ def results(training: Training, gossip: Any, distance: float, sent: int, **quali
         "bytes_per_rank": per_rank,
         "bytes_per_node": per_rank * hvd.size() / hvd.nodes(),
         "consensus_distance": distance,
+        **({"curve": training.curve} if training.curve else {}),
     }
 
 
@@ -113,10 +121,11 @@ def finish(args: argparse.Namespace, method: str, runs: Sequence[dict]) -> None:
         "epochs": args.epochs,
     }
     table = Table(title=", ".join(f"{name} {value}" for name, value in setting.items()))
-    for name in runs[0]:
+    names = [name for name in runs[0] if name != "curve"]
+    for name in names:
         table.add_column(_title(name), justify="right")
     for run in runs:
-        table.add_row(*(_text(name, value) for name, value in run.items()))
+        table.add_row(*(_text(name, run[name]) for name in names))
     # The table is printed in one piece, because a launcher adds a prefix to every piece.
     console = Console(width=100, color_system=None)
     with console.capture() as captured:

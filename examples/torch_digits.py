@@ -92,7 +92,10 @@ def train(args, seed: int, train_set: TensorDataset, test_set: TensorDataset) ->
     )
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
 
-    training = report.Training(seed, args.epochs)
+    def test() -> float:
+        return accuracy(model, test_set)
+
+    training = report.Training(seed, args.epochs, test if args.curve else None)
     for epoch in training.epochs():
         sampler.set_epoch(epoch)
         for images, labels in loader:
@@ -108,19 +111,19 @@ def train(args, seed: int, train_set: TensorDataset, test_set: TensorDataset) ->
     gossip.drain()
     sent = gossip.bytes_sent
     distance = gossip.consensus_distance()
-    replicas = report.mean_over_ranks(accuracy(model, test_set), "accuracy")
+    replicas = report.mean_over_ranks(test(), "accuracy")
     hvd.average_parameters(model)
     # Batch norm's statistics are not weights, so they are measured again for the merged model.
     # After three epochs without any exchange between four replicas, its accuracy was 81 % with the
     # mean of the replicas' statistics, and 95 % with new statistics.
     hvd.recalibrate_batch_norm(model, loader)
-    merged = accuracy(model, test_set)
+    merged = test()
     quality = {"merged_accuracy": merged, "replicas_accuracy": replicas}
     return gossip.method.name, report.results(training, gossip, distance, sent, **quality)
 
 
 def main() -> None:
-    args = report.options(__doc__.partition("\n")[0], epochs=10).parse_args()
+    args = report.options(__doc__.partition("\n")[0], epochs=10, curve=True).parse_args()
     torch.set_num_threads(1)
     hvd.init(horovod_scope=args.scope, node_size=args.node_size)
     train_set, test_set = data()

@@ -11,7 +11,7 @@ from typing import Any
 
 from gossip_hvd.errors import ConfigError, nearest, unknown
 from gossip_hvd.methods.registry import ALIASES, METHODS
-from gossip_hvd.quantities import read_time
+from gossip_hvd.quantities import read_rate, read_time
 from gossip_hvd.topology import sites
 
 PREFIX = "GOSSIP_HVD_"
@@ -78,6 +78,15 @@ def _seconds_or_never(text: str) -> float:
     return float("inf") if text.lower() in NEVER else _seconds(text)
 
 
+def _link(text: str) -> tuple[float, float]:
+    """Bits per second, and the seconds of a round trip."""
+    rate, _, trip = text.partition(",")
+    found = read_rate(rate.strip()), read_time(trip.strip() or "0s")
+    if not (1e3 <= found[0] <= 1e15 and 0 <= found[1] <= 10):
+        raise ValueError(text)
+    return found
+
+
 def _folder(text: str) -> str:
     """No shell has read a value from a manifest or in quotes, so ~ and $HOME are expanded here."""
     return os.path.expanduser(os.path.expandvars(text))
@@ -109,6 +118,12 @@ VARIABLES: dict[str, Variable] = {
         sites.AUTO,
         f"auto, none, or {sites.EXPECTED}",
         "which machines share an uplink, and so form one node",
+    ),
+    "EMULATE_LINK": Variable(
+        _link,
+        None,
+        "a bandwidth, and perhaps a round trip of up to 10 s, such as 20mbit,40ms",
+        "slows the rounds between nodes down, to try a slow link on one machine",
     ),
     "METHOD": Variable(
         _name_of(METHODS, **ALIASES),

@@ -33,6 +33,7 @@ from gossip_hvd.settings import setting
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.topology.sites import AUTO
 from gossip_hvd.transport import Mail, Wire
+from gossip_hvd.transport.emulated import EmulatedLink, EmulatedWire
 from gossip_hvd.transport.mpi import MpiWire
 from gossip_hvd.transport.world import SHUTDOWN, Part, World
 
@@ -88,6 +89,7 @@ class Session:
         shard_set: Horovod's process set of the ranks of this site that hold the same shards of a
             sharded model; None if this rank is the only one.
         sample_weight: the factor for this rank's gradients, if batches differ in size.
+        emulated: the slow link that the models' rounds take, if the user asks for one.
     """
 
     world: World
@@ -113,6 +115,7 @@ class Session:
     machine_comm: Any = None
     shard_set: Any = None
     sample_weight: SampleWeight = field(default_factory=SampleWeight)
+    emulated: EmulatedLink | None = None
 
     @property
     def node(self) -> int:
@@ -198,7 +201,8 @@ class Session:
         # The communicator of a model that all ranks have deleted is used again.
         taken = set[int]().union(*gather_values(self.world, sorted(self.wires), "wire"))
         place = next(number for number in range(len(taken) + 1) if number not in taken)
-        wire = self.wires[place] = self.world.wire(place)
+        real = self.wires[place] = self.world.wire(place)
+        wire = real if self.emulated is None else EmulatedWire(real, self.emulated)
         if self.reports is None:
             post, ranks = self.world.post(), range(self.world.size)
             self.reports = Reports(post, self.world.rank, lambda: ranks)

@@ -27,6 +27,15 @@ def one_node(ranks: int) -> str:
     )
 
 
+def emulating(bits: float, round_trip: float, nodes: int) -> str:
+    """What a job on an emulated link is told."""
+    return (
+        f"EMULATED link of {bits / 1e6:g} Mbit/s and {round_trip * 1e3:g} ms for each of {nodes} "
+        "nodes, by GOSSIP_HVD_EMULATE_LINK. It slows down training steps and merges, but not "
+        "broadcasts or your own collectives."
+    )
+
+
 class Start(NamedTuple):
     """What the first line of a run says.
 

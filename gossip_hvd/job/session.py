@@ -23,7 +23,7 @@ from gossip_hvd.job.context import Horovod, Session
 from gossip_hvd.job.environment import refuse_other_launchers, warn_if_bound
 from gossip_hvd.job.guard import end_if_uncaught, guarded
 from gossip_hvd.job.horovod import start_horovod
-from gossip_hvd.job.notices import Notices, one_node
+from gossip_hvd.job.notices import Notices, emulating, one_node
 from gossip_hvd.job.sites import ONE_SITE, described, find_nodes
 from gossip_hvd.job.workers import hand_down, inherited, refuse_in_worker
 from gossip_hvd.observe.observation import Wanted
@@ -39,6 +39,7 @@ from gossip_hvd.settings import (
 )
 from gossip_hvd.topology.sites import AUTO, Sites, read
 from gossip_hvd.transport import mpi
+from gossip_hvd.transport.emulated import EmulatedLink
 from gossip_hvd.transport.implementations import launcher_rank
 from gossip_hvd.transport.world import World
 
@@ -143,6 +144,11 @@ def init(
         "sites": setting("SITES", None if sites is None else read(sites)),
         "on_node_loss": setting("ON_NODE_LOSS", on_node_loss),
     }
+    plain = (arguments["horovod_scope"], arguments["on_node_loss"]) == ("node", "abort")
+    if setting("EMULATE_LINK") and not plain:
+        raise ConfigError(
+            "GOSSIP_HVD_EMULATE_LINK works neither in scope 'world' nor under launch: unset it."
+        )
     if _session is None:
         if hvd.is_initialized():
             raise ConfigError(
@@ -336,6 +342,8 @@ def _connected(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]) -> 
             **{PREFIX + name: compared(name) for name in VARIABLES},
         },
     )
+    if (link := setting("EMULATE_LINK")) and node_size is None and len({*world.hosts}) == 1:
+        node_size = 1
     cluster = find_nodes(world, node_size, arguments["sites"])
     world.divide(cluster)
     node_comm = world.split(cluster.node_of(world.rank))
@@ -349,6 +357,10 @@ def _connected(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]) -> 
     session = Session(
         world, watch, cluster, scope, node_comm, arguments, operations, post, notices, terminator
     )
+    if link:
+        session.emulated = EmulatedLink(*link, session.node_ranks)
+        if not world.rank:
+            log.warning("gossip_hvd: %s", emulating(*link, len(cluster.nodes)))
     if cluster.machines:
         session.machine_comm = world.split(cluster.flat.node_of(world.rank))
     return session

@@ -20,22 +20,26 @@ pytestmark = pytest.mark.slow
 EXAMPLES = ROOT / "examples"
 
 
-def test_the_demo_runs_all_methods_and_sizes_of_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_demo_trains_both_ways_on_its_link(monkeypatch, tmp_path) -> None:
     monkeypatch.syspath_prepend(EXAMPLES)
     monkeypatch.setattr(sys, "argv", ["demo.py"])
     for name, value in (LEAN | with_packages("pandas", "scipy", "sklearn")).items():
         monkeypatch.setenv(name, value)
     demo = importlib.import_module("demo")
-    for name, value in {"RANKS": 2, "EPOCHS": 1, "SEEDS": (0,)}.items():
+    for name, value in {"RANKS": 2, "EPOCHS": 1, "SEEDS": (0,), "TARGET": 0.2}.items():
         monkeypatch.setattr(demo, name, value)
 
     found = demo.run_all(Console())
 
-    assert len(found) == 4
-    for (_, node_size), (run,) in found.items():
-        assert (run["bytes_per_node"] > 0) == (node_size == 1)
+    (exact,), (advice,) = found.values()
+    assert exact["bytes_per_node"] > 5 * advice["bytes_per_node"]
+    for run in (exact, advice):
         assert run["merged_accuracy"] > 0.5
-    assert "gossip sent as many bytes" in demo.summary(found)  # as any two nodes do
+        assert run["to_target"] > 0.9 * run["bytes_per_node"] * 8 / (demo.MEGABITS * 1e6)
+    assert "emulated link" in demo.summary(found)
+    monkeypatch.setattr(demo, "PLOT", tmp_path / "demo.png")
+    demo.draw(found)
+    assert demo.PLOT.stat().st_size
 
 
 @pytest.mark.parametrize(
