@@ -1,12 +1,12 @@
 """What the sparse recipe adds to a job: processor time, bytes on the link, and memory.
 
-    python -m benchmarks.footprint    # a minute; needs root (see benchmarks/testbed) and 11 GB
+    python -m benchmarks.footprint    # two minutes; needs root (see benchmarks/testbed) and 11 GB
 
 Each rank trains by SGD with momentum, first alone and then with the recipe; computation is sleep.
 
 - Time and bytes: four hosts at 100 Mbit/s and 50 ms, with 100 MB of weights and 0.16 s of sleep, so
   that transfer is 50 times compute. The time is that of the whole process, polling included. The
-  bytes are by the link's counter, against the 2 (n − 1) / n models of a float32 all-reduce.
+  bytes are by the link's counter, against those of a float32 all-reduce on the same links.
 - Memory: two hosts with 1 GB of weights. It is the peak resident size, from the first broadcast to
   the merge. A host has one rank, so a shard is the whole model.
 """
@@ -16,6 +16,7 @@ from __future__ import annotations
 import argparse
 import json
 import sys
+from dataclasses import replace
 from statistics import fmean
 from typing import Any
 
@@ -26,6 +27,7 @@ from benchmarks.testbed import NAME, NETWORK, Testbed, exit_on_sigterm, refusal
 
 TIMED = Bench(4, 1, "100mbit", 100_000_000, compute=0.16, steps=30)
 LARGE = Bench(2, 1, None, 1_000_000_000, compute=0, steps=3)
+ALLREDUCE = '{"method": "allreduce"}'
 
 
 def added(bench: Bench, asked: argparse.Namespace, *extra: str) -> list[dict[str, float]]:
@@ -52,7 +54,8 @@ def main() -> str | None:
     began, found = about("footprint"), {}
     if asked.only != "memory":
         ranks = added(TIMED, asked, "--warm-up", "10")
-        dense = 2 * (TIMED.hosts - 1) / TIMED.hosts * TIMED.nbytes
+        exact = added(replace(TIMED, steps=1), asked, "--warm-up", "1", "--options", ALLREDUCE)
+        dense = fmean(rank["sent"] for rank in exact)
         found["ns a weight and step"] = [4e9 * rank["cpu"] / TIMED.nbytes for rank in ranks]
         found["times fewer bytes"] = [dense / rank["sent"] for rank in ranks]
     if asked.only != "time":

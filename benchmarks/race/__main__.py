@@ -130,8 +130,14 @@ def _saved(race: Race, stem: str, console: Console) -> Iterator[None]:
 
 def about(benchmark: str) -> dict[str, str]:
     """Where, when and by which command results were measured."""
-    git = ["git", "-C", str(ROOT), "describe", "--always", "--dirty", "--abbrev=12"]
-    commit = subprocess.run(git, capture_output=True, text=True, check=False).stdout.strip()
+
+    def git(*words: str) -> str:
+        command = ["git", "-C", str(ROOT), *words]
+        return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
+
+    # Results and the pages that show them change no measurement.
+    changed = git("status", "--porcelain", "-uno", "--", ".", ":!benchmarks/results", ":!*.md")
+    commit = git("rev-parse", "--short=12", "HEAD") + "-dirty" * bool(changed)
     return {
         "commit": commit or "unknown",
         "command": f"python -m benchmarks.{benchmark} " + " ".join(sys.argv[1:]),

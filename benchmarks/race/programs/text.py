@@ -12,7 +12,6 @@ from typing import Any
 import torch
 from torch.nn.functional import cross_entropy
 
-from benchmarks.race.ddp_hooks import data_parallel
 from benchmarks.race.model import Rank
 from benchmarks.race.turns import await_turn
 from gossip_hvd.analysis.simulation.problems.library import CHARACTERS, library_samples
@@ -31,7 +30,6 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         choices=["none", "fp16"],
         help="use Horovod with this compression; by default gossip_hvd",
     )
-    parser.add_argument("--powersgd", action="store_true", help="use DDP with PowerSGD instead")
     parser.add_argument(
         "--options", type=json.loads, default={}, help="options of DistributedOptimizer"
     )
@@ -40,15 +38,13 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 me = Rank.parse(add_options)
 arguments = me.arguments
 torch.set_num_threads(1)
-ours = not (arguments.compression or arguments.powersgd)
+ours = not arguments.compression
 if not ours:
     import horovod.torch as hvd
 else:
     import gossip_hvd.torch as hvd
 hvd.init()
 me.rank, me.size = hvd.rank(), hvd.size()  # MPI counts only the ranks of one host if it is a job.
-if arguments.powersgd:
-    torch.distributed.init_process_group("gloo", rank=me.rank, world_size=me.size)
 
 samples = library_samples(CONTEXT)
 texts, labels = torch.tensor(samples.inputs), torch.tensor(samples.labels).long()
@@ -63,8 +59,6 @@ def wrapped(seed: int) -> tuple[Transformer, Any]:
     if arguments.compression:
         options = {"compression": getattr(hvd.Compression, arguments.compression)}
     plain = torch.optim.AdamW(model.parameters(), RATE)
-    if arguments.powersgd:
-        return data_parallel(model, "powersgd", bucket_cap_mb=1e4), plain
     optimizer = hvd.DistributedOptimizer(plain, model.named_parameters(), **options)
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
     return model, optimizer
