@@ -34,9 +34,9 @@ from benchmarks.curve.sites import FILE, curve_of
 from benchmarks.race.contenders import CONTENDERS, Contender
 from benchmarks.testbed import NAME, NETWORK, Testbed, TestbedError, exit_on_sigterm, site_sizes
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.analysis.choices import Choice
 from gossip_hvd.costs import Job, Speeds, Study, in_sites
 from gossip_hvd.methods import method_of
+from gossip_hvd.methods.choices import Choice
 from gossip_hvd.units import bits_per_second
 
 RESULTS = Path(__file__).parent / "results"

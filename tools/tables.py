@@ -15,10 +15,10 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from gossip_hvd.analysis.choices import CHOICES, LEGEND, NODE_LOSS, Choice
 from gossip_hvd.engine.backward import why_it_blocks
 from gossip_hvd.engine.on_card import suits_a_card
 from gossip_hvd.methods import METHODS, Method, method_of
+from gossip_hvd.methods.choices import CHOICES, FEW
 from gossip_hvd.methods.recipes import RECIPES
 from gossip_hvd.methods.registry import ALIASES
 from gossip_hvd.methods.support import why_no_keras_sgd, why_no_node_loss, why_no_tape
@@ -34,6 +34,25 @@ PAPERS = dict.fromkeys(("gossip_aga", "gasloc"), "†") | dict.fromkeys(
 )
 """The footnotes of methods whose rule could not be compared with their paper's text."""
 
+BANDS = {
+    "allreduce": ("below 0.3", "none"),
+    "accurate": ("up to 1.5", "none measured"),
+    "delayed-int8": ("up to 4", "a little accuracy"),
+    "delayed-int4": ("up to 12", "a little accuracy"),
+    "sparse": ("above 12", "more steps"),
+}
+"""The rows that README shows: their transfer ÷ compute, and their cost."""
+
+KEEP = "nothing: keep Horovod or DDP"
+
+LEGEND = (
+    "*Transfer* is the time in which your link carries one float32 copy of the model (100 MB at "
+    "1 Gbit/s: 0.8 s), and *compute* that of a step on one machine. With more than "
+    f"{FEW} machines or sites, or if your script needs equal gradients on all, stay with "
+    '`recipe="accurate"`, and add `bits=4` on slower links. `python -m gossip_hvd plan` '
+    "[decides for your numbers](docs/choosing.md), latency and stragglers included."
+)
+
 NODES = 64
 YES, NO = "yes", "no"
 
@@ -43,8 +62,8 @@ NOTES = (
     "text could not be read. *Backward* needs `gossip_hvd.torch` and, for gossip, SGD, Adam or "
     "AdamW; otherwise the job blocks. *No effect*: accepted with a warning. *Tape* is "
     "`DistributedGradientTape`. *GPU* says whether PyTorch copies chunks through host memory while "
-    "it computes, or whole tensors, as Keras always does. *Sharding* (FSDP2) is for PyTorch, and "
-    "cannot be combined with lost nodes or `staleness`."
+    "it computes, or whole tensors, as Keras always does. All methods survive lost nodes, and "
+    "work with FSDP2, though not both at once; FSDP2 refuses `staleness`."
 )
 
 
@@ -54,15 +73,13 @@ def markdown(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def choices() -> str:
-    """The table of choices, and how to read it."""
-
-    def typed(row: Choice) -> str:
-        code = row.text.replace("'", '"')
-        return f"`{code}`" if row.arguments or row.call else "nothing: the default"
-
-    head = ("your situation", "what to type", "speed against the best baseline", "accuracy cost")
-    rows = [(row.situation, typed(row), row.speed, row.accuracy) for row in (*CHOICES, NODE_LOSS)]
-    return f"{markdown(head, rows)}\n{LEGEND}\n"
+    """Five rows of the table of choices, and how to read them."""
+    rows, by_name = [], {row.name: row for row in CHOICES}
+    for name, (band, cost) in BANDS.items():
+        row = by_name[name]
+        typed = "`" + row.text.replace("'", '"') + "`"
+        rows.append((band, KEEP if name == "allreduce" else typed, row.speed, cost))
+    return f"{markdown(('transfer ÷ compute', 'what to type', 'gain', 'cost'), rows)}\n{LEGEND}\n"
 
 
 def features_of(method: Method, delayed: Method | None = None) -> dict[str, str]:
@@ -80,7 +97,6 @@ def features_of(method: Method, delayed: Method | None = None) -> dict[str, str]
         "tape": "not delayed" if tape == YES and why_no_tape(late, "awc") else tape,
         "GPU": "by chunks" if suits_a_card(method) else "whole copy",
         "lost nodes": NO if why_no_node_loss(method, NODES) else YES,
-        "sharding": YES,  # No method is refused for it.
     }
 
 
@@ -94,8 +110,11 @@ def features() -> str:
     for name, recipe in RECIPES.items():
         delayed = method_of(recipe.overlapping or recipe.method)
         rows[f'`recipe="{name}"`'] = features_of(method_of(recipe.method), delayed)
-    head = ("method", *next(iter(rows.values())))
-    return f"{markdown(head, [(label, *row.values()) for label, row in rows.items()])}\n{NOTES}\n"
+    head = [
+        key for key in next(iter(rows.values())) if any(row[key] != YES for row in rows.values())
+    ]
+    cells = [(label, *(row[key] for key in head)) for label, row in rows.items()]
+    return f"{markdown(('method', *head), cells)}\n{NOTES}\n"
 
 
 TABLES: dict[str, Callable[[], str]] = {"choices": choices, "features": features}

@@ -11,7 +11,6 @@ from functools import partial
 from typing import Any
 
 from gossip_hvd.adapter.options import WIRE_DTYPES, EngineOptions
-from gossip_hvd.analysis.choices import NODE_LOSS
 from gossip_hvd.analysis.costs import Advice, Job, Measured, Prediction, Speeds, Study, recommend
 from gossip_hvd.analysis.costs.advice import METHODS as BASELINES
 from gossip_hvd.analysis.costs.advice import passed_over
@@ -31,6 +30,7 @@ from gossip_hvd.commands.tables import console, show
 from gossip_hvd.engine.collector import collector_paused
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, Method, Sparse, method_of
+from gossip_hvd.methods.choices import NODE_LOSS
 from gossip_hvd.methods.plan import plain_name
 from gossip_hvd.plain import as_json
 from gossip_hvd.quantities import figure

@@ -24,7 +24,7 @@ import numpy as np
 from gossip_hvd.buffer.layout import ChunkGrid, Layout, owner, require_aligned
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.compression.modulo import WIDTHS
-from gossip_hvd.engine.chunks import ChunkState, Posted, cut, largest_cell
+from gossip_hvd.engine.chunks import ChunkState, Posted, cut, largest_chunk
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.methods.plan import Round
@@ -91,7 +91,7 @@ def posted_of(
     if not found:
         raise CheckpointError("the saved in_flight['values'] do not fit the model.")
     cell = min(found, key=lambda cell: _distance(ctx, found[cell]))
-    return replace(Posted.of(note, found[cell]), cell=cell if ctx.wire_dtype in WIDTHS else None)
+    return replace(Posted.of(note, found[cell]), limit=cell if ctx.wire_dtype in WIDTHS else None)
 
 
 def _grids(ctx: RankContext, largest: Any, *, first: bool) -> dict[int, ChunkGrid]:
@@ -103,7 +103,7 @@ def _grids(ctx: RankContext, largest: Any, *, first: bool) -> dict[int, ChunkGri
         raise CheckpointError(f"the saved in_flight is damaged: {error}") from None
     if first:
         return {largest: _with_runs(layout).segment_grid(sizes, largest)}
-    larger = min((largest_cell(largest, f.dtype, wire) for f in layout.fields), default=largest)
+    larger = min((largest_chunk(largest, f.dtype, wire) for f in layout.fields), default=largest)
     return {cell: layout.segment_grid(sizes, cell) for cell in (largest, larger)}
 
 

@@ -1,12 +1,12 @@
 """Which timing and wire a job should use, from the times of its first rounds; no I/O, no clock.
 
-The answer is the first of ``CHOICES`` whose step is nearly as short as the shortest:
+The candidates are the table of choices' rows of gossip, and ``plan`` uses the same formulas:
 
-    step = compute + part · max(0, t − hidden) ,
+    blocking, backward   step = compute + part · exposed(t)
+    delayed              step = compute + part · max(0, pipelined(t) − compute)
 
-where t is the time of an exchange on that wire, and ``part`` of all steps have one. A blocking
-exchange hides nothing, one during backward what follows the first gradient, a delayed one a whole
-step. Fewer bits do not shorten the latency in t, and add the trip of the receiver's answer.
+where t is the time of an exchange on that wire, and ``part`` of all steps have one. Fewer bits do
+not shorten the latency, and add the trip of the receiver's answer.
 """
 
 from __future__ import annotations
@@ -15,12 +15,17 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from gossip_hvd.compression.modulo import WIDTHS
-from gossip_hvd.methods.plan import BACKWARD
+from gossip_hvd.methods.choices import CHOICES, TOLERANCE, first_fast_enough
+from gossip_hvd.methods.crossover import Crossover
+from gossip_hvd.methods.plan import BACKWARD, BLOCKING, DELAYED, of_method, plain_name
 
 AUTO = "auto"
 
-TOLERANCE = 1.05
-"""A step may take so many times as long as the shortest, for the sake of exactness."""
+FORWARD = 1 / 3
+"""The part of a step's computation that comes before backward."""
+
+LAYERS = 16
+"""In how many equal parts backward is assumed to yield the gradients."""
 
 NARROWING = 1e8
 """Values a second that a core writes to a narrow wire, reads from it and mixes."""
@@ -42,14 +47,20 @@ class Choice(NamedTuple):
         return f"timing={self.timing!r}, wire_dtype={self.wire_dtype!r}"
 
 
-CHOICES = (
-    Choice("atc", None),
-    Choice("atc", "int8"),
-    Choice("awc", None),
-    Choice("awc", "int8"),
-    *(Choice(timing, wire) for wire in ("int6", "int4") for timing in ("atc", "awc")),
-)
-"""What changes learning least comes first: 8 bits move replicas apart less than AWC does."""
+GOSSIP = [Choice(of_method(r.timing), r.wire_dtype) for r in CHOICES if r.method == Crossover()]
+
+
+def after_first_gradient(compute: float) -> float:
+    """Seconds of a step's computation in which gradients can travel, if nothing is measured."""
+    return compute * (1 - FORWARD) * (1 - 1 / LAYERS)
+
+
+def exposed(transfer: float, latency: float, hidden: float, mixing: float = 0.0) -> float:
+    """Seconds for which a step waits for a round that begins ``hidden`` seconds before its end.
+
+    The last gradient, its latency and the mixing are never hidden.
+    """
+    return max(transfer - hidden, transfer / LAYERS + mixing) + latency
 
 
 def pipelined(compute: float, transfer: float, latency: float) -> float:
@@ -92,8 +103,8 @@ class Times(NamedTuple):
         if choice.wire_dtype and choice.wire_dtype != measured.wire_dtype:
             narrow = seconds * WIDTHS[choice.wire_dtype].bits / self.bits
             seconds = max(narrow, self.values / NARROWING, BRIEF)
-        if choice.timing != "awc":
-            return self.compute + self.part * max(0.0, seconds + latency - self.hidden)
+        if plain_name(choice.timing) != DELAYED:
+            return self.compute + self.part * exposed(seconds, latency, self.hidden)
         if self.split:
             compute = self.compute + self.values / SPLITTING
             return (
@@ -108,20 +119,20 @@ class Times(NamedTuple):
 def possible(asked: Choice, timings: Sequence[str]) -> list[Choice]:
     """What a job may use whose method allows these timings; it begins with the first."""
     given = {name: value for name, value in asked._asdict().items() if value != AUTO}
-    allowed = (one for one in CHOICES if "timing" in given or one.timing in timings)
+    allowed = (one for one in GOSSIP if "timing" in given or one.timing in timings)
     return list(dict.fromkeys(one._replace(**given) for one in allowed))
 
 
 def choose(choices: Sequence[Choice], times: Times) -> tuple[Choice, str]:
     """The choice and its reason; the times were measured with the first of ``choices``."""
     steps = {choice: times.step(choice, choices[0]) for choice in choices}
-    chosen = next(one for one in choices if steps[one] <= TOLERANCE * min(steps.values()))
+    chosen = choices[first_fast_enough([*steps.values()])]
     gain = (
         f"nothing else would save {TOLERANCE - 1:.0%} of it"
         if chosen == choices[0]
         else f"it should take {steps[chosen]:.3g} s instead of {steps[choices[0]]:.3g} s"
     )
-    if chosen.timing == "atc" and times.hidden:
+    if plain_name(chosen.timing) == BLOCKING and times.hidden:
         chosen = chosen._replace(timing=BACKWARD)
     return chosen, (
         f"a step computes for {times.compute:.3g} s and an exchange takes {times.exchange:.3g} s, "

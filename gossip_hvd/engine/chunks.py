@@ -152,7 +152,7 @@ def on_wire(place: Chunk, slot: str, wire_dtype: str | None) -> ChunkFormat:
     return ChunkFormat(place, codec_of(wire_dtype, slot, place))
 
 
-def largest_cell(message: int, dtype: str, wire_dtype: str | None) -> int:
+def largest_chunk(message: int, dtype: str, wire_dtype: str | None) -> int:
     """Bytes in memory of the largest chunk whose weights are sent in a message of this size.
 
     So a message takes the same time on the link whatever the wire, and quantized ones have fewer
@@ -164,8 +164,8 @@ def largest_cell(message: int, dtype: str, wire_dtype: str | None) -> int:
         wire_dtype: how they are rounded on the wire, or None.
 
     Example:
-        >>> from gossip_hvd.engine.chunks import largest_cell
-        >>> largest_cell(1024, "float32", None), largest_cell(1024, "float32", "int8")
+        >>> from gossip_hvd.engine.chunks import largest_chunk
+        >>> largest_chunk(1024, "float32", None), largest_chunk(1024, "float32", "int8")
         (1024, 4096)
     """
     bits = codec_of(wire_dtype, WEIGHTS, Chunk(0, 0, 0, ALIGN, dtype)).bits
@@ -334,16 +334,16 @@ class Posted:
     Attributes:
         note: the node's note.
         values: by slot, the values that its peers get.
-        cells: the first address of each chunk.
+        starts: the first address of each chunk.
         written: the messages of a quantized wire, end to end.
-        cell: the limit by which an earlier release had cut the chunks of a quantized wire, or None.
+        limit: at which an earlier release had cut the chunks of a quantized wire, or None.
     """
 
     note: Array
     values: dict[str, Bytes]
-    cells: tuple[int, ...] = ()
+    starts: tuple[int, ...] = ()
     written: Bytes = field(default_factory=lambda: np.empty(0, np.uint8))
-    cell: int | None = None
+    limit: int | None = None
 
     @classmethod
     def of(cls, note: Array, sent: Iterable[ChunkState]) -> Posted:
@@ -366,7 +366,7 @@ class Posted:
         encoded = [state for state in ordered if state.format.encoded]
         sizes = [state.format.nbytes for state in encoded]
         written: dict[Key, Bytes] = {}
-        if self.cells == starts_of(ordered) and self.written.size == sum(sizes):
+        if self.starts == starts_of(ordered) and self.written.size == sum(sizes):
             written = dict(zip((s.key for s in encoded), cut(self.written, sizes), strict=True))
         found: dict[Key, tuple[Bytes, Bytes | None]] = {}
         for slot, values in self.values.items():

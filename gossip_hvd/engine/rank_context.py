@@ -15,7 +15,7 @@ from gossip_hvd.compression.relative import Distances
 from gossip_hvd.engine.chunks import (
     Buffers,
     ChunkFormat,
-    largest_cell,
+    largest_chunk,
     mean_codec,
     narrow_slots,
     on_wire,
@@ -104,7 +104,7 @@ class RankContext:
         self.sending.follow(self.asking)
         dtypes = {field.dtype for field in self.layout.fields}
         most = min(
-            (largest_cell(self.largest, dtype, self.wire_dtype) for dtype in dtypes),
+            (largest_chunk(self.largest, dtype, self.wire_dtype) for dtype in dtypes),
             default=self.largest,
         )
         stripe = self.largest_in_mean if self.interleaved else None

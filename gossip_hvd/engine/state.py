@@ -66,7 +66,7 @@ class Saved:
         deferred: by slot, the values before and after the rounds that ran outside of a step; the
             next step takes them over.
         chosen: what ``"auto"`` had chosen; None if nothing.
-        cell: ``RankContext.saved_chunk``; a wire quantizes by chunk, so a job keeps its own.
+        chunk: ``RankContext.saved_chunk``; a wire quantizes by chunk, so a job keeps its own.
         interleaved: see ``RankContext``; the owner of a chunk does not quantize its own values,
             so a quantized all-reduce goes on with the parts that it has had.
         split: what ``Reducer.saved`` returned, as far as it is of use here.
@@ -84,7 +84,7 @@ class Saved:
     posted: Posted | None
     deferred: dict[str, tuple[Bytes, Bytes]]
     chosen: Choice | None
-    cell: int | None
+    chunk: int | None
     interleaved: bool
     split: dict[str, Bytes]
     edits: dict[str, Bytes]
@@ -132,7 +132,7 @@ def plain_state(engine: Engine) -> dict[str, Any]:
             **_wire(engine),
             "note": posted.note.tolist(),
             "values": posted.values,
-            "cells": list(posted.cells),
+            "cells": list(posted.starts),
             "written": posted.written,
         },
     }
@@ -142,7 +142,7 @@ def set_state(engine: Engine, saved: Saved) -> None:
     """Continue a drained engine from a saved state; all ranks must call."""
     if engine.tuner:
         engine.tuner.use(engine.rounds, saved.chosen)
-    engine.rounds.recut(saved.cell, interleaved=saved.interleaved)
+    engine.rounds.recut(saved.chunk, interleaved=saved.interleaved)
     values = engine.ctx.values
     engine.continue_at(saved.round, begun=saved.begun)
     engine.state = saved.state
@@ -150,7 +150,7 @@ def set_state(engine: Engine, saved: Saved) -> None:
     for mine, theirs in ((values.arrays, saved.arrays), (values.replicas, saved.replicas)):
         for name, array in theirs.items():
             np.copyto(mine[name], array)
-    # With another wire or other cells the distances are unknown again, as in the first round.
+    # With another wire or other chunks the distances are unknown again, as in the first round.
     rows, known = engine.ctx.distances.rows, saved.distances
     rows[...] = known.view(np.float32) if known.nbytes == rows.nbytes else np.inf
     if engine.edits:
@@ -259,7 +259,7 @@ def checked(plain: Any, engine: Engine) -> Saved:
         posted,
         _deferred(plain, engine),
         _choice(engine),
-        _cell(plain) or (posted.cell if posted else None),
+        _chunk(plain) or (posted.limit if posted else None),
         _interleaved(plain, engine),
         _split(plain, engine, own=own),
         _edits(plain if own else {}, engine),
@@ -323,7 +323,7 @@ def _arrays(plain: Mapping[str, Any], key: str, mine: Mapping[str, Bytes]) -> di
 
 
 def _split(plain: Mapping[str, Any], engine: Engine, *, own: bool) -> dict[str, Bytes]:
-    """The entry ``split``, if both jobs have the timing ``"awc"`` and one memory format."""
+    """The entry ``split``, if both jobs have delayed timing and one memory format."""
     if "split" not in plain or not engine.rounds.vectors:
         return {}
     theirs, mine = take(plain, "split", Mapping), engine.rounds.vectors.saved()
@@ -350,12 +350,12 @@ def _distances(plain: Mapping[str, Any]) -> Bytes:
     return as_bytes(found, getattr(found, "nbytes", 0), "distances")
 
 
-def _cell(plain: Mapping[str, Any]) -> int | None:
+def _chunk(plain: Mapping[str, Any]) -> int | None:
     """The entry ``cell``, of a job that an earlier release has begun."""
-    cell: int | None = take(plain, "cell", int) if "cell" in plain else None
-    if cell is not None and (cell <= 0 or cell % ALIGN):
-        raise CheckpointError(f"the saved cell is {cell}.")
-    return cell
+    size: int | None = take(plain, "cell", int) if "cell" in plain else None
+    if size is not None and (size <= 0 or size % ALIGN):
+        raise CheckpointError(f"the saved cell is {size}.")
+    return size
 
 
 def _interleaved(plain: Mapping[str, Any], engine: Engine) -> bool:
@@ -406,11 +406,11 @@ def _sent(entry: Mapping[str, Any], ctx: RankContext, plan: Round) -> dict[str, 
 
 
 def _written(entry: Mapping[str, Any]) -> tuple[tuple[int, ...], Bytes]:
-    """The cells that were in flight, and their messages on a narrow wire."""
-    cells, written = take(entry, "cells", list), take(entry, "written", np.ndarray)
-    if not all(type(start) is int for start in cells):
+    """Where the chunks in flight begin, and their messages on a narrow wire."""
+    starts, written = take(entry, "cells", list), take(entry, "written", np.ndarray)
+    if not all(type(start) is int for start in starts):
         raise CheckpointError("the saved in_flight['cells'] are not whole numbers.")
-    return tuple(cells), as_bytes(written, written.nbytes, "in_flight['written']")
+    return tuple(starts), as_bytes(written, written.nbytes, "in_flight['written']")
 
 
 def _deferred(plain: Mapping[str, Any], engine: Engine) -> dict[str, tuple[Bytes, Bytes]]:

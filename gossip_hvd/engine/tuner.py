@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from statistics import median
 from typing import Any
 
+from gossip_hvd.compression.modulo import WIDTHS
 from gossip_hvd.engine.choice import AUTO, Choice, Times, choose, possible
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import Rounds
@@ -45,6 +46,8 @@ class AutoTuner:
         if method.needs.replicated and asked.wire_dtype == AUTO:  # It has bits of its own.
             asked = asked._replace(wire_dtype=None)
         self._method, self._choices = method, possible(asked, method.delayed().timings)
+        # A saved job may have chosen a width that is no candidate any more.
+        self._widths = {*WIDTHS} if asked.wire_dtype == AUTO else set()
         self._say, self._clock = say, clock
         self.chosen: Choice | None = None
 
@@ -69,7 +72,10 @@ class AutoTuner:
         elif saved is not None:
             raise CheckpointError("the saved choice of timing and wire_dtype is damaged.")
         undecided = found == self._choices[0] and not plain.get("chosen")
-        allowed = found and found._replace(timing=of_method(found.timing)) in self._choices
+        allowed = found and (
+            of_method(found.timing) in {one.timing for one in self._choices}
+            and found.wire_dtype in [*self._widths, *(one.wire_dtype for one in self._choices)]
+        )
         return found if allowed and not undecided else None
 
     def backward_begins(self) -> None:

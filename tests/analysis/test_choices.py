@@ -10,14 +10,16 @@ import tables
 
 from gossip_hvd.adapter import options
 from gossip_hvd.adapter.effects import of_rounds
-from gossip_hvd.analysis.choices import CHOICES, NODE_LOSS, SPEEDS, Choice
+from gossip_hvd.analysis.costs.advice import among
 from gossip_hvd.cli import main
-from gossip_hvd.costs import Job
+from gossip_hvd.costs import Job, Speeds, recommend
+from gossip_hvd.engine.choice import GOSSIP, Times, after_first_gradient, choose
 from gossip_hvd.engine.chunks import NARROW
 from gossip_hvd.engine.merging import NAN_POLICIES
 from gossip_hvd.engine.state import checked, plain_state
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, GossipPGA, RoundedAllReduce, Schedule, method_of
+from gossip_hvd.methods.choices import CHOICES, NODE_LOSS, Choice
 from gossip_hvd.methods.plan import TIMINGS
 from gossip_hvd.methods.recipes import RECIPES
 from gossip_hvd.settings import setting
@@ -38,8 +40,7 @@ def engine_of(method: Any, timing: str = "atc", nodes: int = 2) -> Any:
 
 def test_the_manual_has_todays_tables() -> None:
     assert not list(tables.outdated()), "run: python tools/tables.py"
-    for page in ("README.md", "docs/getting-started.md", "docs/choosing.md"):
-        assert tables.choices() in (tables.ROOT / page).read_text(encoding="utf-8"), page
+    assert tables.choices() in (tables.ROOT / "README.md").read_text(encoding="utf-8")
     assert tables.features() in (tables.ROOT / "docs/choosing.md").read_text(encoding="utf-8")
 
 
@@ -47,7 +48,6 @@ def test_a_table_is_written_between_its_markers_only() -> None:
     page = "a\n<!-- table: choices -->\nold\n<!-- end of table -->\nb\n"
     new = tables.filled(page)
     assert new == page.replace("old\n", f"\n{tables.choices()}\n") == tables.filled(new)
-    assert [row.name for row in (*CHOICES, NODE_LOSS)] == list(SPEEDS)
 
 
 @pytest.mark.parametrize("row", CHOICES, ids=lambda row: row.name)
@@ -55,7 +55,17 @@ def test_what_a_row_says_to_type_is_what_is_predicted(row: Choice) -> None:
     method, chosen = in_pytorch(**row.arguments)
     assert (method, chosen.wire_dtype) == (row.method, row.wire_dtype)
     assert not list(of_rounds(method, chosen, "blocks", ["float32"]))
-    assert ("Keeps gradients equal" in row.situation) == method.needs.replicated
+
+
+@pytest.mark.parametrize("transfer", [0.3, 2.0, 3.5, 7.0, 11.0])
+@pytest.mark.parametrize("backward", [True, False])
+def test_auto_and_plan_choose_the_same_row_of_gossip(transfer: float, backward: bool) -> None:
+    job, speeds = Job.of(2, 4, 100_000_000, 1.0, 1), Speeds(1e8 / transfer, 0.0, 1e12, 0.0)
+    rows = recommend(job, speeds, backward=backward).rows
+    planned = among([one for one in rows if one[0].method.name == "crossover"]).choice
+    hidden = after_first_gradient(1.0) * backward
+    measured = Times(1.0, transfer, 1.0, 25e6 / 4, 32, hidden=hidden)
+    assert choose(GOSSIP, measured)[0] == (planned.timing, planned.wire_dtype)
 
 
 @pytest.mark.parametrize(
@@ -65,9 +75,11 @@ def test_what_a_row_says_to_type_is_what_is_predicted(row: Choice) -> None:
         (0.6, "", "default"),
         (1.2, "", "accurate"),
         (2.4, "", "int8"),
-        (4.0, "", "delayed-int8"),
-        (0.6, "--round-trip 200ms", "delayed-int8"),
-        (0.6, "--framework keras", "delayed-int8"),
+        (3.6, "", "delayed-int8"),
+        (11.0, "", "delayed-int4"),
+        (16.0, "", "sparse"),
+        (0.6, "--round-trip 200ms", "delayed"),
+        (0.6, "--framework keras", "delayed"),
         (0.6, "--equal-gradients", "accurate"),
         (4.0, "--nodes 64", "accurate-4"),
         (50.0, "", "sparse"),
@@ -120,7 +132,8 @@ def test_the_feature_matrix_says_what_the_engine_does(name: str) -> None:
     assert refused(lambda: method_of(name, bits=3)) == (cells["quantization"] != "`bits`")
     assert refused(lambda: method.fitted("RMSprop")) == (cells["PyTorch"] != "yes")
     shrinks = not any(refused(lambda n=n: engine_of(method, nodes=n)) for n in (1, 2, 3, 5))
-    assert shrinks == (cells["lost nodes"] == "yes")
+    assert shrinks
+    assert cells["lost nodes"] == "yes"  # The matrix's note says so.
 
 
 def test_the_matrix_begins_with_the_seed_papers_and_marks_what_was_not_compared() -> None:

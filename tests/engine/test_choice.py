@@ -26,7 +26,7 @@ BOTH = Choice("auto", "auto")
         (BOTH, 0.15, 1e8, ("awc", None)),  # The processor is slower than the link.
         (BOTH, 0.9, 1e6, ("awc", None)),
         (BOTH, 3.0, 1e6, ("awc", "int8")),
-        (BOTH, 5.0, 1e6, ("awc", "int6")),
+        (BOTH, 5.0, 1e6, ("awc", "int4")),
         (BOTH, 50.0, 1e6, ("awc", "int4")),
         (Choice("auto", None), 50.0, 1e6, ("atc", None)),
         (Choice("auto", "bfloat16"), 3.0, 1e6, ("awc", "bfloat16")),
@@ -99,6 +99,13 @@ def test_a_saved_job_keeps_its_choice_on_other_links():
         set_state(new, saved)
     assert np.array_equal(train(first, 12).nodes(), train(second, 12).nodes())
     assert not said
+
+
+def test_a_job_that_once_chose_six_bits_keeps_them():
+    tuner = job(0.0)[0].engines[0].tuner
+    assert tuner.saved_in({"chosen": {"timing": "atc", "wire_dtype": "int6"}}) == ("atc", "int6")
+    fixed = job(0.0, Choice("auto", None))[0].engines[0].tuner
+    assert fixed.saved_in({"chosen": {"timing": "atc", "wire_dtype": "int6"}}) is None
 
 
 class Bursts(AutoTuner):

@@ -11,7 +11,7 @@ from rows import CASES, ROWS, SEED, SLOTS, Quadratic, cluster_of, train
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.costs import Job, Speeds, predict
-from gossip_hvd.engine.choice import CHOICES, Choice, Times, choose
+from gossip_hvd.engine.choice import GOSSIP, Choice, Times, choose, possible
 from gossip_hvd.methods import method_of
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.simulate import Simulation
@@ -144,9 +144,9 @@ def test_a_late_receiver_stores_no_more_than_the_credit():
 
 def test_auto_does_not_quantize_against_latency():
     short = {"compute": 0.1, "exchange": 0.09, "part": 1.0, "values": 1e5, "bits": 32}
-    assert choose(CHOICES, Times(**short | {"exchange": 0.05}))[0] == Choice("awc", None)
-    blocking = [choice for choice in CHOICES if choice.timing == "atc"]
-    assert choose(blocking, Times(**short))[0] == Choice("atc", "int6")
+    assert choose(GOSSIP, Times(**short | {"exchange": 0.05}))[0] == Choice("awc", None)
+    blocking = possible(Choice("atc", "auto"), ("atc",))
+    assert choose(blocking, Times(**short))[0] == Choice("atc", "int4")
     assert choose(blocking, Times(**short, latency=0.08))[0] == Choice("atc", None)
 
 

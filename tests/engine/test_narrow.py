@@ -10,7 +10,7 @@ import pytest
 from gossip_hvd.buffer.layout import ALIGN, Chunk, Field, Layout
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.compression.modulo import ROW, WIDTHS, rows_of
-from gossip_hvd.engine.chunks import largest_cell, on_wire
+from gossip_hvd.engine.chunks import largest_chunk, on_wire
 from gossip_hvd.errors import StallError
 from gossip_hvd.methods import Crossover, GossipGraD
 from gossip_hvd.methods.plan import WEIGHTS
@@ -205,5 +205,5 @@ def test_a_message_has_the_same_size_on_every_wire(wire: str | None, dtype: str)
         return sent.size * sent.codec.bits // 8 if sent.encoded else sent.nbytes
 
     size = 64 * 1024
-    cell = largest_cell(size, dtype, wire)
+    cell = largest_chunk(size, dtype, wire)
     assert message(cell) <= size < message(cell + ALIGN)

@@ -12,17 +12,17 @@ from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Any
 
-from gossip_hvd.analysis.choices import LAST_RESORT, Choice, suitable
 from gossip_hvd.analysis.costs.job import Job
 from gossip_hvd.analysis.costs.prediction import Prediction, Study
 from gossip_hvd.analysis.costs.speeds import Speeds
 from gossip_hvd.analysis.costs.wires import BITS
 from gossip_hvd.methods import method_of
+from gossip_hvd.methods.choices import LAST_RESORT, TOLERANCE, Choice, first_fast_enough, suitable
 from gossip_hvd.methods.plan import of_method, plain_name
 from gossip_hvd.quantities import figure
 from gossip_hvd.units import in_words
 
-MORE = 0.05
+MORE = TOLERANCE - 1
 """By which part a step may be longer than the shortest one."""
 
 METHODS = ("allreduce", "crossover")
@@ -82,10 +82,7 @@ def recommend(
 
 def among(rows: Sequence[tuple[Choice, Prediction]]) -> Advice:
     """Choose among rows of the table, in its order, each with its step."""
-    shortest = min(row.steps * step.late for row, step in rows)
-    chosen, choice = next(
-        one for one in rows if one[0].steps * one[1].late <= shortest * (1 + MORE)
-    )
+    chosen, choice = rows[first_fast_enough([row.steps * step.late for row, step in rows])]
     found, (first, before) = [_takes(choice)], rows[0]
     if chosen is first:
         found.append(f"No other choice saves {MORE:.0%} of it.")
@@ -117,13 +114,8 @@ def advise(predictions: Sequence[Prediction]) -> Advice:
         "method='crossover', timing='awc'"
     """
     ordered = sorted((p for p in predictions if p.method in METHODS), key=_change)
-    choice = _first_fast_enough(ordered)
+    choice = ordered[first_fast_enough([p.late for p in ordered])]
     return Advice(choice, _arguments(choice), " ".join(_reasons(choice, ordered)))
-
-
-def _first_fast_enough(ordered: Sequence[Prediction]) -> Prediction:
-    shortest = min(p.late for p in ordered)
-    return next(p for p in ordered if p.late <= shortest * (1 + MORE))
 
 
 def _takes(choice: Prediction) -> str:

@@ -27,17 +27,11 @@ from gossip_hvd.analysis.costs.speeds import (
     transfer_seconds,
 )
 from gossip_hvd.engine.backward import why_it_blocks
-from gossip_hvd.engine.choice import pipelined
-from gossip_hvd.engine.chunks import largest_cell
+from gossip_hvd.engine.choice import after_first_gradient, exposed, pipelined
+from gossip_hvd.engine.chunks import largest_chunk
 from gossip_hvd.errors import unknown
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import BACKWARD, TIMINGS, Round, of_method
-
-FORWARD = 1 / 3
-"""The part of a step's computation that comes before backward."""
-
-LAYERS = 16
-"""In how many equal parts backward yields the gradients; a job does not know its tensors."""
 
 FEWEST = 8
 """Rounds over which the amount that is exchanged is averaged at least."""
@@ -185,7 +179,7 @@ class Study:
 
     def _loads(self, wire_dtype: str | None) -> list[list[Load]]:
         """What is exchanged in each stage of each of these rounds, cut into cells for this wire."""
-        cell = largest_cell(self.job.largest, self.job.dtype, wire_dtype)
+        cell = largest_chunk(self.job.largest, self.job.dtype, wire_dtype)
         if cell not in self._counted:
             job = sampled(self.job, cell)
             self._counted[cell] = [[load(job) for load in stages] for stages in self._stages]
@@ -296,8 +290,7 @@ def beat_of(
         latency += latency_seconds(load, speeds, wire_dtype)
     if early:
         seconds = max(seconds, gather) if beside else seconds
-        overlap = job.compute * (1 - FORWARD) * (1 - 1 / LAYERS)
-        return Beat(max(seconds - overlap, seconds / LAYERS + merging) + latency)
+        return Beat(exposed(seconds, latency, after_first_gradient(job.compute), merging))
     follows = hidden and speeds.far and len(loads) == 1
     seconds = pipelined(job.compute, seconds, latency) if follows else seconds + latency
     return Beat(seconds, hidden=hidden, merging=merging if hidden else 0.0)

@@ -15,8 +15,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from gossip_hvd.analysis.costs.job import Job
-from gossip_hvd.analysis.costs.prediction import FORWARD, LAYERS
 from gossip_hvd.analysis.costs.speeds import Speeds
+from gossip_hvd.engine.choice import after_first_gradient, exposed
 from gossip_hvd.errors import ConfigError
 
 
@@ -48,13 +48,12 @@ def in_sites(job: Job, sites: Sequence[int], speeds: Speeds) -> Job:
         raise ConfigError("in_sites: the speeds lack `site`, those of the links inside a site.")
     most, (chance, delay) = max(sites), job.late
     ring = 2 * (most - 1) / most * job.layout.nbytes / speeds.site.bandwidth
-    hidden = job.compute * (1 - FORWARD) * (1 - 1 / LAYERS)
-    exposed = max(ring - hidden, ring / LAYERS) + 2 * (most - 1) * speeds.site.latency
+    waits = exposed(ring, 2 * (most - 1) * speeds.site.latency, after_first_gradient(job.compute))
     return replace(
         job,
         nodes=len(sites),
         ranks=job.ranks * min(sites),
-        compute=job.compute + exposed,
+        compute=job.compute + waits,
         late=(1 - (1 - chance) ** (job.nodes / len(sites)), delay),
         sites=tuple(sites),
     )

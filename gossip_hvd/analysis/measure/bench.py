@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 from gossip_hvd import __version__
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.analysis.choices import suitable
 from gossip_hvd.analysis.costs import Advice, Job, Measured, Prediction, Speeds, Study, recommend
 from gossip_hvd.analysis.costs.advice import among
 from gossip_hvd.analysis.costs.sites import in_sites
@@ -28,6 +27,7 @@ from gossip_hvd.analysis.measure.team import Team
 from gossip_hvd.analysis.measure.uplinks import shared_uplinks
 from gossip_hvd.job.sites import hosts_of
 from gossip_hvd.methods import method_of
+from gossip_hvd.methods.choices import suitable
 from gossip_hvd.methods.plan import BACKWARD, PAPERS
 from gossip_hvd.topology.sites import written
 

@@ -7,10 +7,10 @@ import time
 import numpy as np
 
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.analysis.costs.prediction import FORWARD, LAYERS
 from gossip_hvd.analysis.measure.team import Team
 from gossip_hvd.buffer.layout import Chunk, Field, Layout
 from gossip_hvd.buffer.memory import Bytes, PlainMemory
+from gossip_hvd.engine.choice import FORWARD, LAYERS
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import ThreadProgress, drive
 from gossip_hvd.engine.rank_context import RankContext

@@ -6,10 +6,10 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from gossip_hvd.analysis.choices import LAST_RESORT, next_after
 from gossip_hvd.analysis.report.times import RankTimes
 from gossip_hvd.engine.backward import why_it_blocks
 from gossip_hvd.engine.chunks import NARROW
+from gossip_hvd.methods.choices import LAST_RESORT, next_after
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import BACKWARD
 from gossip_hvd.methods.registry import METHODS, method_in, method_of
