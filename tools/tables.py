@@ -38,8 +38,8 @@ BANDS = {
     "allreduce": ("below 0.3", "none"),
     "accurate": ("up to 1.5", "none measured"),
     "delayed-int8": ("up to 4", "a little accuracy"),
-    "delayed-int4": ("up to 12", "a little accuracy"),
-    "sparse": ("above 12", "more steps"),
+    "delayed-int4": ("up to 10", "a little accuracy"),
+    "sparse": ("above 10", "1.1 to 1.4 times the steps on 2 to 4 nodes; over twice on 16"),
 }
 """The rows that README shows: their transfer ÷ compute, and their cost."""
 

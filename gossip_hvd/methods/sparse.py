@@ -99,10 +99,10 @@ class Sparse(Method):
         compression_ratio: how many times fewer bytes than a float32 all-reduce, from 20 to 1,000.
             With ``"auto"`` it is the lowest that the link hides behind a step.
         gain: g; None for ∛n, or 1 with SGD. Adam divides by the noise of one node, of which a mean
-            has less.
+            has less. Below a ratio of 200 less progress decays unsent, and g falls towards 1.
         kept: κ, the part of the unsent progress that stays in the replica.
         decay: β, what is left of the rest after a turn.
-        turns: H; None for 5, or fewer at ratios below 180.
+        turns: H; None for 5, or down to 2 at ratios below 180.
         relayed: how many times as many values the owner of a chunk sends as each node; n at most.
 
     Example:
@@ -149,7 +149,7 @@ class Sparse(Method):
 
     def budget(self, ratio: float, nodes: int) -> tuple[int, tuple[TopK, ...]]:
         """H, and the codec of each stage."""
-        turns = int(self.turns or min(5, max(1, round(ratio / 40))))
+        turns = int(self.turns or min(5, max(min(3, ratio // 8), round(ratio / 40))))
         return turns, _codecs(ratio, turns, (1,) if nodes < 3 else (1, min(nodes, self.relayed)))
 
     @property
@@ -210,12 +210,13 @@ class Sparse(Method):
             super().apply(state, arrival, slots)
             self.begin(state, arrival.number, slots)
             return
+        assert isinstance(state, SparseState)
         x, theta, e = slots[WEIGHTS], slots[SHARED], slots[RESIDUAL]
         own, (mean,) = arrival.sent, arrival.received
         d = self.message(state, arrival.number, WEIGHTS, arrival.unit, slots)
         own *= mean != 0  # What the owner has left out stays unsent.
         d -= own
-        mean *= self.gain or state.nodes ** (1 / 3)
+        mean *= self.gain or state.nodes ** (min(1, state.ratio / 200) / 3)
         theta += mean
         e[...] = self.decay * (1 - self.kept) * d
         d *= self.kept
