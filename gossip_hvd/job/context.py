@@ -263,8 +263,8 @@ class Session:
             require_agreement(world, what, {**facts, "the choice of auto": f"{saved.chosen}"})
         except ConfigError as error:
             raise CheckpointError(str(error)) from None
-        if len(set(world.allgather(f"{saved.cell}".encode(), what))) > 1:
-            saved = replace(saved, cell=None)  # Some share is too small to show its old cells.
+        if len(set(world.allgather(f"{saved.chunk}".encode(), what))) > 1:
+            saved = replace(saved, chunk=None)  # Some share is too small to show its old cells.
         return saved
 
     def commits(self, state: ProgramState, known: Commits) -> Commits:

@@ -358,9 +358,10 @@ def _connected(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]) -> 
         world, watch, cluster, scope, node_comm, arguments, operations, post, notices, terminator
     )
     if link:
-        session.emulated = EmulatedLink(*link, session.node_ranks)
+        bits, round_trip = link
+        session.emulated = EmulatedLink(bits, round_trip, session.node_ranks)
         if not world.rank:
-            log.warning("gossip_hvd: %s", emulating(*link, len(cluster.nodes)))
+            log.warning("gossip_hvd: %s", emulating(bits, round_trip, len(cluster.nodes)))
     if cluster.machines:
         session.machine_comm = world.split(cluster.flat.node_of(world.rank))
     return session

@@ -32,7 +32,7 @@ def test_the_demo_trains_both_ways_on_its_link(monkeypatch, tmp_path) -> None:
     found = demo.run_all(Console())
 
     (exact,), (advice,) = found.values()
-    assert exact["bytes_per_node"] > 5 * advice["bytes_per_node"]
+    assert exact["bytes_per_node"] > 4 * advice["bytes_per_node"]
     for run in (exact, advice):
         assert run["merged_accuracy"] > 0.5
         assert run["to_target"] > 0.9 * run["bytes_per_node"] * 8 / (demo.MEGABITS * 1e6)
