@@ -219,6 +219,8 @@ def _neighbours(
 def _finding(claim: str, rule: str, excess: Interval | None, more: str = "") -> Finding:
     if excess is None:
         return Finding(claim, "not run", "")
+    if abs(excess.mean) > 10:
+        return Finding(claim, "refuted" if excess.mean > 0 else "held", f"A run diverged.{more}")
     value = f"{excess.text(3)}; {excess.count} seeds"
     if excess.count == 1:
         value = f"{excess.mean:+.3f}; one seed"
@@ -235,8 +237,9 @@ SPARSE_TEXT = SparseStudy(
     "16 nodes and the other ratios of the plot. PowerSGD accumulates gradients to get there, since "
     "matrices so small compress little. The counted bytes of `gossip_diloco` exceed its share by "
     "about one float32 model in a run, and those of the recipe by 16 for each peer and step. The "
-    "multiple of steps is interpolated between whole runs. Two seeds were fixed beforehand; a "
-    "result with fewer is incomplete.",
+    "multiple of steps is interpolated between whole runs. Two seeds were fixed beforehand, "
+    "and so were the defaults at this ratio. Turns and gain at the plot's ratio of 50 were changed "
+    "after a first run, and chosen with the other seed.",
     task="text",
     steps=600,
     batch=16,

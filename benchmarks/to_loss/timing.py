@@ -74,18 +74,14 @@ class Timer:
 
 
 def _at_its_best(library: str, round_trip: float | None) -> dict[str, str]:
-    """With latency a baseline gets as many TCP connections as gossip_hvd opens."""
+    """With latency DDP gets as many TCP connections as gossip_hvd; Horovod can hang with them."""
     if library == "ddp" and round_trip:
         return {"GLOO_SOCKET_IFNAME": ",".join([LINK] * CONNECTIONS)}
     if library != "horovod":
         return {}
     if not round_trip:
         return TUNED
-    many = {f"OMPI_MCA_{name}": f"{CONNECTIONS}" for name in _CONNECTIONS}
-    return many | {name: value for name, value in TUNED.items() if not name.endswith("sndbuf")}
-
-
-_CONNECTIONS = ("btl_tcp_links", "pml_ob1_max_send_per_range")
+    return {name: value for name, value in TUNED.items() if not name.endswith("sndbuf")}
 
 
 def _summary(ranks: Sequence[Mapping[str, Any]]) -> dict[str, Any]:

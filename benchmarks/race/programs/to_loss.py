@@ -4,7 +4,6 @@ import argparse
 import gc
 import json
 import math
-import os
 import socket
 import string
 import time
@@ -43,12 +42,6 @@ if library == "gossip":
 # Only now, since gossip_hvd makes its settings before MPI starts.
 from mpi4py import MPI  # noqa: E402
 
-if library == "horovod" and "OMPI_MCA_btl_tcp_links" in os.environ:
-    from gossip_hvd.failures.waits import Facts, Wait
-    from gossip_hvd.transport.paths import open_connections
-
-    # Open MPI hangs if both ends open them at once.
-    open_connections(MPI, MPI.COMM_WORLD, Wait(Facts("the connections", ())))
 world = MPI.COMM_WORLD.Dup()
 samples = library_samples(CONTEXT)
 texts, labels = torch.tensor(samples.inputs), torch.tensor(samples.labels).long()
