@@ -179,13 +179,13 @@ def launch(runs: list[str], epoch_done: Callable[[], None]) -> None:
 def summary(found: Found) -> str:
     """Return how the advice compares with all-reduce."""
     exact, advice = (
-        statistics.fmean(run["to_target"] for run in found[way]) for way in (EXACT, ADVICE)
+        {name: statistics.fmean(run[name] for run in found[way]) for name, *_ in COLUMNS}
+        for way in (EXACT, ADVICE)
     )
-    if math.inf in (exact, advice):
-        return f"Not every run has reached {TARGET:.0%}."
     return (
-        f"On the emulated link gossip read {TARGET:.0%} of the digits right after {advice:.1f} s, "
-        f"and all-reduce in float32 after {exact:.1f} s, which is {exact / advice:.1f} times that."
+        f"On the emulated link gossip read {advice['merged_accuracy']:.1%} of the digits right "
+        f"after {advice['seconds']:.0f} s, and all-reduce in float32 "
+        f"{exact['merged_accuracy']:.1%} after {exact['seconds']:.0f} s, with equally many steps."
     )
 
 

@@ -159,7 +159,7 @@ CHOICES = (
         "1.1 times the steps for the same loss with 2 nodes, and 1.3 to 1.4 times with 4",
         range(2, 5),
         steps=1.4,
-        speed="about 250 times fewer bytes",
+        speed="up to 250 times fewer bytes",
     ),
     Choice(
         "sparse-many",
@@ -168,7 +168,7 @@ CHOICES = (
         "2.2 times the steps or more with 16 nodes of very small batches, where SGD can diverge",
         GOSSIP[4:],
         steps=2.5,
-        speed="about 250 times fewer bytes",
+        speed="up to 250 times fewer bytes",
     ),
 )
 
