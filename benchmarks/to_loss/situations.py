@@ -41,7 +41,7 @@ POWERSGD = {
     f"DDP, PowerSGD of rank {rank}": Entrant(
         "ddp", {"hook": "powersgd", "rank": rank, "bucket_cap_mb": 1e4}
     )
-    for rank in (1, 2, 4)
+    for rank in (4, 16)
 }
 ENTRANTS = {
     REFERENCE: Entrant("horovod"),
