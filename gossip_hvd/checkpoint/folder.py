@@ -122,16 +122,15 @@ class Copy:
         self._draft = f"{self._name}.node{writer:04d}{DRAFT}"
         self._original, self._begun = (directory, number, node), False
 
-    def extents(self, size: int) -> list[tuple[int, int, str]]:
-        """Start, length and digest of the original's pieces, which begin where its tensors do."""
+    def extents(self, size: int) -> list[tuple[int, int]]:
+        """Start and length of the original's pieces, which begin where its tensors do."""
         starts = {0}
         with suppress(CheckpointError), closing(Reader(*self._original)) as reader:
             starts |= {place.start for place in reader.header.places.values()}
         bounds = itertools.pairwise([*sorted(start for start in starts if start < size), size])
-        cut = [
+        return [
             (at, min(PIECE, stop - at)) for one, stop in bounds for at in range(one, stop, PIECE)
         ]
-        return [(*one, hashlib.sha256(self.read(*one).data).hexdigest()[:32]) for one in cut]
 
     def read(self, start: int, length: int) -> Bytes:
         """A piece of the original; what a damaged file lacks is left to its digest."""

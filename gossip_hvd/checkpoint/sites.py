@@ -22,7 +22,7 @@ from gossip_hvd.checkpoint.folder import MANIFEST, PIECE, Copy
 from gossip_hvd.checkpoint.job import RESTORE, Party
 from gossip_hvd.checkpoint.manifest import Manifest, file_of
 from gossip_hvd.errors import CheckpointError
-from gossip_hvd.job.agreement import gather_values
+from gossip_hvd.job.agreement import digest, gather_values
 from gossip_hvd.topology.sites import by_ranks
 
 log = logging.getLogger("gossip_hvd")
@@ -75,7 +75,7 @@ class Restore:
                 log.warning("gossip_hvd: copying %d files of %s between hosts.", len(wanted), path)
             sent: Sent = {}
             for node in wanted:
-                self._copy(whole, node, holders[node], node in lacks, {} if same else sent)
+                self._copy(whole, node, holders[node], node in lacks, None if same else sent)
             if wanted:
                 commit = partial(folder.Draft(self.directory, number, party.node).commit, whole)
                 party.leaders(RESTORE, commit if MANIFEST not in names else lambda: None)
@@ -115,14 +115,23 @@ class Restore:
                 name,
             )
 
-    def _copy(self, whole: Manifest, node: int, holder: int, wanted: bool, sent: Sent) -> None:
-        """Send one file to the machines that want it; they read what was ``sent`` from disk."""
+    def _copy(
+        self, whole: Manifest, node: int, holder: int, wanted: bool, shared: Sent | None
+    ) -> None:
+        """Send one file to the machines that want it; they read what is ``shared`` from disk."""
+        sent = {} if shared is None else shared
         party, size = self.party, whole.files[node].nbytes
         copy, holds = (
             Copy(self.directory, whole.number, node, party.node),
             party.world.rank == holder,
         )
-        mine = party.together(RESTORE, lambda: copy.extents(size) if holds else [])
+
+        def keyed(at: int, length: int) -> tuple[int, int, str]:
+            return at, length, "" if shared is None else digest([copy.read(at, length).data])
+
+        mine = party.together(
+            RESTORE, lambda: [keyed(*one) for one in copy.extents(size)] if holds else []
+        )
         extents = gather_values(party.world, mine, RESTORE)[holder]
         for batch in _batches((at, length) for at, length, key in extents if key not in sent):
             self._send(copy, batch, holder, wanted)

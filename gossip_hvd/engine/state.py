@@ -406,7 +406,7 @@ def _sent(entry: Mapping[str, Any], ctx: RankContext, plan: Round) -> dict[str, 
 
 
 def _written(entry: Mapping[str, Any]) -> tuple[tuple[int, ...], Bytes]:
-    """Where the chunks in flight begin, and their messages on a narrow wire."""
+    """Where the chunks in flight begin, and their quantized messages."""
     starts, written = take(entry, "cells", list), take(entry, "written", np.ndarray)
     if not all(type(start) is int for start in starts):
         raise CheckpointError("the saved in_flight['cells'] are not whole numbers.")

@@ -19,6 +19,10 @@ from typing import Any
 
 _OURS = f"{Path(__file__).parent.parent}{os.sep}"
 
+_BY_OPCODE = sys.version_info[:2] == (3, 12)
+"""If a loop has one line, Python 3.12 passes what its line event raises to no ``finally`` of that
+frame. The opcode event of the same instruction, which follows, is safe."""
+
 
 class LoopTracer:
     """Calls a function between two passes of every loop in which events were marked.
@@ -41,7 +45,7 @@ class LoopTracer:
         while frame is not None:
             if not frame.f_code.co_filename.startswith(_OURS):
                 if not (isinstance(frame.f_trace, _Frame) and frame.f_trace.tracer is self):
-                    frame.f_trace = _Frame(self)
+                    frame.f_trace, frame.f_trace_opcodes = _Frame(self), _BY_OPCODE
                 frame.f_trace.mark(event, frame.f_lasti)
             frame = frame.f_back
         if thread == threading.get_ident():
@@ -62,18 +66,23 @@ class _Frame:
     def __init__(self, tracer: LoopTracer) -> None:
         self.tracer, self._at = tracer, -1
         self._log: list[tuple[int, object]] = []  # offsets of events, and with None of loop heads
+        self._finished: list[object] = []  # events of a pass that has not been reported
 
     def mark(self, event: object, offset: int) -> None:
         self._log.append((offset, event))
         self._at = offset
 
     def __call__(self, frame: FrameType, kind: str, _: object) -> _Frame:
-        if kind != "line" or self.tracer.between_passes is None:
+        if self.tracer.between_passes is None:
             return self
-        before, self._at = self._at, frame.f_lasti
-        head = self._at if self._at <= before else _heads(frame.f_code).get(self._at)
-        if head is not None and (events := self._since(head)):
-            self._log.append((head, None))
+        if kind == "line":
+            before, self._at = self._at, frame.f_lasti
+            head = self._at if self._at <= before else _heads(frame.f_code).get(self._at)
+            if head is not None and (events := self._since(head)):
+                self._log.append((head, None))
+                self._finished = events
+        if self._finished and kind == ("opcode" if _BY_OPCODE else "line"):
+            events, self._finished = self._finished, []
             self.tracer.between_passes(events)
         return self
 

@@ -17,7 +17,7 @@ from gossip_hvd.methods.recipes import take_recipe
 FEW = 16
 """The most nodes with which one-peer gossip was within about 0.3 points of all-reduce."""
 
-ANY, GOSSIP = range(1, 1 << 31), range(1, FEW + 1)
+ANY, FEW_NODES = range(1, 1 << 31), range(1, FEW + 1)
 
 TOLERANCE = 1.05
 """A step may take so many times as long as the shortest, for the sake of a row that comes first."""
@@ -95,7 +95,7 @@ CHOICES = (
         {},
         "+0.08 ±0.18 points with 4 nodes, −0.28 ±0.23 with 16, −0.8 ±0.3 with 64 (measured with "
         "blocking timing, on images only)",
-        GOSSIP,
+        FEW_NODES,
         speed="a node waits for its peers only",
     ),
     Choice(
@@ -110,7 +110,7 @@ CHOICES = (
         "Backward hides a quarter of one copy",
         {"wire_dtype": "int8"},
         "the default's, and −0.08 ±0.07 points (measured with delayed timing)",
-        GOSSIP,
+        FEW_NODES,
         speed="a quarter of the default's bytes",
     ),
     Choice(
@@ -118,7 +118,7 @@ CHOICES = (
         "High latency on a fast link",
         {"timing": "delayed"},
         "the default's, and −0.22 ±0.20 points with 16 nodes; text +0.05 with 4",
-        GOSSIP,
+        FEW_NODES,
         speed="the next step hides the latency",
     ),
     Choice(
@@ -133,15 +133,15 @@ CHOICES = (
         "A step hides a quarter of the transfer",
         {"timing": "delayed", "wire_dtype": "int8"},
         "−0.58 ±0.21 points with 16 nodes; text +0.05 with 4",
-        GOSSIP,
+        FEW_NODES,
         speed="the next step hides transfer and latency",
     ),
     Choice(
         "delayed-int4",
         "A step hides an eighth of the transfer",
         {"timing": "delayed", "wire_dtype": "int4"},
-        "about that of delayed int8: −0.45 points with 16 nodes; not measured on text",
-        GOSSIP,
+        "that of delayed int8, and +0.05 ±0.08 points with 16 nodes; not measured on text",
+        FEW_NODES,
         speed="the same, with half the bytes",
     ),
     Choice(
@@ -166,7 +166,7 @@ CHOICES = (
         "The same with more nodes",
         {"recipe": "sparse"},
         "2.2 times the steps or more with 16 nodes of very small batches, where SGD can diverge",
-        GOSSIP[4:],
+        FEW_NODES[4:],
         steps=2.5,
         speed="up to 250 times fewer bytes",
     ),

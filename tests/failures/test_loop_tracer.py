@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sys
 import threading
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
+from textwrap import indent
 
 import pytest
 
@@ -129,3 +130,34 @@ def test_passes_end_where_they_should(loop, elsewhere):
         go.release()
     assert "".join(log) == LOOPS[loop]
     assert sys.gettrace() is before
+
+
+STOPPED = [
+    "for _ in range(3): event()",
+    "while True: event()",
+    "[event() for _ in range(3)]",
+    "for i in range(3):\n  event()\n  if i > 5:\n    i = 0",
+    "while log != 0:\n  event()\n  if not log: break",
+    "while True:\n  try:\n    event()\n  except KeyError:\n    pass",
+]
+
+
+@pytest.mark.parametrize("around", ["try:\n{}\nfinally:\n  log.append('f')", "with stack:\n{}"])
+@pytest.mark.parametrize("loop", STOPPED)
+def test_what_is_raised_between_passes_runs_the_programs_cleanup(loop, around):
+    log, stack = [], ExitStack()
+    stack.callback(log.append, "f")
+
+    def stop(_):
+        tracer.close()
+        raise SystemExit
+
+    def event():
+        log.append("a")
+        tracer.mark("a", threading.get_ident())
+
+    tracer, names = LoopTracer(stop), {"event": event, "log": log, "stack": stack}
+    exec("def program():\n" + indent(around.format(indent(loop, "  ")), "  "), names)
+    with pytest.raises(SystemExit):
+        names["program"]()
+    assert log == ["a", "f"]

@@ -70,6 +70,8 @@ def local_among(named: Tensors, replicas: Iterable[torch.Tensor]) -> dict[str, t
     if len(others) == len(named):
         return {}
     others = {name: p for name, p in others.items() if p.requires_grad}
+    if not others:
+        return {}
     # A replica that no module holds is a master copy, from which the program updates the model.
     held = {p for module in modules.holders(known) for p in modules.own(module)}
     masters = {p.shape for p in known.difference(named.values(), held)}
