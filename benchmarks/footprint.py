@@ -14,15 +14,14 @@ Each rank trains by SGD with momentum, first alone and then with the recipe; com
 from __future__ import annotations
 
 import argparse
-import json
 import sys
 from dataclasses import replace
 from statistics import fmean
 from typing import Any
 
-from benchmarks.race.__main__ import RESULTS, about
 from benchmarks.race.contenders import Contender
 from benchmarks.race.launch import Bench, launch
+from benchmarks.race.saving import save
 from benchmarks.testbed import NAME, NETWORK, Testbed, exit_on_sigterm, refusal
 
 TIMED = Bench(4, 1, "100mbit", 100_000_000, compute=0.16, steps=30)
@@ -33,7 +32,7 @@ ALLREDUCE = '{"method": "allreduce"}'
 def added(bench: Bench, asked: argparse.Namespace, *extra: str) -> list[dict[str, float]]:
     """For each rank, the figures with the options less those without them."""
     links: dict[str, Any] = {"round_trip": 50} if bench.rate else {}
-    contender = Contender("footprint", "", "footprint", ("--options", asked.options, *extra))
+    contender = Contender("footprint", "footprint", ("--options", asked.options, *extra))
     with Testbed(bench.hosts, bench.rate, name=asked.name, network=asked.network, **links) as bed:
         ranks = launch(bed, bench, contender)
     return [{key: one - r["without"][key] for key, one in r["with"].items()} for r in ranks]
@@ -45,13 +44,14 @@ def main() -> str | None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--options", default='{"recipe": "sparse"}', help="in JSON")
-    parser.add_argument("--only", choices=["time", "memory"], help="and save nothing")
+    parser.add_argument("--only", choices=["time", "memory"])
+    parser.add_argument("--save", metavar="STEM", help="file name under benchmarks/results")
     parser.add_argument("--name", default=NAME, help="of the hosts")
     parser.add_argument("--network", type=int, default=NETWORK)
     asked = parser.parse_args()
     if reason := refusal():
         return f"footprint: {reason}"
-    began, found = about("footprint"), {}
+    found = {}
     if asked.only != "memory":
         ranks = added(TIMED, asked, "--warm-up", "10")
         exact = added(replace(TIMED, steps=1), asked, "--warm-up", "1", "--options", ALLREDUCE)
@@ -63,8 +63,8 @@ def main() -> str | None:
         found["shards of memory"] = [rank["peak"] / LARGE.nbytes for rank in ranks]
     for name, values in found.items():
         print(f"{name}: {fmean(values):.2f}; ranks from {min(values):.2f} to {max(values):.2f}")
-    if not asked.only:
-        (RESULTS / "footprint.json").write_text(json.dumps({"about": began, **found}) + "\n")
+    if asked.save:
+        save(asked.save, "footprint", found)
     return None
 
 

@@ -1,6 +1,6 @@
 """FSDP2 inside each node with gossip between nodes, against PyTorch's HSDP; needs root.
 
-    python -m benchmarks.sharded [--only time loss memory] [--ranks 2] [--json FILE]
+    python -m benchmarks.sharded [--only time loss memory] [--ranks 2] [--save STEM]
 
 Two simulated hosts of two ranks train a transformer on the bytes of Python's standard library, with
 AdamW. Seconds are measured at 200 Mbit/s, in three repeats in which the contenders take turns. Loss
@@ -26,9 +26,9 @@ import time
 from pathlib import Path
 from typing import Any
 
+from benchmarks.race.saving import ROOT, save
 from benchmarks.testbed import LINK, Testbed, exit_on_sigterm
 
-ROOT = Path(__file__).resolve().parents[1]
 INT8 = {"timing": "delayed", "wire_dtype": "int8"}
 GOSSIP: dict[str, dict[str, str]] = {
     "delayed int8 gossip": INT8,
@@ -197,7 +197,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS))
     parser.add_argument("--ranks", type=int, default=2, help="of each host")
-    parser.add_argument("--json", type=Path, help="a file for the results of all runs")
+    parser.add_argument("--save", metavar="STEM", help="file name under benchmarks/results")
+    parser.add_argument("--json", type=Path, help=argparse.SUPPRESS)
     parser.add_argument("--part", choices=PARTS, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.part:
@@ -209,8 +210,8 @@ def main() -> None:
         for part in args.only:
             results[part] = launch(bed, part, args.ranks)
             report(part, results[part])
-    if args.json:
-        args.json.write_text(json.dumps(results, indent=1) + "\n")
+    if args.save:
+        save(args.save, "sharded", results)
 
 
 if __name__ == "__main__":

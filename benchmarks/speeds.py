@@ -18,6 +18,7 @@ import subprocess
 import sys
 import time
 
+from benchmarks.race.saving import save
 from gossip_hvd.transport.implementations import MPIRUN
 
 BATCH = 64
@@ -35,6 +36,7 @@ def main() -> None:
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--warm-up", type=int, default=14)
     parser.add_argument("--steps", type=int, default=20)
+    parser.add_argument("--save", metavar="STEM", help="file name under benchmarks/results")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     asked = parser.parse_args()
     speeds = [float(speed) for speed in asked.speeds.split(",")]
@@ -52,17 +54,20 @@ def compare(rates: list[float], asked: argparse.Namespace) -> None:
     import gossip_hvd.torch as hvd
 
     hvd.init()
+    saved = {}
     for method in METHODS:
         found: dict[str, list[tuple[float, tuple[int, ...]]]] = {"equal": [], "balanced": []}
         for _, kind in itertools.product(range(asked.repeats), found):
             found[kind].append(train(rates, method, 1.0 if kind == "equal" else None, asked))
         for kind, runs in found.items() if hvd.rank() == 0 else ():
-            parts = [part for part, _ in runs]
+            parts = saved[f"{method}, {kind}"] = [part for part, _ in runs]
             print(
                 f"{method:10} {kind:9} {statistics.median(parts):6.1%} of the summed speeds "
                 f"({min(parts):.1%} to {max(parts):.1%}), last shares {runs[-1][1]}",
                 flush=True,
             )
+    if asked.save and hvd.rank() == 0:
+        save(asked.save, "speeds", saved)
     hvd.shutdown()
 
 

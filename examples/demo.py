@@ -47,8 +47,9 @@ WAYS = {
     EXACT: ["--method", "allreduce", "--timing", "backward"],
     ADVICE: ["--method", "crossover", "--timing", "delayed", "--wire-dtype", "int4"],
 }
-TARGET = 0.95
-LEAST_ACCURACY = 0.96
+TARGET = 0.97
+LEAST_ACCURACY = 0.97
+LARGEST_LOSS = 0.01
 LONGEST_SECONDS = 2400.0
 
 # There may be more ranks than cores: a rank uses one thread and yields its core while it waits.
@@ -229,13 +230,15 @@ def mean_and_spread(values: list[float], form: str) -> str:
 
 
 def judge(found: Found) -> list[str]:
-    """Return a sentence for each way whose accuracy is too low."""
-    least = {way: min(run["merged_accuracy"] for run in runs) for way, runs in found.items()}
-    return [
-        f"{way}: accuracy {right:.1%}, less than {LEAST_ACCURACY:.0%}"
-        for way, right in least.items()
-        if right < LEAST_ACCURACY
-    ]
+    """Return a sentence for each result that is too low."""
+    complaints = []
+    merged = {way: [run["merged_accuracy"] for run in runs] for way, runs in found.items()}
+    for way, values in merged.items():
+        if (least := min(values)) < LEAST_ACCURACY:
+            complaints.append(f"{way}: accuracy {least:.1%}, less than {LEAST_ACCURACY:.0%}")
+        if (loss := statistics.mean(merged[EXACT]) - statistics.mean(values)) > LARGEST_LOSS:
+            complaints.append(f"{way}: {100 * loss:.1f} points below all-reduce")
+    return complaints
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ from gossip_hvd.errors import (
     StallError,
 )
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 sys.meta_path.insert(0, OldNames())
 

@@ -24,7 +24,7 @@ ENVIRONMENTS = ("build/matrix", "build/bundle")
 
 BUILT = (
     *ENVIRONMENTS,
-    *("build/lib", "build/bdist.*", "build/gpu", "build/peers", "build/profile_step"),
+    *("build/lib", "build/bdist.*", "build/gpu", "build/peers"),
     *("build/docs-env", "build/site"),
     *("dist/gossip_hvd-*", "gossip_hvd.egg-info"),
 )

@@ -117,19 +117,25 @@ def features() -> str:
     return f"{markdown(('method', *head), cells)}\n{NOTES}\n"
 
 
-TABLES: dict[str, Callable[[], str]] = {"choices": choices, "features": features}
+Tables = dict[str, Callable[[], str]]
+
+TABLES: Tables = {"choices": choices, "features": features}
 
 
-def filled(text: str) -> str:
-    """A page with today's tables between its markers."""
-    return MARKED.sub(lambda found: f"{found[1]}\n{TABLES[found[2]]()}\n{found[3]}", text)
+def filled(text: str, tables: Tables = TABLES) -> str:
+    """A page with these tables between their markers; ``benchmarks.figures`` writes the others."""
+
+    def table(found: re.Match[str]) -> str:
+        return f"{found[1]}\n{tables[found[2]]()}\n{found[3]}" if found[2] in tables else found[0]
+
+    return MARKED.sub(table, text)
 
 
-def outdated() -> dict[Path, str]:
+def outdated(tables: Tables = TABLES) -> dict[Path, str]:
     """The pages whose tables differ from the code, each with its right text."""
     pages = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
     texts = {page: page.read_text(encoding="utf-8") for page in pages}
-    return {page: new for page, text in texts.items() if (new := filled(text)) != text}
+    return {page: new for page, text in texts.items() if (new := filled(text, tables)) != text}
 
 
 def main() -> int:

@@ -63,6 +63,29 @@ class Summary:
     wrong: int
     lives: Sequence[Life]
 
+    @property
+    def pauses(self) -> list[float]:
+        """For each fault, the longest step of another node that began within a second of it."""
+        ends = {life.end for life in self.lives if life.hit}
+        steps = [
+            (before, now)
+            for life in self.lives
+            for (before, _, _), (now, _, _) in itertools.pairwise(life.steps)
+        ]
+        return [
+            max(
+                (now - before for before, now in steps if before < end + 1 and now > end), default=0
+            )
+            for end in sorted(ends)
+        ]
+
+    @property
+    def returns(self) -> list[float]:
+        """For each node that came back, the seconds from being ready to its first step."""
+        first = min((life.end for life in self.lives if life.hit), default=float("inf"))
+        later = (life for life in self.lives if life.steps and life.ready > first)
+        return [life.steps[0][0] - life.ready for life in later]
+
     def __str__(self) -> str:
         return (
             f"churn: {self.faults} faults, participation {self.participation:.1%}, "

@@ -22,9 +22,9 @@ from pathlib import Path
 
 from benchmarks.curve.points import OURS, REAL_MODELS, RUNNERS, Point, read_link, tcp
 from benchmarks.curve.report import BEFORE, UPLINKS, Curve, Row, rows_of
-from benchmarks.race.__main__ import RESULTS, about
 from benchmarks.race.contenders import Contender
 from benchmarks.race.launch import Bench, ContenderError, launch
+from benchmarks.race.saving import save
 from benchmarks.race.turns import in_turns
 from benchmarks.testbed import Testbed, TestbedError, exit_on_sigterm
 
@@ -53,32 +53,35 @@ def main() -> None:
     if with_sites and flat_only:
         sys.exit("curve: sites take no --one-far, --begin-with, --loss or --paired.")
     rows: list[Row] = []
+    for hosts in asked.hosts:
+        rows += _series(argparse.Namespace(**vars(asked) | {"hosts": hosts}), points)
+    if asked.save:
+        save(asked.save, "curve", {"rows": rows})
+
+
+def _series(asked: argparse.Namespace, points: list[Point]) -> list[Row]:
+    """Measure with one number of hosts, and print the tables."""
+    rows: list[Row] = []
     if asked.paired:
         rows += _paired(asked, points)
     else:
         for turn in range(asked.turns):
-            print(f"turn {turn + 1} of {asked.turns}", flush=True)
+            print(f"{asked.hosts} hosts, turn {turn + 1} of {asked.turns}", flush=True)
             rows += _turn(asked, points)
     curve = Curve(rows)
     for figure, heading in FIGURES.items():
         print("", heading, *curve.table(figure), sep="\n")
-    print("", "A step, as a multiple of the best baseline's", *curve.ratios(), sep="\n")
-    if with_sites:
+    print("", "A step, as a multiple of the best baseline's", *curve.ratios(), sep="\n", flush=True)
+    if any(point.sites for point in points):
         print("", UPLINKS, *curve.uplinks(), sep="\n")
-    if asked.save:
-        saved = json.dumps({"about": about("curve"), "rows": rows})
-        (RESULTS / f"{asked.save}.json").write_text(saved.replace("}, ", "},\n") + "\n")
-    one_kind = len({p.megabits for p in points}) == 1 or not any(p.round_trip for p in points)
-    if asked.save and one_kind and not with_sites and 2 < len(points) == len(asked.rates):
-        job = f"{asked.megabytes[0]:g} MB of weights, {asked.compute[0]:g} s of computation"
-        job += f", {points[0].megabits} Mbit/s" if points[-1].round_trip else ""
-        curve.draw(f"{asked.hosts} hosts, {job}", RESULTS / f"{asked.save}.png")
+    return rows
 
 
 def _turn(asked: argparse.Namespace, points: list[Point]) -> Iterator[Row]:
     """One launch of each library for each round trip, and for each set of sites."""
     jobs = dict.fromkeys(point.job for point in points)
-    yield from _measured(asked, [(job, "alone") for job in jobs] * asked.repeats)
+    if not asked.no_bounds:
+        yield from _measured(asked, [(job, "alone") for job in jobs] * asked.repeats)
     for network in dict.fromkeys((point.round_trip, point.sites) for point in points):
         names = _with_bounds(asked)
         every = list(product((p for p in points if (p.round_trip, p.sites) == network), names))
@@ -94,7 +97,7 @@ def _turn(asked: argparse.Namespace, points: list[Point]) -> Iterator[Row]:
 def _with_bounds(asked: argparse.Namespace) -> list[str]:
     """The runners, after bare TCP with the bits of each of ours."""
     ours = [RUNNERS[name] for name in asked.runners if RUNNERS[name].library in OURS]
-    bounds = [tcp(runner.bits) for runner in ours if not asked.model]
+    bounds = [tcp(runner.bits) for runner in ours if not (asked.model or asked.no_bounds)]
     return list(dict.fromkeys([*bounds, *asked.runners]))
 
 
@@ -104,7 +107,7 @@ def _paired(asked: argparse.Namespace, points: list[Point]) -> Iterator[Row]:
         sys.exit("curve: --paired takes no round trip, --congestion or --against.")
     bench, blocks = Bench(asked.hosts, asked.ranks_per_host, None), asked.turns * asked.paired
     jobs = list(dict.fromkeys(replace(point, megabits=0) for point in points))
-    every = [[(job, "alone") for job in jobs]]
+    every = [] if asked.no_bounds else [[(job, "alone") for job in jobs]]
     every += [[(point, name) for point in points] for name in _with_bounds(asked)]
     entries = [(bench, _contender(asked, runs, blocks)) for runs in every]
     limit = sum(map(len, every)) * blocks * (60.0 + 10 * asked.seconds + 10 * asked.steps)
@@ -121,7 +124,7 @@ def _measured(
         for run in runs:
             yield from _measured(asked, [run], *more)
         return
-    limit = len(runs) * (120.0 + 10 * asked.seconds + 10 * asked.steps)
+    limit = len(runs) * (120.0 + 10 * asked.hosts + 10 * asked.seconds + 10 * asked.steps)
     first = asked.begin_with[1] if asked.begin_with else round_trip
     distant = {"round_trip": first, "loss": asked.loss} if round_trip else {}
     sites = runs[0][0].in_sites()
@@ -145,7 +148,7 @@ def _contender(
         arguments += ["--model", asked.model]
     if asked.begin_with and runs[0][0].round_trip:
         arguments += ["--begin-with", json.dumps(asked.begin_with[:2])]
-    return Contender(library, library, "curve", (*arguments,), survives=library == "elastic")
+    return Contender(library, "curve", (*arguments,), survives=library == "elastic")
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -169,7 +172,8 @@ def _parser() -> argparse.ArgumentParser:
     add("--model", choices=list(REAL_MODELS), help="compute with this model, in place of sleep")
     usual = ["horovod", "ddp", "backward", "atc", "awc", "awc-8"]
     add("--runners", nargs="+", choices=list(RUNNERS)[1:], default=usual)
-    add("--hosts", type=int, default=2)
+    add("--hosts", type=int, nargs="+", default=[2])
+    add("--no-bounds", action="store_true", help="measure no step alone and no bare TCP")
     add("--ranks-per-host", type=int, default=1)
     add("--turns", type=int, default=3)
     add("--repeats", type=int, default=1, help="of each measurement within a turn's launches")

@@ -30,7 +30,7 @@ class Runner:
     """A library with its options: one line of the curve.
 
     Attributes:
-        title: for the picture.
+        title: what it is.
         library: see ``benchmarks.race.programs.curve``.
         options: of its optimizer.
         bits: of each value on the wire.
@@ -78,6 +78,9 @@ RUNNERS = {
     "ddp-4": Runner("PyTorch DDP, 4 MB buckets", "ddp", {"bucket_cap_mb": 4}),
     "ddp-parallel": Runner("… 9 connections", "ddp-parallel", {"bucket_cap_mb": 4}),
     "ddp-fp16": Runner("… fp16", "ddp", {"bucket_cap_mb": 4, "hook": "fp16"}, 16),
+    "ddp-fp16-parallel": Runner(
+        "… 9 connections", "ddp-parallel", {"bucket_cap_mb": 4, "hook": "fp16"}, 16
+    ),
     # Over gloo, PowerSGD needs one bucket.
     "ddp-powersgd": Runner("… PowerSGD", "ddp", {"bucket_cap_mb": 1e4, "hook": "powersgd"}, 1),
     "backward": Runner("gossip_hvd, default (backward)"),

@@ -1,11 +1,10 @@
-"""The table and the picture of measured steps."""
+"""The tables of measured steps."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import astuple
-from pathlib import Path
 from statistics import mean
 from typing import Any
 
@@ -22,24 +21,9 @@ BOUNDS = ("alone", "tcp", "bare")
 """The libraries that are lower bounds."""
 
 UNLIMITED = 25_000
-"""Where a link without a limit is drawn, in Mbit/s."""
+"""Where a link without a limit is sorted, in Mbit/s."""
 
 UPLINKS = "Bytes on the busiest uplink, as a multiple of the fewest possible"
-
-COLOURS = {
-    "horovod": "#d55e00",
-    "ddp": "#e69f00",
-    "horovod-tuned": "#8c2d04",
-    "ddp-4": "#a67c00",
-    "horovod-fp16-tuned": "#8c2d04",
-    "ddp-fp16": "#a67c00",
-    "decentralized": "#0072b2",
-    "backward": "#000000",
-    "accurate": "#cc79a7",
-    "atc": "#56b4e9",
-    "awc": "#0072b2",
-    "awc-8": "#009e73",
-}
 
 
 def rows_of(
@@ -160,38 +144,11 @@ class Curve:
         text = f"{mean(times):.{digits}f}"
         if len(times) > 1:
             text += f" ±{(max(times) - min(times)) / 2:.{digits}f}"
-        if figure in ("step", "worst") and RUNNERS[name.removesuffix(BEFORE)].library not in BOUNDS:
+        is_bound = RUNNERS[name.removesuffix(BEFORE)].library in BOUNDS
+        if (
+            figure in ("step", "worst")
+            and not is_bound
+            and "alone" in self.turns.get(point.job, ())
+        ):
             text += f" ({self.mean(point, name, figure) / self.limit(point, name):.2f})"
         return text
-
-    def draw(self, title: str, path: Path) -> None:
-        """Draw the step against the round trip, or else the rate; all must have the same job."""
-        from matplotlib.figure import Figure
-
-        figure = Figure((8, 4.4), layout="constrained")
-        axes = figure.add_subplot(xscale="log", yscale="log", title=title)
-        measured = (point for point, found in self.turns.items() if set(found) != {"alone"})
-        points = sorted(measured, key=lambda point: point.megabits or UNLIMITED)
-        rates: list[float] = [point.megabits or UNLIMITED for point in points]
-        labels = [f"{p.megabits:,}" if p.megabits else "no limit" for p in points]
-        meaning = "link of each host, Mbit/s"
-        if distant := sorted((p for p in points if p.round_trip), key=lambda p: p.round_trip):
-            points, rates = distant, [point.round_trip for point in distant]
-            labels, meaning = [f"{ms:g}" for ms in rates], "round trip, ms"
-        for name, colour in COLOURS.items():
-            if all(name in self.turns[point] for point in points):
-                steps = [self.mean(point, name) for point in points]
-                style, label = "o--" if RUNNERS[name].bits == 16 else "o-", RUNNERS[name].title
-                axes.plot(rates, steps, style, color=colour, label=label, markersize=4)
-        limits = [self.limit(point, "awc") for point in points]
-        bound = "bare TCP, one model in float32" if distant else "lower bound in float32"
-        axes.plot(rates, limits, "k:", label=bound)
-        axes.set_xticks(rates, labels)
-        low, high = axes.get_ylim()
-        ticks = [t for t in (0.02, 0.05, 0.1, 0.2, 0.3, 0.5, 1, 2, 5, 10, 20) if low <= t <= high]
-        axes.set_yticks(ticks, [f"{tick:g}" for tick in ticks])
-        axes.minorticks_off()
-        axes.set(xlabel=meaning, ylabel="seconds a step")
-        axes.grid(alpha=0.25)
-        axes.legend(frameon=False)
-        figure.savefig(path, dpi=120)

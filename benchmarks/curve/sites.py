@@ -1,13 +1,11 @@
 """Measures steps between sites that share uplinks, against Horovod, DDP and one host a site.
 
-    python -m benchmarks.curve.sites                     # all rows: about half an hour
-    python -m benchmarks.curve.sites --rows 100@20/4+4   # replaces this row of the saved results
-    python -m benchmarks.curve.sites --show              # prints and draws the saved results
+    python -m benchmarks.curve.sites                     # three rows: 17 minutes
+    python -m benchmarks.curve.sites --rows 100@20/4+4
 
 In each row all libraries are started at once, each on hosts of its own, and take turns; a turn is
 one repeat of each of its runners. The baselines' hosts are ordered by site, and ours interleaved.
-The results are saved after every row. This needs root (see benchmarks/testbed), and for 8 + 8 hosts
-about 10 GB of memory.
+This needs root (see benchmarks/testbed), and for 8 + 8 hosts about 10 GB of memory.
 """
 
 from __future__ import annotations
@@ -18,24 +16,16 @@ import os
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from pathlib import Path
-from typing import Any
 
 from benchmarks.curve.points import OURS, RUNNERS, STEADY, Point, read_link
-from benchmarks.curve.report import COLOURS, UPLINKS, Curve, Row, rows_of
-from benchmarks.race.__main__ import RESULTS, about
+from benchmarks.curve.report import UPLINKS, Curve, Row, rows_of
 from benchmarks.race.contenders import Contender
 from benchmarks.race.launch import Bench, ContenderError
+from benchmarks.race.saving import save
 from benchmarks.race.turns import in_turns
 from benchmarks.testbed import TestbedError, exit_on_sigterm, site_sizes
 
-ROWS = {
-    "100@20/4+4": 1.5,
-    "100@20/8+8": 1.5,
-    "1000@80/3+5": 1.2,
-    "200@2/3x3": 1.2,
-    "100@20/1+1": 1.5,
-}
+ROWS = {"100@20/8+8": 1.5, "1000@80/3+5": 1.2, "200@2/3x3": 1.2}
 """Mbit/s and ms of the uplinks, the sites, and the seconds of sleep in a step."""
 
 USUAL = (
@@ -45,40 +35,22 @@ USUAL = (
 
 LAYERS = 8
 
-FILE = RESULTS / "curve-sites.json"
-
 Runs = list[tuple[Point, str]]
 
 
-def main() -> int:
-    """Measure row by row, save, and print the tables; returns 1 if a row has failed."""
+def main() -> None:
+    """Measure row by row, print the tables, and save them if that is asked for."""
     asked = _parser().parse_args()
-    saved: dict[str, Any] = json.loads(asked.file.read_text()) if asked.file.exists() else {}
-    failed = []
-    for name in () if asked.show else asked.rows:
+    rows: list[Row] = []
+    for name in asked.rows:
         megabits, round_trip, sites = read_link(name)
         compute = asked.compute or ROWS.get(name, 1.2)
         point = Point(megabits, compute, round(asked.megabytes * 1e6), LAYERS, round_trip, sites)
         print(f"{name}, {compute} s of computation", flush=True)
-        try:
-            saved[name] = {"about": about("curve.sites"), "rows": list(_row(asked, point))}
-        except ContenderError as error:
-            print(f"{name} failed: {error}", flush=True)
-            failed.append(name)
-            continue
-        asked.file.write_text(json.dumps(saved).replace("}, ", "},\n") + "\n")
-        print(*curve_of({name: saved[name]}).table(), sep="\n", flush=True)
-    curve = curve_of(saved)
-    print(*tables(curve), sep="\n")
-    draw(curve, asked.file.with_suffix(".png"))
-    if failed:
-        print(f"\nFailed, and not replaced: {', '.join(failed)}")
-    return int(bool(failed))
-
-
-def curve_of(saved: dict[str, Any]) -> Curve:
-    """All rows of a saved file."""
-    return Curve(row for one in saved.values() for row in one["rows"])
+        rows += _row(asked, point)
+    print(*tables(Curve(rows)), sep="\n")
+    if asked.save:
+        save(asked.save, "curve.sites", {"rows": rows})
 
 
 def _row(asked: argparse.Namespace, point: Point) -> Iterator[Row]:
@@ -115,7 +87,7 @@ def _contender(asked: argparse.Namespace, runs: Runs) -> Contender:
         for n, (point, name) in enumerate(runs)
     ]
     arguments = ["--library", library, "--runs", json.dumps(plain)]
-    return Contender(library, library, "curve", (*arguments, *["--alternate"] * (len(runs) > 1)))
+    return Contender(library, "curve", (*arguments, *["--alternate"] * (len(runs) > 1)))
 
 
 def _warm_up(place: int, name: str) -> int:
@@ -142,50 +114,6 @@ def tables(curve: Curve) -> Iterator[str]:
         yield from ("", heading, "", *lines)
 
 
-def series(curve: Curve) -> list[Point]:
-    """The most points with two equal sites that differ only in their number of hosts."""
-    groups: dict[Point, list[Point]] = {}
-    for point in curve.turns:
-        if point.sites and len(sizes := site_sizes(point.sites)) == 2 and sizes[0] == sizes[1]:
-            groups.setdefault(replace(point, sites=""), []).append(point)
-    return sorted(max(groups.values(), key=len, default=[]), key=lambda p: site_sizes(p.sites))
-
-
-def draw(curve: Curve, path: Path) -> None:
-    """Draw the step against the hosts of a site, if two such points were measured."""
-    from matplotlib.figure import Figure
-
-    if len(points := series(curve)) < 2:
-        return
-    first, hosts = points[0], [site_sizes(point.sites)[0] for point in points]
-    title = (
-        f"Two sites, {first.megabits} Mbit/s, {first.round_trip:g} ms; "
-        f"{first.nbytes / 1e6:g} MB of weights"
-    )
-    figure = Figure((8, 4.4), layout="constrained")
-    axes = figure.add_subplot(xscale="log", title=title)
-    for name in curve.turns[first]:
-        if all(name in curve.turns[point] for point in points):
-            runner = RUNNERS[name]
-            label = runner.title
-            if label.startswith("…"):
-                label = f"{_library(runner.library)}, {'fp16' if runner.bits == 16 else label[2:]}"
-            steps = [curve.mean(point, name) for point in points]
-            style = "o-" if runner.bits == 32 else "o--"
-            axes.plot(hosts, steps, style, color=COLOURS.get(name), label=label, markersize=4)
-    axes.axhline(first.compute, color="grey", linestyle=":", label="computation")
-    axes.set_xticks(hosts, [f"{count}" for count in hosts])
-    axes.minorticks_off()
-    axes.set(xlabel="hosts a site", ylabel="seconds a step", ylim=(0, None))
-    axes.grid(alpha=0.25)
-    axes.legend(frameon=False, ncols=2, loc="lower center")
-    figure.savefig(path, dpi=120)
-
-
-def _library(library: str) -> str:
-    return {"horovod": "Horovod", "ddp": "PyTorch DDP"}.get(library.partition("-")[0], "gossip_hvd")
-
-
 def _row_name(text: str) -> str:
     if not read_link(text)[2]:
         raise argparse.ArgumentTypeError(f"{text!r}: expected MBIT[@MS]/SITES, such as 200@20/3+5.")
@@ -193,7 +121,7 @@ def _row_name(text: str) -> str:
 
 
 def _trainers() -> Sequence[str]:
-    libraries = ("gossip", "horovod", "ddp")
+    libraries = ("gossip", "attach", "horovod", "ddp")
     return [n for n, r in RUNNERS.items() if r.library.startswith(libraries) and not r.operation]
 
 
@@ -208,14 +136,13 @@ def _parser() -> argparse.ArgumentParser:
     add("--megabytes", type=float, default=8.4, help="of the model in float32")
     add("--repeats", type=int, default=3)
     add("--steps", type=int, default=2, help="that are counted in each repeat")
-    add("--file", type=Path, default=FILE, help="the plot is beside it")
-    add("--show", action="store_true", help="measure nothing")
+    add("--save", metavar="STEM", help="file name under benchmarks/results")
     return made
 
 
 if __name__ == "__main__":
     exit_on_sigterm()
     try:
-        sys.exit(main())
-    except TestbedError as error:
+        main()
+    except (TestbedError, ContenderError) as error:
         sys.exit(f"curve: {error}")

@@ -1,1 +1,1 @@
-"""Compares the speed of gossip_hvd and other libraries on equal hosts, models and links."""
+"""What the benchmarks share: starting a library's ranks on the testbed, and saving results."""

@@ -13,17 +13,17 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.race.contenders import Contender
+from benchmarks.race.saving import ROOT
 from benchmarks.testbed import Testbed
 from gossip_hvd.transport.implementations import MPICH_YIELDS
 
-ROOT = Path(__file__).resolve().parents[2]
 PEERS = ROOT / "build" / "peers"
 """The folder for other libraries."""
 
 
 @dataclass(frozen=True)
 class Bench:
-    """The settings of a race; the defaults are those of the reference benchmark.
+    """The settings of a launch.
 
     Attributes:
         hosts: number of hosts.
@@ -32,7 +32,6 @@ class Bench:
         nbytes: size of the model in float32.
         compute: seconds of simulated computation in each step.
         steps: number of steps that are measured.
-        late: the probability with which a host is late in a step, and by how many seconds.
     """
 
     hosts: int = 4
@@ -41,69 +40,24 @@ class Bench:
     nbytes: int = 34_000_000
     compute: float = 1.0
     steps: int = 40
-    late: tuple[float, float] = (0.0, 0.0)
 
 
 class ContenderError(RuntimeError):
     """A contender has failed; the message contains the end of its output."""
 
 
-@dataclass(frozen=True)
-class Result:
-    """The results of one run of one contender.
-
-    Attributes:
-        name: of the contender.
-        wall: mean wall-clock seconds of a step on the slowest rank, including the last exchange.
-        worst: the longest step of any rank.
-        cpu: processor seconds of all ranks together, for one step.
-        load: load average of the machine before and after the run.
-        overslept: the longest delay with which a sleeping thread woke up, on any host.
-        steps: seconds of each step on the slowest rank.
-        about: versions of the libraries.
-        ranks: the complete results of each rank.
-    """
-
-    name: str
-    wall: float
-    worst: float
-    cpu: float
-    load: tuple[float, float]
-    overslept: float
-    steps: list[float]
-    about: dict[str, str]
-    ranks: list[dict[str, Any]]
-
-    @classmethod
-    def of(cls, name: str, ranks: list[dict[str, Any]], load: tuple[float, float]) -> Result:
-        """Make the result from what the ranks wrote."""
-        slowest = max(ranks, key=lambda r: r["wall"])
-        return cls(
-            name,
-            slowest["wall"],
-            max(max(r["steps"]) for r in ranks),
-            sum(r["cpu"] for r in ranks),
-            load,
-            max(r["overslept"] for r in ranks),
-            slowest["steps"],
-            slowest["about"],
-            ranks,
-        )
-
-
-def install(requirement: str) -> Path:
+def install(package: str, *needs: str) -> Path:
     """Install another library in its own folder, and not in the project's environment."""
-    folder = PEERS / requirement.replace("==", "-")
+    folder = PEERS / package.replace("==", "-")
     if not folder.exists():
         PEERS.mkdir(parents=True, exist_ok=True)
         fresh = tempfile.mkdtemp(dir=PEERS)
-        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps"]
-        done = subprocess.run(
-            [*pip, "--target", fresh, requirement, "loguru>=0.7.3"], capture_output=True, text=True
-        )
-        if done.returncode:
-            shutil.rmtree(fresh)
-            raise ContenderError(f"{requirement} cannot be installed:\n{done.stderr[-2000:]}")
+        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--target", fresh]
+        for words in (["--no-deps", package], needs):
+            done = subprocess.run([*pip, *words], capture_output=True, text=True)
+            if words and done.returncode:
+                shutil.rmtree(fresh)
+                raise ContenderError(f"{package} cannot be installed:\n{done.stderr[-2000:]}")
         Path(fresh).rename(folder)
     return folder
 
@@ -126,7 +80,6 @@ def launch(
             *(sys.executable, "-m", f"benchmarks.race.programs.{contender.program}"),
             *("--out", out, "--steps", str(bench.steps), "--bytes", str(bench.nbytes)),
             *("--compute", str(bench.compute), "--ranks-per-host", str(bench.ranks)),
-            *("--late-chance", str(bench.late[0]), "--late-seconds", str(bench.late[1])),
             *contender.arguments,
             *extra,
         ]
@@ -157,14 +110,6 @@ def _launcher(bed: Testbed, bench: Bench, contender: Contender) -> list[str]:
     return bed.mpirun(bench.ranks)
 
 
-def timed(bed: Testbed, bench: Bench, contender: Contender, extra: tuple[str, ...] = ()) -> Result:
-    """Run a contender once and measure its steps."""
-    before = os.getloadavg()[0]
-    limit = 120.0 + (bench.steps + 3) * (bench.compute + 20.0)
-    ranks = launch(bed, bench, contender, extra, limit)
-    return Result.of(contender.name, ranks, (before, os.getloadavg()[0]))
-
-
 def _environment(contender: Contender, bed: Testbed) -> dict[str, str]:
     own = Path(sys.executable).parent
     path = [str(own), os.environ.get("PATH", os.defpath)]
@@ -180,5 +125,5 @@ def _environment(contender: Contender, bed: Testbed) -> dict[str, str]:
         **contender.env,
     }
     if contender.needs:
-        found["PYTHONPATH"] = str(install(contender.needs))
+        found["PYTHONPATH"] = str(install(*contender.needs))
     return found

@@ -3,8 +3,7 @@
 python -m benchmarks.studies list                      # shows verdicts and numbers of runs
 python -m benchmarks.studies run scaling --at-once 2   # makes the runs that are still missing
 python -m benchmarks.studies run                       # all simulated studies: many hours
-python -m benchmarks.studies run links unlimited       # real ranks: needs root and an idle machine
-python -m benchmarks.studies run losses survival       # the same
+python -m benchmarks.studies run losses                # real ranks: needs an idle machine
 python -m benchmarks.studies table scaling             # prints all scores of a study
 python -m benchmarks.studies page                      # writes README.md and its pictures
 """
@@ -31,18 +30,15 @@ from benchmarks.studies.contraction import Contraction
 from benchmarks.studies.gossipgrad import GOSSIPGRAD
 from benchmarks.studies.large_batches import LARGE_BATCHES
 from benchmarks.studies.late import LATE
-from benchmarks.studies.links import Links
 from benchmarks.studies.losses import Losses
 from benchmarks.studies.recipe import RECIPE
 from benchmarks.studies.results import FOLDER, Results, complete
 from benchmarks.studies.scaling import SCALING
 from benchmarks.studies.sites import SITES
 from benchmarks.studies.sparse import SPARSE_IMAGES, SPARSE_PRETRAINED, SPARSE_TEXT
-from benchmarks.studies.survival import Survival
 from benchmarks.studies.text import TEXT
 from benchmarks.studies.timings import TIMINGS
 from benchmarks.studies.transient import TRANSIENT
-from benchmarks.studies.unlimited import UNLIMITED, UNLIMITED_ROTATED
 
 STUDIES: Mapping[str, Study] = {
     "accurate": ACCURATE,
@@ -70,14 +66,10 @@ STUDIES: Mapping[str, Study] = {
     "backward": CLIPPED_IMAGES,
     "backward_text": CLIPPED_TEXT,
     "text": TEXT,
-    "links": Links(),
-    "unlimited": UNLIMITED,
-    "unlimited_rotated": UNLIMITED_ROTATED,
     "losses": Losses(),
-    "survival": Survival(),
     "recipe": RECIPE,
 }
-ONLY_BY_NAME = ("links", "unlimited", "unlimited_rotated", "losses", "survival")
+ONLY_BY_NAME = ("losses",)
 """Studies that run only if the command names them."""
 
 

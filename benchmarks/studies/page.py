@@ -24,8 +24,7 @@ QUESTIONS = {
     ),
     "Is a hundredth of the bytes enough?": "outer outer_tuned outer_long",
     "What do 250 times fewer bytes cost?": "sparse_text sparse_images sparse_pretrained",
-    "How soon is a loss reached on slow links?": "links unlimited unlimited_rotated",
-    "What does fault tolerance cost?": "losses survival",
+    "What do lost nodes cost?": "losses",
 }
 """The studies that answer each question."""
 
@@ -51,7 +50,7 @@ if it is false in all of it, and is **not resolved** otherwise.
 use Student's t distribution, and are not corrected for the number of claims: if the true \
 difference is zero, one interval in twenty does not contain it.
 - Training is [simulated](../../docs/methods.md#simulation), with the bits of a real job; only the \
-last two questions have real ranks. The task is small: usually Fashion-MNIST at 14 × 14 pixels, \
+last question has real ranks. The task is small: usually Fashion-MNIST at 14 × 14 pixels, \
 scored by the merged model's test accuracy. ResNet-50 on ImageNet may behave differently.
 - Unless a study says otherwise, each method has its best learning rate, found with three other \
 seeds (ten with 64 nodes) by doubling and halving. The optimizer is SGD with momentum 0.9 and \

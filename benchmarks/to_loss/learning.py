@@ -17,11 +17,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from benchmarks.race.__main__ import about
+from benchmarks.race.saving import RESULTS, about
 from benchmarks.to_loss.situations import (
     BATCH,
     BETAS,
     CONTEXT,
+    HOSTS,
     LAYERS,
     STEPS,
     WARM_UP,
@@ -30,6 +31,10 @@ from benchmarks.to_loss.situations import (
 )
 from gossip_hvd.methods import Method, method_of
 from gossip_hvd.methods.recipes import take_recipe
+
+FILE = RESULTS / "to-loss-runs.json"
+
+SEEDS = 3
 
 RATES = (1e-3, 2e-3, 4e-3, 8e-3)
 """All entrants get the one that is best for all-reduce with the first seed."""
@@ -60,9 +65,11 @@ class Rule:
 
     @classmethod
     def of(cls, entrant: Entrant, nodes: int) -> Rule:
-        """PowerSGD is linear, so it needs one node too."""
+        """PowerSGD is linear, so it needs one node too; torchft has a replica on each host."""
         options = dict(entrant.options)
-        if entrant.library != "gossip" or options.get("method") == "allreduce":
+        if entrant.library == "torchft":
+            options["method"], nodes = "diloco", HOSTS
+        elif entrant.library != "gossip" or options.get("method") == "allreduce":
             return cls(powersgd=options.get("rank"))
         named = take_recipe(options.pop("method", None), options) or "crossover"
         timing, wire = options.pop("timing", "blocking"), options.pop("wire_dtype", None)
@@ -91,7 +98,7 @@ class Runs:
     A run is found by its rule with all options, so a changed default makes it missing.
     """
 
-    def __init__(self, path: Path, *, train: bool) -> None:
+    def __init__(self, path: Path = FILE, *, train: bool = False) -> None:
         self._path, self._train = path, train
         self._found: dict[str, Any] = _read(path)
 

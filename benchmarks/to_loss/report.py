@@ -1,4 +1,4 @@
-"""The table and the plot of one situation."""
+"""The table of all situations, and the plot of one."""
 
 from __future__ import annotations
 
@@ -11,17 +11,21 @@ from typing import Any
 import numpy as np
 
 from benchmarks.studies.pictures import COLOURS, picture
-from benchmarks.to_loss.learning import Needed, Rule, Runs
-from benchmarks.to_loss.situations import ENTRANTS, POWERSGD, REFERENCE, Situation
+from benchmarks.to_loss.learning import SEEDS, Needed, Rule, Runs
+from benchmarks.to_loss.situations import ENTRANTS, POWERSGD, REFERENCE, SITUATIONS, Situation
+from benchmarks.to_loss.timing import PARALLEL
+from tools.tables import markdown
+
+Timed = Mapping[str, Any]
+"""What ``Timer.measure`` returns."""
 
 
 @dataclass(frozen=True)
 class Row:
-    """An entrant's step in each repeat, its bytes in a step, and its steps with each seed."""
+    """An entrant's step in each repeat, and its steps with each seed."""
 
     name: str
     repeats: list[float]
-    nbytes: int
     needed: list[Needed]
 
     @property
@@ -29,41 +33,54 @@ class Row:
         """To the target; a lower bound unless all seeds have reached it."""
         return fmean(one.steps for one in self.needed) * fmean(self.repeats)
 
+    @property
+    def over(self) -> str:
+        """What marks a lower bound."""
+        return "" if all(one.reached for one in self.needed) else "over "
 
-def rows(situation: Situation, timed: Mapping[str, Any], runs: Runs, seeds: int) -> list[Row]:
-    """Of the entrants that were timed."""
-    found = []
+    @property
+    def cell(self) -> str:
+        """Seconds ± half their range over seeds and repeats, then steps × seconds a step."""
+        if len(self.needed) < SEEDS:
+            return f"not trained (? × {fmean(self.repeats):.2f})"
+        steps = [one.steps for one in self.needed]
+        spread = np.ptp(np.outer(steps, self.repeats)) / 2
+        product = f"{fmean(steps):,.0f} × {fmean(self.repeats):.2f}"
+        return f"{self.over}{self.seconds:,.0f} ±{spread:,.0f} ({product})"
+
+
+def rows(situation: Situation, timed: Timed, runs: Runs) -> dict[str, Row]:
+    """Of the entrants that were timed, each with its faster number of connections."""
+    found = {}
     for name in situation.entrants:
-        if one := timed["entrants"].get(name):
+        tried = [timed["entrants"].get(name + suffix) for suffix in ("", PARALLEL)]
+        if repeats := min((one["seconds"] for one in tried if one), key=fmean, default=None):
             rule = Rule.of(ENTRANTS[name], situation.nodes)
-            needed = [steps for seed in range(seeds) if (steps := runs.needed(rule, seed))]
-            found.append(Row(name, one["seconds"], one["bytes"], needed))
+            needed = [steps for seed in range(SEEDS) if (steps := runs.needed(rule, seed))]
+            found[name] = Row(name, repeats, needed)
     return found
 
 
-def table(situation: Situation, timed: Mapping[str, Any], found: list[Row]) -> str:
-    """In Markdown; ± is half the range of the repeats."""
-    lines = [
-        f"{_setting(situation, timed)}; a step alone takes {timed['compute']:.2f} s.\n",
-        "| | seconds to the loss | ÷ first row | steps | seeds | seconds a step | kB a step |",
-        "|---|--:|--:|--:|--:|--:|--:|",
-    ]
-    for row in found:
-        cells = ["not trained", "", "", "0"]
-        if row.needed:
-            over = "" if all(one.reached for one in row.needed) else "over "
-            steps, ratio = fmean(one.steps for one in row.needed), row.seconds / found[0].seconds
-            figures = f"{row.seconds:,.0f}", f"{ratio:.2f}", f"{steps:,.0f}"
-            cells = [*(over + figure for figure in figures), f"{len(row.needed)}"]
-        step = f"{fmean(row.repeats):.3f} ±{np.ptp(row.repeats) / 2:.3f}"
-        name = f"`{row.name}`" if '="' in row.name else row.name
-        lines.append(f"| {' | '.join([name, *cells, step])} | {row.nbytes / 1e3:,.0f} |")
-    return "\n".join(lines)
+def table(timed: Mapping[str, Timed], runs: Runs) -> str:
+    """In Markdown, a column for each situation; the fewest seconds on its link are bold."""
+    columns = []
+    for key, one in timed.items():
+        found = rows(SITUATIONS[key], one, runs)
+        rivals = [row for row in found.values() if row.needed and row.name != REFERENCE]
+        best = min(rivals, key=lambda row: row.seconds, default=None)
+        columns.append({n: f"**{r.cell}**" if r is best else r.cell for n, r in found.items()})
+    head = ["", *(setting(SITUATIONS[key], one) for key, one in timed.items())]
+    lines = (
+        [f"`{name}`" if '="' in name else name, *(column.get(name, "") for column in columns)]
+        for name in ENTRANTS
+        if any(name in column for column in columns)
+    )
+    return markdown(head, lines)
 
 
-def plot(situation: Situation, timed: Mapping[str, Any], found: list[Row], path: Path) -> None:
+def plot(situation: Situation, timed: Timed, runs: Runs, path: Path) -> None:
     """Each entrant's longest run with the first seed; of PowerSGD the best rank."""
-    found = [row for row in found if row.needed]
+    found = [row for row in rows(situation, timed, runs).values() if row.needed]
     worse = sorted((row for row in found if row.name in POWERSGD), key=lambda row: row.seconds)[1:]
     colours = iter(COLOURS)
     with picture(path) as axes:
@@ -79,12 +96,13 @@ def plot(situation: Situation, timed: Mapping[str, Any], found: list[Row], path:
             )
         axes.axhline(found[0].needed[0].curve[-1][1], color="black", linewidth=0.8)
         axes.set(xscale="log", xlabel="seconds (steps × measured step)", ylabel="test loss")
-        axes.set_title(_setting(situation, timed))
+        axes.set_title(setting(situation, timed))
         axes.xaxis.set_major_formatter("{x:,.0f}")
         axes.figure.legend(loc="outside lower center", ncols=3, frameon=False, fontsize=10)
 
 
-def _setting(situation: Situation, timed: Mapping[str, Any]) -> str:
+def setting(situation: Situation, timed: Timed) -> str:
+    """The hosts and their link."""
     far = f", {situation.round_trip:g} ms" if situation.round_trip else ""
-    link = f"{timed['megabits']:,.1f} Mbit/s{far}"
-    return f"{situation.title}: transfer {situation.transfer:g} times compute ({link})"
+    link = f"{timed['megabits']:,.{int(timed['megabits'] < 10)}f} Mbit/s{far}"
+    return f"{situation.title}: transfer {situation.transfer:g} × compute ({link})"

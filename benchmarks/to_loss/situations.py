@@ -20,8 +20,8 @@ class Entrant:
     """A library with its options.
 
     Attributes:
-        library: ``"gossip"``, ``"horovod"`` or ``"ddp"``.
-        options: of ``DistributedOptimizer``, or of ``data_parallel``.
+        library: ``"gossip"``, ``"horovod"``, ``"ddp"`` or ``"torchft"``.
+        options: of ``DistributedOptimizer``, ``data_parallel`` or ``diloco``.
         period: steps after which its traffic repeats; it is timed for whole periods.
     """
 
@@ -34,7 +34,7 @@ REFERENCE = "Horovod, unlimited link"
 SPARSE, FOUR_BITS = 'recipe="sparse"', 'recipe="accurate", bits=4'
 DELAYED, ALLREDUCE = 'timing="delayed", wire_dtype="int8"', 'method="allreduce"'
 DELAYED_4 = 'timing="delayed", wire_dtype="int4"'
-DILOCO = "DiLoCo, H = 20"
+DILOCO = "DiLoCo by torchft, H = 20"
 
 # Over Gloo, PowerSGD needs one bucket.
 POWERSGD = {
@@ -50,7 +50,7 @@ ENTRANTS = {
     "DDP": Entrant("ddp", {"bucket_cap_mb": 1}),
     "DDP, fp16": Entrant("ddp", {"hook": "fp16", "bucket_cap_mb": 1}),
     **POWERSGD,
-    DILOCO: Entrant("gossip", {"method": "diloco", "period": 20, "outer_momentum": 0.7}, 20),
+    DILOCO: Entrant("torchft", {"period": 20, "outer_momentum": 0.7}, 20),
     ALLREDUCE: Entrant("gossip", {"method": "allreduce"}),
     DELAYED: Entrant("gossip", {"timing": "delayed", "wire_dtype": "int8"}),
     DELAYED_4: Entrant("gossip", {"timing": "delayed", "wire_dtype": "int4"}),

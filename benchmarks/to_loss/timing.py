@@ -18,6 +18,11 @@ from gossip_hvd.transport.tuning import CONNECTIONS
 
 ALONE = "alone"
 
+PARALLEL = f", {CONNECTIONS} connections"
+"""Ends the name under which DDP is timed a second time on links with latency."""
+
+TORCHFT = ("torchft==0.2.0", "opentelemetry-sdk==1.39.0", "opentelemetry-exporter-otlp-proto-http")
+
 SLOW_PROCESSOR = {"MKL_CBWR": "COMPATIBLE"}
 """MKL multiplies without AVX, four times as slowly. So the step of a model that is small enough for
 whole runs is as long against a round trip, and against the time in Python, as a user's."""
@@ -49,9 +54,10 @@ class Timer:
         links: dict[str, Any] = {"rate": rate, "round_trip": far}
         if situation.sites:
             links = {"sites": Sites(situation.sites, rate, far)}
-        for library in ("gossip", "horovod", "ddp"):
+        launches = [(library, "") for library in ("gossip", "horovod", "ddp", "torchft")]
+        for library, suffix in [*launches, *[("ddp", PARALLEL)] * bool(far)]:
             its = {name: one for name in names if (one := ENTRANTS[name]).library == library}
-            if asked := {name: (one.options, one.period) for name, one in its.items()}:
+            if asked := {name + suffix: (one.options, one.period) for name, one in its.items()}:
                 with Testbed(HOSTS, name=self.name, network=self.network, **links) as bed:
                     found |= self._launched(bed, library, asked, rate, far)
         return {"compute": round(compute, 4), "megabits": kilobits / 1000, "entrants": found}
@@ -68,15 +74,16 @@ class Timer:
         arguments += ["--repeats", f"{self.repeats}", "--seconds", f"{self.seconds}"]
         arguments += ["--rate", rate] if rate else []
         env = {**SLOW_PROCESSOR, **(_at_its_best(library, round_trip) if rate else {})}
-        contender = Contender(library, library, "to_loss", tuple(arguments), env)
-        ranks = launch(bed, Bench(HOSTS, 1), contender, timeout=1800)
+        if any(name.endswith(PARALLEL) for name in entrants):
+            env["GLOO_SOCKET_IFNAME"] = ",".join([LINK] * CONNECTIONS)
+        needs = TORCHFT if library == "torchft" else ()
+        contender = Contender(library, "to_loss", tuple(arguments), env, needs)
+        ranks = launch(bed, Bench(HOSTS, 1), contender)
         return {name: _summary([rank["results"][name] for rank in ranks]) for name in entrants}
 
 
 def _at_its_best(library: str, round_trip: float | None) -> dict[str, str]:
-    """With latency DDP gets as many TCP connections as gossip_hvd; Horovod can hang with them."""
-    if library == "ddp" and round_trip:
-        return {"GLOO_SOCKET_IFNAME": ",".join([LINK] * CONNECTIONS)}
+    """Horovod keeps its one TCP connection: on four hosts it hangs with more."""
     if library != "horovod":
         return {}
     if not round_trip:
@@ -90,5 +97,4 @@ def _summary(ranks: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     return {
         "seconds": seconds.mean(axis=2).max(axis=0).round(4).tolist(),
         "bytes": round(ranks[0].get("uplink", sent.mean())),
-        "bytes of each step": sent.mean(axis=0).ravel().round().astype(int).tolist(),
     }

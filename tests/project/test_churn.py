@@ -32,6 +32,7 @@ def test_participation_efficiency_and_hangs_of_a_run(tmp_path: Path) -> None:
     assert (found.faults, found.hangs, found.wrong) == (1, 0, 0)
     assert found.participation == pytest.approx((40 + 40 + 100) / (40 + 50 + 100))
     assert found.efficiency == pytest.approx(1.0)
+    assert (found.pauses, found.returns) == ([1], [10])
     assert str(found).startswith("churn: 1 faults, participation 94.7 %, efficiency 100.0 %")
     assert summarize(tmp_path, ended=False).hangs == 1
 

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from benchmarks.curve.points import RUNNERS, Point, read_link
+from benchmarks.curve.predicted import predicted
 from benchmarks.curve.report import Curve, rows_of
-from benchmarks.curve.sites import ROWS, draw, series, tables
-from benchmarks.predictions import between_sites
+from benchmarks.curve.sites import tables
 
 
 def point(name: str) -> Point:
@@ -50,15 +48,6 @@ def test_the_tables_have_the_ratios_of_the_slowest_rank_and_the_bytes_of_the_fir
     assert cells == ["1.25 ±0.00", "0.800 ±0.000 of ddp-4", "1.10 ±0.00", "0.50 ±0.00"]
 
 
-def test_the_plot_has_the_rows_that_differ_in_their_hosts_only(tmp_path: Path) -> None:
-    found = curve(*ROWS)
-    assert [one.sites for one in series(found)] == ["1+1", "4+4", "8+8"]
-    pytest.importorskip("matplotlib")
-    draw(found, tmp_path / "plot.png")
-    assert (tmp_path / "plot.png").read_bytes().startswith(b"\x89PNG")
-
-
 def test_a_slow_uplink_is_predicted_to_take_forward_and_one_copy() -> None:
-    (row,) = between_sites(curve("20@2/3+5"))
-    assert row.measured == 0.8
-    assert row.predicted == pytest.approx(0.2 + 8e6 * 8 / 20e6 / 0.94, rel=0.03)
+    seconds = predicted(curve("20@2/3+5"), point("20@2/3+5"), "backward", 8)
+    assert seconds == pytest.approx(0.2 + 8e6 * 8 / 20e6 / 0.94, rel=0.03)

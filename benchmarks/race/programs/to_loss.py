@@ -7,6 +7,7 @@ import math
 import socket
 import string
 import time
+from contextlib import ExitStack
 from typing import Any
 
 import numpy as np
@@ -22,7 +23,7 @@ from gossip_hvd.torch.problems.transformer import Transformer
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--library", choices=["gossip", "horovod", "ddp"])
+    parser.add_argument("--library", choices=["gossip", "horovod", "ddp", "torchft"])
     parser.add_argument("--entrants", type=json.loads, help="options and period, by name")
     parser.add_argument("--rate", help="of the links, which are already limited")
     parser.add_argument("--repeats", type=int)
@@ -42,7 +43,7 @@ if library == "gossip":
 # Only now, since gossip_hvd makes its settings before MPI starts.
 from mpi4py import MPI  # noqa: E402
 
-world = MPI.COMM_WORLD.Dup()
+world, at_the_end = MPI.COMM_WORLD.Dup(), ExitStack()
 samples = library_samples(CONTEXT)
 texts, labels = torch.tensor(samples.inputs), torch.tensor(samples.labels).long()
 
@@ -66,6 +67,11 @@ def wrapped(options: dict[str, Any] | None) -> tuple[Any, Any]:
         return model, optimizer
     if library == "ddp":
         return data_parallel(model, **options), optimizer
+    if library == "torchft":
+        from benchmarks.race.diloco import diloco
+
+        diloco(at_the_end, world, model, optimizer, **options)
+        return model, optimizer
     if "compression" in options:
         options = {"compression": getattr(hvd.Compression, options["compression"])}
     return model, hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
@@ -85,9 +91,11 @@ def measured(options: dict[str, Any] | None, period: int = 1) -> dict[str, Any]:
         optimizer.step()
         return now()
 
-    if options and "rank" in options:  # PowerSGD's two steps in float32 are not charged.
+    # PowerSGD's two steps in float32 are not charged, nor the period in which torchft connects.
+    if free := period if library == "torchft" else 2 * ("rank" in (options or {})):
         limit(None)
-        step(), step()
+        for _ in range(free):
+            step()
         limit(arguments.rate)
     world.Barrier()
     warm: list[float] = []
@@ -121,5 +129,7 @@ for name, one in arguments.entrants.items():
 me.save({"results": results})
 if library == "ddp":
     torch.distributed.destroy_process_group()
+elif library == "torchft":
+    at_the_end.close()
 else:
     hvd.shutdown()

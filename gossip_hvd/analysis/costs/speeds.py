@@ -25,7 +25,7 @@ SELECTING = 2e8
 SOURCES, LONGER = (1, 3, 5), (1.0, 1.08, 1.33)
 """How many times longer an exchange with so many nodes at once takes than with one.
 
-Measured with 4 and 8 hosts (methods.json and race-8x1.json in benchmarks/results): a round
+Measured with 4 and 8 hosts (tests/analysis/measured_steps.json): a round
 lasts as long as its slowest part. More than five sources were not measured, and count as five.
 """
 

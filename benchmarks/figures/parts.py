@@ -1,0 +1,43 @@
+"""What is measured: for each file in ``results/``, the benchmark that writes it."""
+
+from __future__ import annotations
+
+FLOAT32 = "horovod-tuned ddp-4 backward allreduce"
+FEWER_BITS = "horovod-fp16-tuned ddp-fp16 accurate awc-8"
+PARALLEL = "ddp-parallel ddp-fp16-parallel"
+
+CURVE = "curve --no-bounds"
+FOUR = "--hosts 4 --megabytes 8.5"
+NEAR = f"--paired 1 --seconds 1.2 --runners {FLOAT32} {FEWER_BITS}"
+# Links with latency cannot be paired: one library's repeats follow each other.
+FAR = f"--turns 1 --repeats 3 --steps 6 --baseline-steps 3 --runners {FLOAT32} {FEWER_BITS}"
+
+PARTS = {
+    "to-loss": "to_loss",
+    "hosts": (
+        f"{CURVE} --hosts 2 4 8 16 32 --megabytes 0.5 --rates 20@20 --compute 0.5 --turns 1 "
+        "--repeats 3 --steps 4 --runners horovod-tuned ddp-4 backward"
+    ),
+    "steps-4": f"{CURVE} {FOUR} --rates 0 1000 200 50 {NEAR}",
+    "steps-2": f"{CURVE} --rates 0 1000 {NEAR}",
+    "steps-4-far": f"{CURVE} {FOUR} --rates 200@40 {FAR} {PARALLEL}",
+    "steps-2-far": f"{CURVE} --rates 1000@40 {FAR} {PARALLEL} horovod-parallel",
+    "sites": "curve.sites",
+    "torchrun": (
+        f"{CURVE} --megabytes 8.5 --rates 0 200 --paired 2 --seconds 1 "
+        "--runners ddp-4 backward attach attach-allreduce"
+    ),
+    # Two sites of one host are a link with latency on which libraries can take turns.
+    "torchrun-far": (
+        "curve.sites --megabytes 8.5 --rows 200@40/1+1 --compute 0.2 --steps 12 "
+        "--runners ddp-4 backward attach"
+    ),
+    "footprint": "footprint",
+    "speeds": "speeds",
+    "sharded": "sharded --only time",
+    "tolerant": (
+        f"{CURVE} {FOUR} --rates 200 --turns 1 --repeats 3 --steps 10 "
+        "--runners backward elastic-backward"
+    ),
+    "churn": "churn --minutes 3 --rate 240",
+}

@@ -1,0 +1,54 @@
+"""The saved steps of ``benchmarks.curve``, by setting."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from statistics import fmean
+
+from benchmarks.curve.points import RUNNERS, Point
+from benchmarks.curve.predicted import predicted
+from benchmarks.curve.report import Curve
+from benchmarks.race.saving import load
+
+
+@dataclass(frozen=True)
+class Setting:
+    """All runners at one point, with one number of hosts."""
+
+    curve: Curve
+    point: Point
+    hosts: int
+
+    def values(self, name: str, figure: str = "step") -> list[float]:
+        """Of each repeat; none if that runner has not run."""
+        return [row[figure] for row in self.curve.turns[self.point].get(name, ())]
+
+    def best(self, library: str, bits: int = 32) -> list[float]:
+        """The steps of the fastest runner of a baseline, or with ``""`` of Horovod and DDP."""
+        libraries = library or ("horovod", "ddp")
+        its = (n for n, r in RUNNERS.items() if r.library.startswith(libraries) and r.bits == bits)
+        return min(filter(None, map(self.values, its)), key=fmean)
+
+    def predicted(self, name: str, hosts: int | None = None) -> float:
+        """By the cost model; also for another number of hosts."""
+        return predicted(self.curve, self.point, name, hosts or self.hosts)
+
+    @property
+    def link(self) -> str:
+        """Mbit/s, and the round trip."""
+        far = f", {self.point.round_trip:g} ms" if self.point.round_trip else ""
+        return f"{self.point.megabits or 'no limit'}{far}"
+
+
+def settings(*stems: str) -> list[Setting]:
+    """Those of some files, in their order."""
+    found = []
+    for stem in stems:
+        rows = load(stem)["rows"]
+        curve = Curve(row for row in rows if row["runner"] == "alone")
+        measured = [row for row in rows if row["runner"] != "alone"]
+        for point, hosts in dict.fromkeys((Point(*r["point"]), r["hosts"]) for r in measured):
+            alone = curve.turns[point.job]["alone"]
+            its = [*alone, *(row for row in measured if row["hosts"] == hosts)]
+            found.append(Setting(Curve(its), point, hosts))
+    return found

@@ -1,0 +1,213 @@
+"""The tables and sentences with measured figures, from the files in ``results/``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from statistics import fmean, median
+
+from benchmarks import sharded as sharding
+from benchmarks.curve.points import RUNNERS
+from benchmarks.figures.saved import settings
+from benchmarks.race.saving import load
+from benchmarks.to_loss import report
+from benchmarks.to_loss.learning import Runs
+from benchmarks.to_loss.situations import SITUATIONS
+from tools.tables import Tables, markdown
+
+STEPS = "steps-2", "steps-2-far", "steps-4", "steps-4-far"
+
+MANY = 100, 1000
+"""Numbers of hosts that only the cost model reaches."""
+
+
+def ms(seconds: Sequence[float]) -> str:
+    """The mean ± half the range, in milliseconds."""
+    if not seconds:
+        return ""
+    return f"{1e3 * fmean(seconds):.0f} ±{500 * (max(seconds) - min(seconds)):.0f}"
+
+
+def ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:
+    """The same for the ratios of the repeats."""
+    if not ours:
+        return ""
+    ratios = [a / b for a, b in zip(ours, theirs, strict=True)]
+    return f"{fmean(ratios):.2f} ±{(max(ratios) - min(ratios)) / 2:.2f}"
+
+
+def between(values: Iterable[float], form: str = ".2f") -> str:
+    """The least and the largest."""
+    ordered = sorted(values)
+    return f"{ordered[0]:{form}} to {ordered[-1]:{form}}"
+
+
+def headline() -> str:
+    """README's sentence."""
+    situation = SITUATIONS["slowest"]
+    rows = report.rows(situation, load("to-loss-slowest"), Runs())
+    rivals = (rows[name] for name in situation.others if '="' not in name)
+    ours, best = rows[situation.advice], min(rivals, key=lambda row: row.seconds)
+    return (
+        f"On four simulated hosts whose links need {situation.transfer:g} times as long for the "
+        f"model as a step computes, `{ours.name}` reaches all-reduce's loss in "
+        f"**{ours.over}{ours.seconds:,.0f} s, against {best.over}{best.seconds:,.0f} s** for the "
+        f"best rival ({best.name}) and {rows['Horovod, fp16'].seconds:,.0f} s for Horovod in fp16. "
+        "On faster links [the gain is smaller](docs/results.md#time-to-the-same-loss).\n"
+    )
+
+
+def to_loss() -> str:
+    """Seconds to the same loss."""
+    return report.table({key: load(f"to-loss-{key}") for key in SITUATIONS}, Runs())
+
+
+def steps() -> str:
+    """Step times at equal bits."""
+    head = ["hosts, MB", "Mbit/s", "Horovod", "DDP", "**default**", "÷ best", "**all-reduce**"]
+    head += ["best fp16", "**accurate**", "**delayed int8**"]
+    rows = (
+        [
+            f"{one.hosts}, {one.point.nbytes / 1e6:g}",
+            one.link,
+            *map(ms, (one.best("horovod"), one.best("ddp"), one.values("backward"))),
+            f"{fmean(one.values('backward')) / fmean(one.best('')):.2f}",
+            *map(ms, (one.values("allreduce"), one.best("", 16))),
+            *map(ms, (one.values("accurate"), one.values("awc-8"))),
+        ]
+        for one in settings(*STEPS)
+    )
+    (far,) = settings("steps-2-far")
+    single = ", ".join(
+        f"{name} takes {ms(far.values(runner))}"
+        for name, runner in (("Horovod", "horovod-tuned"), ("DDP", "ddp-4"))
+    )
+    usual = f"With their usual one connection, between two hosts at {far.link.split(', ')[1]},"
+    return f"{markdown(head, rows)}\n{usual} {single}.\n"
+
+
+def hosts() -> str:
+    """The step against the number of hosts."""
+    found = settings("hosts")
+    rows = {
+        "Horovod": [ms(one.best("horovod")) for one in found] + [""] * len(MANY),
+        "DDP": [ms(one.best("ddp")) for one in found] + [""] * len(MANY),
+        "**default**": [ms(one.values("backward")) for one in found] + [""] * len(MANY),
+    }
+    counts = [*(one.hosts for one in found), *MANY]
+    for title, name in (("default", "backward"), ("our all-reduce", "allreduce")):
+        modelled = (found[0].predicted(name, count) for count in counts)
+        rows[f"*cost model: {title}*"] = [f"*{1e3 * seconds:.0f}*" for seconds in modelled]
+    return markdown(["hosts", *(f"{n:,}" for n in counts)], ([k, *v] for k, v in rows.items()))
+
+
+def sites() -> str:
+    """Steps behind shared uplinks, and their bytes."""
+    found, ours = settings("sites"), ("backward", "accurate", "decentralized")
+    head = ["hosts", "uplink: Mbit/s", "compute", "Horovod", "DDP", "**default**", "÷ best"]
+    head += ["best fp16", "**accurate**", "**decentralized**"]
+    rows = (
+        [
+            one.point.sites.replace("+", " + ").replace("x", " × "),
+            one.link,
+            f"{1e3 * one.point.compute:.0f}",
+            *map(ms, (one.best("horovod"), one.best("ddp"), one.values("backward"))),
+            ratio(one.values("backward"), one.best("")),
+            *map(ms, (one.best("", 16), one.values("accurate"), one.values("decentralized"))),
+        ]
+        for one in found
+    )
+
+    def carried(*names: str) -> str:
+        return between(
+            fmean(one.values(name, "uplink")) / one.point.least_bytes(RUNNERS[name])
+            for one in found
+            for name in names
+        )
+
+    single = max(
+        fmean(one.values(name)) / fmean(one.values(name, "single"))
+        for one in found
+        for name in ours
+    )
+    return (
+        f"{markdown(head, rows)}\nOur uplinks carry {carried(*ours)} times the fewest possible "
+        f"bytes, Horovod's {carried('horovod-tuned')} times and DDP's {carried('ddp-4')} times. "
+        f"Against one host a site, our steps take up to {single:.2f} times as long.\n"
+    )
+
+
+def plan() -> str:
+    """The cost model against our steps on limited links."""
+
+    def parts(*stems: str) -> str:
+        return between(
+            one.predicted(name) / fmean(one.values(name))
+            for one in settings(*stems)
+            for name in one.curve.turns[one.point]
+            if one.point.megabits and RUNNERS[name].library == "gossip"
+        )
+
+    return (
+        f"`plan` predicts {parts('sites')} times our measured steps between sites, and "
+        f"{parts(*STEPS)} times those at equal bits on limited links, where it is told only the "
+        "link and the sleep.\n"
+    )
+
+
+def torchrun() -> str:
+    """``attach`` against ``DistributedOptimizer`` and DDP."""
+    head = ["Mbit/s", "DDP", "default, by MPI", "**attached**", "÷ by MPI", "÷ DDP"]
+    rows = (
+        [
+            one.link,
+            *(ms(one.values(name)) for name in ("ddp-4", "backward", "attach")),
+            *(ratio(one.values("attach"), one.values(name)) for name in ("backward", "ddp-4")),
+            ratio(one.values("attach-allreduce"), one.values("ddp-4")),
+        ]
+        for one in settings("torchrun", "torchrun-far")
+    )
+    return markdown([*head, "attached all-reduce ÷ DDP"], rows)
+
+
+def further() -> str:
+    """One row for each smaller question."""
+    footprint, speeds, churn = map(load, ("footprint", "speeds", "churn"))
+    sparse = {name: fmean(values) for name, values in footprint.items() if name != "about"}
+    runs = load("sharded")["time"]
+    hsdp, int8, default = (
+        [run["seconds"] for run in runs if run["name"] == name] for name in sharding.COMPARED
+    )
+    (tolerant,) = settings("tolerant")
+    rows = {
+        "What does the sparse recipe add, with 100 MB on four hosts?": (
+            f"{sparse['ns a weight and step']:.1f} ns of processor time for each weight and step, "
+            f"for {sparse['times fewer bytes']:.0f} times fewer bytes by the links' counters; with "
+            f"1 GB, {sparse['shards of memory']:.1f} shards of memory"
+        ),
+        "How much of their summed speeds do four machines reach, one at half speed?": (
+            f"{fmean(speeds['crossover, equal']):.0%} with equal batches; with "
+            "[`BalancedDataLoader`](pytorch.md#machines-of-different-speeds) "
+            f"{fmean(speeds['crossover, balanced']):.0%}"
+            f", and {fmean(speeds['allreduce, balanced']):.0%} under all-reduce"
+        ),
+        "A step with FSDP2 ÷ one of PyTorch's HSDP, on two hosts of two ranks at 200 Mbit/s?": (
+            f"default {ratio(default, hsdp)}; delayed int8 {ratio(int8, hsdp)}"
+        ),
+        "A fault-tolerant step ÷ one by MPI, on four hosts at 200 Mbit/s?": ratio(
+            tolerant.values("elastic-backward"), tolerant.values("backward")
+        ),
+        "How long do the others pause if a node is killed, stopped or cut off?": (
+            f"median {median(churn['pauses']):.1f} s and longest {max(churn['pauses']):.1f} s, "
+            f"with a loss timeout of 1 s in place of 5; {churn['faults']} faults, {churn['hangs']} "
+            f"hangs, {churn['wrong']} wrong sums"
+        ),
+        "When does a returning node train?": (
+            f"{median(churn['returns']):.1f} s after it is ready (median)"
+        ),
+    }
+    return markdown(["question", "answer"], rows.items())
+
+
+TABLES: Tables = {
+    one.__name__: one for one in (headline, to_loss, steps, hosts, sites, plan, torchrun, further)
+}

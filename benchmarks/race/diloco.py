@@ -1,0 +1,50 @@
+"""DiLoCo by torchft, with one replica group on each host."""
+
+from __future__ import annotations
+
+import socket
+from contextlib import ExitStack
+from datetime import timedelta
+from typing import Any
+
+import torch
+from torchft import Manager, ProcessGroupGloo
+from torchft.coordination import LighthouseServer
+from torchft.local_sgd import DiLoCo
+
+TIMEOUT = timedelta(minutes=5)
+
+OUTER_RATE = 0.7
+"""That of the paper, and the default of gossip_hvd's ``diloco``."""
+
+
+def diloco(
+    stack: ExitStack, world: Any, model: Any, inner: Any, period: int, outer_momentum: float
+) -> None:
+    """Let ``inner`` take outer steps until the stack is closed; ``world`` is MPI's communicator."""
+    rank, size, host = world.Get_rank(), world.Get_size(), socket.gethostname()
+    lighthouse = None if rank else LighthouseServer("[::]:0", size, heartbeat_timeout_ms=300_000)
+    if lighthouse:
+        stack.callback(lighthouse.shutdown)
+    store = torch.distributed.TCPStore(host, 0, is_master=True, wait_for_workers=False)
+    manager = Manager(
+        ProcessGroupGloo(TIMEOUT),
+        load_state_dict=None,
+        state_dict=None,
+        min_replica_size=size,
+        use_async_quorum=False,
+        timeout=TIMEOUT,
+        quorum_timeout=TIMEOUT,
+        rank=0,
+        world_size=1,
+        store_addr=host,
+        store_port=store.port,
+        lighthouse_addr=world.bcast(lighthouse and lighthouse.address()),
+        replica_id=f"{rank}",
+        init_sync=False,
+    )
+    stack.callback(lambda keeps=store: manager.shutdown())
+    stack.callback(world.Barrier)
+    outer = torch.optim.SGD(model.parameters(), OUTER_RATE, outer_momentum, nesterov=True)
+    options = {"pin_memory": False, "use_bucketization": True}
+    stack.enter_context(DiLoCo(manager, [model], inner, outer, period, **options))
