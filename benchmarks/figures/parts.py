@@ -16,7 +16,8 @@ PARTS = {
     "to-loss": "to_loss",
     "hosts": (
         f"{CURVE} --hosts 2 4 8 16 32 --megabytes 0.5 --rates 20@20 --compute 0.5 --turns 1 "
-        "--repeats 3 --steps 4 --runners horovod-tuned ddp-4 backward"
+        "--repeats 3 --steps 6 --baseline-steps 2 --seconds 0 "
+        "--runners horovod-tuned ddp-4 backward"
     ),
     "steps-4": f"{CURVE} {FOUR} --rates 0 1000 200 50 {NEAR}",
     "steps-2": f"{CURVE} --rates 0 1000 {NEAR}",
