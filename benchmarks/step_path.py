@@ -1,73 +1,67 @@
-"""Counts the files, classes and lines of the package that a training step passes through.
+"""Counts the files and lines of the package that a default training step passes through.
 
-    python benchmarks/step_path.py [--timing delayed] [--wire-dtype int8] [--list]
+    mpirun -np 4 --oversubscribe python benchmarks/step_path.py [--list]
 
-It sets up a ``Simulation`` of four nodes with two ranks each and takes three steps of ``crossover``
-under ``sys.setprofile``. A file counts if one of its functions runs; imports do not count. So this
-is the engine with its method, topology, buffer and transport. The simulator and its wire stand in
-for the framework's adapter, the job and MPI, which are not counted. Another release is counted by
-putting it on PYTHONPATH.
+Two nodes of two ranks train with PyTorch. Once the checks of the first steps are over, rank 0
+traces three steps in all its threads: the adapter, the job, the engine and the transport over MPI.
+Another release is counted by putting it on PYTHONPATH.
 """
 
 from __future__ import annotations
 
-import argparse
-import ast
 import sys
+import threading
+from collections import Counter
 from pathlib import Path
 from types import FrameType
+from typing import Any
+
+import torch
 
 import gossip_hvd
-from gossip_hvd.buffer.layout import Field, Layout
-from gossip_hvd.methods import method_of
-from gossip_hvd.simulate import Simulation
-from gossip_hvd.topology.nodes import Cluster
+import gossip_hvd.torch as hvd
 
 PACKAGE = Path(gossip_hvd.__file__).parent
-SIZES = (100_000, 100, 300, 50_000)
+
+TRACED = range(34, 37)
+"""Steps in which no periodic check runs."""
 
 
-def train(timing: str, wire_dtype: str | None) -> None:
-    """The set-up and three steps."""
-    fields = [Field(f"p{i}", "float32", size, 4, f"{i // 2}") for i, size in enumerate(SIZES)]
-    made = Cluster.grouped(8, 2), method_of("crossover"), Layout.blocks(fields)
-    simulation = Simulation(*made, timing=timing, wire_dtype=wire_dtype)
-    for _ in range(3):
-        simulation.train(lambda node, weights: weights - node, lambda arrays: None, rate=0.1)
+def executed() -> Counter[Path]:
+    """Train; returns for each file the number of different lines that have run."""
+    lines: set[tuple[str, int]] = set()
+    step = 0
+
+    def trace(frame: FrameType, event: str, _: object) -> Any:
+        if event == "line" and step in TRACED:
+            lines.add((frame.f_code.co_filename, frame.f_lineno))
+        return trace if frame.f_code.co_filename.startswith(f"{PACKAGE}") else None
+
+    threading.settrace(trace)
+    sys.settrace(trace)
+    hvd.init(node_size=2)
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(*(torch.nn.Linear(256, 256) for _ in range(3)))
+    sgd = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+    optimizer = hvd.DistributedOptimizer(sgd, model.named_parameters())
+    while (step := step + 1) < TRACED.stop:
+        optimizer.zero_grad()
+        model(torch.randn(8, 256)).square().mean().backward()
+        optimizer.step()
+    sys.settrace(None)
+    hvd.average_parameters(model)
+    return Counter(Path(name) for name, _ in lines.copy())
 
 
 def main() -> None:
-    """Print the counts."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--timing", default="backward")
-    parser.add_argument("--wire-dtype")
-    parser.add_argument("--list", action="store_true", help="name the files")
-    asked = parser.parse_args()
-    called: dict[str, set[int]] = {}
-
-    def note(frame: FrameType, event: str, _: object) -> None:
-        code = frame.f_code
-        if event == "call" and code.co_filename.startswith(f"{PACKAGE}"):
-            called.setdefault(code.co_filename, set()).add(code.co_firstlineno)
-
-    sys.setprofile(note)
-    try:
-        train(asked.timing, asked.wire_dtype)
-    finally:
-        sys.setprofile(None)
-
-    defined = run = lines = 0
-    for name, starts in sorted(called.items()):
-        text = Path(name).read_text()
-        classes = [node for node in ast.walk(ast.parse(text)) if isinstance(node, ast.ClassDef)]
-        defined += len(classes)
-        run += sum(any(c.lineno <= at <= (c.end_lineno or 0) for at in starts) for c in classes)
-        lines += text.count("\n")
-        if asked.list:
-            print(Path(name).relative_to(PACKAGE))
-    stand_ins = sum("simulat" in name.removeprefix(f"{PACKAGE}") for name in called)
-    print(f"{len(called)} files, of which {stand_ins} are the simulator's; {lines} lines")
-    print(f"{defined} classes in these files, of which {run} run a method")
+    """Print the counts on rank 0."""
+    found = executed()
+    if hvd.rank() == 0:
+        for path, count in sorted(found.items()) if "--list" in sys.argv else ():
+            print(f"{count:5} {path.relative_to(PACKAGE)}")
+        length = sum(path.read_text().count("\n") for path in found)
+        print(f"{len(found)} files of {length} lines, of which {found.total()} run")
+    hvd.shutdown()
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
     mpirun -np 8 --bind-to none python benchmarks/world_ops.py
     python -m benchmarks.testbed run -- mpirun -np 8 ... python benchmarks/world_ops.py
+    python -m gossip_hvd launch --hosts a,b,c,d python benchmarks/world_ops.py --only-ours
 
 Each repeat starts plain Horovod over all ranks, measures, stops it, and does the same with this
 library; the figure is the median over repeats of the ratio within a repeat. Horovod looks for new
@@ -62,8 +63,17 @@ def main() -> None:
     parser.add_argument("--sizes", nargs="+", choices=SIZES, default=list(SIZES))
     parser.add_argument("--node-size", type=int, help="ranks of a virtual node")
     parser.add_argument("--json", help="file for the figures")
+    parser.add_argument("--only-ours", action="store_true", help="also in a fault-tolerant job")
     asked = parser.parse_args()
     torch.set_num_threads(1)
+    if asked.only_ours:
+        ours.init(node_size=asked.node_size)
+        for name in asked.sizes:
+            times = [1e3 * seconds(ours, SIZES[name], asked.seconds) for _ in range(asked.repeats)]
+            if ours.rank() == 0:
+                print(f"{name:>6}  {min(times):.2f} to {max(times):.2f} ms", flush=True)
+        ours.shutdown()
+        return
     comm = mpi.start().COMM_WORLD
     turns = {
         "horovod": (horovod, lambda: horovod.init(comm=comm)),

@@ -134,7 +134,8 @@ def run_all(console: Console) -> Found:
         launch(runs, lambda: advance(progress))
         found = {way: json.loads(file.read_text())["runs"] for way, file in files.items()}
     for run in (run for runs in found.values() for run in runs):
-        run["to_target"] = next((at for at, right in run["curve"] if right >= TARGET), math.inf)
+        tests = [*run["curve"], (run["seconds"], run["merged_accuracy"])]
+        run["to_target"] = next((at for at, right in tests if right >= TARGET), math.inf)
     return found
 
 
@@ -184,9 +185,11 @@ def summary(found: Found) -> str:
         for way in (EXACT, ADVICE)
     )
     return (
-        f"On the emulated link gossip read {advice['merged_accuracy']:.1%} of the digits right "
-        f"after {advice['seconds']:.0f} s, and all-reduce in float32 "
-        f"{exact['merged_accuracy']:.1%} after {exact['seconds']:.0f} s, with equally many steps."
+        f"On the emulated link gossip read {TARGET:.0%} of the digits right after "
+        f"{advice['to_target']:.0f} s, and all-reduce in float32 after {exact['to_target']:.0f} s. "
+        f"With equally many steps they ended at {advice['merged_accuracy']:.1%} after "
+        f"{advice['seconds']:.0f} s, and {exact['merged_accuracy']:.1%} after "
+        f"{exact['seconds']:.0f} s."
     )
 
 
