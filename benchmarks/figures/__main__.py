@@ -1,6 +1,6 @@
 """Measures every time in docs/results.md, and writes the tables and plots: `make results`.
 
-    python -m benchmarks.figures                 # about an hour on two idle cores; root, 16 GB
+    python -m benchmarks.figures                 # 85 minutes on two idle cores; root, 16 GB
     python -m benchmarks.figures --only sites    # one part again
     python -m benchmarks.figures --only          # measures nothing; writes the pages from results/
 

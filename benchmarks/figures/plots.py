@@ -10,13 +10,16 @@ from benchmarks.race.saving import RESULTS, load
 from benchmarks.studies.pictures import COLOURS, MARKERS, picture
 from benchmarks.to_loss import report
 from benchmarks.to_loss.learning import Runs
-from benchmarks.to_loss.situations import SITUATIONS
+from benchmarks.to_loss.situations import REFERENCE, SITUATIONS
 
 
 def draw() -> None:
     """Draw all."""
-    stem = "to-loss-slowest"
-    report.plot(SITUATIONS["slowest"], load(stem), Runs(), RESULTS / f"{stem}.png")
+    timed = load("to-loss-slowest")
+    # Every situation launches the same reference, and the fastest counts.
+    references = (load(f"to-loss-{key}")["entrants"][REFERENCE] for key in SITUATIONS)
+    timed["entrants"][REFERENCE] = min(references, key=lambda one: fmean(one["seconds"]))
+    report.plot(SITUATIONS["slowest"], timed, Runs(), RESULTS / "to-loss-slowest.png")
     _hosts()
 
 

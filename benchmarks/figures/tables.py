@@ -97,7 +97,10 @@ def hosts() -> str:
     for title, name in (("default", "backward"), ("our all-reduce", "allreduce")):
         modelled = (found[0].predicted(name, count) for count in counts)
         rows[f"*cost model: {title}*"] = [f"*{1e3 * seconds:.0f}*" for seconds in modelled]
-    return markdown(["hosts", *(f"{n:,}" for n in counts)], ([k, *v] for k, v in rows.items()))
+    table = markdown(["hosts", *(f"{n:,}" for n in counts)], ([k, *v] for k, v in rows.items()))
+    most = found[-1]
+    seconds = most.hosts * fmean(most.values("backward", "cpu"))
+    return f"{table}\nOur {most.hosts} ranks need {seconds:.1f} s of processor time in a step.\n"
 
 
 def sites() -> str:
