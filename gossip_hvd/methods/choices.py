@@ -140,7 +140,7 @@ CHOICES = (
         "delayed-int4",
         "A step hides an eighth of the transfer",
         {"timing": "delayed", "wire_dtype": "int4"},
-        "that of delayed int8, and +0.05 ±0.08 points with 16 nodes; not measured on text",
+        "that of delayed timing, and +0.05 ±0.08 points with 16 nodes; not measured on text",
         FEW_NODES,
         speed="the same, with half the bytes",
     ),
