@@ -4,6 +4,7 @@
 
 On each of two machines, with PyTorch and this package only:
 
+    export TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1
     torchrun --nnodes 2 --nproc-per-node 1 --rdzv-backend c10d --rdzv-endpoint HOST \
         --max-restarts 3 examples/torch_ddp.py --snapshots run1
 """

@@ -148,11 +148,14 @@ def mpi_build() -> dict[str, str]:
     This runs in another process, which does not start MPI: on some clusters an MPI that was started
     without its launcher ends its process.
     """
+    mpirun = shutil.which("mpirun") or ""
+    if importlib.util.find_spec("mpi4py") is None:
+        return {"library": "mpi4py is not installed; torchrun does not need it", "mpirun": mpirun}
     command = [sys.executable, "-W", "ignore", "-c", ABOUT_MPI]
     answer = subprocess.run(command, check=False, capture_output=True, text=True)
     lines = answer.stdout.replace(chr(0), "").splitlines()
     problem = (answer.stderr.strip().splitlines() or ["mpi4py finds none"])[-1]
-    return {"library": lines[0] if lines else problem, "mpirun": shutil.which("mpirun") or ""}
+    return {"library": lines[0] if lines else problem, "mpirun": mpirun}
 
 
 def horovod_build() -> dict[str, Any]:

@@ -1,31 +1,28 @@
 """``attach``: gossip for a script with ``DistributedDataParallel``, without Horovod and MPI.
 
-    model = DistributedDataParallel(model)
-    optimizer = torch.optim.AdamW(model.parameters())
-    gossip = gossip_hvd.torch.ddp.attach(model, optimizer, recipe="accurate")
-    ...
-    gossip.average_parameters()
-
 See docs/from-ddp.md.
 """
 
 from __future__ import annotations
 
-import logging
 import os
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
+from functools import cache
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from gossip_hvd.adapter.observing import observe
 from gossip_hvd.adapter.options import specified
 from gossip_hvd.adapter.registry import running
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.failures.waits import waiting
 from gossip_hvd.job import session
 from gossip_hvd.job.horovod import counterparts
 from gossip_hvd.job.session import end_of_iteration, on_terminate, shutdown
@@ -35,11 +32,12 @@ from gossip_hvd.torch import averaging, checkpoint, mesh, torchrun
 from gossip_hvd.torch.compiler import keep_compiler_out
 from gossip_hvd.torch.operations import dtensors
 from gossip_hvd.torch.operations.backend import horovod
-from gossip_hvd.torch.torchrun import dist
+from gossip_hvd.torch.torchrun import dist, warn
 from gossip_hvd.torch.training.distributing import distribute, named_of, require_plain
 from gossip_hvd.torch.training.events import trainings
 from gossip_hvd.torch.training.reducers import ReductionOptions
 from gossip_hvd.torch.training.torch_front import TorchGossip
+from gossip_hvd.torch.training.wrapped import is_distributed
 from gossip_hvd.transport.implementations import OF_MPIRUN
 
 __all__ = [
@@ -53,18 +51,13 @@ __all__ = [
     "shutdown",
 ]
 
-log = logging.getLogger("gossip_hvd")
-
 Module = torch.nn.Module
-
-BUFFERS_AT_ONCE = 1 << 28
-"""Bytes of buffers in one broadcast."""
 
 
 def init(*, node_size: int | None = None, sites: Sites | None = None) -> None:
     """Connect the ranks of ``torch.distributed`` and find the nodes; ``attach`` calls it.
 
-    Under ``horovodrun`` or ``mpirun`` it is ``hvd.init``.
+    Under ``horovodrun`` or ``mpirun`` it is ``hvd.init``, if Horovod is installed.
 
     Args:
         node_size: ranks of a node. By default ``GOSSIP_HVD_NODE_SIZE``, else those of a torchrun.
@@ -73,7 +66,7 @@ def init(*, node_size: int | None = None, sites: Sites | None = None) -> None:
     if session.started("torch") and node_size is None and sites is None:
         return
     by_mpirun = any(name in os.environ for name in OF_MPIRUN) or session.is_initialized()
-    by_torchrun = "TORCHELASTIC_RUN_ID" in os.environ or not by_mpirun
+    by_torchrun = "TORCHELASTIC_RUN_ID" in os.environ or not (by_mpirun and find_spec("horovod"))
     started = session.started("torch")
     if isinstance(started, torchrun.Backend) if started else by_torchrun:
         torchrun.start(node_size, sites)
@@ -158,6 +151,7 @@ class Attached(TorchGossip):
         self._module, self._model.merging = module, "gossip.average_parameters()"
         for reducer in reducers:
             reducer.reductions.add(self._training.reduction)
+            reducer.stray = ""  # An optimizer may step to make its state, before it is attached.
 
     def average_parameters(self, *, buffers: Any = "auto", **options: Any) -> None:
         """Give all ranks the same model; arguments as for ``hvd.average_parameters``. All call."""
@@ -190,6 +184,8 @@ class _Reducer:
     Attributes:
         reductions: of the optimizers that are attached.
         finds_unused: whether the DDP allows parameters without a gradient.
+        names: of the DDP's parameters.
+        stray: the name of one that an optimizer has trained which is not attached.
     """
 
     @classmethod
@@ -210,54 +206,88 @@ class _Reducer:
         }
         for what in filter(refused.get, refused):
             raise ConfigError(f"attach cannot be used with a DistributedDataParallel with {what}.")
-        if (hook := data.strs_map.get("comm_hook")) and not current.world.rank:
-            log.warning(
-                "gossip_hvd: attach replaces DDP's communication hook %s. To send fewer bytes, "
-                'use recipe="accurate" or wire_dtype.',
-                hook,
+        if hook := data.strs_map.get("comm_hook"):
+            warn(
+                f"attach replaces DDP's communication hook {hook}. To send fewer bytes, use "
+                'recipe="accurate" or wire_dtype.'
+            )
+        norms = (one for one in ddp.modules() if isinstance(one, torch.nn.SyncBatchNorm))
+        if any(dist.get_world_size(one.process_group) > len(current.node_ranks) for one in norms):
+            warn(
+                "every SyncBatchNorm waits for other nodes, twice in a step. Give "
+                "convert_sync_batchnorm a process_group of this node's ranks."
             )
         self.reductions: weakref.WeakSet[Any] = weakref.WeakSet()
         self.finds_unused = bool(ddp.find_unused_parameters or ddp.static_graph)
         self._ddp, self._get_ddp_logging_data = weakref.ref(ddp), lambda: data
         broadcasts = ddp.broadcast_buffers and any(True for _ in ddp.module.buffers())
         self._node = torchrun.own_set(current.cluster.nodes) if broadcasts else None
-        self._versions: dict[torch.Tensor, int] | None = None
-        self._passes = 0
+        self._awaited = current.waits_for
+        self.names = {p: name for name, p in ddp.module.named_parameters()}
+        self.stray, self._first = "", True
+        _reducers().add(self)
 
     def _rebuild_buckets(self) -> bool:
         """DDP calls this before every forward pass that has gradients."""
         ddp: Any = self._ddp()
+        self._require_attached()
         for reduction in self.reductions:
             reduction.forward(synchronized=ddp.require_backward_grad_sync)
         if self._node and ddp.require_forward_param_sync:
             ddp._assign_modules_buffers()
-            dist._broadcast_coalesced(self._node.group, ddp.modules_buffers, BUFFERS_AT_ONCE, 0)
-        self._passes += 1
-        if self._passes.bit_count() == 1:
-            self._require_attached(ddp.module)
+            # With version counters of their own: an earlier forward pass may await its backward.
+            buffers, (ranks, group) = [one.data for one in ddp.modules_buffers], self._node
+            with waiting(self._awaited(ranks, "broadcast DDP's buffers")):
+                dist._broadcast_coalesced(group, buffers, ddp.broadcast_bucket_size, 0)
         return False
 
-    def _require_attached(self, module: Module) -> None:
-        """Raise ConfigError if a parameter is trained whose gradient nobody averages any more."""
-        attached = {p for one in trainings(running()) for p in one.parameters.names}
-        rest = {p: n for n, p in module.named_parameters() if p.requires_grad and p not in attached}
-        before, self._versions = self._versions or {}, {p: p._version for p in rest}
-        for p in (p for p in rest if before.get(p, p._version) != p._version):
+    def _require_attached(self) -> None:
+        """Name parameters whose gradients nobody averages; raise ConfigError if one is trained."""
+        if self.stray:
             raise ConfigError(
-                f"{rest[p]!r} is trained by an optimizer that is not attached, so its gradient is "
-                "not averaged: call attach(model, optimizer) for every optimizer of the model."
+                f"{self.stray!r} is trained by an optimizer that is not attached, so its gradient "
+                "is not averaged: call attach(model, optimizer) for every optimizer of the model."
             )
+        first, self._first = self._first, False
+        if first and (name := self.unattached(p for p in self.names if p.requires_grad)):
+            warn(
+                f"no attached optimizer has {name!r}, so unlike in DDP its gradient is not "
+                "averaged. Attach its optimizer; if it is not trained, set requires_grad=False."
+            )
+
+    def unattached(self, parameters: Iterable[torch.Tensor]) -> str:
+        """The name of one of these that the DDP has, and no attached optimizer; or empty."""
+        trained = [one.parameters.names for one in trainings(running()) if one.optimizer.found()]
+        own = (p for p in parameters if p in self.names)
+        return next((self.names[p] for p in own if not any(p in one for one in trained)), "")
 
     def prepare_for_forward(self, *_: object) -> None:
         """The reductions follow backward by their own hooks."""
 
-    prepare_for_backward = set_runtime_stats_and_log = _set_static_graph = prepare_for_forward
+    prepare_for_backward = set_runtime_stats_and_log = prepare_for_forward
+
+    def _set_static_graph(self) -> None:
+        raise ConfigError("call _set_static_graph before attach, or pass static_graph=True to DDP.")
 
     def _set_uneven_input_join(self) -> None:
         raise ConfigError("attach cannot be used with DDP's join: give all ranks equal steps.")
 
     def _set_comm_hook_name(self, name: str) -> None:
         raise ConfigError(f"attach takes the place of a communication hook: remove {name}.")
+
+
+@cache
+def _reducers() -> weakref.WeakSet[_Reducer]:
+    """Those that exist; from the first call on they hear of optimizers that are not attached."""
+
+    def stepping(optimizer: torch.optim.Optimizer, *_: object) -> None:
+        for reducer in () if is_distributed(optimizer) else _reducers():
+            own = (p for group in optimizer.param_groups for p in group["params"])
+            if name := reducer.unattached(p for p in own if p.grad is not None):
+                reducer.stray = name
+
+    register_optimizer_step_pre_hook(stepping)
+    return weakref.WeakSet()
 
 
 def _is_ddp(module: Module) -> bool:

@@ -3,9 +3,14 @@
 # ruff: noqa: D102 - the names and the meaning are Horovod's
 from __future__ import annotations
 
+import logging
+import multiprocessing
 import os
 import secrets
 import socket
+import sys
+import threading
+import traceback
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -15,6 +20,7 @@ import torch
 from gossip_hvd.elastic.transport.communicator import Network
 from gossip_hvd.elastic.transport.connect import MAX_BULK_STREAMS, connect_all, listen
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.failures.children import in_child
 from gossip_hvd.job import session
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.sites import Sites
@@ -41,6 +47,38 @@ def start(node_size: int | None, sites: Sites | None) -> None:
         )
     backend: Any = Backend()
     session.init("torch", backend, node_size=node_size, sites=sites, network=_connect)
+    if multiprocessing.parent_process():
+        threading._register_atexit(_end_worker)  # type: ignore[attr-defined]
+    # Older versions of PyTorch put a prefix for each attempt between the two stores.
+    store = getattr(dist.distributed_c10d._get_default_store(), "underlying_store", None)
+    shared = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+    restarts = os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
+    if restarts and shared and isinstance(store, dist.TCPStore):
+        warn(
+            "after a restart this torchrun keeps the addresses of the old ranks, so connecting may "
+            "fail. Start it with TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1, and with --standalone or "
+            "--rdzv-backend c10d."
+        )
+
+
+def warn(text: str) -> None:
+    """Of something that all ranks have in common; rank 0 prints it."""
+    if not session.number("rank"):
+        logging.getLogger("gossip_hvd").warning("gossip_hvd: %s", text)
+
+
+def _end_worker() -> None:
+    """End a rank of ``mp.spawn``, which calls no excepthook, and after a fork no exit handlers."""
+    if in_child() or not session.is_initialized():
+        return
+    # Only the frame of ``Process._bootstrap`` knows whether the function has raised.
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    if any(one.f_locals.get("exitcode") == 1 for one in frames):
+        with suppress(Exception):
+            sys.stdout.flush()
+        os._exit(1)  # The parent shows the traceback only when this process has ended.
+    if multiprocessing.get_start_method() != "spawn":
+        session.shutdown()
 
 
 def _connect() -> Network:

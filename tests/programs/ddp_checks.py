@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import hashlib
+import logging.handlers
 import os
 import sys
 from collections.abc import Callable, Iterator
@@ -27,7 +28,7 @@ FOLDER = Path(sys.argv[1])
 CHECKS: dict[str, Callable[[], object]] = {}
 RUNS: list[dict[str, Any]] = [
     *({"method": name} for name in METHODS if name not in ("schedule",)),
-    *({"recipe": name} for name in ("accurate", "decentralized")),
+    *({"recipe": name} for name in ("accurate", "decentralized", "sparse")),
     *(
         {"method": m, "timing": t}
         for m in ("crossover", "split_allreduce")
@@ -111,6 +112,15 @@ def refused(text: str) -> Iterator[None]:
         raise AssertionError(f"not refused: {text}")
 
 
+@contextlib.contextmanager
+def warned(text: str) -> Iterator[None]:
+    handler, log = logging.handlers.BufferingHandler(100), logging.getLogger("gossip_hvd")
+    log.addHandler(handler)
+    yield
+    log.removeHandler(handler)
+    assert sum(text in one.getMessage() for one in handler.buffer) == (dist.get_rank() == 0)
+
+
 @check
 def bits() -> object:
     """The weights of every method; under mpirun those of ``DistributedOptimizer``."""
@@ -150,6 +160,32 @@ def allreduce_is_ddp() -> None:
         assert [p.grad is None for p in ours[0].parameters()] == [
             p.grad is None for p in theirs[0].parameters()
         ]
+
+
+@check
+def loops_are_ddp() -> None:
+    def two_views(model: Any, optimizer: Any) -> None:
+        (model(batch(0)) - model(batch(1))).square().mean().backward()
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 0.01)
+        optimizer.step()
+
+    def rank_0_alone(model: Any, optimizer: Any) -> None:
+        if dist.get_rank() == 0:
+            with getattr(optimizer, "gossip", model).no_sync():
+                model.module(batch(0)).sum().backward()
+
+    def both_kinds_of_no_sync(model: Any, optimizer: Any) -> None:
+        with getattr(optimizer, "gossip", model).no_sync(), model.no_sync():
+            model(batch(0)).sum().backward()
+
+    for habit in (two_views, rank_0_alone, both_kinds_of_no_sync):
+        theirs, ours = made(), made()
+        theirs[0].broadcast_buffers = False  # Older versions cannot run two views with it.
+        ddp.attach(*ours, method="allreduce")
+        for run in (theirs, ours):
+            habit(*run)
+            train(*run)
+        assert_close(ours[0], theirs[0])
 
 
 @check
@@ -246,15 +282,31 @@ def mistakes() -> None:
     train(model, optimizer)  # It is still a plain DDP.
     assert len(set(of_ranks(model.parameters()))) == 1
     model, _ = made()
-    ddp.attach(model, torch.optim.SGD(model.module.first.parameters(), 0.1))
-    with refused("optimizer that is not attached"):
-        train(model, torch.optim.SGD(model.module.middle.parameters(), 0.1))
-    model, optimizer = made()
+    optimizer = torch.optim.SGD(model.module.first.parameters(), 0.1)
     ddp.attach(model, optimizer)
+    with warned("no attached optimizer has 'norm.weight'"):
+        train(model, optimizer)
+    model.load_state_dict(copy.deepcopy(model.state_dict()))  # This is no training.
+    train(model, optimizer)
+    with refused("optimizer that is not attached"):
+        train(model, torch.optim.SGD(model.module.middle.parameters(), 0.1), range(2))
+    model, optimizer = made()
+    gossip = ddp.attach(model, optimizer)
+    train(model, optimizer)
+    gossip.average_parameters()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with refused("optimizer that is not attached"):
+        train(model, optimizer, range(2))
+    model, optimizer = made()
+    model.module.unused = torch.nn.SyncBatchNorm(1, affine=False)  # DDP takes it on GPUs only.
+    with warned("SyncBatchNorm waits for other nodes"):
+        ddp.attach(model, optimizer)
     with refused("communication hook"):
         model.register_comm_hook(None, lambda state, bucket: None)
     with refused("join"), model.join():
         train(model, optimizer)
+    with refused("before attach"):
+        model._set_static_graph()
 
 
 @check

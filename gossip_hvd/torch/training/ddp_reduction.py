@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 
 import torch
 
@@ -41,7 +41,14 @@ class DdpReduction(NodeReduction):
         self._pause.close()
         self._expected |= synchronized
         if not self._expected:
-            self._pause.enter_context(self.paused())
+            self._pause.enter_context(super().paused())
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """A pause of ``forward`` must not cross its ends, or one of the two would last for ever."""
+        self._pause.close()
+        with super().paused(), self._pause:
+            yield
 
     def _forget(self) -> None:
         super()._forget()

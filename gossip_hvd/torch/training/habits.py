@@ -95,8 +95,8 @@ class FirstStep(Observer):
                     f"which all-reduces every gradient over {ranks} ranks, so gossip saves "
                     "nothing. A trainer that has made this wrapper (transformers.Trainer and "
                     "Accelerate do under mpirun) also divides the data among the ranks, again if "
-                    "you have divided it. Train the model without the wrapper; for trainers see "
-                    "docs/integrations.md.",
+                    "you have divided it. Train the model without the wrapper, or give the wrapper "
+                    "itself to attach; for trainers see docs/integrations.md.",
                 )
 
 

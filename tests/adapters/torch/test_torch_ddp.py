@@ -10,7 +10,7 @@ from launch import ROOT, launch
 pytestmark = pytest.mark.slow
 
 CHECKS = ROOT / "tests" / "programs" / "ddp_checks.py"
-HABITS = ("allreduce_is_ddp", "nodes_differ_until_the_average")
+HABITS = ("allreduce_is_ddp", "loops_are_ddp", "nodes_differ_until_the_average")
 
 
 def checked(
@@ -50,7 +50,7 @@ import os, sys, torch, torch.distributed as dist
 from gossip_hvd.torch import ddp
 
 attempt, rank = os.environ["TORCHELASTIC_RESTART_COUNT"], int(os.environ["RANK"])
-dist.init_process_group("gloo", f"file://{sys.argv[1]}/store{attempt}", rank=rank, world_size=2)
+dist.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 gossip = ddp.attach(model, optimizer, node_size=1)
@@ -69,10 +69,54 @@ dist.destroy_process_group()
 
 def test_a_failed_rank_ends_the_job_and_a_restart_resumes(tmp_path: Path) -> None:
     environ = {"PET_MAX_RESTARTS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
     done = launch(FAILS_ONCE, 2, f"{tmp_path}", launcher="torchrun", limit=120, environ=environ)
     assert done.code == 0, done.text
     assert "ZeroDivisionError: the cause" in done.err
     assert "resumed after 1 and made 4" in done.out
+    assert "addresses of the old ranks" not in done.err
+    assert not done.left
+
+
+WORKERS = """
+import os, sys, time, torch, torch._dynamo, torch.distributed as dist, torch.multiprocessing as mp
+from gossip_hvd.torch import ddp
+
+def work(rank, case):
+    if case == "stalls":
+        os.environ["GOSSIP_HVD_STALL_TIMEOUT"] = "5"
+    dist.init_process_group("gloo", f"file://{sys.argv[1]}/{case}", rank=rank, world_size=2)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.BatchNorm1d(2))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    ddp.attach(model, optimizer)
+    if rank and case == "raises":
+        raise ZeroDivisionError("the cause")
+    if (rank, case) in ((0, "raises"), (1, "stalls")):
+        time.sleep(1000)
+    model(torch.ones(2, 2)).sum().backward()
+    optimizer.step()
+    dist.destroy_process_group()
+    if rank == 0:
+        time.sleep(0.5)
+        print("saved", flush=True)
+
+if __name__ == "__main__":
+    for case, how in (("ends", "fork"), ("stalls", "fork"), ("raises", "spawn")):
+        try:
+            mp.start_processes(work, (case,), 2, start_method=how)
+        except (mp.ProcessRaisedException, mp.ProcessExitedException) as error:
+            print(f"{case} failed: {error}", flush=True)
+"""
+
+
+def test_ranks_of_multiprocessing_end_in_every_case(tmp_path: Path) -> None:
+    (program := tmp_path / "workers.py").write_text(WORKERS)
+    how = {"launcher": "python", "cold": True, "environ": {"GLOO_SOCKET_IFNAME": "lo"}}
+    done = launch(program, 1, f"{tmp_path}", **how)
+    assert done.code == 0, done.text
+    assert done.out.startswith("saved\nstalls failed"), done.text
+    assert "waits for ranks [1] to broadcast DDP's buffers" in done.err
+    assert "ZeroDivisionError: the cause" in done.text
     assert not done.left
 
 
