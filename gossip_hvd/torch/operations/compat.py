@@ -137,15 +137,18 @@ def untraced(function: Function) -> Function:
     return cast(Function, compiler.disable(function))
 
 
+HOOKED_STEP = torch.optim.Optimizer.profile_hook_step(torch.optim.Optimizer.step).__code__
+"""The function that PyTorch puts around every ``step``, and that calls the hooks."""
+
+
 def _hook_steps_again() -> None:
     """Let PyTorch's optimizers call their step hooks, where the compiler has stopped that."""
     base: Any = torch.optim.Optimizer
-    calls_hooks = base.profile_hook_step(base.step).__code__
     for kind in vars(torch.optim).values():
         step: Any = getattr(kind, "step", None)
         if getattr(step, "hooked", False):
-            found = inspect.unwrap(step, stop=lambda one: one.__code__ is calls_hooks)
-            if found.__code__ is not calls_hooks:
+            found = inspect.unwrap(step, stop=lambda one: one.__code__ is HOOKED_STEP)
+            if found.__code__ is not HOOKED_STEP:
                 kind.step = base.profile_hook_step(step)
 
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping, Sequence
-from types import FrameType
 from typing import Any
 
 import torch
@@ -12,6 +10,7 @@ import torch
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import Method
 from gossip_hvd.torch.operations import compat
+from gossip_hvd.torch.training.callers import objects_in
 
 SCALED_STEP = compat.GradScaler.step.__code__
 
@@ -101,9 +100,4 @@ def refuse_late_changes(method: Method, before: Sequence[float], now: Sequence[f
 
 def in_scaler() -> bool:
     """Whether a loss scaler that is enabled has called this step."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        if frame.f_code is SCALED_STEP:
-            return bool(frame.f_locals["self"].is_enabled())
-        frame = frame.f_back
-    return False
+    return any(scaler.is_enabled() for scaler in objects_in(SCALED_STEP)[:1])

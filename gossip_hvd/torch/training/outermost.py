@@ -7,13 +7,13 @@ a pass of its own inside the outer one, for each part of the model, and each of 
 from __future__ import annotations
 
 import functools
-import sys
 from collections.abc import Callable
-from types import FrameType
 from typing import Any
 
 from torch.autograd import Variable
 from torch.autograd.function import BackwardCFunction
+
+from gossip_hvd.torch.training.callers import objects_in
 
 INSIDE = BackwardCFunction.apply.__code__
 """Runs while a function of the outer pass computes its gradient, here by a pass of its own."""
@@ -22,8 +22,8 @@ INSIDE = BackwardCFunction.apply.__code__
 def at_end_of_backward(function: Callable[[], None]) -> None:
     """Call ``function`` at the end of the outermost backward pass; for hooks on gradients."""
     queue = functools.partial(Variable._execution_engine.queue_callback, function)
-    outer = _outer_function()
-    if outer is None:
+    outer = objects_in(INSIDE)
+    if not outer:
         queue()
         return
     hooks: list[Any] = []
@@ -34,16 +34,5 @@ def at_end_of_backward(function: Callable[[], None]) -> None:
         queue()
 
     # The functions that come next run in the outer pass.
-    following = [node for node, _ in outer.next_functions if node is not None]
+    following = [node for node, _ in outer[-1].next_functions if node is not None]
     hooks += [node.register_prehook(in_the_outer_pass) for node in following]
-
-
-def _outer_function() -> Any:
-    """The function of the outermost pass that has begun an inner one; None if there is none."""
-    frame: FrameType | None = sys._getframe()
-    found = None
-    while frame is not None:
-        if frame.f_code is INSIDE:
-            found = frame.f_locals["self"]
-        frame = frame.f_back
-    return found

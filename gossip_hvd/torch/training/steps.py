@@ -1,17 +1,19 @@
 """Where a step of an optimizer begins and ends, also where it fails, or calls another one's step.
 
 PyTorch calls hooks before and after ``step``, but none where it raises. So a step that has begun is
-known by its frame: once that is not on the stack any more, the step is over.
+over once its thread has left PyTorch's call. try/finally cannot tell this: a scheduler or a program
+that has taken ``step`` before goes round any wrapper, also one of the class.
 """
 
 from __future__ import annotations
 
-import sys
 import threading
 import weakref
 from collections.abc import Callable
-from types import FrameType
 from typing import Any, Protocol
+
+from gossip_hvd.torch.operations.compat import HOOKED_STEP
+from gossip_hvd.torch.training.callers import objects_in
 
 Closure = Callable[[], Any]
 
@@ -41,12 +43,13 @@ class StepHooks:
 
     def __init__(self, listener: StepListener) -> None:
         self._told = weakref.ref(listener)  # the optimizer keeps it
-        self._steps: list[tuple[int, int]] = []  # thread and frame of each, the outermost first
+        self._optimizers: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        self._thread: int | None = None  # of the step that has begun; on a GPU backward has another
+        self._depth = 0  # ``_calls`` when it began
 
     def in_step(self) -> bool:
         """Whether a step is being taken; if one has failed, the listener is told first."""
-        self._notice_failure(sys._getframe(1))
-        return bool(self._steps)
+        return self._goes_on(new_calls=0)
 
     @property
     def _listener(self) -> StepListener:
@@ -55,15 +58,13 @@ class StepHooks:
         return listener
 
     def before(
-        self, _: object, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, optimizer: object, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
         """PyTorch's hook before a step; may replace its closure."""
-        frame = sys._getframe(1)
-        self._notice_failure(frame.f_back)
-        outermost = not self._steps
-        self._steps.append((threading.get_ident(), id(frame)))
-        if not outermost:
+        self._optimizers[id(optimizer)], here = optimizer, threading.get_ident()
+        if self._goes_on(new_calls=int(self._thread == here)):
             return None
+        self._depth, self._thread = self._calls(here), here
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         other = self._listener.before_step(closure if callable(closure) else None)
         if other is None:
@@ -74,29 +75,17 @@ class StepHooks:
 
     def after(self, *_: Any) -> None:
         """PyTorch's hook after a step."""
-        if self._steps:
-            self._steps.pop()
-            if not self._steps:
-                self._listener.after_step()
-
-    def _notice_failure(self, frame: FrameType | None) -> None:
-        """Forget steps that are not on the stack any more."""
-        if not self._steps:
-            return
-        # On a GPU this may be the thread of backward, and the step another thread's.
         here = threading.get_ident()
-        going = [
-            (thread, begun)
-            for thread, begun in self._steps
-            if _on_stack(begun, frame if thread == here else sys._current_frames().get(thread))
-        ]
-        failed, self._steps = len(going) < len(self._steps), going
-        if failed and not going:
+        if self._thread == here and self._calls(here) <= self._depth:
+            self._thread = None
+            self._listener.after_step()
+
+    def _calls(self, thread: int) -> int:
+        """How many steps of these optimizers a thread is in."""
+        return sum(id(one) in self._optimizers for one in objects_in(HOOKED_STEP, thread))
+
+    def _goes_on(self, new_calls: int) -> bool:
+        if self._thread is not None and self._calls(self._thread) - new_calls < self._depth:
+            self._thread = None
             self._listener.step_failed()
-
-
-def _on_stack(wanted: int, frame: FrameType | None) -> bool:
-    """Whether the frame with this id is ``frame``, or one of its callers."""
-    while frame is not None and id(frame) != wanted:
-        frame = frame.f_back
-    return frame is not None
+        return self._thread is not None

@@ -1,0 +1,20 @@
+"""The one look at the call stack, for calls of which PyTorch has no state and reports no end."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from types import CodeType
+from typing import Any
+
+
+def objects_in(method: CodeType, thread: int | None = None) -> list[Any]:
+    """The ``self`` of each running call of a method, innermost first; by default on this thread."""
+    here = thread is None or thread == threading.get_ident()
+    frame = sys._getframe(1) if here else sys._current_frames().get(thread or 0)
+    found = []
+    while frame is not None:
+        if frame.f_code is method:
+            found.append(frame.f_locals.get("self"))
+        frame = frame.f_back
+    return found
