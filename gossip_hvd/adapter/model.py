@@ -24,6 +24,7 @@ from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.engine.backward import Source
 from gossip_hvd.engine.choice import AUTO, Choice
 from gossip_hvd.engine.engine import Engine
+from gossip_hvd.engine.notices import Warn
 from gossip_hvd.engine.progress import Operation, Steps, ThreadProgress, drive
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.tuner import AutoTuner, MethodTuner
@@ -71,6 +72,7 @@ class Model:
 
     Attributes:
         adapter: its callbacks, if it has any.
+        warn: the reporter of its checks, for the engines that are built from then on.
         ended: whether its job has been shut down.
         sharded: whether each rank of a node holds another part of the model.
         number: counts the models of this process.
@@ -81,6 +83,7 @@ class Model:
     """
 
     adapter = Callbacks()
+    warn: Warn | None = None
     ended = sharded = False
     merging = "hvd.average_parameters(model)"
 
@@ -202,7 +205,9 @@ class Model:
         if self.method.needs.shared and AUTO in self.method.options().values():
             tuner = MethodTuner(self.method, asked, self.session.notices.tells)
         how = {"timing": chosen.timing, "staleness": chosen.staleness, "tuner": tuner}
-        return self._new_engine(make_context, memory, seed=chosen.seed, progress=progress, **how)
+        return self._new_engine(
+            make_context, memory, seed=chosen.seed, progress=progress, warn=self.warn, **how
+        )
 
     # The events of a step, in their order ------------------------------------------------------
 

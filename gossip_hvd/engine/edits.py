@@ -13,9 +13,7 @@ replaces weights that have blown up.
 
 from __future__ import annotations
 
-import logging
 import zlib
-from collections import deque
 from collections.abc import Callable, Sequence
 
 import numpy as np
@@ -23,13 +21,9 @@ import numpy as np
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.buffer.mixing import Array, dtype_of
-from gossip_hvd.engine.chunks import narrow_slots
 from gossip_hvd.engine.deferred import Deferred
-from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import WEIGHTS
-
-log = logging.getLogger("gossip_hvd")
 
 VALUES = 256
 """Of each tensor."""
@@ -45,12 +39,6 @@ PRECISION = {"bfloat16": 7, "float16": 10}
 
 HISTORY, HASHED = 1 << 14, 512
 """How many earlier weights are recognised beside the first, and by how many of their values."""
-
-FEW = 2
-"""New zeros in the sample of a tensor that may be chance."""
-
-RESTARTS, WITHIN = 5, 500
-"""So many restarts within so many rounds are worth a warning."""
 
 GOLDEN = (5**0.5 - 1) / 2
 
@@ -215,67 +203,6 @@ class Edits:
         arrays = {name: data.view(np.float32).copy() for name, data in saved.items()}
         self._numbers.reshape(-1)[...] = arrays.pop("numbers") if "numbers" in arrays else 0
         self._seen = [array.reshape(self._numbers.shape[1], -1) for array in arrays.values()]
-
-
-class RestartNotice:
-    """Tells once that edits recur so often that the method's state has little effect."""
-
-    def __init__(self) -> None:
-        self._rounds: deque[int] = deque(maxlen=RESTARTS)
-        self._told = False
-
-    def restarted(self, ctx: RankContext, method: Method, number: int) -> None:
-        """An edit before this round has made the method start again."""
-        self._rounds.append(number)
-        span = number - self._rounds[0]
-        if len(self._rounds) == RESTARTS and span <= WITHIN and not (self._told or ctx.rank):
-            self._told = True
-            log.warning(
-                "gossip_hvd: the program has changed the weights outside optimizer.step() %d times "
-                "in %d rounds, as Embedding(max_norm=...) and Lookahead do. Each time method %r "
-                "starts again and loses its state, such as the outer momentum. Apply a constraint "
-                "to the whole tensor after every step, as in optimizer.gossip.after_mixing, or "
-                "use a method without such state, like 'local_sgd' or 'crossover'.",
-                *(RESTARTS, span + 1, method.name),
-            )
-
-
-class PruningNotice:
-    """Tells once that a quantized wire does not keep zeros, if a program prunes on one.
-
-    Programs prune when all nodes are equal, so it looks only after an average or a broadcast.
-    """
-
-    def __init__(self) -> None:
-        self._dense: Array | None = None
-        self._told = False
-
-    def levelled(self, ctx: RankContext, method: Method) -> None:
-        """All nodes have equal weights now."""
-        quantized = WEIGHTS in narrow_slots(ctx.wire_dtype) and WEIGHTS in method.needs.gossiped
-        if quantized and len(ctx.cluster.nodes) > 1 and not (self._told or ctx.rank):
-            self._dense = self._sample(ctx)
-
-    def reduced(self, ctx: RankContext) -> None:
-        """Training goes on."""
-        dense, self._dense = self._dense, None
-        if dense is None or (now := self._sample(ctx)) is None:
-            return
-        zeroed, kept = (dense != 0) & (now == 0), (dense != 0) & (now != 0)
-        ends = np.cumsum([min(field.size, VALUES) for field in ctx.layout.fields])[:-1]
-        pairs = zip(np.split(zeroed, ends), np.split(kept, ends), strict=True)
-        self._told = any(some.sum() > FEW and others.any() for some, others in pairs)
-        if self._told:
-            log.warning(
-                "gossip_hvd: weights have been pruned, and wire_dtype %r moves zeros by its "
-                "rounding. Apply the mask again after every step and average, as in "
-                "optimizer.gossip.after_mixing, or use wire_dtype='bfloat16', which keeps zeros.",
-                ctx.wire_dtype,
-            )
-
-    def _sample(self, ctx: RankContext) -> Array | None:
-        places = [places_in(field.size) for field in ctx.layout.fields]
-        return sample_of(ctx.values.memory, ctx.layout, places)
 
 
 def _hashes(now: Array) -> list[int]:

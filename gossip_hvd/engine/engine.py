@@ -22,6 +22,7 @@ from gossip_hvd.engine.choice import Choice
 from gossip_hvd.engine.deferred import Deferred
 from gossip_hvd.engine.edits import Edits
 from gossip_hvd.engine.membership import FixedNodes
+from gossip_hvd.engine.notices import Notices, Warn
 from gossip_hvd.engine.progress import Progress, Steps
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.rounds import Rounds
@@ -47,6 +48,7 @@ class Engine:
         progress: polls exchanges while the program computes; by default the caller does.
         tuner: chooses timing and wire after some rounds; None if they are given.
         membership: says which nodes take part; by default they never change.
+        warn: reports what ``Notices`` finds; by default it is logged.
 
     Attributes:
         rounds: runs the rounds, and keeps what they change.
@@ -64,11 +66,13 @@ class Engine:
         progress: Progress | None = None,
         tuner: AutoTuner | None = None,
         membership: FixedNodes | None = None,
+        warn: Warn | None = None,
     ) -> None:
         self.rounds = Rounds(ctx, method, seed, timing, staleness, progress)
         self.staleness, self.tuner, self.membership = staleness, tuner, membership or FixedNodes()
         self.loss: float | None = None
-        self._changes, self._blocks = WeightChanges(self.rounds), False
+        self._notices = Notices(self.rounds, warn)
+        self._changes, self._blocks = WeightChanges(self.rounds, self._notices), False
         if tuner:
             tuner.use(self.rounds, None)
         self.method.require_timing(self.timing)
@@ -104,7 +108,8 @@ class Engine:
             The operation that runs it, if the local step needs its result; otherwise None.
         """
         with self.membership.newest():
-            self._changes.reduced(self.replaced)
+            self._changes.notice_edit(self.replaced)
+            self._notices.reduced()
             actions = list(self.scheduler.actions("reduced"))
             while actions and actions[0].kind not in ROUNDS:
                 self.do(actions.pop(0))
@@ -157,6 +162,7 @@ class Engine:
     def _round(self) -> Steps:
         def run() -> Steps:  # The tuner may change timing and method first.
             yield from self.rounds.run(self._context())
+            self._notices.posted()
 
         return self.tuner.timed(self.rounds, self.number, run()) if self.tuner else run()
 
@@ -326,7 +332,7 @@ class Engine:
         other.rounds, other.tuner = copy(self.rounds), copy(self.tuner)
         if other.tuner:
             other.tuner.use(other.rounds, chosen)
-        other._changes = WeightChanges(other.rounds)
+        other._changes = WeightChanges(other.rounds, self._notices)
         return other
 
     # What an adapter may ask -------------------------------------------------------------------

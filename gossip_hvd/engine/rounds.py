@@ -436,7 +436,6 @@ class Rounds:
         memory.save([GRADIENTS])
         for flight in self.flying:
             self.progress.take(flight)
-        vectors.count(overlaps=bool(self.flying))
 
     def restore_vectors(self, saved: dict[str, Bytes]) -> None:
         """Go on from ``Vectors.saved``, and send again what was in flight; all ranks must call."""

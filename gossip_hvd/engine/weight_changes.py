@@ -10,7 +10,8 @@ from collections.abc import Callable
 
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.edits import Edits, PruningNotice, RestartNotice, clears_pruned, sample_of
+from gossip_hvd.engine.edits import Edits, clears_pruned, sample_of
+from gossip_hvd.engine.notices import Notices
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import Rounds
 from gossip_hvd.methods.plan import WEIGHTS
@@ -21,8 +22,8 @@ log = logging.getLogger("gossip_hvd")
 class WeightChanges:
     """Is told whenever the optimizer or the library changes the weights, and notices all else."""
 
-    def __init__(self, rounds: Rounds) -> None:
-        self._rounds, self._pruning, self._restarts = rounds, PruningNotice(), RestartNotice()
+    def __init__(self, rounds: Rounds, notices: Notices) -> None:
+        self._rounds, self._notices = rounds, notices
         self.reset()
 
     def reset(self) -> None:
@@ -53,17 +54,13 @@ class WeightChanges:
         """Call ``replaced`` if the program has edited the weights: the method must start again."""
         if not (self.edits and (now := self._sample()) is not None and self.edits.notice(now)[0]):
             return
-        ctx, method, number = (
-            self._rounds.ctx,
-            self._rounds.method,
-            self._rounds.scheduler.reductions,
-        )
+        rounds = self._rounds
         log.info(
             "gossip_hvd: rank %d: the program has changed the weights before round %d, so "
             "method %r starts again from them.",
-            *(ctx.rank, number, method.name),
+            *(rounds.ctx.rank, rounds.scheduler.reductions, rounds.method.name),
         )
-        self._restarts.restarted(ctx, method, number)
+        self._notices.restarted()
         replaced()
 
     def begun(self) -> None:
@@ -72,12 +69,6 @@ class WeightChanges:
             self.edits.begins(now)
         if self._rounds.method.needs.shared and not self._rounds.alone:
             self._rounds.origin = self._rounds.ctx.values.checksum()
-
-    def reduced(self, replaced: Callable[[], None]) -> None:
-        """Training goes on; see ``notice_edit``."""
-        self.notice_edit(replaced)
-        if self._rounds.ctx.wire_dtype:
-            self._pruning.reduced(self._rounds.ctx)
 
     def before_step(self) -> None:
         """The step's first exchange is to clear the method's arrays where weights are zero."""
@@ -107,7 +98,7 @@ class WeightChanges:
     def made_equal(self, *, or_back: bool = False) -> None:
         """An average or a broadcast has given all nodes the same weights."""
         self.mixed(or_back=or_back)
-        self._pruning.levelled(self._rounds.ctx, self._rounds.method)
+        self._notices.made_equal()
 
     def before_broadcast(self, *, goes_on: bool) -> None:
         """Keep the old weights for a method whose arrays go on."""

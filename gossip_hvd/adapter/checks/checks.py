@@ -65,6 +65,7 @@ class Checks:
         watches_rows = self._on and exchanges and current.world.rank == 0
         self.rows = RareRows(method.name, self.warn, enabled=watches_rows, gossips=self._gossips)
         self.overlap = Overlap(self.warn)
+        model.warn = self.warn
         self._reports.listen(number, self)
 
     def __enter__(self) -> None:

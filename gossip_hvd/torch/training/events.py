@@ -61,10 +61,10 @@ class Training:
         self.parameters = TrainedParameters(model, optimizer, named, segments, copies)
         layout = self.parameters.layout()  # It may be refused: then older optimizers lose nothing.
         _take_over(self.parameters.names, "DistributedOptimizer")
+        self.checks = Checks(model)
         self.parameters.build(layout)
         self.shadows = Shadows(model, self.parameters, optimizer)
         self.projections = Projections(model)
-        self.checks = Checks(model)
         seen = Observed(model, optimizer, self.parameters, self.shadows, self.checks)
         self._observers = Observers(OBSERVERS, seen)
         replicate(self.parameters.names)

@@ -385,3 +385,14 @@ def test_the_norm_of_a_large_gradient_is_exact_enough_to_show_one_factor() -> No
     gradient = torch.randn(32_768, 768).mul_(torch.randn(32_768, 1).mul_(1.5).exp_())
     exact = sum(float(rows.double().square().sum()) for rows in gradient.split(1024))
     assert float(_square(gradient)) == pytest.approx(exact, rel=2e-5)
+
+
+@on_ranks([TWO_NODES])
+def test_the_switch_of_the_checks_covers_the_warnings_of_the_engine(me: Rank) -> None:
+    for switch, words in (("on", ["starts again and loses its state"]), ("off", [])):
+        with mock.patch.dict(os.environ, GOSSIP_HVD_CHECKS=switch), warned(me, *words):
+            model = network()
+            optimizer = wrapped(model, lr=0.001, method="diloco", period=2)
+            for seed in range(1, 8):
+                train(me, model, optimizer, 3)
+                model.load_state_dict(network(seed).state_dict())

@@ -1,0 +1,106 @@
+"""Observes an engine, and warns of loops that defeat its method or wire; it changes no result."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+
+import numpy as np
+
+from gossip_hvd.buffer.calm import RARE
+from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.engine.chunks import narrow_slots
+from gossip_hvd.engine.edits import VALUES, places_in, sample_of
+from gossip_hvd.engine.rounds import Rounds
+from gossip_hvd.methods.plan import WEIGHTS
+
+log = logging.getLogger("gossip_hvd")
+
+Warn = Callable[[str, str], None]
+"""Takes a topic and a text."""
+
+FEW = 2
+"""New zeros in the sample of a tensor that may be chance."""
+
+RESTARTS, WITHIN = 5, 500
+"""So many restarts within so many rounds are worth a warning."""
+
+BLOCKED = RARE + 20
+"""The user is told when so many more rounds have waited than overlapped, beyond the warm-up."""
+
+
+class Notices:
+    """Gives each warning once, on rank 0: to ``warn``, or without one to the log."""
+
+    def __init__(self, rounds: Rounds, warn: Warn | None = None) -> None:
+        self._rounds, self._said = rounds, set[str]()
+        self._report = warn or (lambda _, text: log.warning("gossip_hvd: %s", text))
+        self._restarts: deque[int] = deque(maxlen=RESTARTS)
+        self._dense: Array | None = None
+        self._blocked = 0
+
+    def restarted(self) -> None:
+        """An edit has made the method start again."""
+        self._restarts.append(self._rounds.scheduler.reductions)
+        span = self._restarts[-1] - self._restarts[0]
+        if len(self._restarts) == RESTARTS and span <= WITHIN:
+            self._warn(
+                "restarts",
+                f"the program has changed the weights outside optimizer.step() {RESTARTS} times in "
+                f"{span + 1} rounds, as Embedding(max_norm=...) and Lookahead do. Each time method "
+                f"{self._rounds.method.name!r} starts again and loses its state, such as the outer "
+                "momentum. Apply a constraint to the whole tensor after every step, as in "
+                "optimizer.gossip.after_mixing, or use a method without such state, like "
+                "'local_sgd' or 'crossover'.",
+            )
+
+    def made_equal(self) -> None:
+        """All nodes have equal weights now, which is when programs prune."""
+        ctx, method = self._rounds.ctx, self._rounds.method
+        quantized = WEIGHTS in narrow_slots(ctx.wire_dtype) and WEIGHTS in method.needs.gossiped
+        if quantized and len(ctx.cluster.nodes) > 1 and self._is_news("pruning"):
+            self._dense = self._sample()
+
+    def reduced(self) -> None:
+        """Training goes on."""
+        ctx, dense, self._dense = self._rounds.ctx, self._dense, None
+        if dense is None or not ctx.wire_dtype or (now := self._sample()) is None:
+            return
+        zeroed, kept = (dense != 0) & (now == 0), (dense != 0) & (now != 0)
+        ends = np.cumsum([min(field.size, VALUES) for field in ctx.layout.fields])[:-1]
+        pairs = zip(np.split(zeroed, ends), np.split(kept, ends), strict=True)
+        if any(some.sum() > FEW and others.any() for some, others in pairs):
+            self._warn(
+                "pruning",
+                f"weights have been pruned, and wire_dtype {ctx.wire_dtype!r} moves zeros by its "
+                "rounding. Apply the mask again after every step and average, as in "
+                "optimizer.gossip.after_mixing, or use wire_dtype='bfloat16', which keeps zeros.",
+            )
+
+    def posted(self) -> None:
+        """A round is over, or left in flight."""
+        if not (vectors := self._rounds.vectors):
+            return
+        self._blocked = max(0, self._blocked + (-1 if self._rounds.flying else 1))
+        if self._blocked > vectors.reducer.warm_up + BLOCKED:
+            self._warn(
+                "whole means",
+                f"most rounds of method {self._rounds.method.name!r} wait for the whole mean, so "
+                "delayed timing saves little time. It overlaps only while each backward pass has "
+                "one step, and finite gradients of the same parameters. To accumulate gradients, "
+                "pass backward_passes_per_step.",
+            )
+
+    def _is_news(self, topic: str) -> bool:
+        return not (self._rounds.ctx.rank or topic in self._said)
+
+    def _warn(self, topic: str, text: str) -> None:
+        if self._is_news(topic):
+            self._said.add(topic)
+            self._report(topic, text)
+
+    def _sample(self) -> Array | None:
+        ctx = self._rounds.ctx
+        places = [places_in(field.size) for field in ctx.layout.fields]
+        return sample_of(ctx.values.memory, ctx.layout, places)
