@@ -63,7 +63,7 @@ class Coordinator:
         self.warnings: list[str] = []
         self._limit, self._warn, self._known = limit, warn, known
         self._waiting: dict[Key, _Waiting] = {}
-        self._joining = JoinedRanks(size)
+        self._joining = JoinedRanks()
         self._gone: set[int] = set()
         self._failed: dict[tuple[int, Key], str] = {}
         self._next_set = 1
@@ -172,17 +172,22 @@ class Coordinator:
         if self._gone:
             self._fail_join((rank,))
             return
-        for other, notice in self._joining.join(rank):
-            self.outgoing[other].append(notice)
+        if rank not in self._joining.order:
+            notice = self._joining.join(rank)
+            for other in self._busy():
+                self.outgoing[other].append(notice)
         for key in self._names():
             self._order_if_complete(key)
         self._lead()
 
+    def _busy(self) -> set[int]:
+        return set(self.sets[0]).difference(self._joining.order)
+
     def _lead(self) -> None:
         """Tell ranks that have joined which steps to follow, and all ranks when all have joined."""
-        for rank, notice in self._joining.following():
+        for rank, notice in self._joining.following(busy := self._busy()):
             self.outgoing[rank].append(notice)
-        if self._joining.complete:
+        if not busy:
             order = tuple(self._joining.order)
             error = self._joining.finish()
             self._tell(self.sets[0], Response(Request("join", "join"), error, joined=order))

@@ -6,7 +6,7 @@ all values as soon as all ranks have asked, and its response holds the result.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
 from math import prod
 
@@ -56,18 +56,23 @@ def answered(response: Response, requests: Mapping[int, Request], size: int) -> 
         return response
     if request.kind == "broadcast":
         return response._replace(values=requests[request.root].values)
-    values = bytearray(b"".join([requests[rank].values for rank in sorted(requests)]))
-    table = np.frombuffer(values, np.uint8).reshape(len(requests), -1)
+    results = reduced(request, [requests[rank].values for rank in sorted(requests)], size)
+    return response._replace(values=b"".join(one.tobytes() for one in results))
+
+
+def reduced(request: Request, terms: Collection[bytes], size: int) -> list[Array]:
+    """The flat results of a reduction over ``size`` ranks; a term has the bytes of all tensors."""
     results, start = [], 0
     for dtype, length in zip(request.dtypes, nbytes(request), strict=True):
-        every = np.ascontiguousarray(table[:, start : start + length]).view(dtype_of(dtype))
-        scale(every.reshape(-1), request.prescale)
-        rows = list(every)
-        combine(request.op, rows, rows[0])
-        scale(rows[0], request.postscale, size if request.op == "average" else 1)
-        results.append(rows[0].tobytes())
+        values = bytearray().join([memoryview(term)[start : start + length] for term in terms])
+        every = np.frombuffer(values, dtype_of(dtype))
+        scale(every, request.prescale)
+        rows = list(every.reshape(len(terms), every.size // len(terms)))
+        combine(request.op, rows, total := np.empty_like(rows[0]))
+        scale(total, request.postscale, size if request.op == "average" else 1)
+        results.append(total)
         start += length
-    return response._replace(values=b"".join(results))
+    return results
 
 
 def deliver(response: Response, outputs: Sequence[Array]) -> None:

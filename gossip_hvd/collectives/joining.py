@@ -8,13 +8,15 @@ some rank has begun (``Follow``). So all ranks make equally many steps, whatever
 
 A joined rank follows only after all ranks that still have data have confirmed that it has joined.
 So a rank that completes a step together with one that follows knows that it does.
+
+Where any rank may be lost, each one that joins does rank 0's part for itself alone.
 """
 
 from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from queue import SimpleQueue
 from typing import NamedTuple
 
@@ -103,49 +105,44 @@ class StepCounter:
 
 
 class JoinedRanks:
-    """Which ranks have joined, and which steps there are; on rank 0.
-
-    Args:
-        size: number of ranks.
+    """Which ranks have joined, which steps there are, and who may follow which.
 
     Attributes:
         order: the ranks that have joined, in the order in which they did.
+        phase: how often all ranks have joined.
     """
 
-    def __init__(self, size: int) -> None:
+    def __init__(self) -> None:
         self.order: list[int] = []
-        self._size, self._phase = size, 0
+        self.phase = 0
         self._steps: dict[int, str] = {}  # which optimizer made each step
         self._last: dict[int, int] = {}  # each rank's last step, made or followed
         self._confirmed: dict[int, int] = {}
 
-    @property
-    def complete(self) -> bool:
-        """Whether all ranks have joined."""
-        return len(self.order) == self._size
-
-    def join(self, rank: int) -> list[tuple[int, Joined]]:
-        """Note that a rank has joined, after its report; returns the notices for the others."""
-        if rank in self.order:
-            return []
+    def join(self, rank: int, last: int = 0) -> Joined:
+        """Note that a rank has joined: after the steps that it has reported, or else ``last``."""
         self.order.append(rank)
-        notice = Joined(rank, self._last.setdefault(rank, 0))
-        return [(other, notice) for other in self._busy()]
+        return Joined(rank, self._last.setdefault(rank, last))
 
     def add(self, rank: int, report: StepReport) -> None:
         """Add a rank's report."""
-        if report.phase != self._phase:
+        if report.phase != self.phase:
             return  # It was sent before the last rank joined.
-        self._confirmed[rank] = report.joined
+        # The report of a step may be older than a confirmation that another thread has sent.
+        self._confirmed[rank] = max(report.joined, self._confirmed.get(rank, 0))
         for number, optimizer in enumerate(report.optimizers, report.first):
             self._steps.setdefault(number, optimizer)
         if rank not in self.order:
             last = report.first + len(report.optimizers) - 1
             self._last[rank] = max(last, self._last.get(rank, 0))
 
-    def following(self) -> Iterator[tuple[int, Follow]]:
-        """For each rank that has joined, the steps that it has not been told of."""
-        known = min((self._confirmed.get(rank, 0) for rank in self._busy()), default=self._size)
+    def reports(self) -> list[StepReport]:
+        """All known steps, to be passed on when a rank is lost."""
+        return [StepReport(number, (key,), 0, self.phase) for number, key in self._steps.items()]
+
+    def following(self, busy: Iterable[int]) -> Iterator[tuple[int, Follow]]:
+        """For each rank that has joined, its new steps, once all ``busy`` ranks have confirmed."""
+        known = min((self._confirmed.get(rank, 0) for rank in busy), default=len(self.order))
         for rank in self.order[:known]:
             while (optimizer := self._steps.get(self._last[rank] + 1)) is not None:
                 self._last[rank] += 1
@@ -153,7 +150,7 @@ class JoinedRanks:
 
     def finish(self) -> str:
         """Start again; returns an error if some ranks could not follow all steps."""
-        self._phase += 1
+        self.phase += 1
         last = max(self._steps, default=0)
         behind = [rank for rank in self.order if self._last[rank] < last]
         self.order.clear()
@@ -166,7 +163,3 @@ class JoinedRanks:
                 "cannot follow. Give ranks data of more equal length."
             )
         return ""
-
-    def _busy(self) -> list[int]:
-        """The ranks that have not joined."""
-        return [rank for rank in range(self._size) if rank not in self.order]

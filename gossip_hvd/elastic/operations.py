@@ -46,7 +46,7 @@ import numpy as np
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.collectives.encoding import decode_requests, encode
 from gossip_hvd.collectives.inline import is_small, packed
-from gossip_hvd.collectives.joining import TAIL, Joined, StepCounter, StepReport
+from gossip_hvd.collectives.joining import Joined, JoinedRanks, StepCounter, StepReport
 from gossip_hvd.collectives.named import Handle, NamedOperations
 from gossip_hvd.collectives.request import REDUCTIONS, Request, Response, agreed
 from gossip_hvd.elastic.results import results_of, sum_of_site, values_of_joined
@@ -98,8 +98,8 @@ class LastingOperations(NamedOperations):
         self.listeners: list[Callable[[View], None]] = []
         self._view = self.program_view = self._newest = membership.view
         self._keeps_ranks = False
-        self._following = Following()
-        super().__init__(*self._numbering(), self._following.steps)
+        self._joining = JoinedRanks()  # only this rank joins there
+        super().__init__(*self._numbering(), StepCounter())
         self._views = {self._view.number: self._view}
         self._entering: set[int] = set()
         self._lost: frozenset[int] = frozenset()
@@ -172,6 +172,7 @@ class LastingOperations(NamedOperations):
         """On a node that joins: continue with the counters of the others."""
         self.numbers = defaultdict(int, counters)
         self._steps.count, self._steps.phase = self.numbers.pop("steps"), self.numbers["join"]
+        self._joining.phase = self._steps.phase
 
     def shadowed(self, step: int, ranks: Iterable[int]) -> bool:
         """See ``NamedOperations.shadowed``."""
@@ -179,7 +180,8 @@ class LastingOperations(NamedOperations):
 
     def _begin_to_join(self) -> Handle:
         with self._state_lock:
-            values = np.array([self._following.begin(), self._membership.halt.commits])
+            last = self._joining.join(self._me, self._steps.count).last
+            values = np.array([last, self._membership.halt.commits])
             return self.submit("join", "join", [values], [values.shape])
 
     def show(self, view: View) -> None:
@@ -281,8 +283,7 @@ class LastingOperations(NamedOperations):
             self._contributions.sums[sender, first] = rest
             self._continue_all()
         elif kind == STEPS:
-            self._following.add(sender, decode_requests(sender, rest))
-            self._lead()
+            self._has_stepped(sender, rest)
         elif kind == READY:
             for key, pending in list(self._pending.items()):
                 if pending.serial == first:
@@ -333,7 +334,7 @@ class LastingOperations(NamedOperations):
             return
         terms = {rank: known.first(key, rank) for rank in members}
         if not agreed({rank: one.request for rank, one in terms.items()}, site).error:
-            total = sum_of_site(pending.handle.request, (one.values for one in terms.values()))
+            total = sum_of_site(pending.handle.request, [one.values for one in terms.values()])
             known.sums[self._me, pending.serial] = total
             self._send(
                 [*self._relays, *site], HEADER.pack(SUM, pending.serial, self._me, 0) + total
@@ -386,14 +387,22 @@ class LastingOperations(NamedOperations):
         """Note that a rank is out of data: operations no longer wait for it."""
         self._membership.halt.paused = True
         if rank != self._me:
-            self._report(self._following.hear(rank, contribution.last_step))
+            own = self._steps.confirm(Joined(rank, contribution.last_step))
+            self._report([own, *self._joining.reports()])
         self._lead()
         self._continue_all()
+
+    def _has_stepped(self, rank: int, reports: bytes) -> None:
+        for report in decode_requests(rank, reports):
+            if isinstance(report, StepReport):
+                self._joining.add(rank, report)
+        self._lead()
 
     def _lead(self) -> None:
         joined = self._contributions.joined.keys()
         if self._me in joined:
-            self._following.lead(self._view.ranks - joined)
+            for _, notice in self._joining.following(self._view.ranks - joined):
+                self._steps.to_follow.put(notice.optimizer)
 
     def _report(self, reports: Sequence[StepReport]) -> None:
         message = HEADER.pack(STEPS, 0, 0, 0) + encode(reports)
@@ -406,7 +415,9 @@ class LastingOperations(NamedOperations):
         halt = self._membership.halt
         halt.commits, halt.paused = max(one.commits for one in taken.values()), False
         self.numbers = defaultdict(int, join=self.numbers["join"] + 1)
-        error = self._following.finish()
+        error = self._joining.finish()
+        self._steps.restart()
+        self._steps.to_follow.put(None)
         for rank, contribution in self._contributions.joined.items():
             self._has_joined(rank, contribution)  # It is already out of data once more.
         if error:
@@ -428,7 +439,7 @@ class LastingOperations(NamedOperations):
         self._view = self._views[view.number] = view
         self._entering = set(view.ranks) - {self._me}
         if self._contributions.joined:
-            self._report(self._following.all_known())
+            self._report([self._steps.report(), *self._joining.reports()])
         for rank in self._entering:
             known = [(number, s[rank]) for number, s in self._delivered if rank in s]
             data = np.array(known, np.int64).reshape(-1, 2).tobytes()
@@ -580,66 +591,3 @@ class Contributions:
         for sent in self._sent.values():
             for rank in sent.keys() & lost:
                 del sent[rank]
-
-
-class Following:
-    """One rank's part.
-
-    Attributes:
-        steps: those of this rank, its own and repeated ones.
-    """
-
-    def __init__(self) -> None:
-        self.steps = StepCounter()
-        self._known: dict[int, str] = {}  # by number of the step, the key of its optimizer
-        self._queued = 0  # the last step that this rank has made or is told to repeat
-        self._answered: set[int] = set()
-
-    def begin(self) -> int:
-        """This rank is out of data; returns the number of its last step."""
-        self._queued = self.steps.count
-        return self._queued
-
-    def hear(self, rank: int, last: int) -> list[StepReport]:
-        """Another rank is out of data after its step ``last``; returns the answer to it."""
-        self.steps.confirm(Joined(rank, last))
-        return self.all_known()
-
-    def add(self, sender: int, reports: Iterable[StepReport | Request]) -> None:
-        """Add steps of another rank, which knows that this one is out of data."""
-        for report in reports:
-            if isinstance(report, StepReport) and report.phase == self.steps.phase:
-                self._answered.add(sender)
-                self._known.update(enumerate(report.optimizers, report.first))
-
-    def lead(self, busy: Collection[int]) -> None:
-        """Let this rank, which is out of data, repeat the steps that it knows.
-
-        Args:
-            busy: the ranks that still have data; all of them must have answered before.
-        """
-        if not self._answered.issuperset(busy):
-            return
-        while (key := self._known.get(self._queued + 1)) is not None:
-            self._queued += 1
-            self.steps.to_follow.put(key)
-
-    def all_known(self) -> list[StepReport]:
-        """All steps that this rank knows, for others that are out of data."""
-        phase = self.steps.phase
-        heard = [StepReport(number, (key,), 0, phase) for number, key in self._known.items()]
-        return [self.steps.report(), *heard]
-
-    def finish(self) -> str:
-        """All ranks are out of data: begin anew; returns an error if this rank has missed steps."""
-        missed = max(self._known, default=0) - self._queued
-        self.steps.restart()
-        self._known.clear()
-        self._answered.clear()
-        self.steps.to_follow.put(None)
-        if missed <= 0:
-            return ""
-        return (
-            f"join: this rank was more than {TAIL} steps behind when it joined, and cannot follow. "
-            "Give ranks data of more equal length."
-        )

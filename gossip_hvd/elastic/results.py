@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from math import prod
 
 import numpy as np
 
 from gossip_hvd.buffer.mixing import Array, dtype_of
-from gossip_hvd.collectives.arithmetic import combine, scale
 from gossip_hvd.collectives.executor import neutral_values, share_of
+from gossip_hvd.collectives.inline import reduced
 from gossip_hvd.collectives.request import REDUCTIONS, Request, Response
 
 Values = Mapping[int, bytes]
@@ -31,9 +31,9 @@ def results_of(
         request = request._replace(prescale=1.0)
     match request.kind:
         case "allreduce":
-            return _reduced(request, terms or values.values(), len(values))
+            return reduced(request, terms or values.values(), len(values))
         case "reducescatter":
-            wholes = _reduced(request, terms or values.values(), len(values))
+            wholes = reduced(request, terms or values.values(), len(values))
             return _scattered(request, wholes, len(values), list(values).index(me))
         case "broadcast":
             return _split(request, values[request.root])
@@ -44,9 +44,9 @@ def results_of(
     return []
 
 
-def sum_of_site(request: Request, values: Iterable[bytes]) -> bytes:
+def sum_of_site(request: Request, values: Collection[bytes]) -> bytes:
     """The values of some ranks, scaled and reduced, but not yet divided or scaled again."""
-    return b"".join(one.tobytes() for one in _reduced(request._replace(postscale=1.0), values, 1))
+    return b"".join(one.tobytes() for one in reduced(request._replace(postscale=1.0), values, 1))
 
 
 def values_of_joined(request: Request) -> bytes:
@@ -64,18 +64,6 @@ def _split(request: Request, data: bytes) -> list[Array]:
         found.append(np.frombuffer(data, dtype, count, start) if count else np.empty(0, dtype))
         start += count * dtype.itemsize
     return found
-
-
-def _reduced(request: Request, terms: Iterable[bytes], ranks: int) -> list[Array]:
-    results = []
-    for rows in zip(*(_split(request, data) for data in terms), strict=True):
-        scaled = [row.copy() for row in rows]
-        for row in scaled:
-            scale(row, request.prescale)
-        combine(request.op, scaled, scaled[0])
-        scale(scaled[0], request.postscale, ranks if request.op == "average" else 1)
-        results.append(scaled[0])
-    return results
 
 
 def _scattered(request: Request, wholes: list[Array], ranks: int, place: int) -> list[Array]:
