@@ -16,7 +16,7 @@ import numpy as np
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of
-from gossip_hvd.compression.codec import Codec
+from gossip_hvd.compression.codec import Codec, Side
 
 ROW = 512
 """Values of one row; the last row of a chunk may be shorter."""
@@ -42,6 +42,10 @@ class RelativeCodec(Codec):
     @abstractmethod
     def coarsest(self, messages: Iterable[Bytes], size: int) -> Array:
         """For each row of ``size`` values, the largest step of these messages; 0 if none rounds."""
+
+    def measure(self, message: Bytes, side: Side) -> None:
+        """Find ``side.distances``; a codec may have a faster way than to decode."""
+        self.decode(message, side)
 
 
 def rows_of(size: int) -> int:

@@ -39,8 +39,6 @@ from gossip_hvd.methods.plan import (
     Round,
     Stage,
     Transfer,
-    damped,
-    damping,
     exact_mean,
     halved,
     of_method,
@@ -136,9 +134,8 @@ class Rounds:
     def plan(self, number: int, state: State | None = None) -> Round:
         """What this node sends and receives in a round; by default from the present state."""
         plan = self.method.plan(state or self.state, number, self.ctx.node)
-        if not self.method.needs.replicated:  # Otherwise the adapter has scaled the gradient.
-            plan = weighted(plan, self.ctx.cluster.shares, self.ctx.node)
-        return damped(halved(plan) if self.ctx.fp16 else plan, damping(self.scheduler.beside))
+        plan = self.scheduler.adjusted(plan, self.ctx.cluster.shares, self.ctx.node)
+        return halved(plan) if self.ctx.fp16 else plan
 
     # One round -------------------------------------------------------------------------------
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
 from gossip_hvd.methods.contract import Method
-from gossip_hvd.methods.plan import DELAYED, Round, plain_name
+from gossip_hvd.methods.plan import DELAYED, Round, damped, damping, plain_name, weighted
 
 Event = Literal["reduced", "before_step", "after_step", "replaced"]
 """What may happen; ``Scheduler.actions`` explains each."""
@@ -88,6 +88,12 @@ class Scheduler:
     def overdue(self) -> bool:
         """Whether a round can wait no longer: between two steps, the last one was skipped."""
         return self.pending > self.credit
+
+    def adjusted(self, plan: Round, shares: tuple[float, ...], node: int) -> Round:
+        """A method's plan as it is run: weighted by the sites' shares, and damped for staleness."""
+        if not self.method.needs.replicated:  # Otherwise the adapter has scaled the gradient.
+            plan = weighted(plan, shares, node)
+        return damped(plan, damping(self.beside))
 
     def flies_late(self, plan: Round) -> bool:
         """Whether a round travels during the next step; else it merges now, after older ones."""

@@ -12,7 +12,9 @@ from gossip_hvd.analysis.costs.loads import load_of
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.mixing import dtype_of
 from gossip_hvd.compression.codec import CODECS, Codec
+from gossip_hvd.compression.relative import RelativeCodec
 from gossip_hvd.costs import Job, Speeds, predict
+from gossip_hvd.engine.chunks import NARROW
 from gossip_hvd.engine.state import checked, plain_state, set_state
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import SGP, AllReduce, Crossover, GossipGraD, method_of
@@ -37,7 +39,16 @@ class Toy(Codec):
         return np.pad(message.reshape(-1, 3), ((0, 0), (1, 0))).view("<f4").ravel()
 
 
+class RelativeToy(RelativeCodec):
+    """The arithmetic of int8, in a class that the package does not know."""
+
+    known = CODECS["int8"]
+    bits, margin, nbytes, key = known.bits, known.margin, known.nbytes, known.key
+    encode, decode, coarsest = known.encode, known.decode, known.coarsest
+
+
 TABLE = {
+    "relative toy": (1 + 8 / 512, 0.02),
     "toy": (3, 2**-15),
     "bfloat16": (2, 2**-8),
     "float16": (2, 2**-11),
@@ -54,14 +65,16 @@ SIZE, CLUSTER = 4096, Cluster(((0, 1), (2,), (3,), (4,)))
 LAYOUT = Layout.blocks([Field(f"p{i}", "float32", SIZE // 2, 4, f"{i}") for i in range(2)])
 START = np.random.default_rng(0).normal(size=(4, SIZE)).astype(np.float32)
 
-KNOWN = {**CODECS, "toy": Toy()}
+KNOWN = {**CODECS, "toy": Toy(), "relative toy": RelativeToy()}
 GOSSIP = [name for name in TABLE if KNOWN[name].gossips]
 MEANS = [name for name in TABLE if not KNOWN[name].relative]
 
 
 @pytest.fixture(autouse=True)
 def toy(monkeypatch):
-    monkeypatch.setitem(CODECS, "toy", KNOWN["toy"])
+    for name in ("toy", "relative toy"):
+        monkeypatch.setitem(CODECS, name, KNOWN[name])
+    monkeypatch.setitem(NARROW, "relative toy", {"weights": "relative toy"})  # made at import
 
 
 @dataclass(frozen=True)

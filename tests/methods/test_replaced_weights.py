@@ -6,6 +6,7 @@ The engine and the vectorised simulation run side by side, and must keep the sam
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -16,7 +17,7 @@ from rows import OPTIMIZERS, ROWS, SEED, SIZES, SLOTS, Row, cluster_of, losses_a
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.engine.edits import Edits
 from gossip_hvd.engine.state import checked, plain_state, set_state
-from gossip_hvd.methods import METHODS, DiLoCo, Pull, Schedule, SplitAllReduce
+from gossip_hvd.methods import METHODS, SGP, DiLoCo, Pull, Schedule, SplitAllReduce
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.simulate import Simulation, VectorSimulation
 
@@ -272,3 +273,16 @@ def test_a_load_counts_however_large_the_steps_before_it(way_back: str) -> None:
     assert edits.found(saved if way_back == "saved" else saved + np.float32(0.5))[0]
     if way_back == "saved":  # An edit of this size to other weights is a part of the step.
         assert not edits.found(2 * before - saved)[0]
+
+
+def test_an_average_of_momentum_leaves_the_masses_of_push_sum() -> None:
+    made = cluster_of(SIZES[NODES]), SGP(), LAYOUT
+    sim, fast = Simulation(*made, slots=SLOTS), VectorSimulation(*made, slots=SLOTS)
+    masses = [0.5, 1.0, 1.5]
+    fast.rounds.states = [replace(fast.rounds.states[0], mass=mass) for mass in masses]
+    for engine in sim.engines:
+        engine.state = fast.rounds.states[engine.ctx.node]
+    sim.average("momentum")
+    fast.average("momentum")
+    assert all(engine.state.mass == masses[engine.ctx.node] for engine in sim.engines)
+    assert [state.mass for state in fast.rounds.states] == masses

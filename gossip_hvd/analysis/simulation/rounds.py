@@ -22,7 +22,7 @@ from gossip_hvd.analysis.simulation.wire import Rounding
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.turns import turn_grid
 from gossip_hvd.engine.backward import gossips_early, interleaves, pipelined_chunk, why_it_blocks
-from gossip_hvd.engine.edits import Edits
+from gossip_hvd.engine.edits import Edits, clears_pruned
 from gossip_hvd.engine.scheduler import Action, Event, Scheduler
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.contract import Context, Method, State
@@ -31,8 +31,6 @@ from gossip_hvd.methods.plan import (
     LONGEST,
     WEIGHTS,
     Round,
-    damped,
-    damping,
     exact_mean,
     of_method,
     weighted,
@@ -100,9 +98,8 @@ class VectorRounds:
         late = method.reduces_late(timing)
         reducer = method.reducer(layout, nodes, staleness, held=nodes) if late else None
         self._means = FlatMeans(cluster, reducer, clock, stripe) if reducer else None
-        watched = (method.anchored or reducer is not None) and nodes > 1
-        masks = reducer is not None or bool(method.needs.shared)
-        self._edits = Edits(layout, nodes, masks=masks) if watched else None
+        edits = Edits.of(method, layout, nodes, reducer=reducer is not None)
+        self._edits = edits if nodes > 1 else None
         self._starts = np.array(layout.offsets) // table.dtype.itemsize
         self._restarts, self._unpruned = np.zeros(nodes, bool), np.zeros(nodes, bool)
         self._ignored: dict[Flying, Array] = {}
@@ -121,7 +118,7 @@ class VectorRounds:
             if self._restarts.any():
                 self._begin(self.scheduler.reductions, self._restarts)
         elif event == "before_step":
-            self._unpruned[...] = bool(self.method.arrays) and not self.method.needs.shared
+            self._unpruned[...] = clears_pruned(self.method)
         elif event == "replaced":
             self._replace(np.ones_like(self._restarts))
             return
@@ -173,7 +170,7 @@ class VectorRounds:
             self.table[WEIGHTS][...] = self.table[method.needs.shared]
         elif plan.stages:
             self._mean(method, plan, self._contexts())
-        self.states = shared(map(self.method.levelled, self.states))
+        self.states = shared(map(method.levelled, self.states))
         self._note_mixing(or_back=True)
 
     # Weights that change from outside, as in ``Engine`` ----------------------------------------
@@ -291,9 +288,7 @@ class VectorRounds:
 
     def _plan(self, node: int) -> Round:
         plan = self.method.plan(self.states[node], self.scheduler.posted, node)
-        if not self.method.needs.replicated:
-            plan = weighted(plan, self.shares, node)
-        return damped(plan, damping(self.scheduler.beside))
+        return self.scheduler.adjusted(plan, self.shares, node)
 
     def _mean(
         self, method: Method, plan: Round, contexts: Sequence[Context], *, early: bool = False
@@ -361,23 +356,19 @@ class VectorRounds:
 
     def _begin(self, number: int, nodes: Array) -> None:
         """Give the method's own arrays on these nodes their first values."""
-        for array in (*self.table.arrays.values(), *self.table.replicas.values()):
-            array[nodes] = 0
-        if "begin" in self.method.hooks and len(self.states) > 1:
-            for node in np.flatnonzero(nodes).tolist():
-                with self.table.node(node).opened(self.table.everything) as slots:
-                    self.method.begin(self.states[node], number, slots)
+        for node in np.flatnonzero(nodes).tolist():
+            values = self.table.node(node)
+            values.begin(self.method, self.states[node], number, alone=len(self.states) == 1)
+            if self.method.needs.shared:
+                self._origins[node] = values.checksum()
         if self._edits:
             self._edits.begins(self._sample(), nodes)
-        for node in np.flatnonzero(nodes).tolist() if self.method.needs.shared else ():
-            self._origins[node] = self.table.node(node).checksum()
         self._restarts = self._restarts & ~nodes
 
     def _hook(self, action: Action) -> None:
         """Call a hook of the method on the whole model of each node."""
         for node, state in enumerate(self.states if len(self.states) > 1 else ()):
-            with self.table.node(node).whole() as parts:
-                getattr(self.method, action.kind)(state, action.number, parts)
+            self.table.node(node).call(action.kind, self.method, state, action.number)
 
 
 def shared(states: Iterable[State]) -> list[State]:

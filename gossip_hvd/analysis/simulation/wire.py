@@ -11,10 +11,17 @@ from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.numpy_compat import cast_into
 from gossip_hvd.compression.codec import Side, key_of
-from gossip_hvd.compression.modulo import Modulo
-from gossip_hvd.compression.relative import Distances, completed, raise_to, rows_of, values_of
+from gossip_hvd.compression.relative import (
+    Distances,
+    RelativeCodec,
+    completed,
+    raise_to,
+    rows_of,
+    values_of,
+)
 from gossip_hvd.engine.chunks import ChunkFormat, narrow_slots, on_wire, wire_dtypes
-from gossip_hvd.errors import PlanError, unknown
+from gossip_hvd.engine.merging import too_large
+from gossip_hvd.errors import unknown
 from gossip_hvd.methods.plan import VARIANCE
 
 
@@ -68,10 +75,7 @@ class Rounding:
         try:
             cast_into(values, out=sent)
         except FloatingPointError:
-            raise PlanError(
-                f"a value is too large for wire_dtype={self._dtype!r}. Use wire_dtype='bfloat16', "
-                "or None."
-            ) from None
+            raise too_large("the simulation", self._dtype) from None
         return sent
 
     def encode(
@@ -99,7 +103,7 @@ class Rounding:
         """
         codec, found = cell.codec, dict[int, Read]()
         more = np.zeros(len(values), np.int64)
-        if not isinstance(codec, Modulo):
+        if not isinstance(codec, RelativeCodec):
             for node in sources:
                 key = key_of(self._seed, number, node)
                 values[node] = codec.quantized(values[node], key, cell.place.start)
