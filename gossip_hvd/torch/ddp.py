@@ -147,6 +147,8 @@ def attach(
 class Attached(TorchGossip):
     """What ``attach`` returns: ``optimizer.gossip``, which also knows the model."""
 
+    _has_warned = False
+
     def _follow(self, module: Module, reducers: Sequence[_Reducer]) -> None:
         self._module, self._model.merging = module, "gossip.average_parameters()"
         for reducer in reducers:
@@ -161,11 +163,21 @@ class Attached(TorchGossip):
 
     def save_checkpoint(self, directory: str | Path, **options: Any) -> Path:
         """``hvd.save_checkpoint`` with this model and optimizer; all ranks must call."""
+        if "optimizer" not in options and self._shares_model() and not self._has_warned:
+            self._has_warned = True
+            warn(
+                "save_checkpoint saves one of this model's optimizers. For all, give it and "
+                'restore optimizer={"first": first, "second": second}.'
+            )
         return checkpoint.save_checkpoint(directory, **self._saved() | options)
 
     def restore(self, directory: str | Path, **options: Any) -> checkpoint.Restored | None:
         """``hvd.restore`` with this model and optimizer; all ranks must call."""
         return checkpoint.restore(directory, **self._saved() | options)
+
+    def _shares_model(self) -> bool:
+        others = [one for one in trainings(running()) if one is not self._training]
+        return any(p in one.parameters.names for one in others for p in self._module.parameters())
 
     def _saved(self) -> dict[str, Any]:
         return {"model": self._module, "optimizer": self._training.optimizer.itself}

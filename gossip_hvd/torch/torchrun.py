@@ -49,8 +49,9 @@ def start(node_size: int | None, sites: Sites | None) -> None:
     session.init("torch", backend, node_size=node_size, sites=sites, network=_connect)
     if multiprocessing.parent_process():
         threading._register_atexit(_end_worker)  # type: ignore[attr-defined]
-    # Older versions of PyTorch put a prefix for each attempt between the two stores.
-    store = getattr(dist.distributed_c10d._get_default_store(), "underlying_store", None)
+    store = dist.distributed_c10d._get_default_store()
+    for _ in range(2):  # The group's prefixes; older versions have a third, for each attempt.
+        store = getattr(store, "underlying_store", None)
     shared = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     restarts = os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
     if restarts and shared and isinstance(store, dist.TCPStore):

@@ -275,6 +275,29 @@ def checkpoints() -> None:
 
 
 @check
+def checkpoints_of_several_optimizers() -> None:
+    def run(resumes: bool) -> list[str]:
+        model, _ = made()
+        parts = model.module.named_children()
+        every = {name: torch.optim.Adam(part.parameters()) for name, part in parts}
+        gossip, *_ = (ddp.attach(model, one) for one in every.values())
+        if resumes:
+            gossip.restore(FOLDER / "all", optimizer=every)
+        for step in range(resumes, 3):
+            model.zero_grad()
+            model(batch(step)).square().mean().backward()
+            for one in every.values():
+                one.step()
+            if step == 0:
+                with warned("saves one of this model's optimizers"):
+                    gossip.save_checkpoint(FOLDER / "one")
+                gossip.save_checkpoint(FOLDER / "all", optimizer=every)
+        return of_ranks(model.parameters())
+
+    assert run(False) == run(True)
+
+
+@check
 def mistakes() -> None:
     model, optimizer = made()
     with refused("timing"):

@@ -38,7 +38,7 @@ def test_nodes_of_one_rank_have_the_bits_of_horovod(tmp_path: Path) -> None:
 
 def test_nodes_of_two_ranks(tmp_path: Path) -> None:
     names = (*HABITS, "several_models_and_sparse_gradients", "sharded", "checkpoints")
-    checked(tmp_path, "torchrun", 4, *names, NODE_SIZE="2")
+    checked(tmp_path, "torchrun", 4, *names, "checkpoints_of_several_optimizers", NODE_SIZE="2")
 
 
 def test_sites_of_unequal_size(tmp_path: Path) -> None:
@@ -76,6 +76,14 @@ def test_a_failed_rank_ends_the_job_and_a_restart_resumes(tmp_path: Path) -> Non
     assert "resumed after 1 and made 4" in done.out
     assert "addresses of the old ranks" not in done.err
     assert not done.left
+
+
+def test_a_store_that_outlives_a_restart_is_named(tmp_path: Path) -> None:
+    pytest.importorskip("torch", minversion="2.13")
+    environ = {"PET_MAX_RESTARTS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    done = launch(CHECKS, 1, f"{tmp_path}", "imports", launcher="torchrun", environ=environ)
+    assert done.code == 0, done.text
+    assert done.err.count("addresses of the old ranks") == 1
 
 
 WORKERS = """
