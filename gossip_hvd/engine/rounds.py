@@ -27,7 +27,7 @@ from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.scheduler import Action, Scheduler
 from gossip_hvd.engine.spec import RoundSpec
 from gossip_hvd.engine.vectors import Vectors
-from gossip_hvd.engine.vote import Vote, intact_everywhere, largest_everywhere
+from gossip_hvd.engine.vote import intact_everywhere, largest_everywhere, unanimous_in_node
 from gossip_hvd.failures.waits import Facts, Subject
 from gossip_hvd.methods.contract import WAIT, Context, Method, State
 from gossip_hvd.methods.plan import (
@@ -327,11 +327,7 @@ class Rounds:
         """Those that have arrived on all ranks of the node."""
         found = [self.progress.arrived(flight) for flight in self.flying]
         if self.ctx.siblings and self.flying:
-            vote = Vote(self.ctx, self.sequence + 1, found)
-            while not vote.poll():
-                self.poll()
-                yield vote
-            found = vote.unanimous
+            found = yield from unanimous_in_node(self.ctx, self.sequence + 1, found, self.poll)
         return [flight for flight, yes in zip(self.flying, found, strict=True) if yes]
 
     def _land_older(self) -> Generator[Subject, None, Flight | None]:
