@@ -83,9 +83,9 @@ def as_text(facts: dict[str, Any]) -> str:
         for name, one in facts["settings"].items()
     ]
     lines += ["options of DistributedOptimizer, if your script gives no others"]
-    shown = dict(facts["options"])
-    if shown["timing"]["from"] == "default":  # The framework's adapter decides it.
-        shown["timing"] = {"value": "backward", "from": "default in PyTorch; blocking in Keras"}
+    # The framework's adapter replaces the engine's default.
+    timing = {"value": "backward", "from": "default in PyTorch, where possible; else blocking"}
+    shown = facts["options"] | {"timing": timing}
     lines += [f"  {name:32}{one['value']!s:14}{one['from']}" for name, one in shown.items()]
     lines += ["settings of Open MPI that init() makes where you have not"]
     lines += [

@@ -28,6 +28,7 @@ def test_info_prints_what_horovod_was_built_for(capsys: pytest.CaptureFixture[st
     assert "C loops         are compiled, in " in output
     assert "built for pytorch 2." in output or "built for tensorflow 2." in output
     assert "build Horovod anew" not in output
+    assert "timing backward default in PyTorch" in " ".join(output.split())
 
 
 def test_the_first_line_of_the_self_test_waits_for_no_heavy_import() -> None:
