@@ -104,7 +104,7 @@ def main() -> int:
         "Mean ± standard deviation over seeds. Seconds are those of training. After each epoch "
         "the replicas are tested, and in the end the merged model.\n\n"
         f"{summary(found)} The plot: {PLOT}\n\n"
-        "To try your own script on this link:\n"
+        "To try your own script on this link:\n. .venv/bin/activate\n"
         f"GOSSIP_HVD_EMULATE_LINK={MEGABITS}mbit,{ROUND_TRIP}ms horovodrun -np 4 python train.py\n",
         highlight=False,
     )
@@ -184,9 +184,13 @@ def summary(found: Found) -> str:
         {name: statistics.fmean(run[name] for run in found[way]) for name, *_ in COLUMNS}
         for way in (EXACT, ADVICE)
     )
+    ours, theirs = (
+        f"after {way['to_target']:.0f} s" if way["to_target"] < math.inf else "not with every seed"
+        for way in (advice, exact)
+    )
     return (
-        f"On the emulated link gossip read {TARGET:.0%} of the digits right after "
-        f"{advice['to_target']:.0f} s, and all-reduce in float32 after {exact['to_target']:.0f} s. "
+        f"{TARGET:.0%} of the digits were read right on the emulated link: by gossip {ours}, "
+        f"by all-reduce in float32 {theirs}. "
         f"With equally many steps they ended at {advice['merged_accuracy']:.1%} after "
         f"{advice['seconds']:.0f} s, and {exact['merged_accuracy']:.1%} after "
         f"{exact['seconds']:.0f} s."
@@ -217,9 +221,10 @@ def draw(found: Found) -> None:
         for run in runs:
             label = way if run is runs[0] else None
             axes.plot(*zip(*run["curve"], strict=True), ".-", color=f"C{colour}", label=label)
-    axes.axhline(TARGET, color="grey", linestyle=":")
+    axes.axhline(TARGET, color="grey", linestyle=":", label=f"target: {TARGET:.0%}")
+    axes.yaxis.set_major_formatter("{x:.0%}")
     axes.set(xlim=(0, None), ylim=(0.5, 1))
-    axes.legend(loc="lower right")
+    axes.legend(loc="lower right", title="one line for each seed")
     PLOT.parent.mkdir(exist_ok=True)
     figure.savefig(PLOT, dpi=120)
 
@@ -227,7 +232,7 @@ def draw(found: Found) -> None:
 def mean_and_spread(values: list[float], form: str) -> str:
     """Return a text such as ``98.9 ±0.2``; without ``±`` if all values are equal."""
     if math.inf in values:
-        return "never"
+        return "missed"
     spread = statistics.stdev(values) if len(values) > 1 else 0
     return f"{statistics.mean(values):{form}}" + (f" ±{spread:{form}}" if spread else "")
 

@@ -37,6 +37,8 @@ def test_the_demo_trains_both_ways_on_its_link(monkeypatch, tmp_path) -> None:
         assert run["merged_accuracy"] > 0.5
         assert run["to_target"] > 0.9 * run["bytes_per_node"] * 8 / (demo.MEGABITS * 1e6)
     assert "emulated link" in demo.summary(found)
+    advice["to_target"] = float("inf")
+    assert "gossip not with every seed, by all-reduce in float32 after" in demo.summary(found)
     monkeypatch.setattr(demo, "PLOT", tmp_path / "demo.png")
     demo.draw(found)
     assert demo.PLOT.stat().st_size
