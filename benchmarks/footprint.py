@@ -21,7 +21,7 @@ from typing import Any
 
 from benchmarks.race.contenders import Contender
 from benchmarks.race.launch import Bench, launch
-from benchmarks.race.saving import save
+from benchmarks.race.saving import add_save
 from benchmarks.testbed import NAME, NETWORK, Testbed, exit_on_sigterm, refusal
 
 TIMED = Bench(4, 1, "100mbit", 100_000_000, compute=0.16, steps=30)
@@ -45,7 +45,7 @@ def main() -> str | None:
     )
     parser.add_argument("--options", default='{"recipe": "sparse"}', help="in JSON")
     parser.add_argument("--only", choices=["time", "memory"])
-    parser.add_argument("--save", metavar="STEM", help="file name under benchmarks/results")
+    add_save(parser, "footprint")
     parser.add_argument("--name", default=NAME, help="of the hosts")
     parser.add_argument("--network", type=int, default=NETWORK)
     asked = parser.parse_args()
@@ -64,7 +64,7 @@ def main() -> str | None:
     for name, values in found.items():
         print(f"{name}: {fmean(values):.2f}; ranks from {min(values):.2f} to {max(values):.2f}")
     if asked.save:
-        save(asked.save, "footprint", found)
+        asked.save.write(found)
     return None
 
 

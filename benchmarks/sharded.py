@@ -26,7 +26,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from benchmarks.race.saving import ROOT, save
+from benchmarks.race.saving import ROOT, add_save
 from benchmarks.testbed import LINK, Testbed, exit_on_sigterm
 
 INT8 = {"timing": "delayed", "wire_dtype": "int8"}
@@ -197,7 +197,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS))
     parser.add_argument("--ranks", type=int, default=2, help="of each host")
-    parser.add_argument("--save", metavar="STEM", help="file name under benchmarks/results")
+    add_save(parser, "sharded")
     parser.add_argument("--json", type=Path, help=argparse.SUPPRESS)
     parser.add_argument("--part", choices=PARTS, help=argparse.SUPPRESS)
     args = parser.parse_args()
@@ -211,7 +211,7 @@ def main() -> None:
             results[part] = launch(bed, part, args.ranks)
             report(part, results[part])
     if args.save:
-        save(args.save, "sharded", results)
+        args.save.write(results)
 
 
 if __name__ == "__main__":

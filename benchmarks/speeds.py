@@ -18,7 +18,7 @@ import subprocess
 import sys
 import time
 
-from benchmarks.race.saving import save
+from benchmarks.race.saving import add_save
 from gossip_hvd.transport.implementations import MPIRUN
 
 BATCH = 64
@@ -36,7 +36,7 @@ def main() -> None:
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--warm-up", type=int, default=14)
     parser.add_argument("--steps", type=int, default=20)
-    parser.add_argument("--save", metavar="STEM", help="file name under benchmarks/results")
+    add_save(parser, "speeds")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     asked = parser.parse_args()
     speeds = [float(speed) for speed in asked.speeds.split(",")]
@@ -67,7 +67,7 @@ def compare(rates: list[float], asked: argparse.Namespace) -> None:
                 flush=True,
             )
     if asked.save and hvd.rank() == 0:
-        save(asked.save, "speeds", saved)
+        asked.save.write(saved)
     hvd.shutdown()
 
 

@@ -36,10 +36,10 @@ PAPERS = dict.fromkeys(("gossip_aga", "gasloc"), "†") | dict.fromkeys(
 
 BANDS = {
     "allreduce": ("below 0.3", "none"),
-    "accurate": ("up to 1.5", "none measured"),
+    "accurate": ("up to 1.5", "processor time; no measured loss of accuracy"),
     "delayed-int8": ("up to 4", "a little accuracy"),
     "delayed-int4": ("up to 10", "a little accuracy"),
-    "sparse": ("above 10", "1.1 to 1.4 times the steps on 2 to 4 nodes; over twice on 16"),
+    "sparse": ("above 10", "about 1.4 times the steps on 4 nodes; on 16 over twice, or divergence"),
 }
 """The rows that README shows: their transfer ÷ compute, and their cost."""
 
@@ -49,8 +49,9 @@ LEGEND = (
     "*Transfer* is the time in which your link carries one float32 copy of the model (100 MB at "
     "1 Gbit/s: 0.8 s), and *compute* that of a step on one machine. With more than "
     f"{FEW} machines or sites, or if your script needs equal gradients on all, stay with "
-    '`recipe="accurate"`, and add `bits=4` on slower links. `python -m gossip_hvd plan` '
-    "[decides for your numbers](docs/choosing.md), latency and stragglers included."
+    '`recipe="accurate"`, and add `bits=4` on slower links. `plan` '
+    "[decides for your numbers](docs/choosing.md), latency and stragglers included:\n\n```sh\n"
+    "python -m gossip_hvd plan --nodes 4 --model-mb 100 --compute-ms 250 --bandwidth 1gbit\n```"
 )
 
 NODES = 64

@@ -20,7 +20,7 @@ from typing import Any
 
 from benchmarks.churn.plot import plot
 from benchmarks.churn.summary import summarize
-from benchmarks.race.saving import save
+from benchmarks.race.saving import add_save
 from benchmarks.testbed import Sites, Testbed, exit_on_sigterm, site_sizes
 from gossip_hvd.elastic.launching.launch import INCOMPLETE
 
@@ -185,7 +185,7 @@ def main() -> int:
         "--recipe", default="", help="accurate, sparse or diloco; by default crossover"
     )
     parser.add_argument("--round-trip", type=float, help="milliseconds between two hosts")
-    parser.add_argument("--save", metavar="STEM", help="file name under benchmarks/results")
+    add_save(parser, "churn")
     asked = parser.parse_args()
     exit_on_sigterm()
     folder = asked.out or Path(tempfile.mkdtemp(prefix="churn-"))
@@ -222,7 +222,7 @@ def main() -> int:
     print(found)
     if asked.save:
         names = "faults", "participation", "efficiency", "hangs", "wrong", "pauses", "returns"
-        save(asked.save, "churn", {name: getattr(found, name) for name in names})
+        asked.save.write({name: getattr(found, name) for name in names})
     return 0 if ended and not (found.hangs or found.wrong) else 1
 
 

@@ -24,7 +24,7 @@ from benchmarks.curve.points import OURS, REAL_MODELS, RUNNERS, Point, read_link
 from benchmarks.curve.report import BEFORE, UPLINKS, Curve, Row, rows_of
 from benchmarks.race.contenders import Contender
 from benchmarks.race.launch import Bench, ContenderError, launch
-from benchmarks.race.saving import save
+from benchmarks.race.saving import add_save
 from benchmarks.race.turns import in_turns
 from benchmarks.testbed import Testbed, TestbedError, exit_on_sigterm
 
@@ -56,7 +56,7 @@ def main() -> None:
     for hosts in asked.hosts:
         rows += _series(argparse.Namespace(**vars(asked) | {"hosts": hosts}), points)
     if asked.save:
-        save(asked.save, "curve", {"rows": rows})
+        asked.save.write({"rows": rows})
 
 
 def _series(asked: argparse.Namespace, points: list[Point]) -> list[Row]:
@@ -182,7 +182,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--steps", type=int, default=2, help="of each measurement, at least")
     add("--baseline-steps", type=int, help="the same for other libraries; by default --steps")
     add("--against", type=Path, metavar="CHECKOUT", help="another version of gossip_hvd")
-    add("--save", metavar="STEM", help="file name under benchmarks/results")
+    add_save(made, "curve")
     return made
 
 

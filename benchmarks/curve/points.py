@@ -27,17 +27,15 @@ which takes one more pass over the gradients."""
 
 @dataclass(frozen=True)
 class Runner:
-    """A library with its options: one line of the curve.
+    """A library with its options; benchmarks/README.md explains the names.
 
     Attributes:
-        title: what it is.
         library: see ``benchmarks.race.programs.curve``.
         options: of its optimizer.
         bits: of each value on the wire.
         operation: what is timed in place of a step: ``"broadcast"`` or ``"average"`` of the model.
     """
 
-    title: str
     library: str = "gossip"
     options: dict[str, Any] = field(default_factory=dict)
     bits: float = 32
@@ -62,54 +60,43 @@ class Runner:
 
 def _narrow(timing: str, bits: int) -> Runner:
     options = {"timing": timing, "wire_dtype": f"int{bits}"}
-    name = "blocking" if timing == "atc" else "delayed"
-    return Runner(f"gossip_hvd, {name}, {bits} bits", options=options, bits=bits + 1 / 8)
+    return Runner(options=options, bits=bits + 1 / 8)
 
 
 RUNNERS = {
-    "alone": Runner("one rank alone", "alone", bits=0),
-    "bare": Runner("backward timing over plain sockets", "bare"),
-    "horovod": Runner("Horovod", "horovod"),
-    "horovod-tuned": Runner("Horovod, MPI tuned", "horovod-tuned"),
-    "horovod-parallel": Runner("… 9 connections", "horovod-parallel"),
-    "horovod-fp16": Runner("Horovod, fp16", "horovod", {"compression": "fp16"}, 16),
-    "horovod-fp16-tuned": Runner("… MPI tuned", "horovod-tuned", {"compression": "fp16"}, 16),
-    "ddp": Runner("PyTorch DDP", "ddp"),
-    "ddp-4": Runner("PyTorch DDP, 4 MB buckets", "ddp", {"bucket_cap_mb": 4}),
-    "ddp-parallel": Runner("… 9 connections", "ddp-parallel", {"bucket_cap_mb": 4}),
-    "ddp-fp16": Runner("… fp16", "ddp", {"bucket_cap_mb": 4, "hook": "fp16"}, 16),
-    "ddp-fp16-parallel": Runner(
-        "… 9 connections", "ddp-parallel", {"bucket_cap_mb": 4, "hook": "fp16"}, 16
-    ),
+    "alone": Runner("alone", bits=0),
+    "bare": Runner("bare"),
+    "horovod": Runner("horovod"),
+    "horovod-tuned": Runner("horovod-tuned"),
+    "horovod-parallel": Runner("horovod-parallel"),
+    "horovod-fp16": Runner("horovod", {"compression": "fp16"}, 16),
+    "horovod-fp16-tuned": Runner("horovod-tuned", {"compression": "fp16"}, 16),
+    "ddp": Runner("ddp"),
+    "ddp-4": Runner("ddp", {"bucket_cap_mb": 4}),
+    "ddp-parallel": Runner("ddp-parallel", {"bucket_cap_mb": 4}),
+    "ddp-fp16": Runner("ddp", {"bucket_cap_mb": 4, "hook": "fp16"}, 16),
+    "ddp-fp16-parallel": Runner("ddp-parallel", {"bucket_cap_mb": 4, "hook": "fp16"}, 16),
     # Over gloo, PowerSGD needs one bucket.
-    "ddp-powersgd": Runner("… PowerSGD", "ddp", {"bucket_cap_mb": 1e4, "hook": "powersgd"}, 1),
-    "backward": Runner("gossip_hvd, default (backward)"),
-    "backward-8": Runner("… 8 bits", options={"wire_dtype": "int8"}, bits=8 + 1 / 8),
-    "allreduce": Runner("gossip_hvd, all-reduce", options={"method": "allreduce"}),
-    "atc": Runner("gossip_hvd, blocking", options={"timing": "atc"}),
-    "awc": Runner("gossip_hvd, delayed", options={"timing": "awc"}),
-    "awc-one-peer": Runner("… one peer", options={"timing": "awc", "method": "gossip"}),
-    "awc-16": Runner("… 16 bits", options={"timing": "awc", "wire_dtype": "bfloat16"}, bits=16),
+    "ddp-powersgd": Runner("ddp", {"bucket_cap_mb": 1e4, "hook": "powersgd"}, 1),
+    "backward": Runner(),
+    "backward-8": Runner(options={"wire_dtype": "int8"}, bits=8 + 1 / 8),
+    "allreduce": Runner(options={"method": "allreduce"}),
+    "atc": Runner(options={"timing": "atc"}),
+    "awc": Runner(options={"timing": "awc"}),
+    "awc-one-peer": Runner(options={"timing": "awc", "method": "gossip"}),
+    "awc-16": Runner(options={"timing": "awc", "wire_dtype": "bfloat16"}, bits=16),
     **{f"{when}-{bits}": _narrow(when, bits) for when in ("atc", "awc") for bits in (8, 6, 4)},
-    "accurate": Runner(
-        "gossip_hvd, quantized all-reduce", options={"recipe": "accurate"}, bits=7.5
-    ),
-    "accurate-4": Runner("… 4 bits", options={"recipe": "accurate", "bits": 4}, bits=4.5),
-    "decentralized": Runner(
-        "gossip_hvd, three peers in 4 bits", options={"recipe": "decentralized"}, bits=4 + 1 / 8
-    ),
-    "attach": Runner("gossip_hvd, attached to DDP", "attach"),
-    "attach-allreduce": Runner("… all-reduce", "attach", {"method": "allreduce"}),
-    "elastic-backward": Runner("gossip_hvd, fault-tolerant", "elastic"),
-    "elastic-atc": Runner("gossip_hvd, fault-tolerant, ATC", "elastic", {"timing": "atc"}),
-    "elastic-awc": Runner("gossip_hvd, fault-tolerant, AWC", "elastic", {"timing": "awc"}),
+    "accurate": Runner(options={"recipe": "accurate"}, bits=7.5),
+    "accurate-4": Runner(options={"recipe": "accurate", "bits": 4}, bits=4.5),
+    "decentralized": Runner(options={"recipe": "decentralized"}, bits=4 + 1 / 8),
+    "attach": Runner("attach"),
+    "attach-allreduce": Runner("attach", {"method": "allreduce"}),
+    "elastic-backward": Runner("elastic"),
+    "elastic-atc": Runner("elastic", {"timing": "atc"}),
+    "elastic-awc": Runner("elastic", {"timing": "awc"}),
     **{
-        f"{prefix}{operation}": Runner(f"{title}, {operation}", library, operation=operation)
-        for prefix, title, library in (
-            ("", "gossip_hvd", "gossip"),
-            ("elastic-", "gossip_hvd, fault-tolerant", "elastic"),
-            ("horovod-", "Horovod", "horovod"),
-        )
+        f"{prefix}{operation}": Runner(library, operation=operation)
+        for prefix, library in (("", "gossip"), ("elastic-", "elastic"), ("horovod-", "horovod"))
         for operation in ("broadcast", "average")
     },
 }
@@ -120,7 +107,7 @@ def tcp(bits: float) -> str:
     return f"tcp-{int(bits)}"
 
 
-RUNNERS |= {tcp(r.bits): Runner("bare TCP", "tcp", bits=r.bits) for r in RUNNERS.values() if r.bits}
+RUNNERS |= {tcp(r.bits): Runner("tcp", bits=r.bits) for r in RUNNERS.values() if r.bits}
 
 
 @dataclass(frozen=True)

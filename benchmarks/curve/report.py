@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import astuple
 from statistics import mean
 from typing import Any
@@ -24,6 +24,24 @@ UNLIMITED = 25_000
 """Where a link without a limit is sorted, in Mbit/s."""
 
 UPLINKS = "Bytes on the busiest uplink, as a multiple of the fewest possible"
+
+
+def spread(values: Sequence[float], digits: int = 2) -> str:
+    """The mean, and of several values ± half their range; empty without any."""
+    if not values:
+        return ""
+    half = (max(values) - min(values)) / 2
+    return f"{mean(values):.{digits}f}" + f" ±{half:.{digits}f}" * (len(values) > 1)
+
+
+def ms(seconds: Sequence[float], digits: int = 0) -> str:
+    """The same in milliseconds."""
+    return spread([1e3 * one for one in seconds], digits)
+
+
+def ratio(ours: Sequence[float], theirs: Sequence[float], digits: int = 2) -> str:
+    """The same for the ratios, turn by turn."""
+    return spread([a / b for a, b in zip(ours, theirs, strict=True)], digits) if ours else ""
 
 
 def rows_of(
@@ -48,11 +66,26 @@ class Curve:
         for row in rows:
             self.turns[Point(*row["point"])][row["runner"]].append(row)
 
+    def values(self, point: Point, name: str, figure: str = "step") -> list[float]:
+        """Of each turn; none if that runner has not run."""
+        return [row[figure] for row in self.turns[point].get(name, ())]
+
+    def best(self, point: Point, bits: int, library: str = "", operation: str | None = None) -> str:
+        """The fastest baseline, of any library or of one; empty if none has run."""
+        names = (
+            name
+            for name, runner in RUNNERS.items()
+            if name in self.turns[point] and runner.library not in (*OURS, *BOUNDS)
+            if runner.library.startswith(library)
+            if (runner.bits, runner.operation) == (bits, operation)
+        )
+        return min(names, key=lambda name: self.mean(point, name), default="")
+
     def mean(self, point: Point, name: str, figure: str = "step") -> float:
         """The mean over turns; ranks that are alone were measured without a limit."""
         if name == "alone":
             point = point.job
-        return mean(row[figure] for row in self.turns[point][name])
+        return mean(self.values(point, name, figure))
 
     def limit(self, point: Point, name: str) -> float:
         """Seconds of a step: the longer of computation and wire, or their sum if it blocks.
@@ -93,7 +126,7 @@ class Curve:
     def with_sites(self, value: Callable[[Point, Row], float | None]) -> Iterator[str]:
         """The same for any value of a turn, at the points with sites; None leaves a turn out."""
         cells = {
-            (point, name): f"{mean(values):.2f} ±{(max(values) - min(values)) / 2:.2f}"
+            (point, name): spread(values)
             for point, found in self.turns.items()
             for name, rows in found.items()
             if point.sites and RUNNERS[name.removesuffix(BEFORE)].library not in BOUNDS
@@ -111,19 +144,9 @@ class Curve:
         )
 
     def _ratio(self, point: Point, name: str) -> str:
-        found, own = self.turns[point], RUNNERS[name.removesuffix(BEFORE)]
-        kind = 32 if own.bits == 32 else 16, own.operation
-        baselines = [
-            other
-            for other, runner in RUNNERS.items()
-            if other in found and runner.library not in (*OURS, *BOUNDS)
-            if (runner.bits, runner.operation) == kind
-        ]
-        if not (baselines and name in found):
-            return ""
-        best = min(baselines, key=lambda other: self.mean(point, other))
-        ratios = [a["step"] / b["step"] for a, b in zip(found[name], found[best], strict=True)]
-        return f"{mean(ratios):.3f} ±{(max(ratios) - min(ratios)) / 2:.3f} of {best}"
+        own, steps = RUNNERS[name.removesuffix(BEFORE)], self.values(point, name)
+        best = self.best(point, 32 if own.bits == 32 else 16, operation=own.operation)
+        return f"{ratio(steps, self.values(point, best), 3)} of {best}" if best and steps else ""
 
     def _lines(self, names: list[str], cell: Callable[[Point, str], str]) -> Iterator[str]:
         yield f"| Mbit/s | round trip, ms | compute, s | MB / tensors | {' | '.join(names)} |"
@@ -137,13 +160,10 @@ class Curve:
                 yield f"| {link} | {job} | {' | '.join(cells)} |"
 
     def _cell(self, point: Point, name: str, figure: str) -> str:
-        times = [1e3 * row[figure] for row in self.turns[point].get(name, ())]
+        times = self.values(point, name, figure)
         if not times:
             return ""
-        digits = int(mean(times) < 100)
-        text = f"{mean(times):.{digits}f}"
-        if len(times) > 1:
-            text += f" ±{(max(times) - min(times)) / 2:.{digits}f}"
+        text = ms(times, digits=int(mean(times) < 0.1))
         is_bound = RUNNERS[name.removesuffix(BEFORE)].library in BOUNDS
         if (
             figure in ("step", "worst")

@@ -21,7 +21,7 @@ from benchmarks.curve.points import OURS, RUNNERS, STEADY, Point, read_link
 from benchmarks.curve.report import UPLINKS, Curve, Row, rows_of
 from benchmarks.race.contenders import Contender
 from benchmarks.race.launch import Bench, ContenderError
-from benchmarks.race.saving import save
+from benchmarks.race.saving import add_save
 from benchmarks.race.turns import in_turns
 from benchmarks.testbed import TestbedError, exit_on_sigterm, site_sizes
 
@@ -50,7 +50,7 @@ def main() -> None:
         rows += _row(asked, point)
     print(*tables(Curve(rows)), sep="\n")
     if asked.save:
-        save(asked.save, "curve.sites", {"rows": rows})
+        asked.save.write({"rows": rows})
 
 
 def _row(asked: argparse.Namespace, point: Point) -> Iterator[Row]:
@@ -136,7 +136,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--megabytes", type=float, default=8.4, help="of the model in float32")
     add("--repeats", type=int, default=3)
     add("--steps", type=int, default=2, help="that are counted in each repeat")
-    add("--save", metavar="STEM", help="file name under benchmarks/results")
+    add_save(made, "curve.sites")
     return made
 
 

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from statistics import fmean
 
-from benchmarks.curve.points import RUNNERS, Point
+from benchmarks.curve.points import Point
 from benchmarks.curve.predicted import predicted
 from benchmarks.curve.report import Curve
 from benchmarks.race.saving import load
@@ -21,13 +20,11 @@ class Setting:
 
     def values(self, name: str, figure: str = "step") -> list[float]:
         """Of each repeat; none if that runner has not run."""
-        return [row[figure] for row in self.curve.turns[self.point].get(name, ())]
+        return self.curve.values(self.point, name, figure)
 
     def best(self, library: str, bits: int = 32) -> list[float]:
         """The steps of the fastest runner of a baseline, or with ``""`` of Horovod and DDP."""
-        libraries = library or ("horovod", "ddp")
-        its = (n for n, r in RUNNERS.items() if r.library.startswith(libraries) and r.bits == bits)
-        return min(filter(None, map(self.values, its)), key=fmean)
+        return self.values(self.curve.best(self.point, bits, library))
 
     def predicted(self, name: str, hosts: int | None = None) -> float:
         """By the cost model; also for another number of hosts."""

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from statistics import fmean, median
 
 from benchmarks import sharded as sharding
 from benchmarks.curve.points import RUNNERS
+from benchmarks.curve.report import ms, ratio
 from benchmarks.figures.saved import settings
 from benchmarks.race.saving import load
 from benchmarks.to_loss import report
@@ -20,25 +21,10 @@ MANY = 100, 1000
 """Numbers of hosts that only the cost model reaches."""
 
 
-def ms(seconds: Sequence[float]) -> str:
-    """The mean ± half the range, in milliseconds."""
-    if not seconds:
-        return ""
-    return f"{1e3 * fmean(seconds):.0f} ±{500 * (max(seconds) - min(seconds)):.0f}"
-
-
-def ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:
-    """The same for the ratios of the repeats."""
-    if not ours:
-        return ""
-    ratios = [a / b for a, b in zip(ours, theirs, strict=True)]
-    return f"{fmean(ratios):.2f} ±{(max(ratios) - min(ratios)) / 2:.2f}"
-
-
-def between(values: Iterable[float], form: str = ".2f") -> str:
+def between(values: Iterable[float]) -> str:
     """The least and the largest."""
     ordered = sorted(values)
-    return f"{ordered[0]:{form}} to {ordered[-1]:{form}}"
+    return f"{ordered[0]:.2f} to {ordered[-1]:.2f}"
 
 
 def headline() -> str:
@@ -48,11 +34,12 @@ def headline() -> str:
     rivals = (rows[name] for name in situation.others if '="' not in name)
     ours, best = rows[situation.advice], min(rivals, key=lambda row: row.seconds)
     return (
-        f"On four simulated hosts whose links need {situation.transfer:g} times as long for the "
-        f"model as a step computes, `{ours.name}` reaches all-reduce's loss in "
+        f"On four simulated hosts, where sending the model takes {situation.transfer:g} times as "
+        f"long as computing a step, `{ours.name}` reaches all-reduce's loss in "
         f"**{ours.over}{ours.seconds:,.0f} s, against {best.over}{best.seconds:,.0f} s** for the "
-        f"best rival ({best.name}) and {rows['Horovod, fp16'].seconds:,.0f} s for Horovod in fp16. "
-        "On faster links [the gain is smaller](docs/results.md#time-to-the-same-loss).\n"
+        f"best rival tried ({best.name}) and {rows['Horovod, fp16'].seconds:,.0f} s for Horovod in "
+        "fp16. Seconds are simulated steps × measured step time. On faster links "
+        "[the gain is small or none](docs/results.md#time-to-the-same-loss).\n"
     )
 
 
@@ -63,11 +50,12 @@ def to_loss() -> str:
 
 def steps() -> str:
     """Step times at equal bits."""
-    head = ["hosts, MB", "Mbit/s", "Horovod", "DDP", "**default**", "÷ best", "**all-reduce**"]
-    head += ["best fp16", "**accurate**", "**delayed int8**"]
+    head = ["hosts", "MB", "Mbit/s", "Horovod", "DDP", "our default", "÷ best", "our all-reduce"]
+    head += ["best fp16", "our accurate", "our delayed int8"]
     rows = (
         [
-            f"{one.hosts}, {one.point.nbytes / 1e6:g}",
+            f"{one.hosts}",
+            f"{one.point.nbytes / 1e6:g}",
             one.link,
             *map(ms, (one.best("horovod"), one.best("ddp"), one.values("backward"))),
             f"{fmean(one.values('backward')) / fmean(one.best('')):.2f}",
@@ -77,8 +65,8 @@ def steps() -> str:
         for one in settings(*STEPS)
     )
     (far,) = settings("steps-2-far")
-    single = ", ".join(
-        f"{name} takes {ms(far.values(runner))}"
+    single = " and ".join(
+        f"{name} takes {ms(far.values(runner))} ms"
         for name, runner in (("Horovod", "horovod-tuned"), ("DDP", "ddp-4"))
     )
     usual = f"With their usual one connection, between two hosts at {far.link.split(', ')[1]},"
@@ -91,7 +79,7 @@ def hosts() -> str:
     rows = {
         "Horovod": [ms(one.best("horovod")) for one in found] + [""] * len(MANY),
         "DDP": [ms(one.best("ddp")) for one in found] + [""] * len(MANY),
-        "**default**": [ms(one.values("backward")) for one in found] + [""] * len(MANY),
+        "our default": [ms(one.values("backward")) for one in found] + [""] * len(MANY),
     }
     counts = [*(one.hosts for one in found), *MANY]
     for title, name in (("default", "backward"), ("our all-reduce", "allreduce")):
@@ -106,8 +94,8 @@ def hosts() -> str:
 def sites() -> str:
     """Steps behind shared uplinks, and their bytes."""
     found, ours = settings("sites"), ("backward", "accurate", "decentralized")
-    head = ["hosts", "uplink: Mbit/s", "compute", "Horovod", "DDP", "**default**", "÷ best"]
-    head += ["best fp16", "**accurate**", "**decentralized**"]
+    head = ["hosts", "uplink: Mbit/s", "compute", "Horovod", "DDP", "our default", "÷ best"]
+    head += ["best fp16", "our accurate", "our decentralized"]
     rows = (
         [
             one.point.sites.replace("+", " + ").replace("x", " × "),
@@ -159,7 +147,7 @@ def plan() -> str:
 
 def torchrun() -> str:
     """``attach`` against ``DistributedOptimizer`` and DDP."""
-    head = ["Mbit/s", "DDP", "default, by MPI", "**attached**", "÷ by MPI", "÷ DDP"]
+    head = ["Mbit/s", "DDP", "our default, by MPI", "attached", "÷ by MPI", "÷ DDP"]
     rows = (
         [
             one.link,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import platform
@@ -9,6 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -35,10 +37,26 @@ def about(benchmark: str) -> dict[str, str]:
     }
 
 
-def save(stem: str, benchmark: str, found: Mapping[str, Any]) -> None:
-    """Write ``results/STEM.json``, with a line for each of its rows."""
-    text = json.dumps({"about": about(benchmark), **found})
-    (RESULTS / f"{stem}.json").write_text(text.replace("}, ", "},\n") + "\n")
+class ResultFile:
+    """Made before a run, so that it names the commit with which the run has begun."""
+
+    def __init__(self, benchmark: str, stem: str) -> None:
+        self._benchmark, self._stem, self._began = benchmark, stem, about(benchmark)
+
+    def write(self, found: Mapping[str, Any], suffix: str = "") -> None:
+        """Write ``results/STEM.json``, with a line for each of its rows."""
+        commit = self._began["commit"]
+        # Every launch imports the code anew, so a change during the run may have been measured.
+        if about(self._benchmark)["commit"] != commit:
+            commit = commit.removesuffix("-dirty") + "-dirty"
+        text = json.dumps({"about": self._began | {"commit": commit}, **found})
+        (RESULTS / f"{self._stem}{suffix}.json").write_text(text.replace("}, ", "},\n") + "\n")
+
+
+def add_save(parser: argparse.ArgumentParser, benchmark: str) -> None:
+    """Add ``--save``, whose value is a ``ResultFile``."""
+    kind = partial(ResultFile, benchmark)
+    parser.add_argument("--save", type=kind, metavar="STEM", help="a name in benchmarks/results")
 
 
 def load(stem: str) -> dict[str, Any]:

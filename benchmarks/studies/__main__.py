@@ -39,6 +39,7 @@ from benchmarks.studies.sparse import SPARSE_IMAGES, SPARSE_PRETRAINED, SPARSE_T
 from benchmarks.studies.text import TEXT
 from benchmarks.studies.timings import TIMINGS
 from benchmarks.studies.transient import TRANSIENT
+from tools.tables import markdown
 
 STUDIES: Mapping[str, Study] = {
     "accurate": ACCURATE,
@@ -93,7 +94,8 @@ def main() -> None:
             verdicts = ", ".join(finding.verdict for finding in study.findings(found))
             print(f"{name}: {len(found)} runs; {verdicts}")
         elif given.command == "table":
-            print(page.markdown(study.table(found)))
+            head, *rows = study.table(found)
+            print(markdown(head, rows))
         elif given.command == "run" and (given.studies or name not in ONLY_BY_NAME):
             complete(found, study.wanted, study.run, given.at_once, ChainMap(*results.values()))
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from benchmarks.studies.contract import Found, Study
+from tools.tables import markdown
 
 PAGE = Path(__file__).with_name("README.md")
 PICTURES = "../results/studies"
@@ -73,7 +74,7 @@ def text(studies: Mapping[str, Study], results: Mapping[str, Found]) -> str:
     for question, listed in QUESTIONS.items():
         names = listed.split()
         rows = [row for name in names for row in _rows(name, studies[name], results[name])]
-        table = markdown([("claim", "verdict", "result", "study"), *rows])
+        table = markdown(("claim", "verdict", "result", "study"), rows)
         parts += [f"## {question}", table.rstrip()]
         parts += [_setting(name, studies[name], results[name]) for name in names]
     return "\n\n".join(parts) + "\n"
@@ -91,12 +92,6 @@ def _setting(name: str, study: Study, found: Found) -> str:
 
 def _has_run(study: Study, found: Found) -> bool:
     return any(finding.verdict != "not run" for finding in study.findings(found))
-
-
-def markdown(rows: Sequence[Sequence[str]]) -> str:
-    """A table in Markdown; the first row is the header."""
-    head, *others = ("| " + " | ".join(row) + " |" for row in rows)
-    return "\n".join((head, "|---" * len(rows[0]) + "|", *others)) + "\n"
 
 
 def _anchor(title: str) -> str:

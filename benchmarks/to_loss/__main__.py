@@ -12,7 +12,7 @@ import argparse
 import json
 import sys
 
-from benchmarks.race.saving import save
+from benchmarks.race.saving import add_save
 from benchmarks.testbed import NAME, NETWORK, exit_on_sigterm, refusal
 from benchmarks.to_loss import report
 from benchmarks.to_loss.learning import SEEDS, Rule, Runs
@@ -30,7 +30,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--train", action="store_true", help="about two minutes for each missing run")
     add("--repeats", type=int, default=3)
     add("--seconds", type=float, default=4, help="of a repeat, at least")
-    add("--save", metavar="STEM", help="with the situation, a file name under benchmarks/results")
+    add_save(parser, "to_loss")
     add("--name", default=NAME, help="of the hosts")
     add("--network", type=int, default=NETWORK)
     return parser
@@ -56,7 +56,7 @@ def main() -> str | None:
         timed[key] = timer.measure(situation, names)
         print(f"{key}: {json.dumps(timed[key])}", flush=True)
         if asked.save:
-            save(f"{asked.save}-{key}", "to_loss", timed[key])
+            asked.save.write(timed[key], f"-{key}")
     print(report.table(timed, runs))
     return None
 

@@ -83,7 +83,7 @@ def plot(situation: Situation, timed: Timed, runs: Runs, path: Path) -> None:
     found = [row for row in rows(situation, timed, runs).values() if row.needed]
     worse = sorted((row for row in found if row.name in POWERSGD), key=lambda row: row.seconds)[1:]
     colours = iter(COLOURS)
-    with picture(path) as axes:
+    with picture(path, (10, 3.4)) as axes:
         for row in (row for row in found if row not in worse):
             steps, losses = np.transpose(row.needed[0].curve)
             axes.plot(
@@ -92,13 +92,15 @@ def plot(situation: Situation, timed: Timed, runs: Runs, path: Path) -> None:
                 color="grey" if row.name == REFERENCE else next(colours),
                 linestyle="--" if row.name == REFERENCE else "-",
                 linewidth=3 if row.name == situation.advice else 1.5,
-                label=row.name,
+                label=f"ours: {row.name}" if ENTRANTS[row.name].library == "gossip" else row.name,
             )
-        axes.axhline(found[0].needed[0].curve[-1][1], color="black", linewidth=0.8)
-        axes.set(xscale="log", xlabel="seconds (steps × measured step)", ylabel="test loss")
+        axes.axhline(runs.target(0), color="black", linewidth=0.8, label="all-reduce's final loss")
+        axes.set(xscale="log", ylabel="test loss")
+        axes.set_xlabel("seconds (simulated steps × measured step time), log scale")
+        axes.xaxis.get_major_locator().set_params(subs=(1, 3))
         axes.set_title(setting(situation, timed))
         axes.xaxis.set_major_formatter("{x:,.0f}")
-        axes.figure.legend(loc="outside lower center", ncols=3, frameon=False, fontsize=10)
+        axes.figure.legend(loc="outside right center", frameon=False, fontsize=11)
 
 
 def setting(situation: Situation, timed: Timed) -> str:

@@ -140,7 +140,7 @@ CHOICES = (
         "delayed-int4",
         "A step hides an eighth of the transfer",
         {"timing": "delayed", "wire_dtype": "int4"},
-        "that of delayed timing, and +0.05 ±0.08 points with 16 nodes; not measured on text",
+        "that of delayed timing, and +0.05 ±0.08 points with 16 nodes or +0.001 on text with 4",
         FEW_NODES,
         speed="the same, with half the bytes",
     ),
@@ -159,7 +159,7 @@ CHOICES = (
         "1.1 times the steps for the same loss with 2 nodes, and 1.3 to 1.4 times with 4",
         range(2, 5),
         steps=1.4,
-        speed="up to 250 times fewer bytes",
+        speed="under 1 % of float32's bytes",
     ),
     Choice(
         "sparse-many",
@@ -168,7 +168,7 @@ CHOICES = (
         "2.2 times the steps or more with 16 nodes of very small batches, where SGD can diverge",
         FEW_NODES[4:],
         steps=2.5,
-        speed="up to 250 times fewer bytes",
+        speed="under 1 % of float32's bytes",
     ),
 )
 

@@ -45,7 +45,7 @@ def test_the_fewest_bytes_of_an_uplink(sites: str, runner: str, copies: float) -
 def test_the_tables_have_the_ratios_of_the_slowest_rank_and_the_bytes_of_the_first() -> None:
     lines = [line for line in tables(curve("200@20/3+5")) if "sites 3+5" in line]
     cells = [line.split(" | ")[4].rstrip(" |") for line in lines[1:]]
-    assert cells == ["1.25 ±0.00", "0.800 ±0.000 of ddp-4", "1.10 ±0.00", "0.50 ±0.00"]
+    assert cells == ["1.25", "0.800 of ddp-4", "1.10", "0.50"]
 
 
 def test_a_slow_uplink_is_predicted_to_take_forward_and_one_copy() -> None:

@@ -1,9 +1,14 @@
 """The figures of Results come from the files of one run of the one command."""
 
+import argparse
+import subprocess
+
 import pytest
 
+from benchmarks.curve.report import ms, ratio
 from benchmarks.figures.parts import PARTS
-from benchmarks.figures.tables import TABLES, ms, ratio
+from benchmarks.figures.tables import TABLES
+from benchmarks.race import saving
 from benchmarks.race.saving import RESULTS, ROOT, load
 from benchmarks.to_loss.learning import FILE, SEEDS, Needed, Runs
 from benchmarks.to_loss.report import Row, rows
@@ -25,6 +30,7 @@ def test_all_files_are_from_the_one_command_at_one_clean_commit():
     abouts = {stem: load(stem)["about"] for stem in STEMS}
     (commit,) = {about["commit"] for about in abouts.values()}
     assert len(commit) == 12
+    assert "-dirty" not in FILE.read_text()
     for stem, name in STEMS.items():
         words = abouts[stem]["command"].replace("--inside", "").split()
         assert " ".join(words) == f"python -m benchmarks.{PARTS[name]} --save {name}"
@@ -45,3 +51,24 @@ def test_a_cell_has_the_product_and_its_spread():
     assert Row("", [2.0], missed).cell.startswith("over 1,000")
     assert ms([0.1, 0.3]) == "200 ±100"
     assert ratio([1, 3], [1, 2]) == "1.25 ±0.25"
+
+
+def test_a_file_names_the_commit_at_which_its_run_began(monkeypatch, tmp_path):
+    def commit():
+        git = "git -c user.name=test -c user.email= -c commit.gpgsign=false"
+        subprocess.run(f"{git} commit -qm next --allow-empty".split(), cwd=tmp_path, check=True)
+        return saving.about("curve")["commit"]
+
+    monkeypatch.setattr(saving, "ROOT", tmp_path)
+    monkeypatch.setattr(saving, "RESULTS", tmp_path)
+    subprocess.run(["git", "init", "-q", tmp_path], check=True)
+    first, parser = commit(), argparse.ArgumentParser()
+    saving.add_save(parser, "curve")
+    file = parser.parse_args(["--save", "run"]).save
+
+    file.write({"rows": [1]})
+    assert commit() != first
+    file.write({}, "-later")
+
+    assert (load("run")["about"]["commit"], load("run")["rows"]) == (first, [1])
+    assert load("run-later")["about"]["commit"] == f"{first}-dirty"
