@@ -10,10 +10,12 @@ from __future__ import annotations
 
 __all__ = ["GossipAccelerator", "attach"]
 
+import gc
 import logging
 import os
 import weakref
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from copy import copy
 from dataclasses import replace
@@ -40,6 +42,7 @@ from gossip_hvd.torch import ddp
 from gossip_hvd.torch.buffers import broadcast_model
 from gossip_hvd.torch.distributed import init_process_group, wait_for_all
 from gossip_hvd.torch.training.events import trainings
+from gossip_hvd.torch.training.local_parameters import all_optimizers
 from gossip_hvd.torch.training.torch_front import TorchGossip
 from gossip_hvd.torch.training.wrapped import is_distributed, weakly
 
@@ -146,6 +149,8 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         """What this class adds to an ``Accelerator`` that is initialized."""
         self._gossip = dict(gossip or {})
         self._distributed: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._foreign: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+        self._has_new_model = False
         weakref.finalize(self, register_optimizer_step_pre_hook(weakly(self._adopt)).remove)
         _turn_off_local_sgd()
         # Accelerate would dispatch an IterableDataset from rank 0, for which all wait in each step.
@@ -171,6 +176,8 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         # All that the evaluation mode leaves out is the wrapper.
         prepared = super().prepare_model(model, *args[:1], **{**kwargs, "evaluation_mode": True})
         broadcast_model(model)
+        self._foreign.clear()
+        self._has_new_model = True
         return prepared
 
     def prepare_optimizer(
@@ -199,12 +206,35 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
             hvd.DistributedOptimizer(optimizer, named if all_named else None, **self._gossip)
         self._distributed.add(optimizer)
 
-    def _adopt(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        """As under DDP, an optimizer need not be prepared: it is distributed at its first step."""
-        if not is_distributed(optimizer) and (named := self._names(optimizer)):
-            gossiped = {p for one in trainings(running()) for p in one.parameters.names}
-            if any(p.requires_grad and p not in gossiped for _, p in named):
+    def _find_optimizers(self) -> None:
+        """As under DDP, a program need not prepare its optimizers; PyTorch has no list of them."""
+        due, self._has_new_model = self._has_new_model and not self._optimizers, False
+        if due and _lack_gossip(every := [p for m in self._models for p in m.parameters()]):
+            gc.collect()  # All ranks must find the same ones.
+            found = [one for one in all_optimizers() if hasattr(one, "_optimizer_step_pre_hooks")]
+            owners = Counter(p for one in found for p in set(_parameters(one)))
+            sole = (one for one in found if all(owners[p] == 1 for p in _parameters(one)))
+            owner = {p: one for one in sole for p in _parameters(one) if p.requires_grad}
+            for optimizer in dict.fromkeys(owner[p] for p in every if p in owner):
                 self._distribute(optimizer)
+
+    def _adopt(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        """Before any optimizer's step: distribute one that was neither prepared nor found."""
+        if is_distributed(optimizer) or self._foreign.get(optimizer) == len(optimizer.param_groups):
+            return
+        if not (named := self._names(optimizer)):
+            self._foreign[optimizer] = len(optimizer.param_groups)
+        elif _lack_gossip(p for _, p in named):
+            _warn(
+                f"{type(optimizer).__name__} was not prepared, so clipping before its first step "
+                "has seen one rank's gradient. Pass it to accelerator.prepare."
+            )
+            self._distribute(optimizer)
+
+    def backward(self, loss: torch.Tensor, **kwargs: Any) -> None:
+        """Compute gradients, and average them unless they are being accumulated."""
+        self._find_optimizers()
+        super().backward(loss, **kwargs)
 
     def prepare_data_loader(self, data_loader: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Divide a data loader's batches among ranks, all in the same random order.
@@ -238,6 +268,7 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
     @contextmanager
     def no_sync(self, model: Any) -> Iterator[None]:
         """Let backward passes accumulate gradients without averaging them."""
+        self._find_optimizers()
         with ExitStack() as stack:
             for optimizer in filter(is_distributed, self._distributed):
                 stack.enter_context(optimizer.gossip.no_sync())
@@ -381,6 +412,12 @@ def plain(optimizer: Any) -> Any:
 
 def _parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [p for group in optimizer.param_groups for p in group["params"]]
+
+
+def _lack_gossip(parameters: Iterable[torch.Tensor]) -> bool:
+    """Whether one of them gets a gradient that nobody averages."""
+    gossiped = {p for one in trainings(running()) for p in one.parameters.names}
+    return any(p.requires_grad and p not in gossiped for p in parameters)
 
 
 _each = partial(recursively_apply, error_on_other_type=True)

@@ -283,10 +283,30 @@ def an_optimizer_need_not_be_prepared() -> None:
             optimizer.zero_grad()
             loss = model(data[rank][0]).square().sum()
             accelerator.backward(loss) if through_accelerator else loss.backward()
-            optimizer.step()
+            with mock.patch.object(logging.getLogger("gossip_hvd"), "warning") as warning:
+                optimizer.step()
+            assert warning.called == (step == 1 and not through_accelerator and rank == 0)
             assert optimizer.gossip.round == step
             assert_equal(model)
     accelerator.free_memory()
+
+
+def the_first_clipping_sees_the_mean_gradient() -> None:
+    own = GossipAccelerator(gossip={"method": "allreduce"}, gradient_accumulation_steps=2, cpu=True)
+    model = own.prepare(torch.nn.Linear(1, 1, bias=False))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with own.no_sync(model):
+        model(torch.tensor([1.0])).backward()
+    model(torch.tensor([4.0 * rank])).backward()
+    assert own.clip_grad_norm_(model.parameters(), 1.0).item() == 3
+    optimizer.step()
+    assert optimizer.gossip.round == 1
+
+    foreign = torch.optim.SGD(torch.nn.Linear(1, 1).parameters(), 0.1)
+    with mock.patch.object(model, "named_parameters", wraps=model.named_parameters) as walk:
+        for _ in range(3):
+            foreign.step()
+    assert walk.call_count == 1
 
 
 def streams_with_files_of_different_sizes() -> None:
@@ -361,6 +381,7 @@ USES = [
     any_order_in_prepare,
     an_optimizer_need_not_be_prepared,
     streams_with_files_of_different_sizes,
+    the_first_clipping_sees_the_mean_gradient,
     the_main_process_may_take_long,
     each_rank_gets_a_gpu,
     what_has_no_effect_is_named,
