@@ -36,7 +36,8 @@ REDUCTIONS = {"mean": "Average", "avg": "Average"}
 class Attaching:
     """Lets a ``Trainer`` of Lightning train by gossip, with its own strategy ``"ddp"``.
 
-    The replicas are merged before each validation and checkpoint, and when training ends.
+    The replicas are merged before each validation and checkpoint, and when training ends; so
+    are the models of ``WeightAveraging`` and ``StochasticWeightAveraging``.
 
     Args:
         options: those of ``gossip_hvd.torch.ddp.attach``, such as ``method`` and ``recipe``.
@@ -64,6 +65,9 @@ class Attaching:
             name = type(trainer.strategy).__name__
             raise ConfigError(f'GossipCallback needs strategy="ddp", not {name}.')
         _keep_ranks_independent(trainer)
+        # Other callbacks are to see the merged model. A new list: Lightning is walking the old one.
+        trainer.callbacks = sorted(trainer.callbacks, key=lambda one: one is not self)
+        self._copies_buffers = getattr(model, "broadcast_buffers", True)
         self._optimizers = list(trainer.optimizers)
         for optimizer in self._optimizers:
             ddp.attach(model, optimizer, **self._options)
@@ -79,10 +83,12 @@ class Attaching:
         run_all_pending()
         self._replicas_differ = True
 
-    def on_train_end(self, _: Any, module: torch.nn.Module, *__: Any) -> None:
+    def on_train_end(self, trainer: Any, module: torch.nn.Module, *_: Any) -> None:
         """Merge the replicas; a checkpoint's tensors share their memory with the model."""
         if self._replicas_differ:
-            average_parameters(module, buffers="auto")
+            averages = (getattr(one, "_average_model", None) for one in trainer.callbacks)
+            for model in (module, *(one for one in averages if isinstance(one, torch.nn.Module))):
+                average_parameters(model, buffers="auto" if self._copies_buffers else "statistics")
             self._replicas_differ = False
 
     on_validation_start = on_save_checkpoint = on_train_end

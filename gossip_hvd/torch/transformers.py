@@ -25,6 +25,7 @@ from torch.nn.parallel import DistributedDataParallel
 import gossip_hvd.torch as hvd
 from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.job import session
 from gossip_hvd.job.environment import several_ranks
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.accelerate import GossipAccelerator, in_two_turns, job_in_states, plain
@@ -141,6 +142,19 @@ class GossipCallback(transformers.TrainerCallback):  # type: ignore[misc]
         """As after a step."""
         if control.should_evaluate or control.should_save or control.should_training_stop:
             self._merge(args, model)
+
+    def on_save(self, *_: Any, optimizer: Any = None, **__: Any) -> None:
+        """Warn if a later callback has asked for this, so that no merge came before."""
+        if self._replicas_differ and not plain(optimizer).gossip.method.needs.replicated:
+            current = session.current()
+            if current.reports is not None and len(current.cluster.nodes) > 1:
+                current.reports.warn(
+                    "unmerged in a trainer",
+                    "the trainer has evaluated or saved replicas that were not merged. Put "
+                    "GossipCallback after the callbacks that set should_evaluate or should_save.",
+                )
+
+    on_evaluate = on_save
 
     def on_train_end(self, args: Any, *_: Any, model: torch.nn.Module, **__: Any) -> None:
         """Merge the replicas."""

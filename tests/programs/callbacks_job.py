@@ -5,11 +5,13 @@ Two nodes mix to the exact mean. So with plain SGD they learn what the library l
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 import warnings
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 if "TORCHELASTIC_RUN_ID" in os.environ:
     sys.modules.update(horovod=None, mpi4py=None)
@@ -65,6 +67,11 @@ def weights(model: Any) -> torch.Tensor:
     return parameters_to_vector(model.parameters()).detach()
 
 
+def of_all_ranks(value: Any) -> list[Any]:
+    dist.all_gather_object(values := [None, None], value)
+    return values
+
+
 def assert_saved(model: Any, state: dict[str, torch.Tensor]) -> None:
     """On every rank the model is the saved one, although delayed timing leaves replicas apart."""
     torch.testing.assert_close(dict(model.state_dict()), dict(state), rtol=0, atol=0)
@@ -104,15 +111,32 @@ def hugging_face() -> None:
     assert_saved(delayed.model, saved.state_dict())
     assert not torch.allclose(weights(delayed.model), weights(control.model))
 
+    class Saving(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            control.should_save = True
+
+    for order in (1, -1):
+        with mock.patch.object(logging.getLogger("gossip_hvd"), "handle") as handle:
+            trained("order", *[Saving(), GossipCallback(timing="delayed")][::order])
+        told = any("were not merged" in call[0][0].getMessage() for call in handle.call_args_list)
+        assert dist.get_rank() or told == (order == -1)
+
 
 def with_lightning() -> None:
-    def fitted(name: str, *callbacks: Any, manual: bool = False, resume: Any = None) -> Any:
-        keep = pl.callbacks.ModelCheckpoint(FOLDER / name, "{epoch}", save_top_k=-1)
+    def fitted(
+        name: str, *callbacks: Any, manual: bool = False, resume: Any = None, epochs: int = 2
+    ) -> Any:
+        strategy = pl.strategies.DDPStrategy(
+            find_unused_parameters=manual, broadcast_buffers=name != "own"
+        )
+        keep = pl.callbacks.ModelCheckpoint(
+            FOLDER / name, "{epoch}", save_top_k=0 if "swa" in name else -1
+        )
         trainer = pl.Trainer(
             accelerator="cpu",
             devices=2,
-            strategy="ddp_find_unused_parameters_true" if manual else "ddp",
-            max_epochs=2,
+            strategy=strategy,
+            max_epochs=epochs,
             accumulate_grad_batches=1 if manual else 2,
             callbacks=[*callbacks, keep],
             logger=False,
@@ -132,6 +156,17 @@ def with_lightning() -> None:
     assert_saved(
         delayed.lightning_module, torch.load(FOLDER / "l-delayed/epoch=1.ckpt")["state_dict"]
     )
+    ends = []
+    for order in (1, -1):
+        swa = pl.callbacks.StochasticWeightAveraging(0.1, swa_epoch_start=1)
+        both = [swa, lightning.GossipCallback(timing="delayed")][::order]
+        ends += of_all_ranks(weights(fitted(f"swa{order}", *both, epochs=3).model).tolist())
+    assert ends == ends[:1] * 4, "one averaged model, whatever the order of the callbacks"
+    mark = pl.callbacks.LambdaCallback(
+        on_train_start=lambda _, net: net.register_buffer("mark", torch.tensor(dist.get_rank()))
+    )
+    for name, marks in (("own", [0, 1]), ("copied", [0, 0])):
+        assert of_all_ranks(fitted(name, mark, lightning.GossipCallback()).model.mark) == marks
     control = fitted("m-ddp", manual=True)
     two = fitted("m-gossip", lightning.GossipCallback(), manual=True)
     assert [optimizer.gossip.round for optimizer in two.optimizers] == [8, 8]
