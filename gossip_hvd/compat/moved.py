@@ -59,9 +59,9 @@ JOINED = {
     "torch.basics": "timeline",
     "torch.elastic.state": "whole",
     "torch.operations.allreduce": "grouped_allreduce sparse_allreduce",
+    "transport.estimator": "link",
     "transport.flows": "parcels",
     "transport.simulated": "faults",
-    "transport.traffic": "link",
 }
 """Modules, and the former ones of the same folder that each has taken in."""
 

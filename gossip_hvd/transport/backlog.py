@@ -6,15 +6,45 @@ A small MPI message is complete once the kernel has its bytes, so MPI cannot say
 from __future__ import annotations
 
 import ctypes
+import math
 import sys
 from collections.abc import Iterable
 from pathlib import Path
+
+from gossip_hvd.transport import Wire
+from gossip_hvd.transport.estimator import PROMPT, QUEUE
+from gossip_hvd.transport.traffic import FEWEST, ORDER_TIMEOUT, SHALLOW, SMALLEST, Traffic
 
 SIOCOUTQNSD = 0x894B
 """The request for a socket's unsent bytes; see ``linux/sockios.h``."""
 
 # Unlike ``fcntl.ioctl`` it keeps Python's lock, which another thread would take after every socket.
 _ioctl = ctypes.PyDLL(None).ioctl
+
+
+class Backlog:
+    """Keeps the queue in the sockets shallow during one stage, so that its order holds on the link.
+
+    With latency a window is many segments long, and sends complete at once. The sockets of all
+    peers would then share the link, and the slowest connection would leave it idle at the end.
+    """
+
+    def __init__(self, wire: Wire, traffic: Traffic) -> None:
+        self._wire, self._link, self._clock = wire, traffic.link, traffic.clock
+        self._unsent, self._changed_at, self._full_until = 0, 0.0, -math.inf
+        self._stalled = False
+
+    def is_full(self) -> bool:
+        """Whether sends must wait; never again once a straggler has stalled the sockets."""
+        now = self._clock()
+        if now >= self._full_until and not self._stalled:  # It takes a system call for each socket.
+            before, self._unsent = self._unsent, self._wire.backlog()
+            if self._unsent != before:
+                self._changed_at = now
+            if self._unsent > max(FEWEST * SMALLEST, self._link.rate * SHALLOW * QUEUE):
+                self._full_until = now + PROMPT
+                self._stalled = now > self._changed_at + ORDER_TIMEOUT
+        return now < self._full_until and not self._stalled
 
 
 def tcp_sockets() -> set[int]:

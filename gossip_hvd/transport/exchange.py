@@ -5,9 +5,8 @@ sender waits for the request. So data never arrives before its buffer is posted,
 fast node cannot delay the current round of a slow one, and the receiver decides in which order its
 link is used, and in pieces or fused messages of which size (see ``flows``).
 
-Each peer has its own part of the bytes that may be in flight (see ``traffic``), so that the
-transfers with all peers end together. Messages may be added cell by cell, as their memory becomes
-free; their number is known from the beginning.
+Requests and sends pass through the same scheduler (see ``traffic``). Messages may be added chunk by
+chunk, as their memory becomes free; their number is known from the beginning.
 
 On a link with latency every request and every handshake of MPI would cost a trip. There both ends
 cut all data into the wire's *fragments*, which need no handshake, and a sender has a *credit* of
@@ -29,9 +28,9 @@ from gossip_hvd.errors import PlanError
 from gossip_hvd.failures.deadlock import OWN_DECISION
 from gossip_hvd.failures.events import Recorder
 from gossip_hvd.transport import Wire
+from gossip_hvd.transport.backlog import Backlog
 from gossip_hvd.transport.flows import MOST_PARTS, REST, Flows, Piece, as_one, fused
 from gossip_hvd.transport.flows import Message as Message
-from gossip_hvd.transport.ordered import ordered_flows
 from gossip_hvd.transport.traffic import Traffic
 
 KINDS = {"data": 0, "request": 1, "note": 2, "gather": 3, "vote": 4, "answer": 5, "again": 6}
@@ -68,7 +67,7 @@ class Exchange:
         purpose: number and kind of the round, which requests carry: if one rank averages and the
             other trains, both find out at once.
         gated: whether messages must be requested; not within a node.
-        ordered: whether all ranks add their messages in about the same order; see ``ordered``.
+        ordered: whether all ranks add their messages in about the same order; see ``Flows``.
         sharers: how many ranks transfer over this rank's uplink at the same time.
         asking: limits what this rank requests, over all its exchanges; None for no limit.
         sending: likewise, limits what it sends.
@@ -105,11 +104,9 @@ class Exchange:
         if gated:  # That of sockets changes when connections are made and nodes are lost.
             asking.link.round_trip, asking.link.sharers = wire.round_trip, sharers
         self._fragment = wire.fragment if gated else 0
-        if ordered:
-            self._unrequested, self._unsent = ordered_flows(turn, coming, going, wire, asking)
-        else:
-            self._unrequested = Flows(turn, coming, asking, self._fragment)
-            self._unsent = Flows(turn, going, sending, self._fragment)
+        backlog = Backlog(wire, asking) if ordered and self._fragment else None
+        self._unrequested = Flows(turn, coming, asking, self._fragment, ordered=ordered)
+        self._unsent = Flows(turn, going, sending, self._fragment, ordered=ordered, backlog=backlog)
         self._expected = Counter(going)
         # A sender that uses its credit cannot know which messages its receiver would fuse.
         self._fused_bytes = asking.whole if gated and not self._fragment else 0

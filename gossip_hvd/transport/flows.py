@@ -12,20 +12,26 @@ receiver decides which ones, and its request names them all. No value depends on
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Any
 
 import numpy as np
 
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.transport.traffic import UNEVEN, Sharing, Traffic, Turn
+from gossip_hvd.transport.backlog import Backlog
+from gossip_hvd.transport.estimator import QUEUE
+from gossip_hvd.transport.traffic import Queue, Sharing, Traffic
 
 SMALL = 1 << 17
 """Bytes up to which a message may be fused with others."""
 
 MOST_PARTS = 28
 """As many as a request of 256 bytes can name."""
+
+REQUEST_TIMEOUT = 4 * QUEUE
+"""Seconds for which a message that is partly sent keeps the link for its next piece."""
 
 REST = 0
 """As the size of a piece: all that is left of its message."""
@@ -40,6 +46,7 @@ class Message:
         tag: the same at both ends, unique in the exchange for this pair of ranks.
         data: what is sent, or where it is received; 1-D bytes.
         cell: index of its chunk, or -1.
+        position: see ``Queue``.
         allowed: bytes that its sender may send so far; -1 before the first.
         begun: bytes of its pieces that have been given to the wire.
         moved: bytes of those that are complete.
@@ -49,6 +56,7 @@ class Message:
     tag: int
     data: Bytes
     cell: int = -1
+    position: int = field(default=0, init=False)
     allowed: int = field(default=-1, init=False)
     begun: int = field(default=0, init=False)
     moved: int = field(default=0, init=False)
@@ -126,7 +134,6 @@ class Piece:
         data: the bytes.
         since: when they were given to the wire.
         queued: bytes that were in flight then, these included.
-        queue: among whose bytes in flight it counts; usually its peer.
         later: the wire's handles of its fragments, but for the one that is being tested.
     """
 
@@ -134,7 +141,6 @@ class Piece:
     data: Bytes
     since: float = 0.0
     queued: int = 0
-    queue: int = 0
     later: Sequence[Any] = ()
 
 
@@ -146,28 +152,45 @@ class Flows:
         peers: of all messages that will come.
         traffic: of their direction.
         fragment: see ``Wire.fragment``.
+        ordered: whether peers have the link one after the other, in the order of their messages.
+            In each segment a node has one sender and one receiver. So if all nodes keep one order,
+            as during backward, every link carries one transfer at a time, at its full rate.
+        backlog: holds back sends that would only wait in the sockets.
 
     Attributes:
         left: messages that are not complete.
     """
 
     def __init__(
-        self, turn: Turn, peers: Sequence[int], traffic: Traffic, fragment: int = 0
+        self,
+        turn: tuple[int, int],
+        peers: Sequence[int],
+        traffic: Traffic,
+        fragment: int = 0,
+        *,
+        ordered: bool = False,
+        backlog: Backlog | None = None,
     ) -> None:
         self._turn, self._traffic, self._unit = turn, traffic, max(1, fragment)
         self.left = self._unbegun = self._unweighed = len(peers)
+        self._backlog = backlog
+        self._partly_sent: dict[Queue, float] = {}
         self._counts = Counter(peers)
         self._bytes: Counter[int] = Counter()
         self._unfinished = Counter(peers)
         self._spent: Counter[int] = Counter()
-        self._queues: dict[int, deque[tuple[Message, int | None]]] = {}
+        self._ordered, self._position, self._last_peer = ordered, 0, -1
+        self._queues: dict[Queue, deque[tuple[Message, int | None]]] = {}
         if peers:
-            traffic.begin(turn)
+            traffic.begin(turn[0])
 
     def weigh(self, message: Message) -> None:
-        """Count a message for its peer's part of the link."""
+        """Give a message its position, and count it for its peer's part of the link."""
         self._bytes[message.peer] += max(1, message.data.nbytes)
         self._unweighed -= len(message.parts)
+        if self._ordered and message.peer != self._last_peer:
+            self._position, self._last_peer = self._position + 1, message.peer
+        message.parts[0].position = self._position
 
     def add(self, message: Message, size: int | None = None) -> None:
         """Add one piece of that size; by default the whole message, to be cut as traffic says."""
@@ -181,10 +204,11 @@ class Flows:
 
     def allow_on_credit(self, message: Message) -> None:
         """Add as much of a message as is left of its peer's credit, without a request."""
-        loads, peer = self._loads, message.peer
-        if peer not in loads:  # All its messages were requested, and have been sent.
+        peer = message.peer
+        if not self._unfinished[peer]:  # All its messages were requested, and have been sent.
             return
-        left = round(self._traffic.credit * loads[peer] / loads.total()) - self._spent[peer]
+        spent = self._spent.total() if self._ordered else self._spent[peer]
+        left = round(self._traffic.credit * self._part(peer)) - spent
         if left > 0:
             stop = min(self._whole_fragments(left), message.data.nbytes)
             self._spent[peer] += stop
@@ -196,50 +220,73 @@ class Flows:
         # Until all sizes are known, the first peer must not seem to have the whole link.
         return self._counts if self._unweighed else self._bytes
 
+    def _part(self, peer: int) -> float:
+        return 1.0 if self._ordered else self._loads[peer] / self._loads.total()
+
     def _whole_fragments(self, nbytes: int) -> int:
         return -(-nbytes // self._unit) * self._unit
 
     @property
     def queued(self) -> bool:
         """Whether some piece has not been started."""
-        return any(self._queues.values())
+        return bool(self._queues)
 
     def release(self, go: Callable[[Piece], None]) -> None:
         """Start the pieces that traffic allows now."""
-        if not self.queued:
+        if not self._queues:
             return
-        traffic, (sharing, parts) = self._traffic, self._shares()
-        for peer, queue in self._queues.items():
-            while queue and not self._waits(queue[0][0]):
-                message, size = queue[0]
-                rest = message.data.nbytes - message.begun
-                wanted = traffic.piece(rest, parts[peer], sharing) if size is None else size
-                nbytes = min(self._whole_fragments(wanted) or rest, rest)
-                if not traffic.take(self._turn, peer, parts[peer], nbytes, sharing):
-                    break
-                if size is not None or nbytes == rest:
-                    queue.popleft()
-                go(self._cut(message, nbytes))
+        loads = self._unfinished if self._ordered else self._loads  # An order holds to the end.
+        sharing = Sharing.of(loads.values(), ordered=self._ordered)
+        blocked: dict[int, int] = {}  # by peer, the position that has to wait; lowest first
+        for queue in sorted(self._queues, key=attrgetter("position")):
+            if queue.peer not in blocked:
+                first = queue.position <= next(iter(blocked.values()), queue.position)
+                if not self._release(queue, sharing, first, go):
+                    blocked[queue.peer] = queue.position
 
-    def _shares(self) -> tuple[Sharing, Mapping[int, float]]:
-        """How the queues share the link, and the part of each."""
-        loads = self._loads
-        total, least = loads.total(), min(loads.values())
-        sharing = Sharing(least / total, max(loads.values()) > UNEVEN * least)
-        return sharing, {peer: load / total for peer, load in loads.items()}
+    def _release(
+        self, queue: Queue, sharing: Sharing, first: bool, go: Callable[[Piece], None]
+    ) -> bool:
+        """Start the pieces of one queue; returns whether it is empty."""
+        traffic, waiting, part = self._traffic, self._queues[queue], self._part(queue.peer)
+        while waiting:
+            if self._link_is_taken(queue):
+                return False
+            message, size = waiting[0]
+            rest = message.data.nbytes - message.begun
+            wanted = traffic.piece(rest, part, sharing) if size is None else size
+            nbytes = min(self._whole_fragments(wanted) or rest, rest)
+            if not traffic.take(queue, part, nbytes, sharing, first=first):
+                return False
+            if size is not None or nbytes == rest:
+                waiting.popleft()
+            go(self._cut(message, nbytes))
+            if nbytes == rest:
+                self._partly_sent.pop(queue, None)
+            elif self._ordered:
+                self._partly_sent[queue] = traffic.clock()
+        del self._queues[queue]
+        return True
 
-    def _queue_of(self, message: Message) -> int:
-        return message.peer
+    def _link_is_taken(self, queue: Queue) -> bool:
+        """Whether earlier sends still use the link; they are complete once a socket has them."""
+        if self._backlog:
+            return self._backlog.is_full()
+        return any(
+            other < queue and other.peer != queue.peer
+            for other, sent_at in self._partly_sent.items()
+            if self._traffic.clock() < sent_at + REQUEST_TIMEOUT
+        )
 
-    def _waits(self, message: Message) -> bool:
-        """Whether it lets other messages go first."""
-        return False
+    def _queue_of(self, message: Message) -> Queue:
+        flight, stage = self._turn
+        return Queue(flight, message.parts[0].position, stage, message.peer)
 
     def over(self, piece: Piece) -> bool:
         """Note that a piece is complete; returns whether its whole message is."""
         message = piece.message
         peer, nbytes = message.peer, piece.data.nbytes
-        self._traffic.give_back(self._turn, piece.queue, nbytes, piece.since, piece.queued)
+        self._traffic.give_back(self._queue_of(message), nbytes, piece.since, piece.queued)
         message.moved += nbytes
         if message.moved < message.data.nbytes:
             return False
@@ -251,13 +298,13 @@ class Flows:
 
     def waiting(self) -> list[Message]:
         """The messages of which a piece has not been started."""
-        return [message for queue in self._queues.values() for message, _ in queue]
+        return [message for queue in list(self._queues.values()) for message, _ in queue]
 
     def _cut(self, message: Message, nbytes: int) -> Piece:
         start, message.begun = message.begun, message.begun + nbytes
         if message.begun == message.data.nbytes:
             self._unbegun -= len(message.parts)
             if not self._unbegun:
-                self._traffic.all_begun(self._turn)
+                self._traffic.all_begun(self._turn[0])
         traffic, data = self._traffic, message.data[start : message.begun]
-        return Piece(message, data, traffic.clock(), traffic.in_flight, self._queue_of(message))
+        return Piece(message, data, traffic.clock(), traffic.in_flight)

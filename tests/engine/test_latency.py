@@ -16,7 +16,8 @@ from gossip_hvd.methods import method_of
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.transport import EAGER
-from gossip_hvd.transport.traffic import ASSUMED, Traffic
+from gossip_hvd.transport.estimator import ASSUMED
+from gossip_hvd.transport.traffic import Traffic
 
 TICK = 1e-3
 

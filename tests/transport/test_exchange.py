@@ -18,6 +18,7 @@ from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import PeerLostError, PlanError
 from gossip_hvd.failures.events import Recorder
 from gossip_hvd.transport import EAGER
+from gossip_hvd.transport.estimator import QUEUE, SLOW, SLOW_WINDOWS, TRIPS
 from gossip_hvd.transport.exchange import (
     KINDS,
     SEQUENCES,
@@ -30,15 +31,7 @@ from gossip_hvd.transport.exchange import (
 )
 from gossip_hvd.transport.flows import MOST_PARTS, REST, SMALL
 from gossip_hvd.transport.simulated import MemoryWire, Switchboard
-from gossip_hvd.transport.traffic import (
-    LATE,
-    QUEUE,
-    SLOW,
-    SLOW_WINDOWS,
-    SMALLEST,
-    TRIPS,
-    Traffic,
-)
+from gossip_hvd.transport.traffic import LATE, SMALLEST, Queue, Traffic
 
 
 def exchange_of(
@@ -223,19 +216,21 @@ def test_a_newer_flight_uses_the_link_while_peers_of_the_older_one_are_late() ->
     now = [0.0]
     traffic = Traffic(2, clock=lambda: now[0])
     for flight in (0, 1):
-        traffic.begin((flight, 0))
-    assert traffic.take((0, 0), 1, 1.0, 1)
-    assert not traffic.take((1, 0), 2, 1.0, 1)
+        traffic.begin(flight)
+    assert traffic.take(Queue(0, 0, 0, 1), 1.0, 1)
+    assert not traffic.take(Queue(1, 0, 0, 2), 1.0, 1)
     now[0] += LATE / 2
-    assert traffic.take((0, 0), 1, 1.0, 1), "this request must be allowed; it restarts the time"
+    assert traffic.take(Queue(0, 0, 0, 1), 1.0, 1), (
+        "this request must be allowed; it restarts the time"
+    )
     now[0] += 0.9 * LATE
-    assert not traffic.take((1, 0), 2, 1.0, 1)
+    assert not traffic.take(Queue(1, 0, 0, 2), 1.0, 1)
     now[0] += 0.2 * LATE
-    assert traffic.take((1, 0), 2, 1.0, 1)
-    assert not traffic.take((1, 0), 2, 1.0, 1), "only one message from each peer is allowed"
-    traffic.give_back((1, 0), 2, 1, 0.0)
-    traffic.give_back((0, 0), 1, 1, 0.0)
-    assert not traffic.take((1, 0), 2, 1.0, 1), (
+    assert traffic.take(Queue(1, 0, 0, 2), 1.0, 1)
+    assert not traffic.take(Queue(1, 0, 0, 2), 1.0, 1), "only one message from each peer is allowed"
+    traffic.give_back(Queue(1, 0, 0, 2), 1, 0.0)
+    traffic.give_back(Queue(0, 0, 0, 1), 1, 0.0)
+    assert not traffic.take(Queue(1, 0, 0, 2), 1.0, 1), (
         "the older flight receives again, so the newer one must wait"
     )
 
@@ -326,18 +321,20 @@ class ModelledLink:
         self.now, self.free, self.latency = 0.0, 0.0, latency
         self.traffic = Traffic(1 << 20, 1 << 18, adapts=True, clock=lambda: self.now)
         self.traffic.link.round_trip = latency
-        self.traffic.begin((0, 0))
+        self.traffic.begin(0)
         self.coming: deque[tuple[float, int, float, int]] = deque()
 
     def run(self, rate: float, seconds: float) -> tuple[float, float, int]:
         """The part of the rate that was used, and the last piece's time in the queue and size."""
         begin, moved = self.now, 0
         while self.now < begin + seconds:
-            while self.traffic.take((0, 0), 1, 1.0, size := self.traffic.piece(1 << 22, 1.0)):
+            while self.traffic.take(
+                Queue(0, 0, 0, 1), 1.0, size := self.traffic.piece(1 << 22, 1.0)
+            ):
                 self.free = max(self.free, self.now + self.latency) + size / rate
                 self.coming.append((self.free, size, self.now, self.traffic.in_flight))
             self.now, size, since, queued = self.coming.popleft()
-            self.traffic.give_back((0, 0), 1, size, since, queued)
+            self.traffic.give_back(Queue(0, 0, 0, 1), size, since, queued)
             moved += size
         return moved / rate / (self.now - begin), self.now - since - self.latency, size
 

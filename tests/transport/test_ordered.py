@@ -6,18 +6,12 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from gossip_hvd.transport.backlog import tcp_sockets, unsent_bytes
-from gossip_hvd.transport.flows import Message, as_one
-from gossip_hvd.transport.ordered import (
-    BACKLOG,
-    ORDER_TIMEOUT,
-    REQUEST_TIMEOUT,
-    TRIP_PART,
-    OrderedRequests,
-    RequestPacedSends,
-    ordered_flows,
-)
-from gossip_hvd.transport.traffic import ASSUMED, Link, Traffic
+from gossip_hvd.transport.backlog import Backlog, tcp_sockets, unsent_bytes
+from gossip_hvd.transport.estimator import ASSUMED
+from gossip_hvd.transport.exchange import Exchange
+from gossip_hvd.transport.flows import REQUEST_TIMEOUT, Flows, Message, as_one
+from gossip_hvd.transport.simulated import Switchboard
+from gossip_hvd.transport.traffic import ORDER_TIMEOUT, Traffic
 
 
 class Clock:
@@ -41,7 +35,7 @@ def released(flows):
 
 def requests(peers):
     traffic = Traffic(20, 10, clock=(clock := Clock()))
-    flows = OrderedRequests((0, 0), peers, traffic, 0)
+    flows = Flows((0, 0), peers, traffic, ordered=True)
     for message in messages_of(flows, peers):
         flows.add(message)
     return flows, traffic, clock
@@ -69,13 +63,60 @@ def test_a_straggler_does_not_keep_a_receiver_from_its_other_peers():
         for piece in pieces:
             late.append(piece) if piece.message.peer == 1 else flows.over(piece)
     assert flows.left == 1
-    for piece in late:
-        flows.over(piece)
+    while late:
+        flows.over(late.pop(0))
+        late += released(flows)
     assert (flows.left, traffic.in_flight) == (0, 0)
 
 
+def test_a_straggler_with_many_small_segments_is_waited_for_once():
+    peers, traffic = [1, 2] * 5, Traffic(30, 30, clock=(clock := Clock()))
+    flows = Flows((0, 0), peers, traffic, ordered=True)
+    for message in messages_of(flows, peers):
+        flows.add(message)
+    assert len(released(flows)) == 1
+    clock.now += 1.1 * ORDER_TIMEOUT
+    while pieces := released(flows):
+        for piece in pieces:
+            if piece.message.peer == 2:
+                flows.over(piece)
+    assert flows.left == 5
+
+
+@pytest.mark.parametrize("fragment", [0, 8])
+@pytest.mark.parametrize("seed", range(20))
+def test_all_bytes_arrive_if_every_rank_has_another_order(seed, fragment):
+    random, board, clock = np.random.default_rng(seed), Switchboard(4, seed=seed), Clock()
+    shifts = random.integers(1, 4, 6).tolist()
+    values = [random.integers(256, size=(4, n), dtype=np.uint8) for n in random.integers(1, 90, 6)]
+    received, ends = [np.zeros_like(one) for one in values], []
+    for me in range(4):
+        comes, goes = (
+            [
+                Message((me + sign * shifts[i]) % 4, 1000 + i, data[i][me])
+                for i in random.permutation(6).tolist()
+            ]
+            for sign, data in ((-1, received), (1, values))
+        )
+        wire = board.wire(me)
+        wire.fragment = fragment
+        limits = {name: Traffic(32, 16, clock=clock) for name in ("asking", "sending")}
+        peers = ([one.peer for one in messages] for messages in (comes, goes))
+        ends.append(end := Exchange(wire, 0, 0, *peers, ordered=True, **limits))
+        end.receive(comes)
+        end.send(goes)
+    while not all(end.done for end in ends):
+        clock.now += 1e-3
+        assert clock.now < 10
+        for end in ends:
+            end.poll()
+    for shift, sent, got in zip(shifts, values, received, strict=True):
+        assert np.array_equal(got, np.roll(sent, shift, axis=0))
+    assert board.idle()
+
+
 def test_a_sender_serves_the_receiver_first_that_is_behind():
-    flows = RequestPacedSends((0, 0), [1, 2, 3, 3], clock := Clock())
+    flows = Flows((0, 0), [1, 2, 3, 3], Traffic(clock=(clock := Clock())), ordered=True)
     older, newer, *small = messages_of(flows, [1, 2, 3, 3])
     flows.allow(newer, 10)
     assert [piece.message for piece in released(flows)] == [newer]
@@ -92,31 +133,24 @@ def test_a_sender_serves_the_receiver_first_that_is_behind():
     assert {piece.message for piece in released(flows)} == {older, newer, fused}
 
 
-def far_sends(peers, requested_first=(), credit=0, round_trip=0.0):
-    wire = SimpleNamespace(fragment=10, unsent=0, backlog=lambda: wire.unsent)
-    asking = SimpleNamespace(clock=Clock(), credit=credit, link=Link(), begin=lambda turn: None)
-    asking.link.round_trip = round_trip
-    requests, sends = ordered_flows((0, 0), [9] * len(requested_first), peers, wire, asking)
-    for tag in requested_first:
-        requests.weigh(Message(9, tag, np.zeros(30, np.uint8)))
-    return sends, messages_of(sends, peers), wire, asking.clock
+def far_sends(peers, credit=0, rate=0.0):
+    wire = SimpleNamespace(unsent=0, backlog=lambda: wire.unsent)
+    traffic = Traffic(adapts=True, clock=Clock())
+    traffic.link.rate = rate
+    if credit:
+        traffic.link.round_trip, traffic.link.sharers = 1.0, ASSUMED / credit
+    sends = Flows((0, 0), peers, traffic, 10, ordered=True, backlog=Backlog(wire, traffic))
+    return sends, messages_of(sends, peers), wire, traffic.clock
 
 
 def sent_tags(flows):
     return [piece.message.tag for piece in released(flows) + released(flows)]
 
 
-@pytest.mark.parametrize(
-    ("peers", "round_trip", "enough"),
-    [
-        ([1, 2, 3], 0.04, BACKLOG),
-        ([1, 1, 3], 0.04, TRIP_PART * ASSUMED * 0.04),
-        ([1, 1, 1], 0.04, TRIP_PART * ASSUMED * 0.04),
-        ([1, 1, 1], 0.004, BACKLOG),
-    ],
-)
-def test_with_latency_a_sender_lets_its_sockets_drain(peers, round_trip, enough):
-    flows, (first, second, _), wire, clock = far_sends(peers, round_trip=round_trip)
+@pytest.mark.parametrize("peers", [[1, 2, 3], [1, 1, 1]])
+@pytest.mark.parametrize(("rate", "enough"), [(0, 192 << 10), (6e6, 192 << 10), (125e6, 2_500_000)])
+def test_with_latency_a_sender_lets_its_sockets_drain(peers, rate, enough):
+    flows, (first, second, _), wire, clock = far_sends(peers, rate=rate)
     flows.allow(first, 30)
     assert sent_tags(flows) == [0]
     flows.allow(second, 30)
@@ -127,22 +161,23 @@ def test_with_latency_a_sender_lets_its_sockets_drain(peers, round_trip, enough)
     assert sent_tags(flows) == [1]
 
 
-@pytest.mark.parametrize("unsent", [0, 2 * BACKLOG])
-def test_with_latency_a_straggler_stops_a_sender_until_the_timeout(unsent):
-    flows, (_, *others), wire, clock = far_sends([1, 2, 3])
-    wire.unsent, clock.now = unsent, 100.0
-    for message in others:
-        flows.allow(message, 30)
+def test_with_latency_a_straggler_stops_a_sender_once_and_until_the_timeout():
+    flows, (_, second, third), wire, clock = far_sends([1, 2, 3])
+    wire.unsent, clock.now = 1 << 20, 100.0
+    flows.allow(second, 30)
     assert not sent_tags(flows)
     clock.now += 1.1 * ORDER_TIMEOUT
-    assert sorted(sent_tags(flows)) == [1, 2]
+    assert sent_tags(flows) == [1]
+    wire.unsent, clock.now = 2 << 20, clock.now + 0.01
+    flows.allow(third, 30)
+    assert sent_tags(flows) == [2]
 
 
-def test_with_latency_a_sender_keeps_the_order_of_requests_and_not_that_of_gradients():
-    flows, messages, *_ = far_sends([1, 2, 3], requested_first=[2, 1, 0])
-    for message in reversed(messages):
-        flows.allow(message, 30)
-        assert sent_tags(flows) == [message.tag]
+def test_with_latency_a_sender_keeps_the_order_but_waits_for_no_request():
+    flows, (_, second, third), *_ = far_sends([1, 2, 3])
+    flows.allow(third, 30)
+    flows.allow(second, 30)
+    assert sent_tags(flows) == [1, 2]
 
 
 def test_the_first_messages_have_all_the_credit():
