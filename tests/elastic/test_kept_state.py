@@ -99,9 +99,10 @@ def test_sparse_nodes_share_one_model_without_a_dense_mean(timing, ratio, monkey
 
 @pytest.mark.slow
 def test_the_shared_models_differ_if_nothing_is_taken_back(monkeypatch):
-    """Tests the check itself."""
+    """Tests the check itself. About one seed in thirty loses a node at such a moment."""
     use(monkeypatch, Sparse(compression_ratio=20, gain=1.0))
-    monkeypatch.setattr(kept_state.Undo, "apply", lambda self: None)
-    with pytest.raises(AssertionError, match="differ"):
-        for seed in range(40):
+    with monkeypatch.context() as broken, pytest.raises(AssertionError, match="differ"):
+        broken.setattr(kept_state.Undo, "apply", lambda self: None)
+        for seed in range(100, 400):
             losses_training.run("tried", "awc", seed)
+    losses_training.run("tried", "awc", seed)
