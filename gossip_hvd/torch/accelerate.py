@@ -11,7 +11,6 @@ from __future__ import annotations
 __all__ = ["GossipAccelerator", "attach"]
 
 import gc
-import logging
 import os
 import weakref
 from collections import Counter
@@ -41,12 +40,11 @@ from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.buffers import broadcast_model
 from gossip_hvd.torch.distributed import init_process_group, wait_for_all
+from gossip_hvd.torch.torchrun import warn
 from gossip_hvd.torch.training.events import trainings
 from gossip_hvd.torch.training.local_parameters import all_optimizers
 from gossip_hvd.torch.training.torch_front import TorchGossip
 from gossip_hvd.torch.training.wrapped import is_distributed, weakly
-
-log = logging.getLogger("gossip_hvd")
 
 SHARDING = ("deepspeed_plugin", "fsdp_plugin", "megatron_lm_plugin", "parallelism_config")
 """Arguments of ``Accelerator`` that divide the model among ranks."""
@@ -140,7 +138,7 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
             arguments["dataloader_config"] = DataLoaderConfiguration(use_seedable_sampler=True)
         for name in SHARDING:
             if arguments.pop(name, None):
-                _warn(f"{name} has no effect: with gossip every rank holds the whole model.")
+                warn(f"{name} has no effect: with gossip every rank holds the whole model.")
         with job_in_states():
             super().__init__(**arguments)
         self._begin(gossip)
@@ -225,7 +223,7 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         if not (named := self._names(optimizer)):
             self._foreign[optimizer] = len(optimizer.param_groups)
         elif _lack_gossip(p for _, p in named):
-            _warn(
+            warn(
                 f"{type(optimizer).__name__} was not prepared, so clipping before its first step "
                 "has seen one rank's gradient. Pass it to accelerator.prepare."
             )
@@ -349,7 +347,7 @@ def job_in_states() -> Iterator[None]:
     """Within it, Accelerate's states find a process group; afterwards they know the job."""
     if PartialState._shared_state:
         if PartialState().distributed_type == DistributedType.NO and hvd.size() > 1:
-            _warn(
+            warn(
                 "a PartialState or Accelerator that was created earlier took every rank for the "
                 "only process. Create GossipAccelerator or TrainingArguments before it."
             )
@@ -382,11 +380,6 @@ def _tell_all_states() -> None:
             tell_ranks(kind())
 
 
-def _warn(text: str) -> None:
-    if hvd.rank() == 0:
-        log.warning("gossip_hvd: %s", text)
-
-
 @cache
 def _turn_off_local_sgd() -> None:
     """Accelerate's ``LocalSGD`` needs ``DistributedDataParallel``, and has no hook."""
@@ -397,7 +390,7 @@ def _turn_off_local_sgd() -> None:
         init(self, accelerator, *args, **kwargs)
         if self.enabled and isinstance(accelerator, GossipAccelerator):
             self.enabled = False
-            _warn(
+            warn(
                 "Accelerate's LocalSGD has no effect. Use GossipAccelerator(gossip={'method': "
                 f"'local_sgd', 'period': {self.local_sgd_steps}}})."
             )
