@@ -19,7 +19,7 @@ import sys
 import time
 
 from benchmarks.race.saving import add_save
-from gossip_hvd.transport.implementations import MPIRUN
+from gossip_hvd.transport.mpi.implementations import MPIRUN
 
 BATCH = 64
 """Samples of each rank in an equal batch."""

@@ -27,12 +27,14 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("torch",),
     ("torch/training",),
     ("torch/operations", "adapter", "checkpoint"),
-    ("elastic", "analysis", "compat/saved_layout"),
+    ("elastic", "analysis"),
     ("job",),
-    ("observe",),
+    ("observe", "rendezvous"),
     ("engine/state",),
-    ("compat/state_v1",),
     ("engine", "collectives", "settings"),
+    ("transport/sockets",),
+    ("transport/world",),
+    ("transport/mpi", "transport/simulated"),
     ("methods", "transport"),
     ("compression",),
     ("buffer", "topology", "failures"),
@@ -46,11 +48,8 @@ A unit is a folder or a file. The package's ``__init__`` is in a low layer,
 because it imports only the version and the errors.
 """
 
-UPWARDS = ("job/session.py", "gossip_hvd.elastic.session")
-"""The one exception: ``init`` imports fault tolerance if it is asked for."""
-
 IMPORTERS = {
-    "mpi4py": ("transport/",),
+    "mpi4py": ("transport/mpi/",),
     "horovod": ("torch/", "tensorflow/"),
     "torch": ("torch/",),
     "tensorflow": ("tensorflow/",),
@@ -151,19 +150,19 @@ def test_imports_go_down_only(path: Path) -> None:
         there = unit_of(one.module)
         if there is None or there == here or one.typing_only or here not in LAYER_OF:
             continue
-        assert LAYER_OF[there] < LAYER_OF[here] or (str(path), one.module) == UPWARDS, (
+        assert LAYER_OF[there] < LAYER_OF[here], (
             f"gossip_hvd/{path}:{one.line} imports {one.module}: {there} is not below {here}"
         )
 
 
 def test_imports_have_no_cycles() -> None:
-    """This includes imports within a unit, and in ``engine`` also those for annotations."""
+    """This includes imports within a unit, and in the core also those for annotations."""
     needs = {
         path: {
             file_of(one.module)
             for one in imports(path)
             if one.module.startswith("gossip_hvd.")
-            and not (one.typing_only and unit(path) != "engine")
+            and not (one.typing_only and not str(path).startswith(("engine/", "transport/")))
             and file_of(one.module) in FILES
         }
         - {path}
@@ -195,16 +194,15 @@ def test_files_begin_with_a_sentence(path: Path) -> None:
 
 def test_only_one_kind_of_session_knows_that_nodes_may_be_lost() -> None:
     """All others call methods that both kinds have; ``init`` chooses the kind."""
-    theirs = ("elastic/", "commands/", "info/check", "torch/torchrun")  # the last for its sockets
     outside = {
         (str(path), one.module)
         for path in FILES
         for one in imports(path)
         if unit_of(one.module)
         and str(file_of(one.module)).startswith("elastic/")
-        and not str(path).startswith(theirs)
+        and not str(path).startswith(("elastic/", "commands/"))
     }
-    assert outside == {UPWARDS}
+    assert outside == {("adapter/start.py", "gossip_hvd.elastic.session")}
 
 
 def loaded_by(statement: str) -> set[str]:

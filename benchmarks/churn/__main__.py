@@ -22,7 +22,7 @@ from benchmarks.churn.plot import plot
 from benchmarks.churn.summary import summarize
 from benchmarks.race.saving import add_save
 from benchmarks.testbed import Sites, Testbed, exit_on_sigterm, site_sizes
-from gossip_hvd.elastic.launching.launch import INCOMPLETE
+from gossip_hvd.rendezvous.launching.launch import INCOMPLETE
 
 PROGRAM = Path(__file__).with_name("training.py")
 

@@ -15,7 +15,7 @@ from typing import Any
 from benchmarks.race.contenders import Contender
 from benchmarks.race.saving import ROOT
 from benchmarks.testbed import Testbed
-from gossip_hvd.transport.implementations import MPICH_YIELDS
+from gossip_hvd.transport.mpi.implementations import MPICH_YIELDS
 
 PEERS = ROOT / "build" / "peers"
 """The folder for other libraries."""

@@ -14,7 +14,7 @@ from benchmarks.race.contenders import TUNED, Contender
 from benchmarks.race.launch import Bench, launch
 from benchmarks.testbed import LINK, Sites, Testbed
 from benchmarks.to_loss.situations import ENTRANTS, HOSTS, REFERENCE, WEIGHTS, Situation
-from gossip_hvd.transport.tuning import CONNECTIONS
+from gossip_hvd.transport.mpi.tuning import CONNECTIONS
 
 ALONE = "alone"
 

@@ -23,9 +23,9 @@ from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.registry import Adapter, everywhere, register, run_all_pending
 from gossip_hvd.adapter.same_variables import agreed_layout, comparable
+from gossip_hvd.adapter.saved_layout import Rearranged, layout_of_state, warn_of_unmixed_copies
 from gossip_hvd.buffer.blocks import BlockFinder, Segments, layout_of
 from gossip_hvd.buffer.memory import Memory
-from gossip_hvd.compat.saved_layout import Rearranged, layout_of_state, warn_of_unmixed_copies
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Session

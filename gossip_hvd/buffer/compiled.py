@@ -64,7 +64,7 @@ def status() -> str:
 
 def sources() -> list[Path]:
     """The C files of this package that become libraries."""
-    return sorted(set(Path(__file__).parent.parent.glob("*/*.c")) - {PROBE})
+    return sorted(set(Path(__file__).parent.parent.rglob("*.c")) - {PROBE})
 
 
 def _missing(error: OSError) -> str:

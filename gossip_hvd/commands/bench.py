@@ -22,14 +22,14 @@ from gossip_hvd.commands.arguments import (
     whole,
 )
 from gossip_hvd.commands.tables import console, show
-from gossip_hvd.elastic.launching.attended import Attended
-from gossip_hvd.elastic.launching.hosts import for_one_machine
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.info.check import ENVIRONMENT
 from gossip_hvd.job.bare import bare_job, launched
 from gossip_hvd.methods.plan import plain_name
 from gossip_hvd.plain import as_json
 from gossip_hvd.quantities import figure
+from gossip_hvd.rendezvous.launching.attended import Attended
+from gossip_hvd.rendezvous.launching.hosts import for_one_machine
 from gossip_hvd.settings import PREFIX, refuse_unknown, setting
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.topology.sites import NONE

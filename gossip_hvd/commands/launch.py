@@ -12,15 +12,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from gossip_hvd.commands.arguments import PROCESSES, home_path, whole
-from gossip_hvd.elastic.launching.hosts import Host, ranks_of, read_hostfile, read_hosts
-from gossip_hvd.elastic.launching.launch import Launch, Node, listed, settings_of
-from gossip_hvd.elastic.launching.sites import Member, Site, grouped
-from gossip_hvd.elastic.launching.survey import addresses, survey
 from gossip_hvd.elastic.new_nodes import timeout
-from gossip_hvd.elastic.transport.connect import Address
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.rendezvous.launching.hosts import Host, ranks_of, read_hostfile, read_hosts
+from gossip_hvd.rendezvous.launching.launch import Launch, Node, listed, settings_of
+from gossip_hvd.rendezvous.launching.sites import Member, Site, grouped
+from gossip_hvd.rendezvous.launching.survey import addresses, survey
 from gossip_hvd.settings import VARIABLES, refuse_unknown, setting
 from gossip_hvd.topology import sites
+from gossip_hvd.transport.sockets.connect import Address
 
 NAME = "launch"
 HELP = "start a program on several nodes that train on if one of them is lost"

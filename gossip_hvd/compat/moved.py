@@ -19,7 +19,7 @@ DEPRECATED = {
 """Old names that are forwarded with a warning."""
 
 REPORT = "chart curves drawing measures page pairs report run spending times trace"
-SOCKETS = "connect server sockets"
+MPI = "implementations paths pump tuning"
 
 JOINED = {
     "adapter.elastic": "joining_state",
@@ -32,8 +32,8 @@ JOINED = {
     "collectives.named": "handle",
     "collectives.operations": "channel",
     "elastic.ballot": "encoding",
-    "elastic.launching.hosts": "hostfile variables",
-    "elastic.launching.launch": "node",
+    "rendezvous.launching.hosts": "hostfile variables",
+    "rendezvous.launching.launch": "node",
     "elastic.operations": "contributions following",
     "elastic.service": "silence",
     "engine.backward": "trust",
@@ -81,12 +81,21 @@ MOVED = {
     "measure.": "analysis.measure.",
     "simulation": "analysis.simulation",
     "simulation.": "analysis.simulation.",
-    "launching": "elastic.launching",
-    "launching.": "elastic.launching.",
+    "launching": "rendezvous.launching",
+    "launching.": "rendezvous.launching.",
+    "elastic.launching": "rendezvous.launching",
+    "elastic.launching.": "rendezvous.launching.",
+    "elastic.transport": "transport.sockets",
+    "elastic.transport.": "transport.sockets.",
+    "transport.sockets.sockets": "transport.sockets.links",
+    "transport.connect": "transport.sockets.connect",
+    "transport.server": "transport.sockets.server",
+    "compat.saved_layout": "adapter.saved_layout",
+    "compat.state_v1": "engine.state_v1",
     "membership": "elastic",
     "membership.": "elastic.",
     **{f"observe.{name}": f"analysis.report.{name}" for name in REPORT.split()},
-    **{f"transport.{name}": f"elastic.transport.{name}" for name in SOCKETS.split()},
+    **{f"transport.{name}": f"transport.mpi.{name}" for name in MPI.split()},
 }
 """Old names below ``gossip_hvd`` and today's; one with a final dot stands for all its modules."""
 
@@ -105,12 +114,16 @@ HOROVODS_OWN = {
 def todays_name(name: str) -> str | None:
     """The full name of the module that had this one; None if it has not moved."""
     package, _, old = name.partition(".")
-    first, _, rest = old.partition(".")
-    if package == "gossip_hvd" and old in MOVED:
-        return f"{package}.{MOVED[old]}"
-    if package == "gossip_hvd" and rest and f"{first}." in MOVED:
-        return f"{package}.{MOVED[f'{first}.']}{rest}"
-    return None
+    if package != "gossip_hvd":
+        return None
+    folder = next((key for key in MOVED if key.endswith(".") and old.startswith(key)), None)
+    if old in MOVED:
+        new = f"{package}.{MOVED[old]}"
+    elif folder:
+        new = f"{package}.{MOVED[folder]}{old.removeprefix(folder)}"
+    else:
+        return None
+    return todays_name(new) or new  # A module may have moved more than once.
 
 
 def todays(name: str) -> ModuleType:

@@ -23,8 +23,6 @@ from gossip_hvd.collectives.request import Response
 from gossip_hvd.elastic.new_nodes import Connector, connect_new_node, pace, timeout
 from gossip_hvd.elastic.operations import LastingOperations
 from gossip_hvd.elastic.service import Membership
-from gossip_hvd.elastic.transport.connect import connect_all, listen
-from gossip_hvd.elastic.transport.sockets import SocketPost, SocketWire
 from gossip_hvd.elastic.view import View
 from gossip_hvd.errors import ConfigError, NodeLostError, OperationError
 from gossip_hvd.failures.memberships import Change, write_change
@@ -35,6 +33,8 @@ from gossip_hvd.methods.support import why_no_node_loss
 from gossip_hvd.settings import PREFIX, VARIABLES, compared, setting, stall_limits
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import FAR
+from gossip_hvd.transport.sockets.connect import connect_all, listen
+from gossip_hvd.transport.sockets.links import SocketPost, SocketWire
 from gossip_hvd.transport.world import SHUTDOWN, Part, World
 
 if TYPE_CHECKING:

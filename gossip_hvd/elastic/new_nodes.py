@@ -17,17 +17,17 @@ import numpy as np
 
 from gossip_hvd.elastic.ballot import MAX_RANKS
 from gossip_hvd.elastic.service import Membership, Pace
-from gossip_hvd.elastic.transport.connect import Mesh, connect_all, listen
-from gossip_hvd.elastic.transport.server import PAUSE, TIMEOUT, WELCOME, Address, ask
 from gossip_hvd.elastic.view import View
 from gossip_hvd.errors import ConfigError, NoJobError, PeerLostError
 from gossip_hvd.settings import setting
+from gossip_hvd.transport.sockets.connect import WHO, Mesh, connect_all, listen
+from gossip_hvd.transport.sockets.server import PAUSE, TIMEOUT, WELCOME, Address, ask
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-WHO, NUMBER, ENTER = "who takes part", "who takes part, and which number may I have", "enter"
-"""Kinds of requests: for the ranks of the job; for these and new numbers; for a connection."""
+NUMBER, ENTER = "who takes part, and which number may I have", "enter"
+"""Requests besides ``WHO``: for the ranks of the job and new numbers; for a connection."""
 
 MAX_WAIT = 60.0
 """Seconds after which a new node gives up if no rank of the job answers: the job has ended."""

@@ -51,9 +51,9 @@ from gossip_hvd.collectives.named import Handle, NamedOperations
 from gossip_hvd.collectives.request import REDUCTIONS, Request, Response, agreed
 from gossip_hvd.elastic.results import results_of, sum_of_site, values_of_joined
 from gossip_hvd.elastic.service import Membership
-from gossip_hvd.elastic.transport.sockets import SocketPost
 from gossip_hvd.elastic.view import View
 from gossip_hvd.errors import ConfigError, NodeLostError, OperationError
+from gossip_hvd.transport.sockets.links import SocketPost
 
 HEADER = Struct("<4q")
 """The kind of the message, two numbers whose meaning depends on it, and the length of a request."""

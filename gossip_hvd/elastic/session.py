@@ -15,7 +15,6 @@ from gossip_hvd.elastic.engine import ElasticNodes
 from gossip_hvd.elastic.job import SHUFFLES, LastingJob, LastingWorld, facts_of, start_lasting
 from gossip_hvd.elastic.kept_state import KeepingNodes
 from gossip_hvd.elastic.shuffle import LastingShuffle
-from gossip_hvd.elastic.transport.sockets import SocketPost
 from gossip_hvd.elastic.view import View
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.rank_context import RankContext
@@ -33,6 +32,7 @@ from gossip_hvd.methods import Method
 from gossip_hvd.observe.observation import Observation, Wanted
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.topology.sites import AUTO
+from gossip_hvd.transport.sockets.links import SocketPost
 from gossip_hvd.transport.world import World
 
 REPORTS = SHUFFLES - 1

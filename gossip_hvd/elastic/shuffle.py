@@ -18,11 +18,11 @@ from numpy.typing import NDArray
 
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.elastic.job import LastingJob
-from gossip_hvd.elastic.transport.sockets import SocketWire
 from gossip_hvd.elastic.view import View
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.shuffle import RingShuffle
+from gossip_hvd.transport.sockets.links import SocketWire
 from gossip_hvd.transport.world import World
 
 

@@ -5,7 +5,7 @@ exchange in flight, what this rank has sent is saved. A round is a function of i
 a restart every rank sends the same again and receives what it would have received. So saving does
 not wait for other ranks and does not change the run, and a restarted run has the same bits.
 
-A state whose meaning changes gets a new ``VERSION``; ``compat/state_v1.py`` reads the older ones.
+A state whose meaning changes gets a new ``VERSION``; ``engine/state_v1.py`` reads the older ones.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ import numpy as np
 
 from gossip_hvd.buffer.layout import ALIGN, Layout
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.compat.state_v1 import completed, is_first, posted_of
 from gossip_hvd.engine.backward import interleaves
 from gossip_hvd.engine.checking import (
     LARGEST,
@@ -37,6 +36,7 @@ from gossip_hvd.engine.chunks import Posted
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.stage import chunks_of
+from gossip_hvd.engine.state_v1 import completed, is_first, posted_of
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.methods.contract import Context, State, restored
 from gossip_hvd.methods.plan import Round

@@ -15,11 +15,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from gossip_hvd.elastic.launching.attended import Attended
-from gossip_hvd.elastic.launching.hosts import for_one_machine
 from gossip_hvd.failures.redaction import redacted
 from gossip_hvd.info.ranks import MARK
-from gossip_hvd.transport.implementations import HOROVODRUN_BINDING, horovodrun_hint
+from gossip_hvd.rendezvous.launching.attended import Attended
+from gossip_hvd.rendezvous.launching.hosts import for_one_machine
+from gossip_hvd.transport.mpi.implementations import HOROVODRUN_BINDING, horovodrun_hint
 
 SECONDS = 240.0
 LAST_LINES = 12

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from gossip_hvd.info.launch import gpus
 from gossip_hvd.transport import mpi
-from gossip_hvd.transport.implementations import LIBRARY, SUPPORTED, library_name
+from gossip_hvd.transport.mpi.implementations import LIBRARY, SUPPORTED, library_name
 
 MARK = "gossip_hvd finding: "
 PROGRAMS = {

@@ -23,7 +23,7 @@ from gossip_hvd.failures.redaction import HIDDEN, redacted
 from gossip_hvd.info.launch import launch_lines
 from gossip_hvd.methods import method_of
 from gossip_hvd.settings import PREFIX, VARIABLES, given, setting, stall_limits
-from gossip_hvd.transport.tuning import settings as tuned
+from gossip_hvd.transport.mpi.tuning import settings as tuned
 
 PACKAGES = (
     "horovod",

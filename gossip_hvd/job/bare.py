@@ -13,7 +13,7 @@ from gossip_hvd.job.sites import find_nodes
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import mpi
-from gossip_hvd.transport.implementations import OF_MPIRUN
+from gossip_hvd.transport.mpi.implementations import OF_MPIRUN
 from gossip_hvd.transport.world import SHUTDOWN, World
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures import output
 from gossip_hvd.settings import stall_limits
-from gossip_hvd.transport.implementations import (
+from gossip_hvd.transport.mpi.implementations import (
     LAUNCHER_PROCESSES,
     LOCAL_RANK,
     OF_MPIRUN,

@@ -13,7 +13,8 @@ from gossip_hvd.failures.waits import while_waiting
 from gossip_hvd.failures.watch import Patience
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
-from gossip_hvd.transport import interfaces, tuning
+from gossip_hvd.transport import interfaces
+from gossip_hvd.transport.mpi import tuning
 from gossip_hvd.transport.world import World
 
 WHAT = "init_process_group"

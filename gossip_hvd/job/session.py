@@ -40,7 +40,7 @@ from gossip_hvd.settings import (
 from gossip_hvd.topology.sites import AUTO, Sites, read
 from gossip_hvd.transport import mpi
 from gossip_hvd.transport.emulated import EmulatedLink
-from gossip_hvd.transport.implementations import launcher_rank
+from gossip_hvd.transport.mpi.implementations import launcher_rank
 from gossip_hvd.transport.world import World
 
 log = logging.getLogger("gossip_hvd")
@@ -55,6 +55,9 @@ NUMBERS: dict[str, Callable[[Session], int]] = {
     "node_size": lambda session: len(session.node_ranks),
 }
 """A rank's place in the job."""
+
+MakeSession = Callable[[Any, Any, Watch, dict[str, Any]], Session]
+"""Makes a session from MPI's module, a communicator, the watchdog and the arguments of ``init``."""
 
 _session: Session | None = None
 
@@ -109,6 +112,7 @@ def init(
     packages: Sequence[str] = (),
     facts: Mapping[str, object] | None = None,
     network: Callable[[], Any] | None = None,
+    fault_tolerant: MakeSession | None = None,
 ) -> None:
     """Start MPI, find the nodes, and start a framework's Horovod; each adapter's ``init`` calls it.
 
@@ -128,6 +132,8 @@ def init(
         facts: settings of these packages that must be equal too, by their names in errors.
         network: connects the ranks of a job without MPI, and returns what replaces MPI's module.
             Then ``hvd`` replaces Horovod, and finds the ranks of the node by itself.
+        fault_tolerant: makes the session if ``on_node_loss`` is ``"continue"``; see
+            ``adapter/start.py``.
 
     Raises:
         ConfigError: if a setting cannot work, or differs between ranks.
@@ -155,7 +161,7 @@ def init(
                 "Horovod is already initialised: replace `import horovod.… as hvd` by "
                 "`import gossip_hvd.… as hvd` and call only its init()."
             )
-        _session = _start(arguments, network)
+        _session = _start(arguments, network, fault_tolerant)
         hand_down(lambda: {name: number(name) for name in NUMBERS} if _session else {})
         if (folder := setting("OBSERVE")) is not None:
             _session.observe(Wanted(Path(folder)))
@@ -276,7 +282,9 @@ def _stop_nothing_at_exit() -> None:
             atexit.unregister(basics.shutdown)
 
 
-def _start(arguments: dict[str, Any], network: Callable[[], Any] | None) -> Session:
+def _start(
+    arguments: dict[str, Any], network: Callable[[], Any] | None, fault_tolerant: MakeSession | None
+) -> Session:
     refuse_unknown()
     if level := setting("LOG"):
         log.setLevel(level.upper())
@@ -304,9 +312,8 @@ def _start(arguments: dict[str, Any], network: Callable[[], Any] | None) -> Sess
     watch = guarded(MPI, comm)
     try:
         if arguments["on_node_loss"] == "continue":
-            from gossip_hvd.elastic.session import lasting_session
-
-            return lasting_session(MPI, comm, watch, arguments)
+            assert fault_tolerant is not None
+            return fault_tolerant(MPI, comm, watch, arguments)
         return _connected(MPI, comm, watch, arguments)
     except ConfigError:
         watch.close()  # The program may catch the error, go on without us, and end MPI.

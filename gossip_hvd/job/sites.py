@@ -13,7 +13,7 @@ from gossip_hvd.topology import sites
 from gossip_hvd.topology.detection import FAR, Measured, confirmed, detect
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.topology.sites import Declared, Host
-from gossip_hvd.transport.paths import tcp_round_trips
+from gossip_hvd.transport.mpi.paths import tcp_round_trips
 from gossip_hvd.transport.world import World
 from gossip_hvd.units import counted
 

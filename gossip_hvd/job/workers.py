@@ -12,7 +12,7 @@ from multiprocessing import current_process
 from typing import Any
 
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.transport.implementations import launcher_rank
+from gossip_hvd.transport.mpi.implementations import launcher_rank
 
 KEY = "gossip_hvd"
 

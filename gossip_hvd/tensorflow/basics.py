@@ -11,6 +11,7 @@ import horovod.tensorflow as horovod
 import keras
 import tensorflow as tf
 
+from gossip_hvd.adapter.start import start_session
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import ranks, session
 from gossip_hvd.tensorflow.operations.dispatch import as_tensor
@@ -56,7 +57,7 @@ def init(
         >>> 0 <= hvd.rank() < hvd.size()
         True
     """
-    session.init(
+    start_session(
         "tensorflow",
         horovod,
         comm,

@@ -6,6 +6,7 @@ from typing import Any
 
 import horovod.torch as horovod
 
+from gossip_hvd.adapter.start import start_session
 from gossip_hvd.job import session
 from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch.distributed import export_ranks
@@ -53,7 +54,7 @@ def init(
         rank 0 of 1, node 0 of 1
     """
     is_first = not session.is_initialized() or "torch" not in session.current().frameworks
-    session.init(
+    start_session(
         "torch",
         horovod,
         comm,

@@ -38,7 +38,7 @@ from gossip_hvd.torch.training.events import trainings
 from gossip_hvd.torch.training.reducers import ReductionOptions
 from gossip_hvd.torch.training.torch_front import TorchGossip
 from gossip_hvd.torch.training.wrapped import is_distributed
-from gossip_hvd.transport.implementations import OF_MPIRUN
+from gossip_hvd.transport.mpi.implementations import OF_MPIRUN
 
 __all__ = [
     "Attached",

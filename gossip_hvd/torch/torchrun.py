@@ -17,14 +17,14 @@ from typing import Any, NamedTuple
 
 import torch
 
-from gossip_hvd.elastic.transport.communicator import Network
-from gossip_hvd.elastic.transport.connect import MAX_BULK_STREAMS, connect_all, listen
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.children import in_child
 from gossip_hvd.job import session
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.sites import Sites
 from gossip_hvd.transport import interfaces
+from gossip_hvd.transport.sockets.communicator import Network
+from gossip_hvd.transport.sockets.connect import MAX_BULK_STREAMS, connect_all, listen
 
 dist: Any = torch.distributed  # Its names and signatures differ between versions.
 

@@ -1,8 +1,8 @@
 """How bytes travel between ranks: the ``Wire`` contract and the exchange that every wire shares.
 
-A wire has three operations: send, receive, test. ``mpi`` uses MPI point-to-point, ``simulated``
-uses queues between virtual ranks of one process. Everything else, such as who may send when, is in
-``exchange.py`` and the same for both.
+A wire has three operations: send, receive, test. ``mpi`` uses MPI point-to-point, ``sockets`` TCP
+connections, and ``simulated`` queues between virtual ranks of one process. Everything else, such as
+who may send when, is in ``exchange.py`` and the same for all three.
 """
 
 from __future__ import annotations

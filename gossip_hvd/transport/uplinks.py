@@ -6,18 +6,35 @@ MPI's own collectives know no sites. Here only the first rank of each site talks
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gossip_hvd.buffer.memory import Bytes
 
-if TYPE_CHECKING:
-    from gossip_hvd.transport.world import Part
-
 PIECE = 1 << 23
 """Bytes that travel at once; the stall timeout counts from the last piece."""
+
+
+class Ranks(Protocol):
+    """Some ranks with a communicator and watched collectives; ``world.Part`` implements it."""
+
+    comm: Any
+    rank: int
+    size: int
+
+    def among(self, positions: Sequence[int]) -> Ranks:
+        """Return some of these ranks, with a new communicator."""
+
+    def broadcast(self, data: Bytes, root: int, what: str) -> None:
+        """Overwrite ``data`` with the root's."""
+
+    def reduce(self, values: NDArray[Any], op: str, what: str) -> None:
+        """Overwrite ``values`` with their reduction over the ranks."""
+
+    def complete(self, request: Any, what: str) -> None:
+        """Wait for an operation of the communicator."""
 
 
 class Uplinks:
@@ -28,7 +45,7 @@ class Uplinks:
         site_of: the number of each one's site, from 0.
     """
 
-    def __init__(self, whole: Part, site_of: Sequence[int]) -> None:
+    def __init__(self, whole: Ranks, site_of: Sequence[int]) -> None:
         self.site_of, self._site = list(site_of), site_of[whole.rank]
         self._sizes = np.bincount(site_of)
         self._inside = whole.among([r for r, site in enumerate(site_of) if site == self._site])
@@ -67,7 +84,7 @@ class Uplinks:
                 self._mean_of_sites(self._across, piece, wide, what)
             self._inside.broadcast(piece.view(np.uint8), 0, what)
 
-    def _mean_of_sites(self, across: Part, values: NDArray[Any], wide: Any, what: str) -> None:
+    def _mean_of_sites(self, across: Ranks, values: NDArray[Any], wide: Any, what: str) -> None:
         """Each site sums one part, weighted by the sites' ranks, and sends it to all."""
         length = -(-values.size // across.size)
         parts = np.zeros((across.size, length), values.dtype)

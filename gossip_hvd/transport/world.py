@@ -19,9 +19,9 @@ from gossip_hvd.errors import OperationError
 from gossip_hvd.failures.children import refuse_in_child
 from gossip_hvd.failures.waits import Calls, Facts, Wait, waiting
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.transport import EAGER, FAR, PAUSE, paths
+from gossip_hvd.transport import EAGER, FAR, PAUSE
 from gossip_hvd.transport.backlog import tcp_sockets
-from gossip_hvd.transport.mpi import MpiWire, Post
+from gossip_hvd.transport.mpi import MpiWire, Post, paths
 from gossip_hvd.transport.uplinks import Uplinks
 
 if TYPE_CHECKING:

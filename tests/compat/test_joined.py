@@ -22,7 +22,24 @@ def test_old_names_lead_to_a_module_and_hide_none(new: str) -> None:
         assert todays_name(f"gossip_hvd.{new.rpartition('.')[0]}.{old}") == f"gossip_hvd.{new}"
 
 
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("elastic.transport.sockets", "transport.sockets.links"),
+        ("elastic.transport.streams", "transport.sockets.streams"),
+        ("elastic.launching.node", "rendezvous.launching.launch"),
+        ("transport.connect", "transport.sockets.connect"),
+        ("transport.tuning", "transport.mpi.tuning"),
+        ("compat.state_v1", "engine.state_v1"),
+    ],
+)
+def test_a_moved_module_is_found_by_both_forms_of_import(old: str, new: str) -> None:
+    folder, _, name = f"gossip_hvd.{old}".rpartition(".")
+    found = getattr(__import__(folder, fromlist=[name]), name)
+    assert found is import_module(f"gossip_hvd.{old}") is import_module(f"gossip_hvd.{new}")
+
+
 def test_a_module_that_was_moved_and_then_joined_is_found() -> None:
     old = import_module("gossip_hvd.launching.variables")
-    assert old is import_module("gossip_hvd.elastic.launching.hosts")
+    assert old is import_module("gossip_hvd.rendezvous.launching.hosts")
     assert old.MPIRUN

@@ -7,7 +7,7 @@ import os
 import sys
 from pathlib import Path
 
-from gossip_hvd.transport.implementations import MPIRUN, launcher_rank
+from gossip_hvd.transport.mpi.implementations import MPIRUN, launcher_rank
 
 PARTS = ("values", "nodes", "times", "compiler")
 

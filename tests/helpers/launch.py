@@ -18,7 +18,7 @@ from pathlib import Path
 import warm
 from cores import cores_for
 
-from gossip_hvd.transport.implementations import HOROVODRUN_BINDING, MPICH_YIELDS, MPIRUN
+from gossip_hvd.transport.mpi.implementations import HOROVODRUN_BINDING, MPICH_YIELDS, MPIRUN
 
 MARK = "GOSSIP_TEST_LAUNCH"
 """Every process of a launch inherits this variable, so that all of them can be found."""

@@ -17,7 +17,7 @@ from gossip_hvd.info import check as checks
 from gossip_hvd.info import report as reports
 from gossip_hvd.info.check import Finding, check, summary
 from gossip_hvd.info.launch import gpus, launch_lines
-from gossip_hvd.transport.implementations import SUPPORTED
+from gossip_hvd.transport.mpi.implementations import SUPPORTED
 
 
 def test_info_prints_what_horovod_was_built_for(capsys: pytest.CaptureFixture[str]) -> None:

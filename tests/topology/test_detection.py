@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from gossip_hvd.topology.detection import LANDMARKS, TURNS, Measured, confirmed, detect
-from gossip_hvd.transport.paths import tcp_round_trips
+from gossip_hvd.transport.mpi.paths import tcp_round_trips
 
 SEEDS = range(30)
 

@@ -11,13 +11,12 @@ import time
 import pytest
 from launch import ROOT, SLOWER, environment
 
-from gossip_hvd.elastic.launching.hosts import for_one_machine
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures import children
 from gossip_hvd.job.bare import launched
 from gossip_hvd.job.environment import _cores, several_ranks
-from gossip_hvd.transport import implementations
-from gossip_hvd.transport.mpi import Post
+from gossip_hvd.rendezvous.launching.hosts import for_one_machine
+from gossip_hvd.transport.mpi import Post, implementations
 
 CORES = _cores(os.sched_getaffinity(0))
 LAUNCH = [sys.executable, "-m", "gossip_hvd", "launch", "--hosts", "localhost", "--ranks"]

@@ -11,7 +11,7 @@ from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.transport import EAGER
 from gossip_hvd.transport.estimator import ASSUMED, Link
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
-from gossip_hvd.transport.paths import near_sockets
+from gossip_hvd.transport.mpi.paths import near_sockets
 
 ROUND_TRIP = 0.04
 

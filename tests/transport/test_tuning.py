@@ -7,8 +7,9 @@ from ipaddress import IPv4Address
 import pytest
 from launch import launch
 
-from gossip_hvd.transport import interfaces, tuning
-from gossip_hvd.transport.tuning import OURS, PREFIX, Setting
+from gossip_hvd.transport import interfaces
+from gossip_hvd.transport.mpi import tuning
+from gossip_hvd.transport.mpi.tuning import OURS, PREFIX, Setting
 
 TWO_HOSTS = {"OMPI_COMM_WORLD_SIZE": "4", "OMPI_COMM_WORLD_LOCAL_SIZE": "2"}
 LINKS = f"{PREFIX}btl_tcp_links"

@@ -48,7 +48,7 @@ torch.set_num_threads(1)
 if me.arguments.checkout:
     sys.path.insert(0, me.arguments.checkout)
 if library.endswith("-parallel"):  # Not at the top, since --checkout may name another gossip_hvd.
-    from gossip_hvd.transport.tuning import CONNECTIONS
+    from gossip_hvd.transport.mpi.tuning import CONNECTIONS
 if library == "ddp-parallel":  # Gloo opens a connection for each name.
     library, names = "ddp", [os.environ["GLOO_SOCKET_IFNAME"]] * CONNECTIONS
     os.environ["GLOO_SOCKET_IFNAME"] = ",".join(names)
@@ -75,7 +75,7 @@ from mpi4py import MPI  # noqa: E402
 
 if me.arguments.library == "horovod-parallel":  # Open MPI hangs if both ends open them at once.
     from gossip_hvd.failures.waits import Facts, Wait
-    from gossip_hvd.transport.paths import open_connections
+    from gossip_hvd.transport.mpi.paths import open_connections
 
     open_connections(MPI, MPI.COMM_WORLD, Wait(Facts("the connections", ())))
 world = MPI.COMM_WORLD.Dup()

@@ -11,7 +11,7 @@ from gossip_hvd.analysis.costs.loads import Load
 from gossip_hvd.engine.choice import NARROWING
 from gossip_hvd.engine.chunks import NARROW
 from gossip_hvd.transport import FAR
-from gossip_hvd.transport.tuning import CONNECTIONS
+from gossip_hvd.transport.mpi.tuning import CONNECTIONS
 
 PAYLOAD = 0.94
 """The part of a link's bits that carries data: the rest is headers of Ethernet, IP and TCP."""

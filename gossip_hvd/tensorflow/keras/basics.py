@@ -6,6 +6,7 @@ from typing import Any
 
 import keras
 
+from gossip_hvd.adapter.start import start_session
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.watching import watch
@@ -50,7 +51,7 @@ def init(
         True
     """
     backend = framework()
-    session.init(
+    start_session(
         backend.name,
         backend.hvd,
         comm,

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.saved_layout import layout_of_state
 from gossip_hvd.buffer.blocks import (
     BlockFinder,
     Segments,
@@ -17,7 +18,6 @@ from gossip_hvd.buffer.blocks import (
     layout_of,
 )
 from gossip_hvd.buffer.layout import Layout
-from gossip_hvd.compat.saved_layout import layout_of_state
 from gossip_hvd.engine.backward import why_it_blocks
 from gossip_hvd.engine.choice import AUTO
 from gossip_hvd.errors import ConfigError

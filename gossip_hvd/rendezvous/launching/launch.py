@@ -10,12 +10,12 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 
-from gossip_hvd.elastic.launching.attendant import PATIENCE
-from gossip_hvd.elastic.launching.attended import Attended
-from gossip_hvd.elastic.launching.hosts import Host
-from gossip_hvd.elastic.transport.connect import Address, still_misses, tell_ended
 from gossip_hvd.failures.exits import NO_JOB
+from gossip_hvd.rendezvous.launching.attendant import PATIENCE
+from gossip_hvd.rendezvous.launching.attended import Attended
+from gossip_hvd.rendezvous.launching.hosts import Host
 from gossip_hvd.settings import PREFIX, stall_limits
+from gossip_hvd.transport.sockets.connect import Address, still_misses, tell_ended
 
 INCOMPLETE = 3
 """Exit code of a job that has come to its end without some of its nodes."""

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from gossip_hvd.failures.waits import Wait
-from gossip_hvd.transport import tuning
 from gossip_hvd.transport.backlog import tcp_sockets
+from gossip_hvd.transport.mpi import tuning
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -18,15 +18,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from gossip_hvd.elastic.launching.attendant import MARK
-from gossip_hvd.elastic.launching.hosts import Host, for_another_host
-from gossip_hvd.elastic.launching.launch import SSH_FAILED, Node, listed, say, settings_of
-from gossip_hvd.elastic.launching.survey import reports
-from gossip_hvd.elastic.new_nodes import WHO
-from gossip_hvd.elastic.transport.server import Address, ask
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.rendezvous.launching.attendant import MARK
+from gossip_hvd.rendezvous.launching.hosts import Host, for_another_host
+from gossip_hvd.rendezvous.launching.launch import SSH_FAILED, Node, listed, say, settings_of
+from gossip_hvd.rendezvous.launching.survey import reports
 from gossip_hvd.topology import sites
-from gossip_hvd.transport.implementations import across_hosts
+from gossip_hvd.transport.mpi.implementations import across_hosts
+from gossip_hvd.transport.sockets.connect import WHO
+from gossip_hvd.transport.sockets.server import Address, ask
 
 ASK = 1.0
 """Seconds between two questions to a site's ranks; also what a site gets to end by itself."""

@@ -13,11 +13,11 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from tempfile import TemporaryFile
 
-from gossip_hvd.elastic.launching.attendant import ANSWER
-from gossip_hvd.elastic.launching.attended import attendant_command, attendant_input
-from gossip_hvd.elastic.launching.hosts import HERE, Host
-from gossip_hvd.elastic.transport.connect import Address
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.rendezvous.launching.attendant import ANSWER
+from gossip_hvd.rendezvous.launching.attended import attendant_command, attendant_input
+from gossip_hvd.rendezvous.launching.hosts import HERE, Host
+from gossip_hvd.transport.sockets.connect import Address
 
 PORTS = range(20000, 30000)
 """Ports that no system gives to other connections, from which ours are drawn."""

@@ -16,8 +16,8 @@ import pytest
 from launch import MARK, ROOT, SLOWER, _left
 
 from gossip_hvd.cli import main
-from gossip_hvd.elastic.launching import attendant, survey
-from gossip_hvd.elastic.launching.hosts import Host, read_hosts
+from gossip_hvd.rendezvous.launching import attendant, survey
+from gossip_hvd.rendezvous.launching.hosts import Host, read_hosts
 
 SSH = """#!/bin/sh
 while [ $# -gt 2 ]; do shift; done
@@ -109,7 +109,7 @@ import os, sys
 if os.environ["GOSSIP_HVD_NODE"] == "1" and sys.argv[1] == "fails":
     sys.exit(9)
 from gossip_hvd.settings import setting
-from gossip_hvd.elastic.transport.connect import connect_all, listen
+from gossip_hvd.transport.sockets.connect import connect_all, listen
 me, nodes = setting("NODE"), setting("NODES")
 connect_all(me, nodes, setting("JOB"), 120, listen(me, nodes[me]))
 os.write(1, b"trains ")

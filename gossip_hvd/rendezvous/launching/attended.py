@@ -17,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from gossip_hvd.elastic.launching import attendant
+from gossip_hvd.rendezvous.launching import attendant
 
 READ_AND_RUN = ("-I", "-S", "-c", "import json, sys; exec(json.loads(sys.stdin.readline()))")
 """Arguments of Python. All else comes as input, which no login shell reads and no ``ps`` shows."""

@@ -25,13 +25,13 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.elastic.transport.server import TIMEOUT
-from gossip_hvd.elastic.transport.streams import CONTROL, FRAME, Connection, Header, Peer
-from gossip_hvd.elastic.transport.streams import HEADER as HEADER
-from gossip_hvd.elastic.transport.streams import SocketMessage as SocketMessage
 from gossip_hvd.errors import PeerLostError
 from gossip_hvd.failures.children import off_in_children
 from gossip_hvd.transport.backlog import unsent_bytes
+from gossip_hvd.transport.sockets.server import TIMEOUT
+from gossip_hvd.transport.sockets.streams import CONTROL, FRAME, Connection, Header, Peer
+from gossip_hvd.transport.sockets.streams import HEADER as HEADER
+from gossip_hvd.transport.sockets.streams import SocketMessage as SocketMessage
 
 log = logging.getLogger("gossip_hvd")
 

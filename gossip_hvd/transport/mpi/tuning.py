@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gossip_hvd.transport import interfaces
-from gossip_hvd.transport.implementations import MPICH_YIELDS
+from gossip_hvd.transport.mpi.implementations import MPICH_YIELDS
 
 log = logging.getLogger("gossip_hvd")
 

@@ -20,11 +20,11 @@ from typing import Any
 import numpy as np
 
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.elastic.transport.sockets import Links, SocketMessage, SocketPost
 from gossip_hvd.errors import PeerLostError
 from gossip_hvd.failures.children import refuse_in_child
 from gossip_hvd.failures.exits import end_with
 from gossip_hvd.transport import EAGER, FAR, PAUSE
+from gossip_hvd.transport.sockets.links import Links, SocketMessage, SocketPost
 from gossip_hvd.transport.world import World
 
 COLLECTIVE = -1

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.plain import as_text_file
-from gossip_hvd.transport.implementations import MPIRUN as MPIRUN
-from gossip_hvd.transport.implementations import OF_AN_ALLOCATION, local_mpirun
+from gossip_hvd.transport.mpi.implementations import MPIRUN as MPIRUN
+from gossip_hvd.transport.mpi.implementations import OF_AN_ALLOCATION, local_mpirun
 
 HERE = ("localhost", "127.0.0.1", "::1")
 """Names that mean this machine, and to no other one."""

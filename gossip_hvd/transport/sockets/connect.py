@@ -17,12 +17,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from gossip_hvd.elastic.transport.server import TIMEOUT, WELCOME, Answer, Server, ask, encode
-from gossip_hvd.elastic.transport.server import Address as Address
-from gossip_hvd.elastic.transport.sockets import Links
-from gossip_hvd.elastic.transport.streams import CONTROL, Peer
-from gossip_hvd.elastic.transport.witness import Witness
 from gossip_hvd.errors import ConfigError, PeerLostError
+from gossip_hvd.transport.sockets.links import Links
+from gossip_hvd.transport.sockets.server import TIMEOUT, WELCOME, Answer, Server, ask, encode
+from gossip_hvd.transport.sockets.server import Address as Address
+from gossip_hvd.transport.sockets.streams import CONTROL, Peer
+from gossip_hvd.transport.sockets.witness import Witness
 
 log = logging.getLogger("gossip_hvd")
 
@@ -31,6 +31,9 @@ CONNECT, ENDED = "connect", "this process has ended"
 
 NEVER_COME, MISSED = "these ranks will never come", "is this rank still missed"
 """Requests of the launcher, to a rank that starts."""
+
+WHO = "who takes part"
+"""A request for the ranks of a running job and their addresses."""
 
 BULK_STREAMS = 8
 """Connections to a peer for large messages: enough for 1 Gbit/s at a round trip of 200 ms."""

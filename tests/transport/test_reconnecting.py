@@ -20,13 +20,13 @@ from relay import EOF, RESET, Relay
 
 from gossip_hvd.elastic.new_nodes import Connector
 from gossip_hvd.elastic.service import Membership, Pace
-from gossip_hvd.elastic.transport import server
-from gossip_hvd.elastic.transport.connect import BULK_STREAMS, Mesh, tell_ended
-from gossip_hvd.elastic.transport.server import Server, ask
-from gossip_hvd.elastic.transport.sockets import Links, SocketPost
-from gossip_hvd.elastic.transport.streams import ACK, FRAME, HEARTBEATS, Header
 from gossip_hvd.elastic.view import View
 from gossip_hvd.errors import PeerLostError
+from gossip_hvd.transport.sockets import server
+from gossip_hvd.transport.sockets.connect import BULK_STREAMS, Mesh, tell_ended
+from gossip_hvd.transport.sockets.links import Links, SocketPost
+from gossip_hvd.transport.sockets.server import Server, ask
+from gossip_hvd.transport.sockets.streams import ACK, FRAME, HEARTBEATS, Header
 
 JOB = 17
 TWO = View(0, ((0,), (1,)))
@@ -157,7 +157,7 @@ def test_two_living_nodes_never_both_continue_alone(stack, how) -> None:
 RANK = """
 import os, socket, sys, time
 from gossip_hvd.failures.children import this_is_rank
-from gossip_hvd.elastic.transport.connect import Mesh
+from gossip_hvd.transport.sockets.connect import Mesh
 own = socket.socket(fileno=int(sys.argv[1]))
 mesh = Mesh(0, {0: own.getsockname(), 1: ("127.0.0.1", int(sys.argv[2]))}, 17, own)
 assert not mesh.wait_for_peers(600)
