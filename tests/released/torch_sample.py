@@ -26,6 +26,8 @@ CASES: dict[str, dict[str, Any]] = {
     "slowmo": {"method": "slowmo", "period": 2},
     "quasi_global": {"method": "quasi_global"},
     "quasi_global_adam": {"method": "quasi_global"},
+    "sparse": {"method": None, "recipe": "sparse"},
+    "sparse_adam": {"method": None, "recipe": "sparse", "compression_ratio": 100, "kept": 0.4},
 }
 
 SIZES = (100, 17_000, 30)
