@@ -22,6 +22,7 @@ from gossip_hvd.failures.children import in_child
 from gossip_hvd.job import session
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.sites import Sites
+from gossip_hvd.torch.operations import compat
 from gossip_hvd.transport import interfaces
 from gossip_hvd.transport.sockets.communicator import Network
 from gossip_hvd.transport.sockets.connect import MAX_BULK_STREAMS, connect_all, listen
@@ -154,6 +155,9 @@ class Backend:
     def nccl_built(self) -> bool:
         return "nccl" in dist.get_backend()
 
+    def sums_bfloat16(self, tensor: torch.Tensor) -> bool:
+        return compat.GLOO_HAS_BFLOAT16 or (tensor.is_cuda and self.nccl_built())
+
     def poll(self, handle: Handle) -> bool:
         return bool(handle[0].is_completed())
 
@@ -174,11 +178,15 @@ class Backend:
 
         def finish() -> None:
             if len(views) > 1:
-                for view, part in zip(views, torch.split(flat, [*map(len, views)]), strict=True):
-                    view.copy_(part)
+                compat.copy_all(views, torch.split(flat, [*map(len, views)]))
 
         kind = dist.ReduceOp.MAX if op == self.Max else dist.ReduceOp.SUM
         return dist.all_reduce(flat, kind, process_set.group, async_op=True), finish
+
+    def broadcast_async_(
+        self, tensor: torch.Tensor, root_rank: int, process_set: Ranks, **_: object
+    ) -> Handle:
+        return dist.broadcast(tensor, root_rank, process_set.group, async_op=True), lambda: tensor
 
     def allgather_async(self, rows: torch.Tensor, process_set: Ranks, **_: object) -> Handle:
         counts = [torch.zeros(1, dtype=torch.long, device=rows.device) for _ in process_set.ranks]

@@ -20,6 +20,8 @@ VERSION = release(torch.__version__)
 
 HAS_FSDP2 = VERSION >= (2, 6)
 
+GLOO_HAS_BFLOAT16 = VERSION >= (2, 2)
+
 NEWER_DTYPES = {
     "float8_e4m3fn": "2.1",
     "float8_e5m2": "2.1",
@@ -52,6 +54,25 @@ class _Undo:
 def itemsize(dtype: torch.dtype) -> int:
     """``dtype.itemsize``, which PyTorch has from 2.1 on."""
     return torch.empty(0, dtype=dtype, device="cpu").element_size()
+
+
+def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
+    """Copy each source into its target; from PyTorch 2.1 on a GPU needs few kernels for all."""
+    if VERSION >= (2, 1) and targets:
+        torch._foreach_copy_([*targets], [*sources])
+        return
+    for target, source in zip(targets, sources, strict=True):
+        target.copy_(source)
+
+
+def norms(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Return the norms of tensors on one GPU as one tensor, each computed in 32 bits or more."""
+    wide = functools.reduce(torch.promote_types, {t.dtype for t in tensors}, torch.float32)
+    if VERSION >= (2, 4):
+        return torch.stack(torch._foreach_norm([*tensors], 2, dtype=wide))
+    if all(tensor.dtype == wide for tensor in tensors):
+        return torch.stack(torch._foreach_norm([*tensors]))
+    return torch.stack([torch.linalg.vector_norm(tensor, dtype=wide) for tensor in tensors])
 
 
 def accumulator_of(parameter: torch.Tensor) -> Any:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import socket
 import weakref
 from collections.abc import Callable
 
@@ -62,11 +64,15 @@ def streams_of(device: torch.device) -> Streams | None:
 
 
 def name_of(device: torch.device) -> str:
-    """The same text in every process that uses this card, whatever its number; empty for others."""
+    """Return a name that is equal in all processes that use this GPU; empty if it is no GPU."""
     if device.type != "cuda":
         return ""
-    card = torch.cuda.get_device_properties(device)
-    return f"{card.name} ({card.uuid})"
+    properties = torch.cuda.get_device_properties(device)
+    if (identity := getattr(properties, "uuid", None)) is None:  # before PyTorch 2.5
+        index, visible = device.index or 0, os.environ.get("CUDA_VISIBLE_DEVICES")
+        number = visible.split(",")[index].strip() if visible else index
+        identity = f"number {number} of {socket.gethostname()}"
+    return f"{properties.name} ({identity})"
 
 
 def refuse_capture() -> None:

@@ -23,6 +23,12 @@ BUNDLE = 1 << 20
 """Bytes of neighbouring gradients that one operation reduces: each operation costs a hook's time
 and Horovod's, and a large one would start late."""
 
+BUCKET = 25 << 20
+"""The same under ``attach``, which has DDP's bucket size: gloo and NCCL fuse no operations."""
+
+FEWEST_BUCKETS = 8
+"""Into so many operations a smaller model is cut if its rounds start during backward."""
+
 
 @dataclass
 class Bundle:
@@ -82,11 +88,13 @@ class Launched:
             return self._results
 
 
-def bundles_of(named: Sequence[Named], groups: Sequence[Sequence[str]]) -> list[Bundle]:
+def bundles_of(
+    named: Sequence[Named], groups: Sequence[Sequence[str]], nbytes: int
+) -> list[Bundle]:
     """The user's groups, and all other parameters by neighbours of one dtype and device.
 
-    Frozen ones by themselves: they would hold the others back. So is each DTensor, whose gradient
-    PyTorch reduces.
+    Neighbours share a bundle up to ``nbytes``. Frozen ones are by themselves: they would hold the
+    others back. So is each DTensor, whose gradient PyTorch reduces.
     """
     sharded = [Bundle([one]) for one in named if is_dtensor(one[1])]
     named = [one for one in named if not is_dtensor(one[1])]
@@ -103,7 +111,7 @@ def bundles_of(named: Sequence[Named], groups: Sequence[Sequence[str]]) -> list[
         room -= parameter.numel() * parameter.element_size()
         if room < 0 or kind != before:
             bundles.append(Bundle([]))
-            room = BUNDLE - parameter.numel() * parameter.element_size()
+            room = nbytes - parameter.numel() * parameter.element_size()
         bundles[-1].members.append((name, parameter))
     return bundles + sharded
 

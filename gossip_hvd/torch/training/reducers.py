@@ -10,8 +10,11 @@ from typing import Any
 import torch
 
 from gossip_hvd.adapter.model import Model
+from gossip_hvd.engine.backward import why_it_blocks
+from gossip_hvd.engine.choice import AUTO
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Calls, Facts
+from gossip_hvd.methods.plan import BACKWARD
 from gossip_hvd.torch.operations.backend import horovod, watched
 
 
@@ -43,6 +46,7 @@ class Reducers:
         weight: of this rank's samples.
         sharded: whether PyTorch reduces some of the gradients.
         shard_set: Horovod's set of this site's ranks with the same shards; None if there is one.
+        overlaps: whether rounds may start during backward, as soon as gradients are averaged.
         prefix: makes operation names unique among optimizers.
         calls: counts the reductions, for the watch.
     """
@@ -59,6 +63,8 @@ class Reducers:
         if model.delegated:
             self._ranks = range(session.world.size)
             self.process_set = horovod.global_process_set
+        early = model.options.timing in (BACKWARD, AUTO) and not why_it_blocks(model.method)
+        self.overlaps = early and not session.stays_alone
         self.prefix, self.calls = model.key, Calls(f"{model.key} gradients")
         session.watch.activity.calls.add(self.calls)
 

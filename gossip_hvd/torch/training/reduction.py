@@ -22,6 +22,9 @@ from gossip_hvd.torch.operations.dtensors import is_dtensor, local
 from gossip_hvd.torch.training import cuda, sparse
 from gossip_hvd.torch.training.final_gradients import FinalGradients, changed_while_reduced
 from gossip_hvd.torch.training.gradients import (
+    BUCKET,
+    BUNDLE,
+    FEWEST_BUCKETS,
     AveragedGradients,
     Bundle,
     Launched,
@@ -89,7 +92,7 @@ class NodeReduction:
         self._complete = False  # whether what is in ``grad`` has been reduced
         self.passes = options.backward_passes_per_step
         self._listener = weakref.ref(listener)  # it keeps this
-        self._bundles = bundles_of(named, options.groups)
+        self._bundles = bundles_of(named, options.groups, self._bundle_bytes(named))
         self._bundle_of = {id(p): b for b in self._bundles for _, p in b.members}
         self._unhooked = [p for _, p in named]
         self.hooked: dict[int, Any] = {}
@@ -103,6 +106,15 @@ class NodeReduction:
         self._ending: Callable[[], object | None] = lambda: None
         self.hook_new()
         reducers.weight.hooked.add(self)
+
+    def _bundle_bytes(self, named: Sequence[Named]) -> int:
+        """Return how many bytes of gradients one operation reduces at most."""
+        if self._process_set is None or not self.options.as_ddp:
+            return BUNDLE
+        if not self._reducers.overlaps:
+            return BUCKET
+        total = sum(p.numel() * p.element_size() for _, p in named)
+        return min(max(BUNDLE, total // FEWEST_BUCKETS), BUCKET)
 
     def add(self, named: Sequence[Named]) -> None:
         """Reduce the gradients of these parameters too, from now on."""
@@ -436,7 +448,8 @@ class NodeReduction:
             return gradient, None
         gradient = local(gradient)
         tensor = torch.view_as_real(gradient) if gradient.is_complex() else gradient
-        if tensor.dtype not in NATIVE:  # Horovod has no bfloat16
+        sums_bfloat16 = getattr(hvd, "sums_bfloat16", None)  # Horovod itself does not.
+        if tensor.dtype not in NATIVE and not (sums_bfloat16 and sums_bfloat16(tensor)):
             tensor = tensor.float()
         compressed, context = self.options.compression.compress(tensor)
         return countable(compressed, "the gradient of", name).contiguous(), context
