@@ -2,6 +2,8 @@
 
 The same engine runs over MPI and over this wire, so a simulation is not a second implementation.
 Each message is delivered after a random number of its receiver's tests, which depends on the seed.
+With a ``VirtualNetwork`` it also has to cross links with a bandwidth, a latency and a queue.
+
 Messages of one (sender, receiver, tag) keep their order, as MPI guarantees; they are numbered, so
 that this also holds when ``Faults`` duplicate or reorder them. A message that is dropped never
 arrives, and a truncated one is an error. Faults depend only on their seed.
@@ -17,6 +19,8 @@ from dataclasses import dataclass, field
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.draws import word
 from gossip_hvd.errors import PeerLostError
+from gossip_hvd.transport import EAGER, FAR
+from gossip_hvd.transport.virtual_network import VirtualNetwork
 
 Key = tuple[int, int, int]
 """Sender, receiver and tag."""
@@ -27,7 +31,7 @@ CHANNEL = 1 << 48
 HARMLESS = ("delay", "duplicate", "reorder")
 HARMFUL = ("drop", "truncate")
 
-LATE = 40
+LONGEST_DELAY = 40
 """A delayed message arrives after at most so many tests of its receiver."""
 
 MESSAGES, LATENESS, TURNS = 0, 1, 2
@@ -53,7 +57,7 @@ class Faults:
     stopped: Mapping[int, int] = field(default_factory=dict)
 
     def fate(self, number: int) -> str:
-        """The fault of the message with this number; empty for none."""
+        """Return the fault of the message with this number; empty if it has none."""
         if number in self.schedule:
             return self.schedule[number]
         chance = self._chance(MESSAGES, number)
@@ -65,7 +69,7 @@ class Faults:
 
     def lateness(self, number: int) -> int:
         """The number of additional tests after which a delayed message arrives."""
-        return 1 + int(LATE * self._chance(LATENESS, number))
+        return 1 + int(LONGEST_DELAY * self._chance(LATENESS, number))
 
     def loses_turn(self, rank: int, turn: int) -> bool:
         """Whether this rank does nothing in its turn."""
@@ -89,13 +93,23 @@ class _Message:
         number: among the messages of its key.
         data: its bytes, as many as are left of them.
         delay: for how many tests of its receiver it is still under way.
-        done: whether it is delivered, so that its sender may use the buffer again.
+        done: whether its sender may use the buffer again.
+        in_network: whether it is still crossing a ``VirtualNetwork``.
     """
 
     number: int
     data: Bytes
     delay: int
     done: bool = False
+    in_network: bool = False
+
+    def release_buffer(self) -> None:
+        """Complete the send before the delivery, as a socket does that has taken the bytes."""
+        self.data, self.done = self.data.copy(), True
+
+    def leave_network(self) -> None:
+        """Allow its delivery."""
+        self.in_network = False
 
 
 @dataclass(slots=True, eq=False)
@@ -116,6 +130,7 @@ class Switchboard:
         seed: decides how long every message is under way.
         slowest: a message waits for at most this many tests of its receiver.
         faults: the faults of messages.
+        network: makes messages take virtual time; None if they take none.
         sent: messages so far.
         ended: ranks whose processes have ended; what they had sent still arrives.
         apart: ranks that are cut off from all others; messages between the two groups wait.
@@ -127,6 +142,7 @@ class Switchboard:
     seed: int = 0
     slowest: int = 4
     faults: Faults = NONE
+    network: VirtualNetwork | None = None
     sent: int = 0
     ended: set[int] = field(default_factory=set)
     apart: frozenset[int] = frozenset()
@@ -178,6 +194,11 @@ class Switchboard:
             queue.append(_Message(message.number, data.copy(), message.delay))
         elif fate == "truncate":
             message.data = data[: data.size // 2]
+        if self.network:
+            message.in_network = True
+            self.network.transmit(
+                *key[:2], data.nbytes, message.release_buffer, message.leave_network
+            )
         self.sent += 1
         return message
 
@@ -204,15 +225,15 @@ class Switchboard:
 class MemoryWire:
     """One virtual rank's end of the switchboard; see ``transport.Wire``."""
 
-    round_trip, fragment = 0.0, 0
-
     def __init__(self, rank: int, board: Switchboard, channel: int = 0) -> None:
         self.rank = rank
         self._board, self._channel = board, channel
+        self.round_trip = board.network.round_trip if board.network else 0.0
+        self.fragment = EAGER if self.round_trip >= FAR else 0
 
     def backlog(self) -> int:
-        """It has no sockets."""
-        return 0
+        """Return the bytes that wait in the virtual network's sockets; 0 without a network."""
+        return self._board.network.backlog(self.rank) if self._board.network else 0
 
     def send(self, peer: int, tag: int, data: Bytes) -> _Message:
         """Put ``data`` on the way to ``peer``."""
@@ -234,7 +255,7 @@ class MemoryWire:
         self._board.excluded.add((self.rank, peer))
 
     def close(self) -> None:
-        """Let go of all buffers; what has been sent still arrives."""
+        """Release all buffers; what has been sent still arrives."""
         for key, messages in self._board._messages.items():
             if key[0] == self.rank and key[2] // CHANNEL == self._channel:
                 for message in messages:
@@ -247,7 +268,7 @@ class MemoryWire:
         return slot
 
     def test(self, handles: list[_Message | _Slot]) -> list[int]:
-        """Positions of handles that are complete."""
+        """Deliver what has arrived, and return the positions of the complete handles."""
         under_way = self._board._messages
         for handle in handles:
             if not handle.done and isinstance(handle, _Slot) and handle.key in under_way:
@@ -257,7 +278,7 @@ class MemoryWire:
     def _deliver(self, slot: _Slot) -> None:
         board, slots = self._board, self._board._slots[slot.key]
         message = board._next(slot.key) if slots[0] is slot else None
-        if message is None or not board.reaches(slot.key[0], slot.key[1]):
+        if message is None or message.in_network or not board.reaches(slot.key[0], slot.key[1]):
             return
         if message.delay > 0:
             message.delay -= 1
