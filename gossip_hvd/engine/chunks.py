@@ -231,7 +231,7 @@ class ChunkMessage(Message):
 
     state: ChunkState
 
-    def complete(self) -> None:
+    def before_send(self) -> None:
         """Wait for values that come from a GPU."""
         self.state.fetched()
 

@@ -262,7 +262,7 @@ class Encoded(ChunkMessage):
 
     coder: Coder
 
-    def complete(self) -> None:
+    def before_send(self) -> None:
         """Encode it."""
         self.coder.finish(self.state)
 
@@ -352,7 +352,9 @@ class RelativeCoder(EncodingCoder):
         """The chunk's copy is kept until ``peer`` has answered."""
         state.pending += 1
         bits = np.empty(-(-rows_of(state.format.size) // 8), np.uint8)
-        self._exchange.hear(Answer(peer, *self._about("answer", state, bits), state=state))
+        self._exchange.receive_direct(
+            Answer(peer, *self._about("answer", state, bits), state=state)
+        )
         return super().message(state, peer, tag, data)
 
     def completed(self, what: str, message: ChunkMessage) -> bool:
@@ -362,7 +364,7 @@ class RelativeCoder(EncodingCoder):
             self._send_again(state, peer, message.data)
             state.pending -= 1
             return False
-        if what == "told":
+        if what == "reported send":
             state.pending -= 1
             return False
         if isinstance(message, Again):
@@ -441,8 +443,10 @@ class RelativeCoder(EncodingCoder):
             where = _where(unread, size := state.format.size)
             count = size if isinstance(where, slice) else np.count_nonzero(where)
             about = self._about("again", state, np.empty(4 * count, np.uint8))
-            self._exchange.hear(Again(peer, *about, state=state, where=where))
-        self._exchange.tell(Message(peer, *self._about("answer", state, np.packbits(unread))))
+            self._exchange.receive_direct(Again(peer, *about, state=state, where=where))
+        self._exchange.send_direct(
+            Message(peer, *self._about("answer", state, np.packbits(unread)))
+        )
 
     def _send_again(self, state: ChunkState, peer: int, bits: Bytes) -> None:
         """Send the rows in full whose bits are 1."""
@@ -452,7 +456,7 @@ class RelativeCoder(EncodingCoder):
             where = _where(unread, state.format.size)
             about = self._about("again", state, self._own(state)[where].view(np.uint8))
             state.pending += 1  # All rows are sent from where they lie.
-            self._exchange.tell(Again(peer, *about, state=state, where=where), reported=True)
+            self._exchange.send_direct(Again(peer, *about, state=state, where=where), reported=True)
 
     def _key(self, state: ChunkState) -> int:
         return self._codec(state).key(self._outbox.seed, self._outbox.number, state.key[1])

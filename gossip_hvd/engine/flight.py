@@ -35,10 +35,10 @@ from gossip_hvd.transport.exchange import Message
 
 VERBS = {
     "receive": "waits for data from",
-    "hear": "waits for the answer of",
+    "direct receive": "waits for the answer of",
     "send": "waits to send to",
-    "tell": "waits to send to",
-    "told": "waits to send to",
+    "direct send": "waits to send to",
+    "reported send": "waits to send to",
     "request": "waits for the request of",
 }
 

@@ -101,7 +101,7 @@ class RankContext:
         self.values = Values(memory, self.layout, self.shard)
         self.buffers = [Buffers()]
         self._carried: dict[tuple[str, int, str, str, str | Codec | None], list[ChunkFormat]] = {}
-        self.sending.follow(self.asking)
+        self.sending.use_estimator_of(self.asking)
         dtypes = {field.dtype for field in self.layout.fields}
         most = min(
             (largest_chunk(self.largest, dtype, self.wire_dtype) for dtype in dtypes),

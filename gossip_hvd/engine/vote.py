@@ -32,9 +32,9 @@ class Agreement:
         """Send ``mine``, and then raise each of its numbers to the largest that has come."""
         rows = np.tile(mine, (1 + len(sources), 1))
         for peer, row in zip(sources, rows[1:], strict=True):
-            self._exchange.hear(Message(peer, tag, row.view(np.uint8)))
+            self._exchange.receive_direct(Message(peer, tag, row.view(np.uint8)))
         for peer in destinations:
-            self._exchange.tell(Message(peer, tag, rows[0].view(np.uint8)))
+            self._exchange.send_direct(Message(peer, tag, rows[0].view(np.uint8)))
         self._exchange.poll()
         while not self._exchange.done:
             yield self

@@ -12,8 +12,14 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from gossip_hvd.transport import Wire
-from gossip_hvd.transport.estimator import PROMPT, QUEUE
-from gossip_hvd.transport.traffic import FEWEST, ORDER_TIMEOUT, SHALLOW, SMALLEST, Traffic
+from gossip_hvd.transport.estimator import MAX_POLL_INTERVAL, QUEUE_TIME
+from gossip_hvd.transport.traffic import (
+    MIN_PIECE_BYTES,
+    MIN_PIECES,
+    ORDER_TIMEOUT,
+    SHALLOW_QUEUE,
+    Traffic,
+)
 
 SIOCOUTQNSD = 0x894B
 """The request for a socket's unsent bytes; see ``linux/sockios.h``."""
@@ -41,8 +47,10 @@ class Backlog:
             before, self._unsent = self._unsent, self._wire.backlog()
             if self._unsent != before:
                 self._changed_at = now
-            if self._unsent > max(FEWEST * SMALLEST, self._link.rate * SHALLOW * QUEUE):
-                self._full_until = now + PROMPT
+            if self._unsent > max(
+                MIN_PIECES * MIN_PIECE_BYTES, self._link.rate * SHALLOW_QUEUE * QUEUE_TIME
+            ):
+                self._full_until = now + MAX_POLL_INTERVAL
                 self._stalled = now > self._changed_at + ORDER_TIMEOUT
         return now < self._full_until and not self._stalled
 

@@ -1,4 +1,4 @@
-"""One exchange: all messages of one stage, posted, polled and finished over any wire.
+"""Posts and polls all messages of one stage, over any wire.
 
 A receiver posts a receive and then sends its peer a *request* that names the message's tag; the
 sender waits for the request. So data never arrives before its buffer is posted, the next round of a
@@ -29,34 +29,40 @@ from gossip_hvd.failures.deadlock import OWN_DECISION
 from gossip_hvd.failures.events import Recorder
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.backlog import Backlog
-from gossip_hvd.transport.flows import MOST_PARTS, REST, Flows, Piece, as_one, fused
-from gossip_hvd.transport.flows import Message as Message
+from gossip_hvd.transport.flows import REST, Flows, Piece
+from gossip_hvd.transport.messages import MAX_FUSED_PARTS, fuse, fuse_small
+from gossip_hvd.transport.messages import Message as Message
 from gossip_hvd.transport.traffic import Traffic
 
 KINDS = {"data": 0, "request": 1, "note": 2, "gather": 3, "vote": 4, "answer": 5, "again": 6}
 SLOTS = 4
 SEQUENCES = 16
-REQUEST, UNUSED = 4 + MOST_PARTS, -1
-"""Numbers of a request: of the round, its kind, ``Link.congested``, the end of the piece, and tags
-or ``UNUSED``."""
+REQUEST, UNUSED = 4 + MAX_FUSED_PARTS, -1
+"""A request has so many numbers: the round, its kind, ``LinkEstimator.congested``, the end of the
+piece, and tags or ``UNUSED``."""
 
-OUTGOING, INCOMING = ("send", "tell", "told"), ("receive", "hear")
-"""How data travel: on request, or without one."""
+OUTGOING, INCOMING = ("send", "direct send", "reported send"), ("receive", "direct receive")
+"""The kinds of transfers that carry data; direct ones need no request. The two other kinds are
+"request", which comes from a peer, and "own request"."""
 
 
 def tag_of(kind: str, flight: int, stage: int, cell: int = 0, slot: int = 0) -> int:
-    """The tag of a message; flights and stages wrap around, long after they are over."""
+    """Return the tag of a message.
+
+    It holds the kind, the chunk, the slot, and the flight and stage modulo a small number, so that
+    messages of neighbouring flights and stages never match.
+    """
     sequence = (flight * 2 + stage % 2) % SEQUENCES
     return ((cell * SLOTS + slot) * len(KINDS) + KINDS[kind]) * SEQUENCES + sequence
 
 
 def cell_of(tag: int) -> int:
-    """The cell that a tag names."""
+    """Return the index of the chunk that a tag names."""
     return tag // (SLOTS * len(KINDS) * SEQUENCES)
 
 
 class Exchange:
-    """All messages of one stage.
+    """Moves all messages of one stage, as their receivers request them.
 
     Args:
         wire: what carries them.
@@ -105,59 +111,63 @@ class Exchange:
             asking.link.round_trip, asking.link.sharers = wire.round_trip, sharers
         self._fragment = wire.fragment if gated else 0
         backlog = Backlog(wire, asking) if ordered and self._fragment else None
-        self._unrequested = Flows(turn, coming, asking, self._fragment, ordered=ordered)
-        self._unsent = Flows(turn, going, sending, self._fragment, ordered=ordered, backlog=backlog)
-        self._expected = Counter(going)
+        self._incoming = Flows(turn, coming, asking, self._fragment, ordered=ordered)
+        self._outgoing = Flows(
+            turn, going, sending, self._fragment, ordered=ordered, backlog=backlog
+        )
+        self._requests_expected = Counter(going)
         # A sender that uses its credit cannot know which messages its receiver would fuse.
-        self._fused_bytes = asking.whole if gated and not self._fragment else 0
+        self._fused_bytes = asking.max_fused_bytes if gated and not self._fragment else 0
         self._on_credit: list[Message] = []
-        self._requested: list[tuple[list[tuple[int, int]], int]] = []
-        self._held: dict[tuple[int, int], Message] = {}
-        for peer in list(self._expected):
-            self._await_request(peer)
+        self._early_requests: list[tuple[list[tuple[int, int]], int]] = []
+        self._awaiting_request: dict[tuple[int, int], Message] = {}
+        for peer in list(self._requests_expected):
+            self._post_request_receive(peer)
         self._record("post", flight, stage)
 
     def receive(self, messages: Iterable[Message]) -> None:
-        """Request these messages, as traffic allows."""
-        for message in fused(messages, self._fused_bytes) if self._fused_bytes else messages:
-            self._unrequested.weigh(message)
-            self._unrequested.add(message, REST if len(message.parts) > 1 else None)
-        self._unrequested.release(self._ask)
+        """Request these messages, as fast as flow control allows."""
+        for message in fuse_small(messages, self._fused_bytes) if self._fused_bytes else messages:
+            self._incoming.register(message)
+            self._incoming.enqueue(message, REST if len(message.parts) > 1 else None)
+        self._incoming.start_pieces(self._request_piece)
 
     def send(self, messages: Iterable[Message]) -> None:
         """Send these messages, each once its receiver has requested it."""
         for message in messages:
             if self._gated:
-                self._unsent.weigh(message)
-                self._held[message.peer, message.tag] = message
+                self._outgoing.register(message)
+                self._awaiting_request[message.peer, message.tag] = message
                 if self._fragment:
                     self._on_credit.append(message)
             else:
-                self.tell(message)
-        self._grant()
-        self._unsent.release(self._send)
+                self.send_direct(message)
+        self._grant_early_requests()
+        self._outgoing.start_pieces(self._send_piece)
 
-    def tell(self, message: Message, *, reported: bool = False) -> None:
-        """Send a message that its receiver awaits already; ``poll`` may report it as "told"."""
-        self._note("send", self._post_whole("told" if reported else "tell", message))
+    def send_direct(self, message: Message, *, reported: bool = False) -> None:
+        """Send a message without a request; ``poll`` returns it only if ``reported``."""
+        self._record_piece(
+            "send", self._post_whole("reported send" if reported else "direct send", message)
+        )
 
-    def hear(self, message: Message) -> None:
-        """Await a message that its sender will ``tell``."""
-        self._post_whole("hear", message)
+    def receive_direct(self, message: Message) -> None:
+        """Receive a message that its sender sends with ``send_direct``."""
+        self._post_whole("direct receive", message)
 
     @property
     def done(self) -> bool:
         """True once nothing is outstanding."""
-        return not (self._handles or self._unrequested.left or self._unsent.left)
+        return not (self._handles or self._incoming.unfinished or self._outgoing.unfinished)
 
     @property
     def idle(self) -> bool:
         """True while no message that has been added is under way."""
-        waiting = self._held or self._unsent.queued
+        waiting = self._awaiting_request or self._outgoing.has_queued
         return not waiting and all(what == "request" for what, _ in self._pending)
 
     def poll(self) -> list[tuple[str, Message]]:
-        """Move what can move; returns what has completed: "send", "receive" or "hear", and what.
+        """Move what can move; return the kind and the message of each completed transfer.
 
         Raises:
             PeerLostError: where the wire reports a failed transfer.
@@ -173,11 +183,11 @@ class Exchange:
             self._polling.release()
 
     def _poll(self) -> list[tuple[str, Message]]:
-        if self._unrequested.left:
-            self._link.polled(self._clock())
+        if self._incoming.unfinished:
+            self._link.note_poll(self._clock())
         # Not in ``send``: under delayed timing the background thread is to quantize the messages.
         for message in self._on_credit:
-            self._unsent.allow_on_credit(message)
+            self._outgoing.grant_credit(message)
         self._on_credit.clear()
         whole: list[tuple[str, Message]] = []
         requested = True
@@ -185,37 +195,37 @@ class Exchange:
             requested = False
             for what, piece in self._take_complete():
                 if what == "request":
-                    self._request_came(piece.message)
+                    self._handle_request(piece.message)
                     requested = True
-                elif what != "ask" and self._completed(what, piece):
+                elif what != "own request" and self._count_completed(what, piece):
                     if what == "receive":
-                        piece.message.deliver()
+                        piece.message.after_receive()
                     whole += [(what, part) for part in piece.message.parts]
-            self._unrequested.release(self._ask)
-            self._unsent.release(self._send)
+            self._incoming.start_pieces(self._request_piece)
+            self._outgoing.start_pieces(self._send_piece)
         return whole
 
     def outstanding(self) -> list[tuple[str, Message]]:
-        """What is outstanding, for an error: what is waited for, and which message."""
+        """Return the kind and the message of each incomplete transfer, for an error's text."""
         found = {p.message: what for what, p in self._pending if what in OUTGOING + INCOMING}
         for what, messages in (
-            ("receive", self._unrequested.waiting()),
-            ("send", self._unsent.waiting()),
-            ("request", self._held.values()),
+            ("receive", self._incoming.queued_messages()),
+            ("send", self._outgoing.queued_messages()),
+            ("request", self._awaiting_request.values()),
         ):
             found |= {message: what for message in messages if message not in found}
         return [(what, part) for message, what in found.items() for part in message.parts]
 
     def _take_complete(self) -> list[tuple[str, Piece]]:
         ready = sorted(self._wire.test(self._handles))
-        ready = [i for i in ready if not self._pending[i][1].later or self._test_later(i)]
+        ready = [i for i in ready if not self._pending[i][1].later or self._test_other_fragments(i)]
         complete = [self._pending[i] for i in ready]
         for i in reversed(ready):
             del self._handles[i], self._pending[i]
         return complete
 
-    def _test_later(self, index: int) -> bool:
-        """A piece's first open fragment is complete: test the others; True if none is left."""
+    def _test_other_fragments(self, index: int) -> bool:
+        """Test a piece's other fragments once its first is complete; return whether all are."""
         piece = self._pending[index][1]
         done = set(self._wire.test(list(piece.later)))
         left = [handle for i, handle in enumerate(piece.later) if i not in done]
@@ -223,31 +233,33 @@ class Exchange:
             self._handles[index], *piece.later = left
         return not left
 
-    def _ask(self, piece: Piece) -> None:
+    def _request_piece(self, piece: Piece) -> None:
         self._post("receive", piece)
         if self._gated:
             message = piece.message
-            stop = REST if message.begun == message.data.nbytes else message.begun
+            stop = REST if message.started == message.data.nbytes else message.started
             tags = [part.tag for part in message.parts]
             said = [self._purpose[0], self._kind, self._link.congested, stop, *tags]
             words = np.array(said + [UNUSED] * (REQUEST - len(said)), np.int64)
-            self._post_whole("ask", Message(message.peer, self._request_tag, words.view(np.uint8)))
+            self._post_whole(
+                "own request", Message(message.peer, self._request_tag, words.view(np.uint8))
+            )
 
-    def _send(self, piece: Piece) -> None:
-        piece.message.complete()
+    def _send_piece(self, piece: Piece) -> None:
+        piece.message.before_send()
         self._post("send", piece)
-        self._note("send", piece)
+        self._record_piece("send", piece)
 
     @property
     def _request_tag(self) -> int:
         return tag_of("request", self.flight, self.stage)
 
-    def _await_request(self, peer: int) -> None:
-        if self._expected[peer]:
+    def _post_request_receive(self, peer: int) -> None:
+        if self._requests_expected[peer]:
             room = np.empty(8 * REQUEST, np.uint8)
             self._post_whole("request", Message(peer, self._request_tag, room))
 
-    def _request_came(self, request: Message) -> None:
+    def _handle_request(self, request: Message) -> None:
         number, kind, congested, stop, *tags = request.data.view(np.int64).tolist()
         if (number, kind) != (self._purpose[0], self._kind):
             raise PlanError(
@@ -257,51 +269,51 @@ class Exchange:
                 f"the same operations in the same order. {OWN_DECISION} A backward pass that has "
                 "raised may have begun its round too, unless timing='blocking'."
             )
-        self._link.requested(self._clock(), congested=bool(congested))
+        self._link.note_request(self._clock(), congested=bool(congested))
         peer = request.peer
         named = [(peer, tag) for tag in tags[: len(tags) - tags.count(UNUSED)]]
         self._record("request", self.flight, self.stage, cell_of(tags[0]), peer)
         if stop == REST:
-            self._expected[peer] -= len(named)
-        self._await_request(peer)
-        self._grant_one(named, stop)
+            self._requests_expected[peer] -= len(named)
+        self._post_request_receive(peer)
+        self._grant_request(named, stop)
 
-    def _grant(self) -> None:
-        """Let go what was requested before it was ready."""
-        requested, self._requested = self._requested, []
+    def _grant_early_requests(self) -> None:
+        """Grant the requests that arrived before their messages were ready."""
+        requested, self._early_requests = self._early_requests, []
         for named, stop in requested:
-            self._grant_one(named, stop)
+            self._grant_request(named, stop)
 
-    def _grant_one(self, named: list[tuple[int, int]], stop: int) -> None:
-        """Let the messages with these peers and tags go up to ``stop``, once all are ready."""
-        if not all(map(self._held.__contains__, named)):
-            self._requested.append((named, stop))
+    def _grant_request(self, named: list[tuple[int, int]], stop: int) -> None:
+        """Grant the messages with these peers and tags up to ``stop``, once all are ready."""
+        if not all(map(self._awaiting_request.__contains__, named)):
+            self._early_requests.append((named, stop))
         elif stop == REST:
-            message = as_one([self._held.pop(at) for at in named])
-            self._unsent.allow(message, message.data.nbytes)
+            message = fuse([self._awaiting_request.pop(at) for at in named])
+            self._outgoing.grant(message, message.data.nbytes)
         else:
-            self._unsent.allow(self._held[named[0]], stop)
+            self._outgoing.grant(self._awaiting_request[named[0]], stop)
 
-    def _completed(self, what: str, piece: Piece) -> bool:
-        """Count a complete piece; returns whether ``poll`` reports its message."""
+    def _count_completed(self, what: str, piece: Piece) -> bool:
+        """Count a complete piece; return whether ``poll`` reports its message."""
         record, nbytes = self._record, piece.data.nbytes
         if what in INCOMING:
-            self._note("received", piece)
+            self._record_piece("received", piece)
             record.bytes_received += nbytes if self._gated else 0
-            return what == "hear" or self._unrequested.over(piece)
-        self._note("sent", piece)
+            return what == "direct receive" or self._incoming.complete_piece(piece)
+        self._record_piece("sent", piece)
         if self._gated:
             record.bytes_sent += nbytes
         else:  # Messages that need no request stay inside the node.
             record.bytes_shared += nbytes
-        return what == "told" or (what == "send" and self._unsent.over(piece))
+        return what == "reported send" or (what == "send" and self._outgoing.complete_piece(piece))
 
     def _post_whole(self, what: str, message: Message) -> Piece:
         self._post(what, piece := Piece(message, message.data))
         return piece
 
     def _post(self, what: str, piece: Piece) -> None:
-        verb = self._wire.send if what == "ask" or what in OUTGOING else self._wire.receive
+        verb = self._wire.send if what == "own request" or what in OUTGOING else self._wire.receive
         peer, tag, data, size = piece.message.peer, piece.message.tag, piece.data, self._fragment
         self._handles.append(verb(peer, tag, data[: size or None]))
         if 0 < size < data.size:
@@ -309,6 +321,6 @@ class Exchange:
             piece.later = [verb(peer, tag, data[start : start + size]) for start in starts]
         self._pending.append((what, piece))
 
-    def _note(self, what: str, piece: Piece) -> None:
+    def _record_piece(self, what: str, piece: Piece) -> None:
         message = piece.message
         self._record(what, self.flight, self.stage, message.cell, message.peer, piece.data.nbytes)

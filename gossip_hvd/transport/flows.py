@@ -1,36 +1,26 @@
-"""How messages are cut into pieces or fused for the wire, and wait until traffic allows them.
+"""Queues the messages of one stage, and cuts them into pieces as flow control allows.
 
 A chunk is large, so that it costs little time in Python. On a slow link so many bytes at once would
 delay everything else. So its receiver requests it piece by piece, as large as its own link allows.
 The sender learns each size from the request: ranks need no agreement, and no value depends on it.
 If the wire has a fragment size, pieces are whole fragments, and both ends may choose their own.
-
-Small messages between two ranks are fused, since a message costs more than their copies. The
-receiver decides which ones, and its request names them all. No value depends on this either.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any
 
-import numpy as np
-
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.transport.backlog import Backlog
-from gossip_hvd.transport.estimator import QUEUE
-from gossip_hvd.transport.traffic import Queue, Sharing, Traffic
+from gossip_hvd.transport.estimator import QUEUE_TIME
+from gossip_hvd.transport.messages import Message
+from gossip_hvd.transport.traffic import QueueKey, Sharing, Traffic
 
-SMALL = 1 << 17
-"""Bytes up to which a message may be fused with others."""
-
-MOST_PARTS = 28
-"""As many as a request of 256 bytes can name."""
-
-REQUEST_TIMEOUT = 4 * QUEUE
+REQUEST_TIMEOUT = 4 * QUEUE_TIME
 """Seconds for which a message that is partly sent keeps the link for its next piece."""
 
 REST = 0
@@ -38,96 +28,8 @@ REST = 0
 
 
 @dataclass(slots=True, eq=False)
-class Message:
-    """One message of one exchange.
-
-    Attributes:
-        peer: world rank at the other end.
-        tag: the same at both ends, unique in the exchange for this pair of ranks.
-        data: what is sent, or where it is received; 1-D bytes.
-        cell: index of its chunk, or -1.
-        position: see ``Queue``.
-        allowed: bytes that its sender may send so far; -1 before the first.
-        begun: bytes of its pieces that have been given to the wire.
-        moved: bytes of those that are complete.
-    """
-
-    peer: int
-    tag: int
-    data: Bytes
-    cell: int = -1
-    position: int = field(default=0, init=False)
-    allowed: int = field(default=-1, init=False)
-    begun: int = field(default=0, init=False)
-    moved: int = field(default=0, init=False)
-
-    @property
-    def parts(self) -> Sequence[Message]:
-        """The messages that it stands for; see ``Fused``."""
-        return (self,)
-
-    def complete(self) -> None:
-        """Called directly before it is sent, for data that are written as late as possible."""
-
-    def deliver(self) -> None:
-        """Called when all of it has been received."""
-
-
-@dataclass(slots=True, eq=False, kw_only=True)
-class Fused(Message):
-    """Whole messages of one peer, end to end, under the tag of the first."""
-
-    content: Sequence[Message]
-
-    @property
-    def parts(self) -> Sequence[Message]:
-        """The messages in it."""
-        return self.content
-
-    def complete(self) -> None:
-        """Pack them."""
-        for part in self.content:
-            part.complete()
-        np.concatenate([part.data for part in self.content], out=self.data)
-
-    def deliver(self) -> None:
-        """Unpack them."""
-        stop = 0
-        for part in self.content:
-            start, stop = stop, stop + part.data.size
-            part.data[...] = self.data[start:stop]
-
-
-def as_one(parts: Sequence[Message]) -> Message:
-    """These messages as a fused one, or the only one itself."""
-    first = parts[0]
-    if len(parts) == 1:
-        return first
-    room = np.empty(sum(part.data.size for part in parts), np.uint8)
-    return Fused(first.peer, first.tag, room, first.cell, content=parts)
-
-
-def fused(messages: Iterable[Message], largest: int) -> list[Message]:
-    """These messages, with the small ones of each peer fused, up to ``largest`` bytes."""
-    groups: list[list[Message]] = []
-    filling: dict[int, tuple[list[Message], int]] = {}
-    for message in messages:
-        size = message.data.size
-        if size > SMALL:
-            groups.append([message])
-            continue
-        parts, free = filling.get(message.peer, ([], -1))
-        if size > free or len(parts) == MOST_PARTS:
-            groups.append(parts := [])
-            free = largest
-        parts.append(message)
-        filling[message.peer] = parts, free - size
-    return [as_one(parts) for parts in groups]
-
-
-@dataclass(slots=True, eq=False)
 class Piece:
-    """Some bytes of a message.
+    """A part of a message that is given to the wire as one transfer.
 
     Attributes:
         message: to which they belong.
@@ -145,7 +47,7 @@ class Piece:
 
 
 class Flows:
-    """The messages of one stage in one direction, peer by peer.
+    """Queues the messages of one stage in one direction, peer by peer.
 
     Args:
         turn: flight and stage to which they belong.
@@ -158,7 +60,7 @@ class Flows:
         backlog: holds back sends that would only wait in the sockets.
 
     Attributes:
-        left: messages that are not complete.
+        unfinished: how many messages are not complete.
     """
 
     def __init__(
@@ -171,96 +73,97 @@ class Flows:
         ordered: bool = False,
         backlog: Backlog | None = None,
     ) -> None:
-        self._turn, self._traffic, self._unit = turn, traffic, max(1, fragment)
-        self.left = self._unbegun = self._unweighed = len(peers)
+        self._turn, self._traffic, self._fragment = turn, traffic, max(1, fragment)
+        self.unfinished = self._unstarted = self._unregistered = len(peers)
         self._backlog = backlog
-        self._partly_sent: dict[Queue, float] = {}
+        self._partly_sent: dict[QueueKey, float] = {}
         self._counts = Counter(peers)
         self._bytes: Counter[int] = Counter()
-        self._unfinished = Counter(peers)
-        self._spent: Counter[int] = Counter()
+        self._unfinished_by_peer = Counter(peers)
+        self._credit_spent: Counter[int] = Counter()
         self._ordered, self._position, self._last_peer = ordered, 0, -1
-        self._queues: dict[Queue, deque[tuple[Message, int | None]]] = {}
+        self._queues: dict[QueueKey, deque[tuple[Message, int | None]]] = {}
         if peers:
-            traffic.begin(turn[0])
+            traffic.add_waiting_stage(turn[0])
 
-    def weigh(self, message: Message) -> None:
-        """Give a message its position, and count it for its peer's part of the link."""
+    def register(self, message: Message) -> None:
+        """Give a message its position, and count its bytes for its peer's share of the link."""
         self._bytes[message.peer] += max(1, message.data.nbytes)
-        self._unweighed -= len(message.parts)
+        self._unregistered -= len(message.parts)
         if self._ordered and message.peer != self._last_peer:
             self._position, self._last_peer = self._position + 1, message.peer
         message.parts[0].position = self._position
 
-    def add(self, message: Message, size: int | None = None) -> None:
-        """Add one piece of that size; by default the whole message, to be cut as traffic says."""
-        self._queues.setdefault(self._queue_of(message), deque()).append((message, size))
+    def enqueue(self, message: Message, size: int | None = None) -> None:
+        """Queue one piece of that size; by default the whole message, to be cut later."""
+        self._queues.setdefault(self._key_of(message), deque()).append((message, size))
 
-    def allow(self, message: Message, stop: int) -> None:
-        """Add what is new of a message's first ``stop`` bytes, as one piece."""
-        if stop > message.allowed:
-            self.add(message, stop - max(0, message.allowed))
-            message.allowed = stop
+    def grant(self, message: Message, stop: int) -> None:
+        """Allow a message's first ``stop`` bytes to be sent; the new ones become one piece."""
+        if stop > message.granted:
+            self.enqueue(message, stop - max(0, message.granted))
+            message.granted = stop
 
-    def allow_on_credit(self, message: Message) -> None:
-        """Add as much of a message as is left of its peer's credit, without a request."""
+    def grant_credit(self, message: Message) -> None:
+        """Grant as much of a message as is left of its peer's credit, without a request."""
         peer = message.peer
-        if not self._unfinished[peer]:  # All its messages were requested, and have been sent.
+        if not self._unfinished_by_peer[peer]:  # All its messages were requested and sent.
             return
-        spent = self._spent.total() if self._ordered else self._spent[peer]
-        left = round(self._traffic.credit * self._part(peer)) - spent
+        spent = self._credit_spent.total() if self._ordered else self._credit_spent[peer]
+        left = round(self._traffic.credit * self._share_of(peer)) - spent
         if left > 0:
-            stop = min(self._whole_fragments(left), message.data.nbytes)
-            self._spent[peer] += stop
-            self.allow(message, stop)
+            stop = min(self._round_up_to_fragments(left), message.data.nbytes)
+            self._credit_spent[peer] += stop
+            self.grant(message, stop)
 
     @property
     def _loads(self) -> Counter[int]:
-        """By what peers share the link; one whose messages are complete leaves it to the others."""
+        """The weights by which peers share the link; a peer that has finished has none."""
         # Until all sizes are known, the first peer must not seem to have the whole link.
-        return self._counts if self._unweighed else self._bytes
+        return self._counts if self._unregistered else self._bytes
 
-    def _part(self, peer: int) -> float:
+    def _share_of(self, peer: int) -> float:
         return 1.0 if self._ordered else self._loads[peer] / self._loads.total()
 
-    def _whole_fragments(self, nbytes: int) -> int:
-        return -(-nbytes // self._unit) * self._unit
+    def _round_up_to_fragments(self, nbytes: int) -> int:
+        return -(-nbytes // self._fragment) * self._fragment
 
     @property
-    def queued(self) -> bool:
+    def has_queued(self) -> bool:
         """Whether some piece has not been started."""
         return bool(self._queues)
 
-    def release(self, go: Callable[[Piece], None]) -> None:
-        """Start the pieces that traffic allows now."""
+    def start_pieces(self, start: Callable[[Piece], None]) -> None:
+        """Call ``start`` for each piece that flow control allows now, by priority."""
         if not self._queues:
             return
-        loads = self._unfinished if self._ordered else self._loads  # An order holds to the end.
+        # An ordered stage counts all its unfinished peers, so that the order holds to the end.
+        loads = self._unfinished_by_peer if self._ordered else self._loads
         sharing = Sharing.of(loads.values(), ordered=self._ordered)
         blocked: dict[int, int] = {}  # by peer, the position that has to wait; lowest first
         for queue in sorted(self._queues, key=attrgetter("position")):
             if queue.peer not in blocked:
                 first = queue.position <= next(iter(blocked.values()), queue.position)
-                if not self._release(queue, sharing, first, go):
+                if not self._start_from_queue(queue, sharing, first, start):
                     blocked[queue.peer] = queue.position
 
-    def _release(
-        self, queue: Queue, sharing: Sharing, first: bool, go: Callable[[Piece], None]
+    def _start_from_queue(
+        self, queue: QueueKey, sharing: Sharing, first: bool, start: Callable[[Piece], None]
     ) -> bool:
-        """Start the pieces of one queue; returns whether it is empty."""
-        traffic, waiting, part = self._traffic, self._queues[queue], self._part(queue.peer)
+        """Start the pieces of one queue; return whether the queue is empty now."""
+        traffic, waiting, share = self._traffic, self._queues[queue], self._share_of(queue.peer)
         while waiting:
-            if self._link_is_taken(queue):
+            if self._link_is_busy(queue):
                 return False
             message, size = waiting[0]
-            rest = message.data.nbytes - message.begun
-            wanted = traffic.piece(rest, part, sharing) if size is None else size
-            nbytes = min(self._whole_fragments(wanted) or rest, rest)
-            if not traffic.take(queue, part, nbytes, sharing, first=first):
+            rest = message.data.nbytes - message.started
+            wanted = traffic.piece_size(rest, share, sharing) if size is None else size
+            nbytes = min(self._round_up_to_fragments(wanted) or rest, rest)
+            if not traffic.try_reserve(queue, share, nbytes, sharing, first=first):
                 return False
             if size is not None or nbytes == rest:
                 waiting.popleft()
-            go(self._cut(message, nbytes))
+            start(self._next_piece(message, nbytes))
             if nbytes == rest:
                 self._partly_sent.pop(queue, None)
             elif self._ordered:
@@ -268,7 +171,7 @@ class Flows:
         del self._queues[queue]
         return True
 
-    def _link_is_taken(self, queue: Queue) -> bool:
+    def _link_is_busy(self, queue: QueueKey) -> bool:
         """Whether earlier sends still use the link; they are complete once a socket has them."""
         if self._backlog:
             return self._backlog.is_full()
@@ -278,33 +181,33 @@ class Flows:
             if self._traffic.clock() < sent_at + REQUEST_TIMEOUT
         )
 
-    def _queue_of(self, message: Message) -> Queue:
+    def _key_of(self, message: Message) -> QueueKey:
         flight, stage = self._turn
-        return Queue(flight, message.parts[0].position, stage, message.peer)
+        return QueueKey(flight, message.parts[0].position, stage, message.peer)
 
-    def over(self, piece: Piece) -> bool:
-        """Note that a piece is complete; returns whether its whole message is."""
+    def complete_piece(self, piece: Piece) -> bool:
+        """Record that a piece is complete; return whether its whole message is."""
         message = piece.message
         peer, nbytes = message.peer, piece.data.nbytes
-        self._traffic.give_back(self._queue_of(message), nbytes, piece.since, piece.queued)
-        message.moved += nbytes
-        if message.moved < message.data.nbytes:
+        self._traffic.end_reservation(self._key_of(message), nbytes, piece.since, piece.queued)
+        message.completed += nbytes
+        if message.completed < message.data.nbytes:
             return False
-        self.left -= len(message.parts)
-        self._unfinished[peer] -= len(message.parts)
-        if not self._unfinished[peer]:
+        self.unfinished -= len(message.parts)
+        self._unfinished_by_peer[peer] -= len(message.parts)
+        if not self._unfinished_by_peer[peer]:
             del self._counts[peer], self._bytes[peer]
         return True
 
-    def waiting(self) -> list[Message]:
-        """The messages of which a piece has not been started."""
+    def queued_messages(self) -> list[Message]:
+        """Return the messages of which a piece has not been started."""
         return [message for queue in list(self._queues.values()) for message, _ in queue]
 
-    def _cut(self, message: Message, nbytes: int) -> Piece:
-        start, message.begun = message.begun, message.begun + nbytes
-        if message.begun == message.data.nbytes:
-            self._unbegun -= len(message.parts)
-            if not self._unbegun:
-                self._traffic.all_begun(self._turn[0])
-        traffic, data = self._traffic, message.data[start : message.begun]
+    def _next_piece(self, message: Message, nbytes: int) -> Piece:
+        offset, message.started = message.started, message.started + nbytes
+        if message.started == message.data.nbytes:
+            self._unstarted -= len(message.parts)
+            if not self._unstarted:
+                self._traffic.remove_waiting_stage(self._turn[0])
+        traffic, data = self._traffic, message.data[offset : message.started]
         return Piece(message, data, traffic.clock(), traffic.in_flight)

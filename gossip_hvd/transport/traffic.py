@@ -1,13 +1,19 @@
-"""The scheduler of a link: which bytes of one rank may be in flight, in one direction.
+"""Flow control: decides how many bytes one rank may have in flight, in one direction.
 
 Messages wait in queues, whose priority is (round, position). All share one window, as many bytes as
-keep the link busy (see ``Link``). A queue may have
+keep the link busy (see ``LinkEstimator``). A queue may have
 
-    part · (window − bytes in flight of older rounds and other positions)
+    share · (window − bytes in flight of older rounds and other positions)
 
-in flight, once no higher priority is waiting. Its part is by bytes among the queues of its own
+in flight, once no higher priority is waiting. Its share is by bytes among the queues of its own
 priority, so that they end together. The bytes of a silent peer stop counting after a timeout, and a
-queue with nothing ahead of it may always have one piece in flight. So no order can deadlock.
+queue with nothing ahead of it may always have one piece in flight. So no order can deadlock, and no
+value of the model depends on any of this. Without the window the next round's bytes would take half
+of the link from the current round, and steps would be short and long in turn.
+
+A rank has one ``Traffic`` for its requests and one for its sends. Only the first paces the link: a
+small send is complete as soon as a socket has it. ``tests/transport/test_virtual_time.py`` holds
+steps to the link's bound.
 """
 
 from __future__ import annotations
@@ -19,37 +25,38 @@ from collections.abc import Callable, Collection
 from typing import NamedTuple
 
 from gossip_hvd.transport import EAGER
-from gossip_hvd.transport.estimator import QUEUE, SLOW, Link
+from gossip_hvd.transport.estimator import QUEUE_TIME, SHORT_QUEUE_TIME, LinkEstimator
 
-LATE = QUEUE
+ROUND_TIMEOUT = QUEUE_TIME
 """Seconds after which a silent peer no longer holds up newer rounds."""
 
 ORDER_TIMEOUT = 2.0
 """The same for later positions of its own round. On slow links nodes drift apart by half a second
 without being late, and rounds out of order would keep them apart."""
 
-PIECES = 8
+PIECES_PER_WINDOW = 8
 """Messages that fill a link's window: while some travel, the next ones are requested."""
 
-SMALLEST = 96 << 10
-"""Where a piece would take longer than ``SLOW``, pieces and their limit shrink, down to so many
-bytes; Open MPI spreads smaller messages over its idle connections, which start slowly."""
+MIN_PIECE_BYTES = 96 << 10
+"""Where a piece would take longer than ``SHORT_QUEUE_TIME``, pieces and their limit shrink, down to
+so many bytes; Open MPI spreads smaller messages over its idle connections, which start slowly."""
 
-FEWEST, MOST = 2, 32
-"""Messages in flight of each peer, and the most that this gives all peers."""
+MIN_PIECES, MAX_PIECES = 2, 32
+"""The window holds at least the first number of pieces for each peer, but this rule never raises it
+above the second number for all peers together."""
 
-UNEVEN = 1.25
-"""Parts are uneven if one is so many times as large as another."""
+UNEVEN_RATIO = 1.25
+"""Shares are uneven if one is so many times as large as another."""
 
-SHALLOW, HALF, DEEP = 0.4, 0.5, 3.0
-"""Multiples of ``QUEUE``; see ``Sharing.of``."""
+SHALLOW_QUEUE, HALF, DEEP_QUEUE = 0.4, 0.5, 3.0
+"""Multiples of ``QUEUE_TIME``; see ``Sharing.of``."""
 
 Flow = tuple[int, int, int]
 """Flight, stage and peer."""
 
 
-class Queue(NamedTuple):
-    """Messages of one peer that travel one after the other; the first two fields are its priority.
+class QueueKey(NamedTuple):
+    """Identifies a queue of messages of one peer; the first two fields are its priority.
 
     Attributes:
         flight: sequence number of their round.
@@ -66,17 +73,17 @@ class Queue(NamedTuple):
 
     @property
     def flow(self) -> Flow:
-        """Where its bytes in flight count; a stage may have thousands of positions."""
+        """The key under which its bytes in flight count; a stage has many positions."""
         return self.flight, self.stage, self.peer
 
 
 class Sharing(NamedTuple):
-    """How the peers of a stage share the link.
+    """Describes how the peers of a stage share the link.
 
     Attributes:
-        smallest: the smallest part that a peer has.
-        uneven: whether parts are uneven; then pieces are small, so that each part has one.
-        depth: how long bytes may wait in the network, as a multiple of ``QUEUE``.
+        smallest: the smallest share that a peer has.
+        uneven: whether shares are uneven; then pieces are small, so that each share has one.
+        depth: how long bytes may wait in the network, as a multiple of ``QUEUE_TIME``.
     """
 
     smallest: float = 1.0
@@ -85,14 +92,14 @@ class Sharing(NamedTuple):
 
     @classmethod
     def of(cls, loads: Collection[int], *, ordered: bool) -> Sharing:
-        """For peers with so many bytes.
+        """Choose the sharing for peers with so many bytes to move.
 
-        TCP shares what is in flight equally, so an order or uneven parts need a shallow queue. An
+        TCP shares what is in flight equally, so an order or uneven shares need a shallow queue. An
         ordered stage with one peer delays nothing, and its polls compete with backward for a core.
         """
         if ordered:
-            return cls(depth=SHALLOW if len(loads) > 1 else DEEP)
-        uneven = max(loads) > UNEVEN * min(loads)
+            return cls(depth=SHALLOW_QUEUE if len(loads) > 1 else DEEP_QUEUE)
+        uneven = max(loads) > UNEVEN_RATIO * min(loads)
         return cls(min(loads) / sum(loads), uneven, HALF if uneven else 1.0)
 
 
@@ -100,14 +107,14 @@ ONE_PEER = Sharing()
 
 
 class Traffic:
-    """Bytes in flight: asked for and not yet received, or being sent.
+    """Limits the bytes in flight: those requested and not yet received, or being sent.
 
     Args:
         limit: of the bytes in flight; if it adapts, its smallest value. One message of each peer is
             always allowed. None for no limit.
         piece: bytes that are requested as one message; if it adapts, their smallest number. None
             for whole chunks.
-        adapts: whether both follow what the link moves, and the parts of the peers.
+        adapts: whether both follow what the link moves, and the shares of the peers.
         clock: seconds.
 
     Attributes:
@@ -124,8 +131,8 @@ class Traffic:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._limit, self._piece, self._adapts = limit, piece, adapts
-        self.link, self.clock, self._measures = Link(), clock, True
-        self._waiting: list[int] = []
+        self.link, self.clock, self._measures = LinkEstimator(), clock, True
+        self._waiting_flights: list[int] = []
         self._in_flight: Counter[Flow] = Counter()
         self._moved_at: dict[Flow, float] = {}
         # One thread may finish a flight while another moves the next.
@@ -143,74 +150,78 @@ class Traffic:
             return self._in_flight.total()
 
     @property
-    def whole(self) -> int:
-        """Bytes of the largest fused message, which is never cut; 0 where no size is known."""
-        return round((self._piece or 0) * self._shrunk)
+    def max_fused_bytes(self) -> int:
+        """Bytes of the largest fused message, which is never cut; 0 if pieces have no size."""
+        return round((self._piece or 0) * self._size_factor)
 
     @property
-    def _shrunk(self) -> float:
-        """The part of the given sizes that suits the measured bandwidth."""
+    def _size_factor(self) -> float:
+        """The factor of at most 1 by which the given sizes shrink on a slow link."""
         if not (self._adapts and self._piece and self.link.rate):
             return 1.0
-        size = EAGER if self.link.short_queue else max(SMALLEST, SLOW * self.link.rate)
+        size = (
+            EAGER
+            if self.link.short_queue
+            else max(MIN_PIECE_BYTES, SHORT_QUEUE_TIME * self.link.rate)
+        )
         return min(1.0, size / self._piece)
 
-    def follow(self, receiving: Traffic) -> None:
-        """Use the other direction's measurement: a send is complete before it has travelled."""
+    def use_estimator_of(self, receiving: Traffic) -> None:
+        """Use the receiving side's estimates, since a send is complete before it has travelled."""
         self.link, self._measures = receiving.link, False
 
-    def piece(self, nbytes: int, part: float, sharing: Sharing = ONE_PEER) -> int:
-        """How many of ``nbytes`` to request now from a peer that has this part of the link."""
+    def piece_size(self, nbytes: int, share: float, sharing: Sharing = ONE_PEER) -> int:
+        """Return how many of ``nbytes`` to request now from a peer with this share of the link."""
         if self._piece is None:
             return nbytes
-        largest = self.whole
+        largest = self.max_fused_bytes
         if self._adapts and not self.link.short_queue:
-            least = min(largest, EAGER) if sharing.uneven else largest
-            largest = max(least, round(self.link.window * part / PIECES))
+            smallest = min(largest, EAGER) if sharing.uneven else largest
+            largest = max(smallest, round(self.link.window * share / PIECES_PER_WINDOW))
         count = -(-nbytes // largest)
         return -(-nbytes // max(1, count))
 
-    def begin(self, flight: int) -> None:
-        """Note that a stage of ``flight`` has messages to move."""
+    def add_waiting_stage(self, flight: int) -> None:
+        """Record that a stage of ``flight`` has messages to start; newer flights yield to it."""
         with self._lock:
-            self._waiting.append(flight)
+            self._waiting_flights.append(flight)
 
-    def all_begun(self, flight: int) -> None:
-        """Note that none of them waits any more; once for each ``begin``."""
+    def remove_waiting_stage(self, flight: int) -> None:
+        """Record that a stage has started all its messages; once for each stage that was added."""
         with self._lock:
-            self._waiting.remove(flight)
+            self._waiting_flights.remove(flight)
 
-    def take(
+    def try_reserve(
         self,
-        queue: Queue,
-        part: float,
+        queue: QueueKey,
+        share: float,
         nbytes: int,
         sharing: Sharing = ONE_PEER,
         *,
         first: bool = True,
     ) -> bool:
-        """Whether ``nbytes`` more may be in flight now; if so, they count from now on.
+        """Count ``nbytes`` more as in flight if the window allows it; return whether it does.
 
         Args:
             queue: from which they come.
-            part: of the window, among the queues of its priority; 0 to 1.
+            share: of the window, among the queues of its priority; 0 to 1.
             nbytes: of the piece.
             sharing: of all peers of its stage.
             first: whether no earlier position of its stage is waiting.
         """
         with self._lock:
             now, flow = self.clock(), queue.flow
-            if not self._allows(queue, part, nbytes, sharing, first, now):
+            if not self._window_allows(queue, share, nbytes, sharing, first, now):
                 return False
             if self._measures and not self._in_flight:
-                self.link.begin(now)
+                self.link.begin_sample(now)
             self._in_flight[flow] += nbytes
             if now <= self._moved_at.get(flow, now) + ORDER_TIMEOUT:  # A straggler delays once.
                 self._moved_at[flow] = now
             return True
 
-    def give_back(self, queue: Queue, nbytes: int, since: float, queued: int = 0) -> None:
-        """Note that ``nbytes`` have arrived or have been sent.
+    def end_reservation(self, queue: QueueKey, nbytes: int, since: float, queued: int = 0) -> None:
+        """Record that ``nbytes`` have arrived or have been sent.
 
         They were in flight ``since`` that time, as the last of ``queued`` bytes.
         """
@@ -221,37 +232,41 @@ class Traffic:
             if not self._in_flight[flow]:
                 del self._in_flight[flow], self._moved_at[flow]
             if self._measures:
-                self.link.arrived(nbytes, since, now, queued=queued, last=not self._in_flight)
+                self.link.note_arrival(nbytes, since, now, queued=queued, last=not self._in_flight)
 
-    def _allows(
-        self, queue: Queue, part: float, nbytes: int, sharing: Sharing, first: bool, now: float
+    def _window_allows(
+        self, queue: QueueKey, share: float, nbytes: int, sharing: Sharing, first: bool, now: float
     ) -> bool:
         if (window := self._limit) is None:
             return True
-        mine, ahead = self._in_flight[queue.flow], self._ahead(queue, now)
+        mine, ahead = self._in_flight[queue.flow], self._bytes_ahead(queue, now)
         if not (mine or ahead):
             return True
         if self._adapts:
-            window = self._adapted(round(window * self._shrunk), self.whole or nbytes, sharing)
-        first = first and queue.flight == min(self._waiting)
-        return first and mine + nbytes <= round((window - ahead) * part)
+            window = self._adaptive_window(
+                round(window * self._size_factor), self.max_fused_bytes or nbytes, sharing
+            )
+        first = first and queue.flight == min(self._waiting_flights)
+        return first and mine + nbytes <= round((window - ahead) * share)
 
-    def _ahead(self, queue: Queue, now: float) -> int:
-        """Bytes in flight of older rounds and of other positions, but for silent peers."""
+    def _bytes_ahead(self, queue: QueueKey, now: float) -> int:
+        """Return the bytes in flight of older rounds and other positions, without silent peers."""
         ahead = 0
         for flow, nbytes in self._in_flight.items():
             flight, _, peer = flow
             older = flight < queue.flight
             if older or (queue.position and flight == queue.flight and peer != queue.peer):
-                silent = now > self._moved_at[flow] + (LATE if older else ORDER_TIMEOUT)
+                silent = now > self._moved_at[flow] + (ROUND_TIMEOUT if older else ORDER_TIMEOUT)
                 ahead += 0 if silent else nbytes
         return ahead
 
-    def _adapted(self, least: int, piece: int, sharing: Sharing) -> int:
-        """Bytes in flight that keep the link busy, and give each peer its part."""
+    def _adaptive_window(self, min_window: int, piece: int, sharing: Sharing) -> int:
+        """Return the bytes in flight that keep the link busy, and give each peer its share."""
         if self.link.short_queue:
-            return max(FEWEST * piece, self.link.window)
-        fewest = min(FEWEST / sharing.smallest, MOST)
+            return max(MIN_PIECES * piece, self.link.window)
+        fewest = min(MIN_PIECES / sharing.smallest, MAX_PIECES)
         fair = fewest * (HALF * min(piece, EAGER) if sharing.uneven else piece)
         depth = sharing.depth
-        return round(max(min(1, depth) * least, self.link.holds(depth * QUEUE), fair))
+        return round(
+            max(min(1, depth) * min_window, self.link.window_for(depth * QUEUE_TIME), fair)
+        )

@@ -16,7 +16,7 @@ from gossip_hvd.methods import method_of
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.transport import EAGER
-from gossip_hvd.transport.estimator import ASSUMED
+from gossip_hvd.transport.estimator import ASSUMED_RATE
 from gossip_hvd.transport.traffic import Traffic
 
 TICK = 1e-3
@@ -89,7 +89,7 @@ def step_seconds(network, method, nbytes, compute, nodes=2, late=0.0, **options)
         ctx.wire = TimedWire(ctx.rank, network)
         ctx.asking, ctx.sending = EngineOptions().traffic(), EngineOptions().traffic()
         ctx.asking.clock = ctx.sending.clock = lambda: network.now
-        ctx.sending.follow(ctx.asking)
+        ctx.sending.use_estimator_of(ctx.asking)
         for _ in range(10):
             until = network.now + compute + late * (ctx.rank == 0)
             while network.now < until:
@@ -112,14 +112,14 @@ def step_seconds(network, method, nbytes, compute, nodes=2, late=0.0, **options)
 @pytest.mark.parametrize("round_trip", [0.01, 0.04, 0.2])
 @pytest.mark.parametrize("nbytes", [2_048, 8_000_000])
 def test_a_blocking_round_takes_its_bytes_and_one_one_way_trip(round_trip, nbytes):
-    network = Network(ASSUMED, round_trip)
+    network = Network(ASSUMED_RATE, round_trip)
     waited = step_seconds(network, method_of("crossover"), nbytes, 0.05) - 0.05
     assert waited == pytest.approx(nbytes / network.rate + round_trip / 2, abs=5 * TICK)
 
 
 @pytest.mark.parametrize("name", ["allreduce", "rounded_allreduce"])
 def test_the_two_stages_of_an_all_reduce_take_two_one_way_trips(name):
-    waited = step_seconds(Network(ASSUMED, 0.1), method_of(name), 65_536, 0.05, nodes=4) - 0.05
+    waited = step_seconds(Network(ASSUMED_RATE, 0.1), method_of(name), 65_536, 0.05, nodes=4) - 0.05
     assert waited == pytest.approx(0.1, abs=8 * TICK)
 
 
@@ -138,9 +138,9 @@ def test_delayed_rounds_hide_the_latency_as_the_cost_model_says(rate, round_trip
 
 
 def test_a_late_receiver_stores_no_more_than_the_credit():
-    network = Network(ASSUMED, 0.01)
+    network = Network(ASSUMED_RATE, 0.01)
     step_seconds(network, method_of("crossover"), 8_000_000, 0.01, late=0.1)
-    assert ASSUMED * 0.01 <= network.most_unexpected <= 1.5 * ASSUMED * 0.01
+    assert ASSUMED_RATE * 0.01 <= network.most_unexpected <= 1.5 * ASSUMED_RATE * 0.01
 
 
 def test_auto_does_not_quantize_against_latency():
@@ -168,8 +168,8 @@ def test_no_value_depends_on_fragments_and_credit(name, timing, wire_dtype):
         ctx = engine.ctx
         ctx.wire.round_trip, ctx.wire.fragment = 1.0, 200
         ctx.asking, ctx.sending = (Traffic(900, 300, adapts=True, clock=float) for _ in "as")
-        ctx.sending.follow(ctx.asking)
-        ctx.asking.link._assumed = credit
+        ctx.sending.use_estimator_of(ctx.asking)
+        ctx.asking.link._assumed_rate = credit
     for sim in (near, far):
         sim.fill(first)
         for step in range(4):

@@ -110,7 +110,7 @@ class TimedJob:
         ctx.wire = board.wire(ctx.rank)
         ctx.asking, ctx.sending = EngineOptions().traffic(), EngineOptions().traffic()
         ctx.asking.clock = ctx.sending.clock = network.clock
-        ctx.sending.follow(ctx.asking)
+        ctx.sending.use_estimator_of(ctx.asking)
 
         def compute_until(time):
             while network.now < time:

@@ -18,7 +18,12 @@ from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import PeerLostError, PlanError
 from gossip_hvd.failures.events import Recorder
 from gossip_hvd.transport import EAGER
-from gossip_hvd.transport.estimator import QUEUE, SLOW, SLOW_WINDOWS, TRIPS
+from gossip_hvd.transport.estimator import (
+    QUEUE_TIME,
+    SHORT_QUEUE_TIME,
+    SLOW_WINDOWS,
+    WINDOW_ROUND_TRIPS,
+)
 from gossip_hvd.transport.exchange import (
     KINDS,
     SEQUENCES,
@@ -29,9 +34,10 @@ from gossip_hvd.transport.exchange import (
     cell_of,
     tag_of,
 )
-from gossip_hvd.transport.flows import MOST_PARTS, REST, SMALL
+from gossip_hvd.transport.flows import REST
+from gossip_hvd.transport.messages import MAX_FUSED_PART_BYTES, MAX_FUSED_PARTS
 from gossip_hvd.transport.simulated import MemoryWire, Switchboard
-from gossip_hvd.transport.traffic import LATE, SMALLEST, Queue, Traffic
+from gossip_hvd.transport.traffic import MIN_PIECE_BYTES, ROUND_TIMEOUT, QueueKey, Traffic
 
 
 def exchange_of(
@@ -86,7 +92,14 @@ class ScriptedWire:
         request = tag_of("request", flight, 0)
         requests = [i for i, asked in enumerate(self.asked) if asked == ("receive", peer, request)]
         at = next(i for i in requests if i not in self.completed)
-        self.buffers[at].view(np.int64)[:] = (0, 0, False, REST, tag, *[UNUSED] * (MOST_PARTS - 1))
+        self.buffers[at].view(np.int64)[:] = (
+            0,
+            0,
+            False,
+            REST,
+            tag,
+            *[UNUSED] * (MAX_FUSED_PARTS - 1),
+        )
         self.completed.add(at)
 
     def data_sent(self) -> list[tuple[int, int]]:
@@ -216,21 +229,23 @@ def test_a_newer_flight_uses_the_link_while_peers_of_the_older_one_are_late() ->
     now = [0.0]
     traffic = Traffic(2, clock=lambda: now[0])
     for flight in (0, 1):
-        traffic.begin(flight)
-    assert traffic.take(Queue(0, 0, 0, 1), 1.0, 1)
-    assert not traffic.take(Queue(1, 0, 0, 2), 1.0, 1)
-    now[0] += LATE / 2
-    assert traffic.take(Queue(0, 0, 0, 1), 1.0, 1), (
+        traffic.add_waiting_stage(flight)
+    assert traffic.try_reserve(QueueKey(0, 0, 0, 1), 1.0, 1)
+    assert not traffic.try_reserve(QueueKey(1, 0, 0, 2), 1.0, 1)
+    now[0] += ROUND_TIMEOUT / 2
+    assert traffic.try_reserve(QueueKey(0, 0, 0, 1), 1.0, 1), (
         "this request must be allowed; it restarts the time"
     )
-    now[0] += 0.9 * LATE
-    assert not traffic.take(Queue(1, 0, 0, 2), 1.0, 1)
-    now[0] += 0.2 * LATE
-    assert traffic.take(Queue(1, 0, 0, 2), 1.0, 1)
-    assert not traffic.take(Queue(1, 0, 0, 2), 1.0, 1), "only one message from each peer is allowed"
-    traffic.give_back(Queue(1, 0, 0, 2), 1, 0.0)
-    traffic.give_back(Queue(0, 0, 0, 1), 1, 0.0)
-    assert not traffic.take(Queue(1, 0, 0, 2), 1.0, 1), (
+    now[0] += 0.9 * ROUND_TIMEOUT
+    assert not traffic.try_reserve(QueueKey(1, 0, 0, 2), 1.0, 1)
+    now[0] += 0.2 * ROUND_TIMEOUT
+    assert traffic.try_reserve(QueueKey(1, 0, 0, 2), 1.0, 1)
+    assert not traffic.try_reserve(QueueKey(1, 0, 0, 2), 1.0, 1), (
+        "only one message from each peer is allowed"
+    )
+    traffic.end_reservation(QueueKey(1, 0, 0, 2), 1, 0.0)
+    traffic.end_reservation(QueueKey(0, 0, 0, 1), 1, 0.0)
+    assert not traffic.try_reserve(QueueKey(1, 0, 0, 2), 1.0, 1), (
         "the older flight receives again, so the newer one must wait"
     )
 
@@ -264,7 +279,7 @@ def test_a_slow_link_moves_the_messages_of_all_peers_in_proportion() -> None:
 def test_only_uneven_parts_get_small_pieces_from_the_first_cell_on(peers, pieces, size):
     wire, first = ScriptedWire(), Message(1, 7, data(16 * size))
     Exchange(wire, 0, 0, peers, asking=Traffic(1 << 20, 1 << 18, adapts=True)).receive([first])
-    assert (asked(wire), first.begun) == ([7] * pieces, pieces * size)
+    assert (asked(wire), first.started) == ([7] * pieces, pieces * size)
 
 
 def test_a_parcel_is_never_cut() -> None:
@@ -321,20 +336,20 @@ class ModelledLink:
         self.now, self.free, self.latency = 0.0, 0.0, latency
         self.traffic = Traffic(1 << 20, 1 << 18, adapts=True, clock=lambda: self.now)
         self.traffic.link.round_trip = latency
-        self.traffic.begin(0)
+        self.traffic.add_waiting_stage(0)
         self.coming: deque[tuple[float, int, float, int]] = deque()
 
     def run(self, rate: float, seconds: float) -> tuple[float, float, int]:
         """The part of the rate that was used, and the last piece's time in the queue and size."""
         begin, moved = self.now, 0
         while self.now < begin + seconds:
-            while self.traffic.take(
-                Queue(0, 0, 0, 1), 1.0, size := self.traffic.piece(1 << 22, 1.0)
+            while self.traffic.try_reserve(
+                QueueKey(0, 0, 0, 1), 1.0, size := self.traffic.piece_size(1 << 22, 1.0)
             ):
                 self.free = max(self.free, self.now + self.latency) + size / rate
                 self.coming.append((self.free, size, self.now, self.traffic.in_flight))
             self.now, size, since, queued = self.coming.popleft()
-            self.traffic.give_back(Queue(0, 0, 0, 1), size, since, queued)
+            self.traffic.end_reservation(QueueKey(0, 0, 0, 1), size, since, queued)
             moved += size
         return moved / rate / (self.now - begin), self.now - since - self.latency, size
 
@@ -346,9 +361,9 @@ def test_a_link_is_kept_busy_with_a_short_queue_also_when_its_rate_changes(laten
         link.run(rate, 30.0 + 900 * latency)
         used, queued, size = link.run(rate, 2.0)
         assert used > 0.98
-        assert queued < 2 * QUEUE + TRIPS * latency
+        assert queued < 2 * QUEUE_TIME + WINDOW_ROUND_TRIPS * latency
         sizes.append(size)
-    assert max(sizes[0], sizes[2]) < 25e6 * (TRIPS * latency + QUEUE) / 4
+    assert max(sizes[0], sizes[2]) < 25e6 * (WINDOW_ROUND_TRIPS * latency + QUEUE_TIME) / 4
     assert sizes[1] == 1 << 22
 
 
@@ -371,7 +386,7 @@ def test_a_congested_link_gets_eager_pieces_and_a_short_queue(rate) -> None:
     link.run(rate, 10.0)
     used, queued, size = link.run(rate, 2.0)
     assert used > 0.98
-    assert queued < 2.5 * SLOW
+    assert queued < 2.5 * SHORT_QUEUE_TIME
     assert size <= EAGER
 
 
@@ -391,12 +406,12 @@ def test_a_congested_link_keeps_the_usual_queue_where_a_short_one_would_starve(o
     estimate = link.traffic.link
     while link.now < 12.0:
         if obstacle == "rare polls":
-            estimate.polled(link.now)
+            estimate.note_poll(link.now)
         else:
-            estimate.requested(link.now, congested=False)
+            estimate.note_request(link.now, congested=False)
         _, queued, size = link.run(6e6, 1e-9)
-    assert QUEUE / 2 < queued < 2 * QUEUE
-    assert EAGER < size <= link.traffic.whole == SMALLEST
+    assert QUEUE_TIME / 2 < queued < 2 * QUEUE_TIME
+    assert EAGER < size <= link.traffic.max_fused_bytes == MIN_PIECE_BYTES
     link.run(6e6, 1.0)
     assert estimate.short_queue
 
@@ -410,8 +425,8 @@ def test_requests_tell_a_peer_whether_the_link_is_congested(rates, short) -> Non
         comes, goes = Message(1 - rank, 8, data(8)), Message(1 - rank, 8, data(8))
         exchanges.append(exchange_of(board.wire(rank), 1, 0, [comes], [goes], asking=link.traffic))
     for link in links:
-        link.now += 2 * LATE  # The endless flight before it is late.
-        link.traffic.link.begin(link.now, idle=False)
+        link.now += 2 * ROUND_TIMEOUT  # The endless flight before it is late.
+        link.traffic.link.begin_sample(link.now, idle=False)
     for exchange in 10 * exchanges:
         exchange.poll()
     assert all(exchange.done for exchange in exchanges)
@@ -446,7 +461,7 @@ def test_a_request_that_is_answered_at_once_ends_a_rise_of_the_latency() -> None
     estimate, size = link.traffic.link, 1 << 22
     assert estimate.latency > 0.05
     # The time of a large piece's own bytes is no latency.
-    estimate.arrived(size, link.now, link.now + size / 25e6, queued=size, last=False)
+    estimate.note_arrival(size, link.now, link.now + size / 25e6, queued=size, last=False)
     assert estimate.latency == pytest.approx(1e-4, abs=1e-3)
 
 
@@ -467,17 +482,26 @@ def test_a_message_travels_in_the_pieces_that_its_receiver_chooses() -> None:
 @pytest.mark.parametrize(
     ("sizes", "transfers"),
     [
-        ([8] * (MOST_PARTS + 2), [8 * MOST_PARTS, 16]),
-        ([8, SMALL + 1, 16], [24, SMALL + 1]),
-        ([SMALL, SMALL, 8], [2 * SMALL, 8]),
-        ([8, 4 * SMALL, 8], [16, 2 * SMALL, 2 * SMALL]),
+        ([8] * (MAX_FUSED_PARTS + 2), [8 * MAX_FUSED_PARTS, 16]),
+        ([8, MAX_FUSED_PART_BYTES + 1, 16], [24, MAX_FUSED_PART_BYTES + 1]),
+        ([MAX_FUSED_PART_BYTES, MAX_FUSED_PART_BYTES, 8], [2 * MAX_FUSED_PART_BYTES, 8]),
+        (
+            [8, 4 * MAX_FUSED_PART_BYTES, 8],
+            [16, 2 * MAX_FUSED_PART_BYTES, 2 * MAX_FUSED_PART_BYTES],
+        ),
     ],
 )
 def test_small_messages_travel_as_one_when_all_are_ready(sizes, transfers) -> None:
     board, record = Switchboard(2), Recorder()
     comes = [Message(0, 100 + i, data(size)) for i, size in enumerate(sizes)]
     goes = [Message(1, 100 + i, data(size, i + 1)) for i, size in enumerate(sizes)]
-    receiving = exchange_of(board.wire(1), 0, 0, comes, asking=Traffic(8 * SMALL, 2 * SMALL))
+    receiving = exchange_of(
+        board.wire(1),
+        0,
+        0,
+        comes,
+        asking=Traffic(8 * MAX_FUSED_PART_BYTES, 2 * MAX_FUSED_PART_BYTES),
+    )
     sending = Exchange(StrictWire(0, board), 0, 0, [], [1] * len(sizes), record=record)
     assert {message for _, message in receiving.outstanding()} == set(comes)
     reported = []
@@ -761,7 +785,7 @@ def test_ranks_in_different_stages_get_an_error() -> None:
 @pytest.mark.parametrize(("peers", "ordered", "requests"), [(1, 0, 5), (1, 1, 16), (2, 1, 2)])
 def test_only_a_single_peer_may_fill_several_windows(peers, ordered, requests) -> None:
     traffic = Traffic(1 << 20, 1 << 18, adapts=True)
-    traffic.link.rate = 5.5 * (1 << 18) / QUEUE
+    traffic.link.rate = 5.5 * (1 << 18) / QUEUE_TIME
     messages = [Message(1 + tag % peers, tag, data(1 << 18)) for tag in range(40)]
     wire, sources = Switchboard(3).wire(0), [message.peer for message in messages]
     Exchange(wire, 0, 0, sources, ordered=ordered, asking=traffic).receive(messages)

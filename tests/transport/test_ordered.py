@@ -7,9 +7,10 @@ import numpy as np
 import pytest
 
 from gossip_hvd.transport.backlog import Backlog, tcp_sockets, unsent_bytes
-from gossip_hvd.transport.estimator import ASSUMED
+from gossip_hvd.transport.estimator import ASSUMED_RATE
 from gossip_hvd.transport.exchange import Exchange
-from gossip_hvd.transport.flows import REQUEST_TIMEOUT, Flows, Message, as_one
+from gossip_hvd.transport.flows import REQUEST_TIMEOUT, Flows
+from gossip_hvd.transport.messages import Message, fuse
 from gossip_hvd.transport.simulated import Switchboard
 from gossip_hvd.transport.traffic import ORDER_TIMEOUT, Traffic
 
@@ -24,12 +25,12 @@ class Clock:
 def messages_of(flows, peers):
     made = [Message(peer, tag, np.zeros(30, np.uint8)) for tag, peer in enumerate(peers)]
     for message in made:
-        flows.weigh(message)
+        flows.register(message)
     return made
 
 
 def released(flows):
-    flows.release((pieces := []).append)
+    flows.start_pieces((pieces := []).append)
     return pieces
 
 
@@ -37,7 +38,7 @@ def requests(peers):
     traffic = Traffic(20, 10, clock=(clock := Clock()))
     flows = Flows((0, 0), peers, traffic, ordered=True)
     for message in messages_of(flows, peers):
-        flows.add(message)
+        flows.enqueue(message)
     return flows, traffic, clock
 
 
@@ -47,11 +48,11 @@ def test_requests_keep_their_order_and_share_one_window():
     while flying:
         assert traffic.in_flight <= 20
         clock.now += ORDER_TIMEOUT / 2
-        flows.over(piece := flying.pop(0))
+        flows.complete_piece(piece := flying.pop(0))
         tags.append(piece.message.tag)
         flying += released(flows)
     assert tags == [0, 0, 0, 1, 1, 1, 2, 2, 2, 3, 3, 3]
-    assert (flows.left, traffic.in_flight) == (0, 0)
+    assert (flows.unfinished, traffic.in_flight) == (0, 0)
 
 
 def test_a_straggler_does_not_keep_a_receiver_from_its_other_peers():
@@ -61,26 +62,26 @@ def test_a_straggler_does_not_keep_a_receiver_from_its_other_peers():
     clock.now += 1.1 * ORDER_TIMEOUT
     while pieces := released(flows):
         for piece in pieces:
-            late.append(piece) if piece.message.peer == 1 else flows.over(piece)
-    assert flows.left == 1
+            late.append(piece) if piece.message.peer == 1 else flows.complete_piece(piece)
+    assert flows.unfinished == 1
     while late:
-        flows.over(late.pop(0))
+        flows.complete_piece(late.pop(0))
         late += released(flows)
-    assert (flows.left, traffic.in_flight) == (0, 0)
+    assert (flows.unfinished, traffic.in_flight) == (0, 0)
 
 
 def test_a_straggler_with_many_small_segments_is_waited_for_once():
     peers, traffic = [1, 2] * 5, Traffic(30, 30, clock=(clock := Clock()))
     flows = Flows((0, 0), peers, traffic, ordered=True)
     for message in messages_of(flows, peers):
-        flows.add(message)
+        flows.enqueue(message)
     assert len(released(flows)) == 1
     clock.now += 1.1 * ORDER_TIMEOUT
     while pieces := released(flows):
         for piece in pieces:
             if piece.message.peer == 2:
-                flows.over(piece)
-    assert flows.left == 5
+                flows.complete_piece(piece)
+    assert flows.unfinished == 5
 
 
 @pytest.mark.parametrize("fragment", [0, 8])
@@ -118,18 +119,18 @@ def test_all_bytes_arrive_if_every_rank_has_another_order(seed, fragment):
 def test_a_sender_serves_the_receiver_first_that_is_behind():
     flows = Flows((0, 0), [1, 2, 3, 3], Traffic(clock=(clock := Clock())), ordered=True)
     older, newer, *small = messages_of(flows, [1, 2, 3, 3])
-    flows.allow(newer, 10)
+    flows.grant(newer, 10)
     assert [piece.message for piece in released(flows)] == [newer]
-    flows.allow(older, 10)
+    flows.grant(older, 10)
     assert [piece.message for piece in released(flows)] == [older]
-    flows.allow(newer, 20)
+    flows.grant(newer, 20)
     assert not released(flows)
     clock.now += 1.1 * REQUEST_TIMEOUT
     assert [piece.message for piece in released(flows)] == [newer]
-    flows.allow(fused := as_one(small), 60)
+    flows.grant(fused := fuse(small), 60)
     assert not released(flows)
-    flows.allow(older, 30)
-    flows.allow(newer, 30)
+    flows.grant(older, 30)
+    flows.grant(newer, 30)
     assert {piece.message for piece in released(flows)} == {older, newer, fused}
 
 
@@ -138,7 +139,7 @@ def far_sends(peers, credit=0, rate=0.0):
     traffic = Traffic(adapts=True, clock=Clock())
     traffic.link.rate = rate
     if credit:
-        traffic.link.round_trip, traffic.link.sharers = 1.0, ASSUMED / credit
+        traffic.link.round_trip, traffic.link.sharers = 1.0, ASSUMED_RATE / credit
     sends = Flows((0, 0), peers, traffic, 10, ordered=True, backlog=Backlog(wire, traffic))
     return sends, messages_of(sends, peers), wire, traffic.clock
 
@@ -151,9 +152,9 @@ def sent_tags(flows):
 @pytest.mark.parametrize(("rate", "enough"), [(0, 192 << 10), (6e6, 192 << 10), (125e6, 2_500_000)])
 def test_with_latency_a_sender_lets_its_sockets_drain(peers, rate, enough):
     flows, (first, second, _), wire, clock = far_sends(peers, rate=rate)
-    flows.allow(first, 30)
+    flows.grant(first, 30)
     assert sent_tags(flows) == [0]
-    flows.allow(second, 30)
+    flows.grant(second, 30)
     for wire.unsent in (enough + 3, enough + 2, enough + 1):
         clock.now += 0.9 * ORDER_TIMEOUT
         assert not sent_tags(flows)
@@ -164,27 +165,27 @@ def test_with_latency_a_sender_lets_its_sockets_drain(peers, rate, enough):
 def test_with_latency_a_straggler_stops_a_sender_once_and_until_the_timeout():
     flows, (_, second, third), wire, clock = far_sends([1, 2, 3])
     wire.unsent, clock.now = 1 << 20, 100.0
-    flows.allow(second, 30)
+    flows.grant(second, 30)
     assert not sent_tags(flows)
     clock.now += 1.1 * ORDER_TIMEOUT
     assert sent_tags(flows) == [1]
     wire.unsent, clock.now = 2 << 20, clock.now + 0.01
-    flows.allow(third, 30)
+    flows.grant(third, 30)
     assert sent_tags(flows) == [2]
 
 
 def test_with_latency_a_sender_keeps_the_order_but_waits_for_no_request():
     flows, (_, second, third), *_ = far_sends([1, 2, 3])
-    flows.allow(third, 30)
-    flows.allow(second, 30)
+    flows.grant(third, 30)
+    flows.grant(second, 30)
     assert sent_tags(flows) == [1, 2]
 
 
 def test_the_first_messages_have_all_the_credit():
     flows, messages, *_ = far_sends([1, 2, 3], credit=35)
     for message in messages:
-        flows.allow_on_credit(message)
-    assert [message.allowed for message in messages] == [30, 10, -1]
+        flows.grant_credit(message)
+    assert [message.granted for message in messages] == [30, 10, -1]
 
 
 def test_the_backlog_is_what_a_receiver_has_not_taken():

@@ -13,7 +13,7 @@ from rows import CASES, ROWS, SEED, SLOTS, Quadratic, cluster_of, train
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.simulate import Simulation
-from gossip_hvd.transport.flows import Fused
+from gossip_hvd.transport.messages import FusedMessage
 from gossip_hvd.transport.traffic import Traffic
 
 LAYOUT = Layout.blocks(
@@ -41,8 +41,10 @@ def simulation(name: str, *, limited: bool, **options: Any) -> Simulation:
 
 @pytest.fixture
 def delivered(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
-    seen, deliver = Counter[str](), Fused.deliver
-    monkeypatch.setattr(Fused, "deliver", lambda one: (seen.update(["parcels"]), deliver(one)))
+    seen, deliver = Counter[str](), FusedMessage.after_receive
+    monkeypatch.setattr(
+        FusedMessage, "after_receive", lambda one: (seen.update(["parcels"]), deliver(one))
+    )
     return seen
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.transport import EAGER
-from gossip_hvd.transport.estimator import ASSUMED, Link
+from gossip_hvd.transport.estimator import ASSUMED_RATE, LinkEstimator
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 from gossip_hvd.transport.mpi.paths import near_sockets
 
@@ -38,16 +38,16 @@ class Unanswered:
 def test_the_ranks_of_a_site_together_send_one_bandwidth_delay_product_unrequested(ranks):
     wire, options = Unanswered(), EngineOptions()
     traffic = {"asking": options.traffic(), "sending": options.traffic()}
-    traffic["sending"].follow(traffic["asking"])
+    traffic["sending"].use_estimator_of(traffic["asking"])
     exchange = Exchange(wire, 1, 0, destinations=[9], sharers=ranks, **traffic)
     exchange.send([Message(9, tag_of("data", 1, 0), np.zeros(1 << 24, np.uint8))])
     exchange.poll()
-    assert 0 <= wire.sent - ASSUMED * ROUND_TRIP / ranks < EAGER
+    assert 0 <= wire.sent - ASSUMED_RATE * ROUND_TRIP / ranks < EAGER
 
 
 def test_a_measured_rate_is_this_ranks_part_already():
-    link = Link()
-    link.round_trip, link.sharers, link.rate = ROUND_TRIP, 8, ASSUMED / 2
+    link = LinkEstimator()
+    link.round_trip, link.sharers, link.rate = ROUND_TRIP, 8, ASSUMED_RATE / 2
     assert link.bandwidth_delay == link.rate * ROUND_TRIP
 
 

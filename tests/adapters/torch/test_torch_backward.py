@@ -130,8 +130,8 @@ def test_with_latency_the_order_keeps_the_bits_and_needs_no_timeout(rank: Rank) 
         mock.patch("gossip_hvd.transport.world.MpiWire", far),
         mock.patch("gossip_hvd.transport.traffic.ORDER_TIMEOUT", math.inf),
         mock.patch("gossip_hvd.transport.backlog.ORDER_TIMEOUT", math.inf),
-        mock.patch("gossip_hvd.transport.estimator.ASSUMED", 3e6),
-        mock.patch("gossip_hvd.transport.traffic.Traffic._adapted", small_window),
+        mock.patch("gossip_hvd.transport.estimator.ASSUMED_RATE", 3e6),
+        mock.patch("gossip_hvd.transport.traffic.Traffic._adaptive_window", small_window),
     ):
         for options in (
             {},

@@ -1,0 +1,108 @@
+"""A message between two ranks, and the fusion of small messages into one.
+
+Small messages between two ranks are fused, since a message costs more than their copies. The
+receiver decides which ones, and its request names them all. No value depends on this.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from gossip_hvd.buffer.memory import Bytes
+
+MAX_FUSED_PART_BYTES = 1 << 17
+"""Bytes up to which a message may be fused with others."""
+
+MAX_FUSED_PARTS = 28
+"""The most messages in a fused one: a request of 256 bytes can name so many."""
+
+
+@dataclass(slots=True, eq=False)
+class Message:
+    """One message of one exchange.
+
+    Attributes:
+        peer: world rank at the other end.
+        tag: the same at both ends, unique in the exchange for this pair of ranks.
+        data: what is sent, or where it is received; 1-D bytes.
+        cell: index of its chunk, or -1.
+        position: see ``QueueKey``.
+        granted: bytes that its sender may send so far; -1 before the first.
+        started: bytes of its pieces that have been given to the wire.
+        completed: bytes of those that are complete.
+    """
+
+    peer: int
+    tag: int
+    data: Bytes
+    cell: int = -1
+    position: int = field(default=0, init=False)
+    granted: int = field(default=-1, init=False)
+    started: int = field(default=0, init=False)
+    completed: int = field(default=0, init=False)
+
+    @property
+    def parts(self) -> Sequence[Message]:
+        """The messages that travel as this one: only itself, unless it is fused."""
+        return (self,)
+
+    def before_send(self) -> None:
+        """Write data that are produced as late as possible; called before each piece is sent."""
+
+    def after_receive(self) -> None:
+        """Handle the data; called once all of them have been received."""
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class FusedMessage(Message):
+    """Carries whole messages of one peer, end to end, under the tag of the first."""
+
+    content: Sequence[Message]
+
+    @property
+    def parts(self) -> Sequence[Message]:
+        """The messages that are packed into this one."""
+        return self.content
+
+    def before_send(self) -> None:
+        """Pack the parts into one buffer."""
+        for part in self.content:
+            part.before_send()
+        np.concatenate([part.data for part in self.content], out=self.data)
+
+    def after_receive(self) -> None:
+        """Copy the received bytes into the parts."""
+        stop = 0
+        for part in self.content:
+            start, stop = stop, stop + part.data.size
+            part.data[...] = self.data[start:stop]
+
+
+def fuse(parts: Sequence[Message]) -> Message:
+    """Return a fused message of these parts, or the only part itself."""
+    first = parts[0]
+    if len(parts) == 1:
+        return first
+    room = np.empty(sum(part.data.size for part in parts), np.uint8)
+    return FusedMessage(first.peer, first.tag, room, first.cell, content=parts)
+
+
+def fuse_small(messages: Iterable[Message], largest: int) -> list[Message]:
+    """Fuse the small messages of each peer, up to ``largest`` bytes; keep the others."""
+    groups: list[list[Message]] = []
+    filling: dict[int, tuple[list[Message], int]] = {}
+    for message in messages:
+        size = message.data.size
+        if size > MAX_FUSED_PART_BYTES:
+            groups.append([message])
+            continue
+        parts, free = filling.get(message.peer, ([], -1))
+        if size > free or len(parts) == MAX_FUSED_PARTS:
+            groups.append(parts := [])
+            free = largest
+        parts.append(message)
+        filling[message.peer] = parts, free - size
+    return [fuse(parts) for parts in groups]
