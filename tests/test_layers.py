@@ -41,6 +41,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("draws", "schedules", "trees", "__init__"),
     ("floors", "kinds", "units"),
     ("errors", "compat", "plain", "quantities"),
+    ("advice",),
 )
 """All layers, the highest first. A unit may import units of lower layers, not of its own layer.
 

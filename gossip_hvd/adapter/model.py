@@ -12,13 +12,13 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from functools import cached_property
 from typing import Any, NamedTuple
 
 from gossip_hvd.adapter import effects
 from gossip_hvd.adapter.first_meeting import FirstMeeting
 from gossip_hvd.adapter.first_rounds import FirstRounds
 from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.adapter.skipped_steps import SkippedSteps
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.engine.backward import Source
@@ -80,11 +80,16 @@ class Model:
         key: prefix of operations' names; equal on all ranks, and different for every model.
         merging: the call that averages the replicas, for warnings.
         first_meeting: lets a broadcast take the first round back.
+        in_rounds: whether a thread is waiting for an operation of the engine.
+        skipped_steps: runs a skipped step's round while the program is blocked; None if the
+            framework skips no steps.
     """
 
     adapter = Callbacks()
     warn: Warn | None = None
-    ended = sharded = False
+    skipped_steps: SkippedSteps | None = None
+    _built: Engine | None = None
+    ended = sharded = in_rounds = False
     merging = "hvd.average_parameters(model)"
 
     def __init__(
@@ -109,14 +114,22 @@ class Model:
         if current.observation is not None:
             current.observation.hear(self._record)
 
-    @cached_property
+    @property
     def engine(self) -> Engine:
-        """Runs the rounds; ``build`` sets it."""
-        raise AttributeError(
-            "optimizer.gossip has no variables yet: they come with the first step. To resume "
-            "before it, call optimizer.build(model.trainable_variables), then load_state_dict "
-            "or begin_at."
-        )
+        """Runs the rounds; ``build`` makes it. Waits while a background thread uses it."""
+        if self._built is None:
+            raise AttributeError(
+                "optimizer.gossip has no variables yet: they come with the first step. To resume "
+                "before it, call optimizer.build(model.trainable_variables), then load_state_dict "
+                "or begin_at."
+            )
+        self.reclaim()
+        return self._built
+
+    def reclaim(self) -> None:
+        """Wait while a background thread runs the round of a skipped step."""
+        if self.skipped_steps is not None and self.skipped_steps.engaged:
+            self.skipped_steps.reclaim()
 
     @property
     def broken(self) -> bool:
@@ -154,7 +167,7 @@ class Model:
             current.before_rebuilding(before.close)
         late = self.options.timing != "atc" and not current.stays_alone
         progress = ThreadProgress() if late and self.options.progress != "hooks" else None
-        self.engine = self._engine(layout, memory, progress)
+        self._built = self._engine(layout, memory, progress)
         if progress is not None:
             weakref.finalize(self.engine, progress.retire).atexit = False
         if self.sharded or (before is not None and before.number):
@@ -289,7 +302,7 @@ class Model:
     # Between two steps -------------------------------------------------------------------------
 
     def run_overdue(self, *, surely_skipped: bool = False) -> bool:
-        """Run the round of a step that a loss scaler has skipped, say; returns whether one ran."""
+        """Run the round of a step that the program has skipped; returns whether one ran."""
         if self._aside:
             self.run(iter(()))
         if not ((surely_skipped or self.adapter.step_is_over()) and self.engine.scheduler.overdue):
@@ -363,6 +376,7 @@ class Model:
                 "this optimizer was wrapped in a job that hvd.shutdown() has ended, so it reaches "
                 "no other node: call DistributedOptimizer again after hvd.init()."
             )
+        self.reclaim()
         self.adapter.before_rounds()
         if self._broken is not None:
             raise BrokenOffError(
@@ -396,6 +410,7 @@ class Model:
         self.adapter.after_rounds()
 
     def _drive(self, operation: Operation, polls: int | None = None) -> None:
+        outer, self.in_rounds = self.in_rounds, True
         try:
             drive(itertools.islice(operation, polls))
         except BaseException as error:
@@ -404,6 +419,8 @@ class Model:
             elif not operation.over:
                 self._unfinished = operation
             raise
+        finally:
+            self.in_rounds = outer
 
     def _fail(self, error: BaseException) -> None:
         self._broken, self._record.broken = error, True

@@ -16,11 +16,12 @@ from __future__ import annotations
 import threading
 import time
 import traceback
+import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar, Protocol
 
 from gossip_hvd.errors import OrderError, StallError
 from gossip_hvd.failures import deadlock, output
@@ -58,6 +59,18 @@ POLITE = 1.0
 """Seconds more for a rank whose peers wait too, since their errors say more."""
 
 
+class Listener(Protocol):
+    """Takes part in the watchdog's checks, and exchanges messages of its own kinds."""
+
+    KINDS: ClassVar[tuple[str, ...]]
+
+    def look(self, now: float) -> None:
+        """Called at every check, with the time of the monotonic clock."""
+
+    def hear(self, sender: int, message: dict[str, Any]) -> None:
+        """Called with every message of its ``KINDS``."""
+
+
 class Watch:
     """The watch of one rank.
 
@@ -93,6 +106,7 @@ class Watch:
         self.mailbox = Mailbox()
         self._inquiry = Inquiry(self.mailbox, rank, size)
         self._terminator: Terminator | None = None
+        self._listeners: list[weakref.ref[Listener]] = []
         self._holder = NOBODY
         self._over_at: float | None = None
         self._code = STALLED
@@ -117,6 +131,15 @@ class Watch:
         """
         self._terminator = terminator
         self.mailbox.connect(transport)
+
+    @property
+    def listeners(self) -> list[Listener]:
+        """The listeners that still exist."""
+        return [one for found in self._listeners if (one := found()) is not None]
+
+    def add_listener(self, listener: Listener) -> None:
+        """Call a listener from the watchdog's thread, for as long as the listener exists."""
+        self._listeners = [weakref.ref(one) for one in (*self.listeners, listener)]
 
     def close(self) -> None:
         """End the thread."""
@@ -154,6 +177,8 @@ class Watch:
         self._read(now)
         # Ranks that were told of the last holder ask it themselves.
         self._holder = self.rank if in_debugger() else NOBODY
+        for listener in self.listeners if self._holder == NOBODY else ():
+            listener.look(now)
         for wait in current_waits() if self._over_at is None else ():
             moved = wait.subject.moved()
             if wait.progress is not None and moved != wait.progress:
@@ -266,6 +291,9 @@ class Watch:
                 self._hear_of_the_end(sender, message, now)
             elif terminator is not None and message["kind"] in Terminator.KINDS:
                 terminator.hear(sender, message)
+            for listener in self.listeners:
+                if message["kind"] in listener.KINDS:
+                    listener.hear(sender, message)
         if askers:
             self.mailbox.send(askers, "answer", **self.activity.answer(self._holder))
 

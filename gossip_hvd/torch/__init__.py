@@ -16,10 +16,26 @@ if TYPE_CHECKING:
 MODULES = ("compression", "elastic", "functions", "mpi_ops", "optimizer", "sync_batch_norm")
 """Modules that scripts reach as attributes of Horovod's package."""
 
+WITHOUT_HOROVOD = {
+    "average_parameters": "averaging",
+    "recalibrate_batch_norm": "recalibration",
+    "restore": "checkpoint",
+    "save_checkpoint": "checkpoint",
+}
+"""Functions that also work after ``ddp.attach``, with their modules."""
+
 
 def __getattr__(name: str) -> Any:
+    if name in WITHOUT_HOROVOD and not find_spec("horovod"):
+        return getattr(import_module(f"{__name__}.{WITHOUT_HOROVOD[name]}"), name)
     special = name.startswith("_") and name != "__all__"
     if not special and (name in MODULES or not find_spec(f"{__name__}.{name}")):
+        if not find_spec("horovod"):
+            raise ModuleNotFoundError(
+                f"{__name__}.{name} needs Horovod, which is not installed. Under torchrun use "
+                "gossip_hvd.torch.ddp and torch.distributed: see docs/from-ddp.md.",
+                name="horovod",
+            )
         api = import_module(f"{__name__}.api")
         for public in ("__all__", *api.__all__):
             globals().setdefault(public, getattr(api, public))

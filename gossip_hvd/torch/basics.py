@@ -7,6 +7,7 @@ from typing import Any
 import horovod.torch as horovod
 
 from gossip_hvd.adapter.start import start_session
+from gossip_hvd.advice import advise_for_attach
 from gossip_hvd.job import session
 from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch.distributed import export_ranks
@@ -53,6 +54,7 @@ def init(
         >>> print(f"rank {hvd.rank()} of {hvd.size()}, node {hvd.node()} of {hvd.nodes()}")
         rank 0 of 1, node 0 of 1
     """
+    advise_for_attach(False)
     is_first = not session.is_initialized() or "torch" not in session.current().frameworks
     start_session(
         "torch",

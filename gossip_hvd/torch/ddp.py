@@ -20,6 +20,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from gossip_hvd.adapter.observing import observe
 from gossip_hvd.adapter.options import specified
 from gossip_hvd.adapter.registry import running
+from gossip_hvd.advice import advise_for_attach
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import waiting
@@ -32,6 +33,7 @@ from gossip_hvd.torch import averaging, checkpoint, mesh, torchrun
 from gossip_hvd.torch.compiler import keep_compiler_out
 from gossip_hvd.torch.operations import dtensors
 from gossip_hvd.torch.operations.backend import horovod
+from gossip_hvd.torch.recalibration import recalibrate_batch_norm
 from gossip_hvd.torch.torchrun import dist, warn
 from gossip_hvd.torch.training.distributing import distribute, named_of, require_plain
 from gossip_hvd.torch.training.events import trainings
@@ -48,6 +50,7 @@ __all__ = [
     "node_mesh",
     "observe",
     "on_terminate",
+    "recalibrate_batch_norm",
     "shutdown",
 ]
 
@@ -63,6 +66,7 @@ def init(*, node_size: int | None = None, sites: Sites | None = None) -> None:
         node_size: ranks of a node. By default ``GOSSIP_HVD_NODE_SIZE``, else those of a torchrun.
         sites: as for ``hvd.init``.
     """
+    advise_for_attach(True)
     if session.started("torch") and node_size is None and sites is None:
         return
     by_mpirun = any(name in os.environ for name in OF_MPIRUN) or session.is_initialized()
@@ -74,6 +78,7 @@ def init(*, node_size: int | None = None, sites: Sites | None = None) -> None:
         from gossip_hvd.torch.basics import init as with_horovod
 
         with_horovod(node_size=node_size, sites=sites)
+        advise_for_attach(True)
 
 
 def node_mesh(device_type: str | None = None) -> Any:
@@ -88,6 +93,7 @@ def attach(
     *,
     node_size: int | None = None,
     sites: Sites | None = None,
+    backward_passes_per_step: int = 1,
     method: str | Method | None = None,
     segments: Segments = "blocks",
     weight_copies: str | Iterable[str] | None = None,
@@ -101,6 +107,8 @@ def attach(
         optimizer: it gets the result as ``optimizer.gossip``. Call ``attach`` for each optimizer.
         node_size: see ``init``.
         sites: see ``init``.
+        backward_passes_per_step: how many backward passes outside of ``no_sync`` accumulate
+            before gradients are averaged.
         method: as for ``DistributedOptimizer``.
         segments: as for ``DistributedOptimizer``.
         weight_copies: as for ``DistributedOptimizer``.
@@ -114,6 +122,11 @@ def attach(
     current = session.current()
     keep_compiler_out()
     require_plain(optimizer)
+    if not (hasattr(backward_passes_per_step, "__index__") and backward_passes_per_step > 0):
+        raise ConfigError(
+            f"backward_passes_per_step={backward_passes_per_step!r}: expected a whole number, at "
+            "least 1."
+        )
     given = {"": model} if isinstance(model, Module) else model
     given = given if isinstance(given, Mapping) else {f"{i}": one for i, one in enumerate(given)}
     wrappers: list[Any] = [m for one in given.values() for m in one.modules() if _is_ddp(m)]
@@ -133,7 +146,11 @@ def attach(
             current.shard_set = torchrun.own_set(counterparts(current) or current.cluster.nodes)
     unused = not reducers or any(one.finds_unused for one in reducers)
     reduction = ReductionOptions(
-        NoneCompressor, 1, horovod.Average, as_ddp=True, find_unused_parameters=unused
+        NoneCompressor,
+        backward_passes_per_step,
+        horovod.Average,
+        as_ddp=True,
+        find_unused_parameters=unused,
     )
     how = reduction, method, segments, weight_copies, specified(**options)
     gossip = distribute(Attached, optimizer, named, offered, *how)

@@ -6,12 +6,12 @@ from collections.abc import Iterable
 from typing import Any
 
 import torch
-from horovod.torch import Sum
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim.swa_utils import update_bn
 
+from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.torch.operations.allreduce import allreduce
+from gossip_hvd.job import session
 
 
 @torch.no_grad()
@@ -47,7 +47,10 @@ def recalibrate_batch_norm(
     update_bn(loader, model, device)  # type: ignore[arg-type]
     counts = torch.stack([_count(layer) for layer in layers]).to("cpu", torch.float64)
     weighted = torch.cat([_statistics(layer) * n for layer, n in zip(layers, counts, strict=True)])
-    total = allreduce(torch.cat([counts, weighted]), name="gossip_hvd.recalibrate", op=Sum)
+    total = torch.cat([counts, weighted])
+    run_all_pending()
+    flat, submit = [total.numpy()], session.current().operations.submit
+    submit("allreduce", "gossip_hvd.recalibrate", flat, [total.shape], flat, op="sum").wait()
     batches, sums = total[: len(layers)], total[len(layers) :]
     if not batches.min():
         raise ConfigError(

@@ -333,6 +333,103 @@ def mistakes() -> None:
 
 
 @check
+def advice() -> None:
+    """Messages and the manual advise what works under ``attach``."""
+    import gossip_hvd.torch as hvd
+
+    def accumulate(model: Any, optimizer: Any) -> None:
+        for step in range(3):
+            for part in range(2):
+                model(batch(2 * step + part)).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+    ours = made()
+    ddp.attach(*ours)
+    with warned("pass backward_passes_per_step=2 to attach;"):
+        accumulate(*ours)
+    theirs, ours = made(), made()
+    with refused("whole number"):
+        ddp.attach(*ours, backward_passes_per_step=0)
+    gossip = ddp.attach(*ours, method="allreduce", backward_passes_per_step=2)
+    for run in (theirs, ours):
+        accumulate(*run)
+    assert gossip.round == 3
+    assert_close(ours[0], theirs[0])
+    gossip.average_parameters()
+    # Batch norm's statistics are those of all ranks' batches.
+    net, every = ours[0].module, [None] * dist.get_world_size()
+    dist.all_gather_object(every, batch(0))
+    expected = copy.deepcopy(net)
+    torch.optim.swa_utils.update_bn(every, expected)
+    assert hvd.recalibrate_batch_norm is ddp.recalibrate_batch_norm
+    ddp.recalibrate_batch_norm(net, [batch(0)])
+    torch.testing.assert_close(flat(net.buffers()), flat(expected.buffers()), atol=1e-6, rtol=0)
+
+
+def skipping_run(options: dict[str, Any], skip: str) -> list[str]:
+    """Node 0 skips a step, and all ranks all-reduce their loss; returns the weights' digests."""
+    model, optimizer = made()
+    gossip = ddp.attach(model, optimizer, **options)
+    scaler = torch.amp.GradScaler("cpu") if skip == "scaler" else None
+    for step in range(4):
+        optimizer.zero_grad()
+        loss, skips = model(batch(step)).square().mean(), (step, node()) == (2, 0)
+        if scaler:
+            scaler.scale(loss * torch.inf if skips else loss).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        else:
+            (loss * torch.inf if skips else loss).backward()
+            if not skips:
+                optimizer.step()
+            elif skip == "announced":
+                optimizer.zero_grad()
+        if "TORCHELASTIC_RUN_ID" in os.environ:
+            dist.all_reduce(loss.detach())
+        else:
+            from gossip_hvd.torch import allreduce
+
+            allreduce(loss.detach())
+    gossip.drain()
+    assert gossip.round == 4
+    assert flat(model.parameters()).isfinite().all()
+    return of_ranks(model.parameters())
+
+
+@check
+def skipped_steps() -> None:
+    """A collective of the program after a skipped step neither hangs nor changes the result."""
+    with warned("the step counts as skipped"):
+        assert skipping_run({}, "silent") == skipping_run({}, "announced")
+        if hasattr(torch.amp, "GradScaler"):  # Older versions scale on GPUs only.
+            assert len(set(skipping_run({}, "scaler"))) <= nodes()
+            skipping_run({"recipe": "sparse", "compression_ratio": "auto"}, "scaler")
+
+
+@check
+def skipped_step_of_a_trial() -> None:
+    """While ``"auto"`` measures the link, a delayed round is waited for at once."""
+    with warned("the step counts as skipped"):
+        skipping_run({"recipe": "sparse", "compression_ratio": "auto"}, "silent")
+
+
+@check
+def late_step() -> None:
+    """If a step does follow a round that ran in the background, a node's ranks stay equal."""
+    model, optimizer = made()
+    gossip = ddp.attach(model, optimizer, timing="blocking")
+    model(batch(0)).square().mean().backward()
+    with warned("the step counts as skipped"):
+        for action in (optimizer.step, dist.barrier)[:: 1 if node() else -1]:
+            action()
+    train(model, optimizer, range(1))
+    assert gossip.round == 2
+    digests = of_ranks(model.parameters())
+    assert len(set(digests[: node_size()])) == 1
+
+
+@check
 def observed() -> None:
     ddp.observe(FOLDER / "observed")
     model, optimizer = made()
@@ -344,7 +441,7 @@ def observed() -> None:
 
 @check
 def imports() -> None:
-    assert not {"horovod", "mpi4py"} & sys.modules.keys()
+    assert not any(map(sys.modules.get, ("horovod", "mpi4py")))
 
 
 if __name__ == "__main__":

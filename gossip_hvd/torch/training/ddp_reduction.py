@@ -72,6 +72,10 @@ class DdpReduction(NodeReduction):
         self._launch_rest(but=self._unknown)  # Then all ranks have started the same operations.
         return super()._ask_kinds()
 
+    def _at_end_of_backward(self) -> None:
+        self._expected = False  # With ``backward_passes_per_step`` not every pass reduces.
+        super()._at_end_of_backward()
+
     def _reduce(self) -> None:
         self._expected = False
         if not self.options.find_unused_parameters:

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 import torch
 
 from gossip_hvd.adapter.options import choose
+from gossip_hvd.advice import advise_for_attach
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.engine.collector import collector_paused
 from gossip_hvd.errors import ConfigError
@@ -38,6 +39,7 @@ def distribute(
 ) -> Front:
     """Make ``optimizer.gossip``; see ``TorchGossip`` for the arguments."""
     current = session.current()
+    advise_for_attach(reduction.as_ddp)
     chosen, engine, start = choose(method, options, partial(why_unpredicted, type(optimizer)))
     _refuse_searches(optimizer, chosen, current.scope, len(current.cluster.nodes))
     _refuse_ascent(optimizer, chosen)

@@ -13,6 +13,7 @@ from gossip_hvd.adapter import iterations
 from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.model import Callbacks, Model
 from gossip_hvd.adapter.registry import Adapter, everywhere, register, running
+from gossip_hvd.adapter.skipped_steps import SkippedSteps
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.deadlock import RETRAINING
@@ -29,7 +30,7 @@ from gossip_hvd.torch.training.ready import ReadyGradients
 from gossip_hvd.torch.training.reducers import NodeLoss, Reducers, ReductionOptions
 from gossip_hvd.torch.training.reduction import NodeReduction
 from gossip_hvd.torch.training.shadows import LATER, SKIPPED, STEPPED, UNUSED, Shadows
-from gossip_hvd.torch.training.steps import Closure, StepHooks
+from gossip_hvd.torch.training.steps import Closure, StepHooks, after_scaled_steps
 from gossip_hvd.torch.training.weight_copies import WeightCopies
 from gossip_hvd.torch.training.wrapped import WrappedOptimizer, weakly
 
@@ -86,12 +87,15 @@ class Training:
             before_rounds=weakly(self._before_rounds),
             after_rounds=weakly(self._after_rounds),
         )
+        model.skipped_steps = SkippedSteps(model, weakly(self._allows_background_round))
+        after_scaled_steps(_end_scaled_step)
         register(self)
 
     # The events of a step, in their order ------------------------------------------------------
 
     def begins(self) -> None:
         """A backward pass begins that ends with a reduction."""
+        self.model.reclaim()
         self._observers.tell("begins")
         parameters = self.parameters
         unusual = self.shadows.following or parameters.resting or parameters.changed
@@ -138,6 +142,7 @@ class Training:
     def before_step(self, closure: Closure | None) -> Closure | None:
         """The optimizer is about to step; returns the closure that it is to call."""
         model = self.model
+        model.reclaim()
         self._refuse_wrong_step(closure)
         self._observers.tell("called")
         if closure is None and not self._skipping:
@@ -184,6 +189,11 @@ class Training:
                 f"optimizer.step() raised after method {self.model.method.name!r} had prepared the "
                 "weights for it"
             )
+
+    def end_skipped_step(self) -> None:
+        """No step will use the last gradients: run their round, if no step has done so."""
+        if self.model.run_overdue():
+            self.model.count_step()
 
     def follow(self) -> None:
         """Repeat a step of ranks that still have data, with gradients of zero; see ``join``."""
@@ -279,6 +289,11 @@ class Training:
         """Outside of a step, a forward may have used them already."""
         return not self._steps.in_step()
 
+    def _allows_background_round(self) -> bool:
+        """Not during a step, nor while ranks of the node follow each other's steps in ``join``."""
+        shadows, model = self.shadows, self.model
+        return not (self._steps.begun or shadows.pending or shadows.following or model.broken)
+
     def _before_rounds(self) -> None:
         self.shadows.agree_on(SKIPPED)
         self.parameters.notice_load()
@@ -326,8 +341,7 @@ class Training:
             self.parameters.state_loaded = True
 
     def _before_zero_grad(self) -> None:
-        if self.model.run_overdue():
-            self.model.count_step()
+        self.end_skipped_step()
         self.reduction.used(cleared=True)
 
     def _adopt_last_group(self) -> None:
@@ -358,6 +372,13 @@ class Training:
 def trainings(adapters: Iterable[Adapter]) -> list[Training]:
     """Those of PyTorch's optimizers."""
     return [adapter for adapter in adapters if isinstance(adapter, Training)]
+
+
+def _end_scaled_step(optimizer: object) -> None:
+    """``GradScaler.step`` has returned, and may have skipped the optimizer's step."""
+    for training in trainings(running()):
+        if training.optimizer.found() is optimizer:
+            training.end_skipped_step()
 
 
 def follow_leader() -> None:

@@ -7,12 +7,13 @@ that has taken ``step`` before goes round any wrapper, also one of the class.
 
 from __future__ import annotations
 
+import functools
 import threading
 import weakref
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from gossip_hvd.torch.operations.compat import HOOKED_STEP
+from gossip_hvd.torch.operations.compat import HOOKED_STEP, GradScaler
 from gossip_hvd.torch.training.callers import objects_in
 
 Closure = Callable[[], Any]
@@ -52,6 +53,11 @@ class StepHooks:
         return self._goes_on(new_calls=0)
 
     @property
+    def begun(self) -> bool:
+        """Whether a step has begun and is not known to be over; any thread may ask."""
+        return self._thread is not None
+
+    @property
     def _listener(self) -> StepListener:
         listener = self._told()
         assert listener is not None, "the optimizer keeps it"
@@ -89,3 +95,21 @@ class StepHooks:
             self._thread = None
             self._listener.step_failed()
         return self._thread is not None
+
+
+@functools.cache
+def after_scaled_steps(callback: Callable[[object], None]) -> None:
+    """From now on, call a function with the optimizer whenever ``GradScaler.step`` returns.
+
+    PyTorch calls no hook if the scaler skips the step. Its round must run before the program's
+    next collective: on a GPU the round's copies would be queued behind that collective.
+    """
+    plain = GradScaler.step
+
+    @functools.wraps(plain)
+    def step(self: object, optimizer: object, *args: Any, **kwargs: Any) -> Any:
+        result = plain(self, optimizer, *args, **kwargs)
+        callback(optimizer)
+        return result
+
+    GradScaler.step = step

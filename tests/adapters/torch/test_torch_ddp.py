@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
-from launch import ROOT, launch
+from launch import HIDDEN, ROOT, launch
 
 pytestmark = pytest.mark.slow
 
 CHECKS = ROOT / "tests" / "programs" / "ddp_checks.py"
 HABITS = ("allreduce_is_ddp", "loops_are_ddp", "nodes_differ_until_the_average")
+WITHOUT_MPI = {"GOSSIP_TESTS_HIDDEN": " ".join((*HIDDEN, "horovod", "mpi4py"))}
 
 
 def checked(
@@ -20,6 +22,8 @@ def checked(
     folder.mkdir(exist_ok=True)
     environ = {f"GOSSIP_HVD_{name}": value for name, value in settings.items()}
     environ["GLOO_SOCKET_IFNAME"] = "lo"
+    if launcher == "torchrun":
+        environ |= WITHOUT_MPI
     done = launch(CHECKS, ranks, f"{folder}", *names, launcher=launcher, limit=120, environ=environ)
     assert done.code == 0, done.text
     assert "two libraries" not in done.text
@@ -30,19 +34,31 @@ def checked(
 
 
 def test_nodes_of_one_rank_have_the_bits_of_horovod(tmp_path: Path) -> None:
-    names = ("bits", *HABITS, "compiled", "mistakes", "observed", "imports")
+    names = ("bits", *HABITS, "compiled", "mistakes", "advice", "skipped_step_of_a_trial")
+    names += ("observed", "imports")
     ours = checked(tmp_path / "torchrun", "torchrun", 2, *names, NODE_SIZE="1")
-    theirs = checked(tmp_path / "mpirun", "mpirun", 2, "bits", *HABITS, NODE_SIZE="1")
+    theirs = checked(
+        tmp_path / "mpirun", "mpirun", 2, "bits", *HABITS, "skipped_steps", NODE_SIZE="1"
+    )
     assert ours["bits"] == theirs["bits"]
 
 
 def test_nodes_of_two_ranks(tmp_path: Path) -> None:
     names = (*HABITS, "several_models_and_sparse_gradients", "sharded", "checkpoints")
+    names += ("skipped_steps", "late_step")
     checked(tmp_path, "torchrun", 4, *names, "checkpoints_of_several_optimizers", NODE_SIZE="2")
 
 
 def test_sites_of_unequal_size(tmp_path: Path) -> None:
     checked(tmp_path, "torchrun", 3, *HABITS, NODE_SIZE="1", SITES="0,1;2")
+
+
+def test_the_self_test_needs_no_mpi() -> None:
+    program = "import sys, gossip_hvd.cli; sys.exit(gossip_hvd.cli.main(['info', '--check']))"
+    environ = {"GLOO_SOCKET_IFNAME": "lo", **WITHOUT_MPI}
+    done = launch(program, 1, launcher="python", cold=True, limit=120, environ=environ)
+    assert done.code == 0, done.text
+    assert re.search(r"ok +torchrun: recipe sparse", done.out), done.text
 
 
 FAILS_ONCE = """
