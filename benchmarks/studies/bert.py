@@ -6,15 +6,21 @@ It needs the extra ``transformers``, and downloads 18 MB from Hugging Face once.
 from __future__ import annotations
 
 import argparse
+import ast
+import re
+import sysconfig
 from dataclasses import asdict
 from functools import cache
+from pathlib import Path
 from pydoc_data.topics import topics
+from zlib import crc32
 
 import numpy as np
 import torch
 from transformers import BertForMaskedLM, BertTokenizer
 
 from gossip_hvd.analysis.simulation.optimizers import Adam
+from gossip_hvd.analysis.simulation.problems.library import LEFT_OUT, TESTED
 from gossip_hvd.analysis.simulation.problems.problem import layout_for
 from gossip_hvd.analysis.simulation.problems.samples import Samples, Shards
 from gossip_hvd.analysis.simulation.study import SimulatedTraining
@@ -29,6 +35,9 @@ from gossip_hvd.torch.problems.modules import ModuleProblem
 MODEL = "google/bert_uncased_L-2_H-128_A-2"
 TOKENS, HIDDEN = 32, slice(3, None, 6)
 """The length of a piece, and the places of the tokens that are to be guessed."""
+
+FREQUENT = 1500
+"""How many tokens of the docstrings are kept; the others become BERT's unknown token."""
 
 
 class Guesser(torch.nn.Module):
@@ -58,10 +67,48 @@ def reference() -> tuple[Samples, Array]:
     pieces = np.reshape(text[: len(text) // TOKENS * TOKENS], (-1, TOKENS))
     pieces[:, 0], pieces[:, -1] = tokenizer.cls_token_id, tokenizer.sep_token_id
     vocabulary = np.union1d(pieces, [tokenizer.mask_token_id])
+    inputs, labels = _masked(pieces, tokenizer, vocabulary)
+    test = np.arange(len(pieces)) % 10 == 0
+    return Samples(inputs[~test], labels[~test], inputs[test], labels[test]), vocabulary
+
+
+@cache
+def docstrings() -> tuple[Samples, Array]:
+    """Pieces of the docstrings in Python's library, and BERT's numbers of their tokens.
+
+    This text is long enough for many nodes: on the language reference, all-reduce overfits. Pieces
+    begin at every 7th token, so that each hides other tokens. Every tenth module is for tests.
+    """
+    tokenizer, texts = BertTokenizer.from_pretrained(MODEL), ([], [])
+    kinds = ast.Module, ast.ClassDef, ast.FunctionDef
+    root = Path(sysconfig.get_path("stdlib"))
+    for path in sorted(root.rglob("*.py")):
+        if not set((name := path.relative_to(root)).parts) & {*LEFT_OUT, "encodings", "lib2to3"}:
+            nodes = (
+                one for one in ast.walk(ast.parse(path.read_bytes())) if isinstance(one, kinds)
+            )
+            lines = "\n".join(ast.get_docstring(one) or "" for one in nodes).splitlines()
+            prose = [line for line in lines if len(re.findall(r"\b[a-z]+ ", line)) > 3]
+            texts[crc32(name.as_posix().encode()) % 10 == 0].extend(prose)
+    train, test = (
+        np.array(tokenizer(" ".join(text), add_special_tokens=False)["input_ids"]) for text in texts
+    )
+    frequent = np.argsort(-np.bincount(train), kind="stable")[:FREQUENT]
+    vocabulary = np.union1d(frequent, tokenizer.all_special_ids)
+    arrays = []
+    for tokens, stride in ((train, 7), (test, len(test) // TESTED)):
+        known = np.where(np.isin(tokens, vocabulary), tokens, tokenizer.unk_token_id)
+        pieces = np.lib.stride_tricks.sliding_window_view(known, TOKENS)[::stride].copy()
+        arrays += _masked(pieces, tokenizer, vocabulary)
+    return Samples(*arrays), vocabulary
+
+
+def _masked(pieces: Array, tokenizer: BertTokenizer, vocabulary: Array) -> tuple[Array, Array]:
+    """The inputs and the labels of some pieces, as positions in the vocabulary."""
+    pieces[:, 0], pieces[:, -1] = tokenizer.cls_token_id, tokenizer.sep_token_id
     labels = np.searchsorted(vocabulary, pieces[:, HIDDEN])
     pieces[:, HIDDEN] = tokenizer.mask_token_id
-    inputs, test = np.searchsorted(vocabulary, pieces), np.arange(len(pieces)) % 10 == 0
-    return Samples(inputs[~test], labels[~test], inputs[test], labels[test]), vocabulary
+    return np.searchsorted(vocabulary, pieces), labels
 
 
 def fine_tuned(arguments: str) -> dict[str, list[float]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
 from gossip_hvd.errors import CheckpointError, ConfigError
@@ -40,6 +40,12 @@ def gather_if_different(ranks: Gatherer, mine: object, what: str) -> list[Any]:
     """As ``gather_values``, but none if all are equal; then only their digests travel."""
     digests = ranks.allgather(digest([json.dumps(mine).encode()]).encode(), f"comparing {what}")
     return gather_values(ranks, mine, what) if len(set(digests)) > 1 else []
+
+
+def find_differing(ranks: Gatherer, digests: Sequence[str], what: str) -> list[int]:
+    """The positions at which the ranks' lists of hashes differ; all ranks must call."""
+    every = gather_if_different(ranks, [*digests], f"hashes of {what}")
+    return [i for i, column in enumerate(zip(*every, strict=True)) if len(set(column)) > 1]
 
 
 ADVICE = "Give every rank the same settings and packages."

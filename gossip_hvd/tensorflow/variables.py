@@ -19,7 +19,7 @@ from gossip_hvd.adapter.variables import backend_variable, trainings
 from gossip_hvd.adapter.variables_front import VariablesGossip, front_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.job.agreement import digest, gather_values
+from gossip_hvd.job.agreement import digest, find_differing, gather_values
 from gossip_hvd.tensorflow.buffers import buffers_among
 
 
@@ -27,6 +27,8 @@ def broadcast_variables(
     variables: Iterable[Any], root_rank: int, process_set: Any = None, inplace: bool = False
 ) -> None:
     """Overwrite variables with those of one rank; all ranks must call.
+
+    Ranks compare hashes first, and a variable that is equal on all of them is not sent.
 
     Args:
         variables: Keras's or TensorFlow's, such as ``model.variables``; the same in the same order
@@ -61,8 +63,11 @@ def broadcast_with_state(
         return [one for training in trainings([adapter]) for one in training.among(chosen)]
 
     with broadcasting(world, "finish exchanges", root_rank, sent), current.steady():
-        for variable in variables:
-            _broadcast(variable, root_rank, "broadcast_variables")
+        hashes = [digest([np.asarray(_values(variable)).tobytes()]) for variable in variables]
+        # One variable is sent in any case, so that a wrong root_rank is always an error.
+        smallest = sorted(range(len(variables)), key=lambda i: np.prod(variables[i].shape))[:1]
+        for i in find_differing(world, hashes, "broadcast_variables") or smallest:
+            _broadcast(variables[i], root_rank, "broadcast_variables")
     _renew_constants(variables)
     for training in trainings(running()):
         training.made_equal(variables)

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import cloudpickle  # type: ignore[import-untyped]  # Horovod needs it too
 import numpy as np
 import torch
 
-from gossip_hvd.adapter.registry import Adapter, broadcasting
 from gossip_hvd.job import session
-from gossip_hvd.job.agreement import Gatherer, require_agreement
-from gossip_hvd.torch.operations import dtensors
+from gossip_hvd.job.agreement import Gatherer
+from gossip_hvd.torch.broadcasting import Tensors, broadcast_differing
 from gossip_hvd.torch.operations.handles import begin, synchronize
 from gossip_hvd.torch.operations.optimizer_state import (
     broadcast_bytes,
@@ -20,10 +18,8 @@ from gossip_hvd.torch.operations.optimizer_state import (
     broadcast_tensors,
 )
 from gossip_hvd.torch.operations.process_sets import ProcessSet, global_process_set
-from gossip_hvd.torch.training.events import Training
 
 T = TypeVar("T")
-Tensors = Mapping[str, Any] | Iterable[Any]
 
 
 def broadcast_object(
@@ -81,6 +77,7 @@ def allgather_object(obj: T, name: str | None = None) -> list[T]:
 def broadcast_parameters(params: Tensors, root_rank: int) -> None:
     """Overwrite a model's tensors with those of one rank, so that all ranks start equal.
 
+    Ranks compare hashes first, and a tensor that is equal on all of them is not sent.
     During training, what other nodes have learned since their last exchange is lost. The method's
     state goes on, unless the root's weights have been loaded or edited (see docs/methods.md).
     Of a sharded tensor (DTensor), every node gets the shards of the root's node.
@@ -98,29 +95,11 @@ def broadcast_parameters(params: Tensors, root_rank: int) -> None:
         >>> model = torch.nn.Linear(3, 2)
         >>> hvd.broadcast_parameters(model.state_dict(), root_rank=0)
     """
-    dtensors.reshard(dtensors.fsdp_modules())
-    tensors = _named_tensors(params)
-    dtensors.refuse_fsdp1(tensor for _, tensor in tensors)
-    shards = {name: tensor for name, tensor in tensors if dtensors.is_dtensor(tensor)}
-    facts = {
-        f"tensor {n!r}": f"{tuple(t.shape)} {t.dtype}{' sharded (DTensor)' * (n in shards)}"
-        for n, t in tensors
-    }
-    facts["the number of tensors"] = str(len(tensors))
-    places = {dtensors.address(tensor) for _, tensor in tensors}
 
-    def sent(adapter: Adapter) -> list[bool]:
-        trained = adapter.parameters.exchanged if isinstance(adapter, Training) else ()
-        return [dtensors.address(p) in places for p in trained if p.numel()]
+    def send(tensors: list[torch.Tensor], root: int) -> None:
+        broadcast_tensors(tensors, root, "broadcast_parameters", global_process_set)
 
-    with broadcasting(_all_ranks(), "broadcast_parameters.models", root_rank, sent):
-        require_agreement(_all_ranks(), "broadcast_parameters", facts)
-        values = [tensor for _, tensor in tensors if not dtensors.is_dtensor(tensor)]
-        broadcast_tensors(values, root_rank, "broadcast_parameters", global_process_set)
-        if shards:
-            dtensors.require_node_meshes("broadcast_parameters", tensors)
-            dtensors.broadcast_shards(shards.values(), root_rank, "broadcast_parameters")
-    session.current().notices.levels()
+    broadcast_differing(params, root_rank, _all_ranks(), send)
 
 
 def broadcast_optimizer_state(
@@ -166,19 +145,3 @@ class _NamedGatherer:
         stops = np.cumsum(synchronize(lengths).numpy()).tolist()
         joined = synchronize(contents).numpy()
         return [joined[a:b].tobytes() for a, b in zip([0, *stops], stops, strict=False)]
-
-
-def _named_tensors(params: Tensors) -> list[tuple[str, torch.Tensor]]:
-    """Names and tensors in an order that is the same on all ranks, without empty tensors."""
-    if isinstance(params, Mapping):
-        entries: list[Any] = sorted(params.items())
-    elif isinstance(params, Iterable) and not isinstance(params, torch.Tensor):
-        entries = [
-            entry if isinstance(entry, tuple) else (str(i), entry) for i, entry in enumerate(params)
-        ]
-    else:
-        raise ValueError(
-            f"broadcast_parameters: invalid params of type: {type(params)}; expected a "
-            "state_dict() or an iterable of tensors."
-        )
-    return [(str(name), t) for name, t in entries if isinstance(t, torch.Tensor) and t.numel()]

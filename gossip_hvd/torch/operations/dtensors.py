@@ -169,8 +169,10 @@ def broadcast_shards(tensors: Iterable[torch.Tensor], root_rank: int, what: str)
         for shard in map(local, tensors):
             if shard.numel():
                 host = shard.to("cpu").contiguous()
-                ranks.broadcast(host.view(-1).view(torch.uint8).numpy(), root, what)
-                shard.copy_(host)
+                data = host.view(-1).view(torch.uint8).numpy()
+                if len(set(ranks.allgather(digest([data.data]).encode(), what))) > 1:
+                    ranks.broadcast(data, root, what)
+                    shard.copy_(host)
 
 
 @torch.no_grad()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import numpy as np
 from any_keras import keras
 from keras_models import BOTH, assert_nodes_agree, differ, on, trained
@@ -9,6 +11,7 @@ from rank import Rank
 from ranks import Job, on_ranks
 
 import gossip_hvd.keras as hvd
+from gossip_hvd.job import session
 
 
 @on_ranks(on(BOTH, [Job(2), Job(3)]))
@@ -47,3 +50,14 @@ def test_a_tape_in_a_graph_gets_one_model_from_different_starts(me: Rank) -> Non
     plain.gossip_of([weights]).average_parameters()
     assert not differ(me.gather(weights.numpy()))
     assert 2 < weights.numpy().mean() < 4
+
+
+@on_ranks(on(BOTH[:1], [Job(2)]))
+def test_a_broadcast_sends_only_the_variables_that_differ(me: Rank) -> None:
+    layer, world = keras.layers.Dense(7, kernel_initializer="ones"), session.current().world
+    layer.build((None, 100))
+    layer.bias.assign(np.full(7, me.rank, np.float32))
+    with patch.object(world, "broadcast", wraps=world.broadcast) as send:
+        hvd.broadcast_variables(layer.variables, root_rank=1)
+    assert [call.args[0].size for call in send.call_args_list] == [7 * 4]
+    assert layer.get_weights()[1].tolist() == [1] * 7

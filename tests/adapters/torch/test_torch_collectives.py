@@ -11,6 +11,7 @@ import threading
 import time
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from multiprocessing import get_context
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -22,6 +23,7 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.collectives import counting
 from gossip_hvd.collectives.operations import Pacing
 from gossip_hvd.job import session
+from gossip_hvd.torch import functions
 from gossip_hvd.torch.operations import optimizer_state as broadcasts
 
 MANY = [Job(1), Job(1, "world"), Job(2), *BOTH_SCOPES, *UNEVEN[:2]]
@@ -184,6 +186,19 @@ def test_broadcast_parameters_makes_models_equal(me: Rank) -> None:
         assert model.norm.num_batches_tracked.item() == 10 * me.rank + 3
     with pytest.raises(ValueError, match="invalid params of type"):
         hvd.broadcast_parameters(5, root_rank=0)
+
+
+@on_ranks(MANY)
+def test_broadcast_parameters_sends_only_the_tensors_that_differ(me: Rank) -> None:
+    tensors = {name: torch.arange(1000.0) for name in ("equal", "last differs", "all differ")}
+    tensors["last differs"][777] += me.rank == me.size - 1
+    tensors["all differ"] += me.rank
+    with patch.object(functions, "broadcast_tensors", wraps=functions.broadcast_tensors) as send:
+        for _ in range(2):
+            hvd.broadcast_parameters(tensors, root_rank=0)
+    sent = [sum(tensor.numel() for tensor in call.args[0]) for call in send.call_args_list]
+    assert sent == [2000, 1]
+    assert all(torch.equal(tensor, torch.arange(1000.0)) for tensor in tensors.values())
 
 
 @on_ranks(MANY)
