@@ -141,7 +141,8 @@ class User:
         shutil.copytree(PROJECT / "gossip_hvd", copy / "gossip_hvd", ignore=WITHOUT_CACHES)
         for name in SOURCES:
             shutil.copy(PROJECT / name, copy)
-        self.run("install", "pip", "install", "--no-compile", source or ".", where=copy)
+        wanted = source or ".[mpi]", f"numpy=={before['numpy']}"  # As the manual advises.
+        self.run("install", "pip", "install", "--no-compile", *wanted, where=copy)
         after = self.trial.versions = self.versions()
         self.environment.write_record("added", " ".join(after.keys() - before.keys()))
         changed = [f"{n} {v} → {after.get(n)}" for n, v in before.items() if after.get(n) != v]

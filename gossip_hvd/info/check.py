@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from gossip_hvd.failures.redaction import redacted
+from gossip_hvd.floors import version_in_use
 from gossip_hvd.info.ranks import MARK
 from gossip_hvd.rendezvous.launching.attended import Attended
 from gossip_hvd.rendezvous.launching.hosts import for_one_machine
@@ -34,6 +35,11 @@ _NOTICE = re.compile(
     r"(?ms)^-+\n(?:Primary job +terminated|\S+ detected that one or more processes).*?^-+$\n?"
 )
 """Open MPI's lines after any rank has failed, which would push the cause out of sight."""
+_NUMPY_MISMATCH = re.compile(
+    r"compiled using NumPy 1\.x|Numpy is not available|_ARRAY_API not found|numpy\.dtype size "
+    r"changed|numpy\.core\.\w+ failed to import|removed in the NumPy 2|module 'numpy' has no attr"
+)
+"""What a framework prints or raises if it was built for an older NumPy."""
 
 
 @dataclass(frozen=True)
@@ -67,6 +73,9 @@ def check(ranks: int = 2) -> Iterator[Finding]:
     if importlib.util.find_spec("torch") and not importlib.util.find_spec("horovod"):
         yield Finding("Horovod", "none", "is not installed; only gossip_hvd.torch.ddp works")
         yield from _run("torchrun", ranks, node_size if ranks % node_size == 0 else 1, "ddp")
+        return
+    if not importlib.util.find_spec("mpi4py"):
+        yield Finding("mpi4py", "FAIL", "is missing; jobs with MPI need it: pip install mpi4py")
         return
     mpirun = _launcher("mpirun", ranks)
     yield from mpirun
@@ -145,6 +154,13 @@ def _run(launcher: str, ranks: int, node_size: int, part: str) -> Iterator[Findi
         late = time.monotonic() - started >= SECONDS
         ended = f"not done after {SECONDS:.0f} s" if late else f"exit code {code}"
         yield Finding(part, "FAIL", "\n".join([f"{ended}; it said:", *_cause(said)]))
+    if any(map(_NUMPY_MISMATCH.search, said)):
+        yield Finding(
+            f"{part}: version of NumPy",
+            "FAIL",
+            f"a package was built for an older NumPy than {version_in_use('numpy')}. If pip has "
+            'upgraded it, go back: pip install "numpy<2" ml_dtypes matplotlib',
+        )
 
 
 def _cause(said: Sequence[str]) -> list[str]:

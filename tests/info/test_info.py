@@ -135,6 +135,25 @@ def test_ranks_that_fail_or_hang_are_reported_with_their_output(
     assert checks._launcher("mpirun", 2)[0].words == "not done after 1 s; it said:\nwaiting"
 
 
+def test_a_framework_for_an_older_numpy_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fake = tmp_path / "mpirun"
+    warning = "A module that was compiled using NumPy 1.x cannot be run in"
+    fake.write_text(f"#!/bin/sh\necho {warning}; seq 50; exit 1\n")
+    fake.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
+    _, found = checks._run("mpirun", 2, 1, "torch")
+    assert (found.name, found.verdict) == ("torch: version of NumPy", "FAIL")
+    assert 'pip install "numpy<2"' in found.words
+
+
+def test_horovod_without_mpi4py_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "mpi4py", None)
+    (found,) = checks.check()
+    assert (found.name, found.verdict) == ("mpi4py", "FAIL")
+
+
 @pytest.mark.skipif(
     not list(Path(mpi4py.__file__).parent.glob("MPI.openmpi.*")),
     reason="this mpi4py is linked to its MPI, unlike the wheel",

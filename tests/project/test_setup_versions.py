@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import runpy
 import sys
 from pathlib import Path
 
@@ -22,14 +21,14 @@ else:
 
 ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-BUILD = runpy.run_path(f"{ROOT / 'setup.py'}")
+REQUIRED = [*PROJECT["dependencies"], *PROJECT["optional-dependencies"]["mpi"]]
 
 
 @pytest.mark.parametrize("name", versions.combinations())
 def test_every_combination_is_within_the_promised_ranges(name: str) -> None:
     pins = versions.pins(name)
     extras = PROJECT["optional-dependencies"]
-    for line in [*BUILD["REQUIRES"], *extras["torch"], *extras["tensorflow"]]:
+    for line in [*REQUIRED, *extras["torch"], *extras["tensorflow"]]:
         wanted = Requirement(line)
         version = pins[wanted.name.lower().replace("_", "-")]
         assert wanted.specifier.contains(version), f"{name}: {wanted} excludes {version}"
@@ -41,7 +40,7 @@ def test_the_oldest_stack_has_the_lowest_promised_versions() -> None:
     pins |= {name: getattr(floor, name) for name in ("numpy", "mpi4py", "torch")}
     pins |= dict.fromkeys(("tensorflow-cpu", "keras"), floor.tensorflow)
     extras = PROJECT["optional-dependencies"]
-    for line in [*BUILD["REQUIRES"], *extras["torch"], *extras["tensorflow"]]:
+    for line in [*REQUIRED, *extras["torch"], *extras["tensorflow"]]:
         wanted = Requirement(line)
         lowest = next(one.version for one in wanted.specifier if one.operator == ">=")
         assert pins[wanted.name].startswith(lowest), f"{wanted.name} is not the oldest"
@@ -57,24 +56,6 @@ def test_a_stack_has_the_lowest_versions_of_the_trainers() -> None:
             lowest = next(one.version for one in wanted.specifier if one.operator == ">=")
             assert oldest[wanted.name] == f"{lowest}.0"
             assert wanted.specifier.contains(default[wanted.name])
-
-
-@pytest.mark.parametrize(
-    ("found", "numpy"),
-    [
-        ({"numpy": "1.23.5"}, "numpy>=1.23,<1.24"),
-        ({"numpy": "1.26.4", "matplotlib": "3.7.0"}, "numpy>=1.23,<1.27"),
-        ({"numpy": "1.23.5", "ml_dtypes": "0.3.2"}, "numpy>=1.23,<1.24"),
-        ({"numpy": "1.25.1", "matplotlib": "3.7.0", "ml_dtypes": "0.1.0"}, "numpy>=1.23,<1.26"),
-        ({"numpy": "2.0.0rc1"}, "numpy>=1.23,<2.1"),
-        ({"numpy": "1.23.5", "matplotlib": "3.10.0", "ml_dtypes": "0.2.0"}, "numpy>=1.23,<3"),
-        ({"numpy": "1.21.5"}, "numpy>=1.23,<3"),
-        ({}, "numpy>=1.23,<3"),
-    ],
-)
-def test_a_missing_dependency_does_not_upgrade_numpy(found: dict[str, str], numpy: str) -> None:
-    others = {line for line in BUILD["REQUIRES"] if not line.startswith("numpy")}
-    assert set(BUILD["requirements"](found)) == {*others, numpy}
 
 
 def test_a_difference_replaces_a_pin_and_nothing_else() -> None:

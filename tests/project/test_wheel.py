@@ -16,6 +16,8 @@ from typing import Any
 import pytest
 from environment import Environment
 from launch import LEAN, SLOWER
+from packaging.requirements import Requirement
+from test_setup_versions import PROJECT
 
 from gossip_hvd import __version__
 
@@ -25,6 +27,7 @@ ROOT = Path(__file__).resolve().parents[2]
 HERE = Environment(Path(sys.prefix))
 SOURCES = ("pyproject.toml", "setup.py", "README.md", "LICENSE")
 ADDRESS = "https://github.com/owner/name"
+DEPENDENCIES = PROJECT["dependencies"]
 SETTING = "GOSSIP_SOURCE_URL"
 
 
@@ -58,14 +61,10 @@ def test_the_wheel_requires_the_promised_packages_and_not_horovod(wheel: Path) -
     about = f"gossip_hvd-{__version__}.dist-info/METADATA"
     lines = zipfile.ZipFile(wheel).read(about).decode().splitlines()
     needs = [line for line in lines if line.startswith("Requires-Dist") and "extra" not in line]
-    assert sorted(line.split()[1].partition("<")[0].partition(">")[0] for line in needs) == [
-        "matplotlib",
-        "ml_dtypes",
-        "mpi4py",
-        "numpy",
-        "rich",
-    ]
-    assert "horovod" not in " ".join(needs)
+    assert {Requirement(line.split(": ")[1]) for line in needs} == {*map(Requirement, DEPENDENCIES)}
+    assert not re.search("horovod|mpi4py", " ".join(needs))
+    assert 'Requires-Dist: mpi4py<5,>=3.1; extra == "mpi"' in lines
+    assert "Dynamic: requires-dist" not in lines
     assert "Requires-Python: <3.15,>=3.10" in lines
 
 
@@ -91,27 +90,21 @@ def build(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
         ("https://me:p@ss@github.com/owner/name.git", ADDRESS),
         ("git@github.com:owner/name.git", ADDRESS),
         (f"{ADDRESS}?token=secret", ""),
-        ("https://github.com.example.org/owner/name", ""),
         ("file:///home/me/name", ""),
     ],
 )
-def test_only_a_remote_on_a_public_host_is_the_address(
-    build: dict[str, Any], remote: str, address: str, tmp_path: Path
+def test_an_address_is_a_web_page_without_secrets(
+    build: dict[str, Any], remote: str, address: str
 ) -> None:
-    for command in (["init"], ["remote", "add", "origin", remote]):
-        subprocess.run(["git", *command], cwd=tmp_path, check=True, capture_output=True)
-    (tmp_path / "vendored").mkdir()
-    assert build["source_of"](tmp_path) == address
-    assert build["source_of"](tmp_path / "vendored") == ""
+    assert build["web_address"](remote) == address
 
 
 def test_no_address_is_made_up(build: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(SETTING, "")
-    assert build["urls"](build["source_of"](ROOT)) == {}
+    assert build["urls"](build["source_address"]()) == {}
     assert build["standing_alone"]("[a](docs/a.md)", "") == "a (`docs/a.md`)"
     monkeypatch.setenv(SETTING, "owner/name")
     with pytest.raises(SystemExit, match=f"{SETTING} must be https://"):
-        build["source_of"](ROOT)
+        build["source_address"]()
 
 
 def test_the_wheel_works_with_an_installed_horovod(wheel: Path, tmp_path: Path) -> None:
