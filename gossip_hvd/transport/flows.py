@@ -173,8 +173,8 @@ class Flows:
 
     def _link_is_busy(self, queue: QueueKey) -> bool:
         """Whether earlier sends still use the link; they are complete once a socket has them."""
-        if self._backlog:
-            return self._backlog.is_full()
+        if self._backlog and self._backlog.is_full():
+            return True
         return any(
             other < queue and other.peer != queue.peer
             for other, sent_at in self._partly_sent.items()

@@ -49,8 +49,9 @@ class TimedJob:
         sites: whether the ranks of a node are hosts of their own, behind one uplink.
         bandwidth: bytes per second.
         round_trip, compute: seconds.
-        straggler: seconds for which the last node computes longer, in every other step.
+        straggler: seconds by which the last node begins late, in every other step.
         jitter: the part by which each rank's computation varies.
+        warm_up, steps: how many steps are not timed, and how many are.
         options: of ``Simulation``.
     """
 
@@ -75,13 +76,13 @@ class TimedJob:
         """The seconds of a step that no scheduler can beat."""
         copies = 2 * (self.nodes - 1) / self.nodes if "allreduce" in self.method else 1
         transfer, trip = copies * self.nbytes / self.bandwidth, self.round_trip / 2
-        compute = self.compute + self.straggler / 2
+        late = self.straggler / 2
         if self.timing == "delayed":
-            return max(compute, transfer)
+            return max(self.compute + late, transfer)
         if self.timing == "blocking":
-            return compute + transfer + trip
+            return late + self.compute + transfer + trip
         first_gradient = self.compute * (FORWARD + (1 - FORWARD) / self.tensors)
-        return max(compute, first_gradient + transfer) + trip
+        return late + max(self.compute, first_gradient + transfer) + trip
 
     def step_seconds(self, seed: int = 0, watch=lambda board: None) -> float:
         """Return the mean step after the warm-up; ``watch`` is called after every poll."""
