@@ -15,7 +15,6 @@ from typing import Any
 from benchmarks.race.contenders import Contender
 from benchmarks.race.saving import ROOT
 from benchmarks.testbed import Testbed
-from gossip_hvd.transport.mpi.implementations import MPICH_YIELDS
 
 PEERS = ROOT / "build" / "peers"
 """The folder for other libraries."""
@@ -111,6 +110,9 @@ def _launcher(bed: Testbed, bench: Bench, contender: Contender) -> list[str]:
 
 
 def _environment(contender: Contender, bed: Testbed) -> dict[str, str]:
+    # Not at the top: ranks import this file before they choose their version of gossip_hvd.
+    from gossip_hvd.transport.mpi.implementations import MPICH_YIELDS
+
     own = Path(sys.executable).parent
     path = [str(own), os.environ.get("PATH", os.defpath)]
     found = {

@@ -64,11 +64,15 @@ class Job:
 
 
 def in_turns(
-    entries: Sequence[tuple[Bench, Contender]], timeout: float, sites: Sequence[Sites | None] = ()
+    entries: Sequence[tuple[Bench, Contender]],
+    timeout: float,
+    sites: Sequence[Sites | None] = (),
+    round_trip: float | None = None,
 ) -> list[list[dict[str, Any]]]:
     """Run up to 26 contenders, each on its bench; returns the results of each rank of each.
 
-    ``sites`` has those of each entry's hosts; without it all networks are flat.
+    ``sites`` has those of each entry's hosts; without it all networks are flat. ``round_trip``
+    is in milliseconds, between any two hosts of an entry.
 
     Raises:
         ContenderError: if one fails, or all together take longer than ``timeout`` seconds.
@@ -79,7 +83,14 @@ def in_turns(
         for place, (bench, contender) in enumerate(entries):
             name, network = f"turn{string.ascii_lowercase[place]}", FIRST_NETWORK + place
             its = sites[place] if sites else None
-            bed = Testbed(bench.hosts, bench.rate, name=name, network=network, sites=its)
+            bed = Testbed(
+                bench.hosts,
+                bench.rate,
+                name=name,
+                network=network,
+                round_trip=round_trip,
+                sites=its,
+            )
             made.enter_context(bed)
             folder = Path(made.enter_context(tempfile.TemporaryDirectory(prefix="turns-")))
             extra = "--turns", str(folder)

@@ -17,7 +17,6 @@ from typing import Any
 import numpy as np
 import torch
 
-from benchmarks.race.bare import BareGossip
 from benchmarks.race.contenders import TUNED
 from benchmarks.race.ddp_hooks import data_parallel
 from benchmarks.race.model import Rank, SleepingModel
@@ -47,6 +46,10 @@ library = me.arguments.library
 torch.set_num_threads(1)
 if me.arguments.checkout:
     sys.path.insert(0, me.arguments.checkout)
+    import gossip_hvd
+
+    if not Path(gossip_hvd.__file__).is_relative_to(me.arguments.checkout):
+        sys.exit(f"--checkout {me.arguments.checkout}: {gossip_hvd.__file__} was imported instead.")
 if library.endswith("-parallel"):  # Not at the top, since --checkout may name another gossip_hvd.
     from gossip_hvd.transport.mpi.tuning import CONNECTIONS
 if library == "ddp-parallel":  # Gloo opens a connection for each name.
@@ -117,6 +120,8 @@ def wrapped(model: torch.nn.Module, run: dict[str, Any]) -> tuple[Any, Any]:
     """The model and its optimizer, as the library trains them."""
     optimizer, options = torch.optim.SGD(model.parameters(), lr=1e-3, momentum=0.9), run["options"]
     if library == "bare":
+        from benchmarks.race.bare import BareGossip  # It imports gossip_hvd; see --checkout.
+
         fewest = FEWEST if run["round_trip"] else 1
         return model, BareGossip(
             optimizer, Streams(world, me.arguments.ranks_per_host, run, fewest)
