@@ -139,7 +139,7 @@ def test_a_job_starts_without_a_node_that_is_lost(when: str) -> None:
 
 
 RESET_AND_KILLED = """
-import os, signal, socket, struct, quick_torch, torch
+import os, signal, socket, struct, time, quick_torch, torch
 import gossip_hvd.torch as hvd
 from gossip_hvd.job import session
 
@@ -154,16 +154,23 @@ def step():
     model(torch.full((1, 300), 1.0 + 2 * links.rank)).sum().backward()
     optimizer.step()
 
+def reset():
+    with links._lock:
+        connections = list(links._peers[1 - links.rank].connections.values())
+        for one in connections:
+            one.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            one.shut_down()
+    return bool(connections)
+
 for number in range(12):
     step()
-    with links._lock:  # While the exchange is under way.
-        for one in links._peers[1 - links.rank].connections.values():
-            if number % 2 == links.rank:
-                one.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-                one.shut_down()
-                resets += 1
+    if number % 2 == links.rank:  # While the exchange is under way.
+        # A delayed step needs no connection, so the peer's last reset may not be repaired yet.
+        while not reset():
+            time.sleep(0.01)
+        resets += 1
 hvd.average_parameters(model)
-print(f"{hvd.size()} ranks: {model.weight.unique().tolist()}, {resets > 3}", flush=True)
+print(f"{hvd.size()} ranks: {model.weight.unique().tolist()}, {resets} resets", flush=True)
 hvd.barrier()
 if links.rank == 0:
     os.kill(os.getpid(), signal.SIGKILL)
@@ -175,7 +182,7 @@ print(f"rank {links.rank} is rank {hvd.rank()} of {hvd.size()}", flush=True)
 
 def test_two_nodes_survive_resets_together_and_the_higher_one_survives_the_other() -> None:
     outcome = train(["-c", RESET_AND_KILLED], nodes=2)
-    expected = [*["2 ranks: [-24.0], True"] * 2, "rank 1 is rank 0 of 1"]
+    expected = [*["2 ranks: [-24.0], 6 resets"] * 2, "rank 1 is rank 0 of 1"]
     assert outcome.out.splitlines() == expected, outcome.text
 
 
