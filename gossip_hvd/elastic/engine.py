@@ -111,6 +111,10 @@ class ElasticNodes(FixedNodes):
 
     def _position(self) -> Position:
         rounds = self.engine.number if self._uncommitted is None else self._uncommitted
+        if (newest := self._membership.view) is not self._view and self._begins_at_commit(newest):
+            # Entering it will leave out the pending rounds, perhaps after this rank's vote. A rank
+            # that misses this view must skip them too, so the next view has to begin after them.
+            rounds = self.reductions
         return Position(max(rounds, self._rounds_begun), self.averages)
 
     @property
@@ -229,14 +233,13 @@ class ElasticNodes(FixedNodes):
             self._enter_newest_view()
         # If a node is lost meanwhile, the others may still be at this commit, and repeat the mean.
         # Otherwise the next round takes it.
-        while not self.engine.scheduler.level and self._begins_here:
+        while not self.engine.scheduler.level and self._begins_at_commit(self._view):
             self.engine.commit()
             yield from self.guard(self.level())
 
-    @property
-    def _begins_here(self) -> bool:
-        """Whether the view begins at this rank's last commit, where all its ranks have waited."""
-        return 0 < self._view.start.commit == self._membership.halt.commits
+    def _begins_at_commit(self, view: View) -> bool:
+        """Whether a view begins at this rank's last commit, where all its ranks have waited."""
+        return 0 < view.start.commit == self._membership.halt.commits
 
     # From one view to the next -----------------------------------------------------------------
 
@@ -249,7 +252,7 @@ class ElasticNodes(FixedNodes):
             return False
         before, view = self.engine.ctx.values, membership.view
         joined, self._view = view.joined != self._view.joined, view
-        together = joined or self._begins_here
+        together = joined or self._begins_at_commit(self._view)
         if together:
             self._rounds_begun = self.reductions
         self._regroup(self._take(view, before.memory), together=together)
