@@ -16,7 +16,6 @@ import numpy as np
 
 from gossip_hvd.adapter.checks.replicas import Sketch
 from gossip_hvd.adapter.checks.sampling import Floats
-from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.job.agreement import Gatherer, gather_values
@@ -104,7 +103,7 @@ class FirstMeeting:
     def before_broadcast(self, engine: Engine, ranks: Gatherer, root: int, what: str) -> bool:
         """Take the first rounds back if needed and possible, and say so; all ranks must call."""
         changes, self._changes = self._changes, None
-        if not 0 < engine.scheduler.reductions <= REDUCTIONS:
+        if not 0 < engine.reductions <= REDUCTIONS:
             return False
         found: dict[int, bool | None] = {}
         if changes and ranks.rank == root:
@@ -125,7 +124,7 @@ class FirstMeeting:
 
 
 def _take_back(engine: Engine, changes: dict[int, Array]) -> None:
-    offsets, memory = engine.ctx.layout.offsets, _memory(engine)
+    offsets, memory = engine.layout.offsets, engine.memory
     for i, now in _weights(engine):
         if i in changes:
             values = (now - changes[i]).view(np.uint8)
@@ -133,14 +132,9 @@ def _take_back(engine: Engine, changes: dict[int, Array]) -> None:
     memory.save([WEIGHTS])
 
 
-def _memory(engine: Engine) -> Memory:
-    """The program's own, also while rounds run on a copy."""
-    return engine.deferred.under if engine.deferred else engine.ctx.values.memory
-
-
 def _weights(engine: Engine) -> Iterator[tuple[int, Array]]:
     """A copy of each field that is not empty, with its index."""
-    layout, memory = engine.ctx.layout, _memory(engine)
+    layout, memory = engine.layout, engine.memory
     memory.load([WEIGHTS])
     for i, (field, start) in enumerate(zip(layout.fields, layout.offsets, strict=True)):
         if field.size:

@@ -32,7 +32,7 @@ class FirstRounds:
 
     def stepping(self, engine: Engine) -> None:
         """Note a step, since a loop may make several rounds for one."""
-        self._steps.append(engine.scheduler.reductions)
+        self._steps.append(engine.reductions)
 
     def waited(self, engine: Engine, since: float) -> str | None:
         """Note that the program has waited since then.
@@ -44,10 +44,10 @@ class FirstRounds:
         Returns:
             The sentence, once there were enough rounds and two of them have exchanged something.
         """
-        if (vectors := engine.rounds.vectors) and engine.number <= vectors.reducer.warm_up:
+        if engine.warming_up:
             return None
         self._waits.append((since, time.monotonic()))
-        ctx, sent = engine.ctx, engine.ctx.record.bytes_sent
+        sent = engine.record.bytes_sent
         if sent == max(self._sent.values(), default=0):
             return None
         if self._first is None:
@@ -63,10 +63,10 @@ class FirstRounds:
             return None
         # The fewest, since a loss scaler skips some of the first steps.
         rounds = min((b - a for a, b in pairwise(self._steps) if b > a), default=1)
-        ranks = len(ctx.nodes[ctx.node])
+        ranks = len(engine.node_ranks)
         each = rounds * (sent - self._sent[begin]) * ranks / (complete - begin)
         return (
-            f"method {engine.method.name!r} on {len(ctx.cluster.nodes)} nodes: each node sends "
+            f"method {engine.method.name!r} on {len(engine.cluster.nodes)} nodes: each node sends "
             f"{amount(each)} in a step{self._overlap(engine)}."
         )
 
@@ -75,8 +75,8 @@ class FirstRounds:
         if engine.timing == "atc" and not engine.backward:
             could = "awc" in engine.method.timings
             return "; on a slow link, timing='delayed' sends while the next step computes" * could
-        events = [e for e in list(engine.ctx.record.events) if e.time >= self._waits[0][0]]
-        part = hidden(events, engine.ctx.siblings, self._waits)
+        events = [e for e in list(engine.record.events) if e.time >= self._waits[0][0]]
+        part = hidden(events, engine.siblings, self._waits)
         return "" if part is None else f", and computation hides {part:.0%} of the exchange"
 
 

@@ -49,17 +49,17 @@ class Gossip(Rounds):
     @property
     def bytes_sent(self) -> int:
         """Bytes that this rank has sent to other nodes."""
-        return self._model.engine.ctx.record.bytes_sent
+        return self._model.engine.record.bytes_sent
 
     @property
     def bytes_shared(self) -> int:
         """Bytes that this rank has sent to other ranks of its node, not counting gradients."""
-        return self._model.engine.ctx.record.bytes_shared
+        return self._model.engine.record.bytes_shared
 
     @property
     def layout(self) -> Layout:
         """The model's tensors in the order in which they are sent, and its segments."""
-        return self._model.engine.ctx.layout
+        return self._model.engine.layout
 
     def drain(self) -> None:
         """Run all rounds that are due, and merge the exchange in flight; all ranks must call.

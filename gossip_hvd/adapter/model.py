@@ -263,7 +263,7 @@ class Model:
         self.skipped = 0
         if self._first:
             self._first.stepping(self.engine)
-        if self.engine.deferred is not None:
+        if self.engine.defers:
             with self.first_meeting.mixing(self.engine, of_step=True):
                 self.engine.commit()
         if not self.engine.alone:
@@ -305,12 +305,12 @@ class Model:
         """Run the round of a step that the program has skipped; returns whether one ran."""
         if self._aside:
             self.run(iter(()))
-        if not ((surely_skipped or self.adapter.step_is_over()) and self.engine.scheduler.overdue):
+        if not ((surely_skipped or self.adapter.step_is_over()) and self.engine.overdue):
             return False
         self._keep_weights()
         self.skipped += 1
         self.run(self.engine.after_step())
-        if self.skipped == WITHOUT_STEP and self.engine.deferred is not None:
+        if self.skipped == WITHOUT_STEP and self.engine.defers:
             log.warning(
                 "gossip_hvd: rank %d: %d gradient reductions and no optimizer.step(): what other "
                 "nodes have sent waits for the next step, which changes the weights. If another "
@@ -326,7 +326,7 @@ class Model:
 
         A rank in ``join`` cannot know whether others run it before their next reduction or after.
         """
-        if self.broken or self._unfinished or not self.engine.scheduler.overdue:
+        if self.broken or self._unfinished or not self.engine.overdue:
             return nullcontext()
         self.count_step()
         self._keep_weights()

@@ -24,7 +24,7 @@ log = logging.getLogger("gossip_hvd")
 def layout_of_state(model: Model, state: Any, layouts: Iterable[Layout]) -> Layout | None:
     """The one in which all ranks have saved, unless the model has it already; all must call."""
     saved = f"{state.get('layout')}" if isinstance(state, Mapping) else ""
-    others = () if saved == fingerprint(model.engine.ctx.layout) else layouts
+    others = () if saved == fingerprint(model.engine.layout) else layouts
     found = next((layout for layout in others if fingerprint(layout) == saved), None)
     differ = gather_if_different(model.session.world, found and saved, "saved layouts")
     return None if differ else found

@@ -92,7 +92,7 @@ class SkippedSteps:
         if model is None:
             return
         engine = model.engine
-        number = engine.scheduler.reductions
+        number = engine.reductions
         if model.in_rounds:
             self._tell_awaited(number, now)
         if now - self._awaited_at > 2 * IN_OTHER_CALL:  # A restore may have set the count back.
@@ -101,9 +101,9 @@ class SkippedSteps:
             self._place = None
             return
         with self._lock:
-            if engine.scheduler.stepping is None and model.in_rounds and engine.deferred:
+            if not engine.in_step and model.in_rounds and engine.defers:
                 self._report_blocked(engine)  # The program is running the round itself.
-            elif engine.scheduler.overdue and self._is_blocked(now):
+            elif engine.overdue and self._is_blocked(now):
                 self.engaged = True
                 # The program may have gone on just before it could see the flag.
                 self.engaged = self._is_blocked(now)
@@ -121,7 +121,7 @@ class SkippedSteps:
                     self._awaited, self._awaited_at = number, time.monotonic()
                 case "blocked":
                     self._blocked[sender] = number
-                    node = [self._watch.rank, *model.engine.ctx.siblings]
+                    node = [self._watch.rank, *model.engine.siblings]
                     if all(self._blocked.get(rank) == number for rank in node):
                         self._blocked.clear()
                         self._send(node, "run", number)
@@ -158,9 +158,9 @@ class SkippedSteps:
         return now - self._since >= limit
 
     def _report_blocked(self, engine: Engine) -> None:
-        self._offered = number = engine.scheduler.reductions
-        self._node = sorted([self._watch.rank, *engine.ctx.siblings])
-        self._send(engine.ctx.siblings, "awaited", number)  # Peers may wait for one shard only.
+        self._offered = number = engine.reductions
+        self._node = sorted([self._watch.rank, *engine.siblings])
+        self._send(engine.siblings, "awaited", number)  # Peers may wait for one shard only.
         self._send(self._node[:1], "blocked", number)
 
     def _send(self, ranks: Iterable[int], kind: str, number: int) -> None:

@@ -266,7 +266,7 @@ class Simulation:
         for rank, engine in enumerate(self.engines):
             self._backwards[rank].clip()
             engine.before_step()
-            local_step({name: self.values(rank, name) for name in engine.ctx.values.memory.slots})
+            local_step(self._slots(rank))
         self.run([engine.after_step() for engine in self.engines])
 
     def _slots(self, rank: int) -> dict[str, Array]:
@@ -355,7 +355,7 @@ class Simulation:
                 else:
                     waits[rank] = flight
             if turn % size == 0:
-                moved = sum(engine.ctx.record.count for engine in self.engines)
+                moved = sum(engine.record.count for engine in self.engines)
                 idle, last = (idle + 1 if moved == last else 0), moved
         if going:
             found = [

@@ -14,7 +14,7 @@ import numpy as np
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import accumulator, dtype_of, minus
-from gossip_hvd.engine.engine import Engine
+from gossip_hvd.engine.control import EngineControl
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.methods.plan import WEIGHTS
@@ -28,15 +28,23 @@ class Piece:
     """Starts to send and receive; every rank makes one.
 
     Args:
-        engine: this rank's.
+        control: of this rank's engine.
+        arrays: the names of the method's arrays that are copied.
         new: the nodes that receive.
         start: the first address.
         stop: the end.
     """
 
-    def __init__(self, engine: Engine, new: Sequence[int], start: int, stop: int) -> None:
-        ctx = self._ctx = engine.ctx
-        self._engine, self.stop = engine, stop
+    def __init__(
+        self,
+        control: EngineControl,
+        arrays: Sequence[str],
+        new: Sequence[int],
+        start: int,
+        stop: int,
+    ) -> None:
+        ctx = self._ctx = control.ctx
+        self._control, self._names, self.stop = control, arrays, stop
         self._handles: list[Any] = []
         self._own: list[tuple[Chunk, Bytes, Bytes]] = []  # with its arrays, and the received ones
         self._weights: dict[Chunk, Bytes] = {}
@@ -66,7 +74,7 @@ class Piece:
     def _arrays(self, chunk: Chunk) -> list[Bytes]:
         values = self._ctx.values
         place = values.in_arrays(chunk.start, chunk.stop)
-        return [values.arrays[name][place] for name in self._engine.method.surviving]
+        return [values.arrays[name][place] for name in self._names]
 
     def complete(self) -> Steps:
         """Wait for the arrays, and share the new weights in the node; nothing is changed yet."""
@@ -78,7 +86,7 @@ class Piece:
         for chunk, before, received in self._own:
             now, kind = np.concatenate(self._arrays(chunk)), dtype_of(chunk.dtype)
             x, moved = ctx.values.of(WEIGHTS, chunk), self._weights[chunk].view(kind)
-            if self._engine.scheduler.begun and np.array_equal(now, before):
+            if self._control.method_has_begun and np.array_equal(now, before):
                 theta, own = (one[: chunk.nbytes].view(kind) for one in (received, now))
                 with np.errstate(invalid="ignore"):  # Equal infinities do not differ.
                     shifted = x + minus(theta, own, accumulator(kind))

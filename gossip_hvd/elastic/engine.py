@@ -1,4 +1,9 @@
-"""The part of an engine by which its rounds continue when nodes are lost, or new nodes join.
+"""Lets an engine's rounds continue when nodes are lost, or new nodes join.
+
+A round that waits for a lost peer goes on waiting until the ranks have agreed on a new view (see
+``service.py``). ``guard`` then drops the operation, and ``Rounds.set_context`` drops its flights:
+chunks that were merged stay merged, and all others keep this node's own values. Nothing is undone,
+which would need copies of the weights of several rounds.
 
 The view after a loss begins with round R, which no rank had begun before. A node that is behind
 takes its steps up to R without exchanges. Then all remaining nodes take the exact mean of their
@@ -8,8 +13,8 @@ weights,
 
 and the method starts again from there, as at the start of a job: its masses are 1, and its own
 arrays have their first values. So every method continues correctly, whichever messages of older
-rounds have arrived at which node. A cell of these rounds was either mixed completely or not at all,
-and is a weighted mean of nodes' values in both cases.
+rounds have arrived at which node. A chunk of these rounds was either mixed completely or not at
+all, and is a weighted mean of nodes' values in both cases.
 
 The weights of a new node, which has not trained yet, do not count in this mean:
 
@@ -35,6 +40,7 @@ from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.buffer.mixing import mean
 from gossip_hvd.elastic.service import Membership
 from gossip_hvd.elastic.view import Position, View
+from gossip_hvd.engine.control import EngineControl
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.membership import FixedNodes
 from gossip_hvd.engine.progress import Steps
@@ -53,7 +59,7 @@ ContextInView = Callable[[View, Memory], RankContext]
 
 @dataclass(frozen=True)
 class MeanOfTrained(Method):
-    """The mean of the nodes that have trained.
+    """Averages the nodes that have trained, and leaves out new ones.
 
     Attributes:
         trained: whether this node has.
@@ -62,11 +68,11 @@ class MeanOfTrained(Method):
     trained: bool = True
 
     def note(self, state: State, number: int, context: Context) -> Sequence[float]:
-        """m of this node."""
+        """Return m, the weight of this node in the mean."""
         return (float(self.trained),)
 
     def apply(self, state: State, arrival: Arrival, slots: Slots) -> None:
-        """Σ m x / Σ m, or the mean of all nodes if all are new."""
+        """Compute Σ m x / Σ m, or the mean of all nodes if all are new."""
         if arrival.stage.rule != "mean":
             super().apply(state, arrival, slots)
             return
@@ -83,7 +89,7 @@ class ElasticNodes(FixedNodes):
 
     Args:
         membership: this rank's; it reads from here how far this rank is.
-        take: see ``ContextInView``.
+        context_in: see ``ContextInView``.
 
     Attributes:
         engine: whose part this is.
@@ -92,21 +98,21 @@ class ElasticNodes(FixedNodes):
 
     engine: Engine
 
-    def __init__(self, membership: Membership, take: ContextInView) -> None:
-        self._membership, self._take, self._view = membership, take, membership.view
+    def __init__(self, membership: Membership, context_in: ContextInView) -> None:
+        self._membership, self._context_in, self._view = membership, context_in, membership.view
         self.averages = self._rounds_begun = 0
         self._trained = not membership.joining
         self._uncommitted: int | None = None  # the round of gradients that is under way
 
     def first_context(self, memory: Memory) -> RankContext:
-        """The context with which the engine is to be made."""
-        return self._take(self._view, memory)
+        """Return the context with which the engine is to be made."""
+        return self._context_in(self._view, memory)
 
-    def attach(self, engine: Engine) -> None:
-        """After a loss, other ranks begin with a mean: they may have trained."""
-        self.engine = engine
+    def attach(self, engine: Engine, control: EngineControl) -> None:
+        """Take the engine; if nodes have changed before, its first round is a mean."""
+        self.engine, self._control = engine, control
         if self._view.number > 0:
-            engine.regroup(self._view.start.rounds)
+            self._control.regroup(self._view.start.rounds)
         self._membership.position = self._position
 
     def _position(self) -> Position:
@@ -124,13 +130,16 @@ class ElasticNodes(FixedNodes):
 
     @contextmanager
     def newest(self) -> Iterator[None]:
-        """The thread of the membership does not vote meanwhile."""
+        """Enter the newest view, and keep the membership's thread from voting meanwhile."""
         with self._membership.lock:
             self._enter_newest_view()
             yield
 
     def may_start(self, number: int) -> bool:
-        """Not while ranks agree on a view. Otherwise a new view begins with a later round."""
+        """Return whether a round may start early, which it may not while ranks agree on a view.
+
+        If it may, any new view begins with a later round.
+        """
         with self._membership.lock:
             if self._membership.agreeing or self._membership.view is not self._view:
                 return False
@@ -190,16 +199,14 @@ class ElasticNodes(FixedNodes):
         membership = self._membership
         while membership.agreeing or not membership.all_averaged(count):
             membership.poll()  # Its thread would let a step wait for milliseconds.
-            yield Facts(
-                f"rank {self.engine.ctx.rank} waits until all ranks have completed an average"
-            )
+            yield Facts(f"rank {self.engine.rank} waits until all ranks have completed an average")
 
     # Commits: where nodes join ------------------------------------------------------------------
 
     @property
     def reductions(self) -> int:
         """Gradient reductions so far; all ranks have the same number at the same commit."""
-        return self.engine.scheduler.reductions
+        return self.engine.reductions
 
     @property
     def counters(self) -> tuple[Any, ...]:
@@ -225,7 +232,7 @@ class ElasticNodes(FixedNodes):
                 "state.check_host_updates() after each step."
             )
         with self._membership.lock:
-            self.engine.continue_at(self.reductions + 1, begun=self.engine.scheduler.begun)
+            self.engine.continue_at(self.reductions + 1, begun=self._control.method_has_begun)
 
     def average_with_new_nodes(self) -> Steps:
         """If nodes have joined at this commit, take the exact mean of all nodes."""
@@ -233,9 +240,9 @@ class ElasticNodes(FixedNodes):
             self._enter_newest_view()
         # If a node is lost meanwhile, the others may still be at this commit, and repeat the mean.
         # Otherwise the next round takes it.
-        while not self.engine.scheduler.level and self._begins_at_commit(self._view):
+        while not self._control.synchronized and self._begins_at_commit(self._view):
             self.engine.commit()
-            yield from self.guard(self.level())
+            yield from self.guard(self.resynchronize())
 
     def _begins_at_commit(self, view: View) -> bool:
         """Whether a view begins at this rank's last commit, where all its ranks have waited."""
@@ -244,31 +251,30 @@ class ElasticNodes(FixedNodes):
     # From one view to the next -----------------------------------------------------------------
 
     def _enter_newest_view(self) -> bool:
-        """Continue in the newest view; returns whether it is new for this engine."""
+        """Move the engine to the newest view; return whether that view is new for it."""
         membership = self._membership
         if membership.failure:
             raise NodeLostError(membership.failure)
         if membership.view is self._view:
             return False
-        before, view = self.engine.ctx.values, membership.view
+        before, view = self._control.ctx.values, membership.view
         joined, self._view = view.joined != self._view.joined, view
         together = joined or self._begins_at_commit(self._view)
         if together:
             self._rounds_begun = self.reductions
-        self._regroup(self._take(view, before.memory), together=together)
-        self.engine.ctx.values.rates = before.rates
+        self._regroup(self._context_in(view, before.memory), together=together)
+        self._control.ctx.values.rates = before.rates
         return True
 
     def _regroup(self, ctx: RankContext, *, together: bool) -> None:
-        self.engine.regroup(self._view.start.rounds, together=together)
-        self.engine.set_context(ctx)
+        self._control.regroup(self._view.start.rounds, together=together)
+        self._control.set_context(ctx)
 
     def run(self, action: Action, round_: Callable[[], Steps]) -> Steps:
-        """Run, level or skip a round, once all ranks agree on the nodes that take part."""
-        engine = self.engine
-        yield from self._agreed()
-        if engine.method.when(action.number) == "reduction" and action.kind != "skip":
-            yield from self._committed(action.number, round_)
+        """Run, skip or replace a round by the mean, once all ranks agree on the view."""
+        yield from self._wait_for_agreement()
+        if self.engine.method.when(action.number) == "reduction" and action.kind != "skip":
+            yield from self._run_gradient_round(action.number, round_)
             return
         # This round may become complete while the ranks agree on a new view. So from now on a new
         # view begins with a later round.
@@ -277,77 +283,79 @@ class ElasticNodes(FixedNodes):
             yield from round_()
             return
         if action.kind == "level":
-            yield from self.level()
-        engine.do(action)
+            yield from self.resynchronize()
+        self._control.apply_action(action)
 
-    def _agreed(self) -> Steps:
-        membership, rank = self._membership, self.engine.ctx.rank
+    def _wait_for_agreement(self) -> Steps:
+        membership, rank = self._membership, self.engine.rank
         while membership.agreeing or membership.view is not self._view:
             yield Facts(f"rank {rank} waits until all ranks agree on the remaining nodes")
 
-    def _committed(self, number: int, round_: Callable[[], Steps]) -> Steps:
+    def _run_gradient_round(self, number: int, round_: Callable[[], Steps]) -> Steps:
         """Run a round of gradients until all nodes of one view have its result."""
         engine, pending = self.engine, self.engine.pending
-        nbytes = engine.ctx.layout.nbytes
-        engine.ctx.values.memory.load([GRADIENTS])
-        engine.ctx.values.memory.read(GRADIENTS, 0, nbytes, own := np.empty(nbytes, np.uint8))
+        nbytes = self.engine.layout.nbytes
+        self._control.ctx.values.memory.load([GRADIENTS])
+        self._control.ctx.values.memory.read(
+            GRADIENTS, 0, nbytes, own := np.empty(nbytes, np.uint8)
+        )
 
         def attempt() -> Steps:
-            yield from self._agreed()
-            if not engine.scheduler.level:
-                yield from self.level()
+            yield from self._wait_for_agreement()
+            if not self._control.synchronized:
+                yield from self.resynchronize()
             yield from round_()
 
         self._uncommitted = number
-        while not (yield from self._commit(attempt())):
-            engine.ctx.values.memory.write(GRADIENTS, 0, nbytes, own)
-            engine.ctx.values.memory.save([GRADIENTS])
+        while not (yield from self._run_with_commit(attempt())):
+            self._control.ctx.values.memory.write(GRADIENTS, 0, nbytes, own)
+            self._control.ctx.values.memory.save([GRADIENTS])
             engine.continue_at(number, pending=pending)
         self._uncommitted = None
 
-    def _in_this_view(self, steps: Steps) -> Steps:
+    def _run_in_this_view(self, steps: Steps) -> Steps:
         """Run an operation until it is complete, or the view changes."""
         return self.guard(steps, rest=lambda: iter(()))
 
-    def _commit(self, steps: Steps) -> Generator[Subject, None, bool]:
+    def _run_with_commit(self, steps: Steps) -> Generator[Subject, None, bool]:
         """Run an operation of all nodes with a two-phase commit.
 
         Returns:
             On all remaining ranks alike, True if it is complete, or False if they must undo it.
         """
         view, wanted = self._view, self.averages + 1
-        yield from self._in_this_view(steps)
+        yield from self._run_in_this_view(steps)
         if self._view is view and len(view.nodes) == 1:
             return True  # It is not counted: ranks that know that they are alone run no round.
         if self._view is view:
             self._membership.average_complete(wanted)
-            yield from self._in_this_view(self._until_all_averaged(wanted))
+            yield from self._run_in_this_view(self._until_all_averaged(wanted))
         if self._view is view or self._view.start.averages >= wanted:
             self.averages = wanted
         return self.averages == wanted
 
-    def level(self) -> Steps:
+    def resynchronize(self) -> Steps:
         """Give all ranks the exact mean of what rounds exchange, and let the method start from it.
 
         Beside the weights this may be the optimizer's momentum.
         """
-        memory, ctx = self.engine.ctx.values.memory, self._context_for_mean()
+        memory, ctx = self._control.ctx.values.memory, self._context_for_mean()
         slots = tuple(dict.fromkeys((WEIGHTS, *self.engine.method.writes)))
         slots = tuple(slot for slot in slots if slot != GRADIENTS)
         memory.load(slots)
         for slot in slots:
-            yield from self.engine.rounds.mean_of(ctx, slot, MeanOfTrained(trained=self._trained))
+            yield from self._control.average_slot(ctx, slot, MeanOfTrained(trained=self._trained))
         memory.save(slots)
         self._trained = True
-        self.engine.resynchronized()
+        self._control.mark_synchronized()
 
     def _context_for_mean(self) -> RankContext:
-        """This rank's context. If only one node is left, each of its ranks counts as a node.
+        """Return the context of the mean; the ranks of a single node count as nodes.
 
         The loss may have interrupted the gather inside the node, so the weights of its ranks may
         differ.
         """
-        ctx = self.engine.ctx
+        ctx = self._control.ctx
         if len(ctx.cluster.nodes) > 1 or not ctx.siblings:
             return ctx
         ranks = Cluster(tuple((rank,) for rank in ctx.cluster.nodes[0]))

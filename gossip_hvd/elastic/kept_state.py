@@ -26,6 +26,7 @@ from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.elastic.catch_up import Piece
 from gossip_hvd.elastic.engine import ContextInView, ElasticNodes
 from gossip_hvd.elastic.service import Membership
+from gossip_hvd.engine.control import EngineControl
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rank_context import RankContext
@@ -52,9 +53,10 @@ class Progressing:
 class Undo:
     """Copies of all that a round may change on this rank."""
 
-    def __init__(self, engine: Engine, plan: Round) -> None:
-        ctx, values = engine.ctx, engine.ctx.values
-        self._engine, self._state, self._origin = engine, engine.state, engine.rounds.origin
+    def __init__(self, engine: Engine, control: EngineControl, plan: Round) -> None:
+        self._engine, self._control = engine, control
+        ctx, values = control.ctx, control.ctx.values
+        self._state, self._origin = engine.state, control.origin
         self._weights: list[tuple[Chunk, Bytes]] = []
         self._arrays: list[tuple[str, slice, Bytes]] = []
         values.memory.load([WEIGHTS])
@@ -69,30 +71,31 @@ class Undo:
 
     def apply(self) -> None:
         """Put them back, also in a later view."""
-        engine, memory = self._engine, self._engine.ctx.values.memory
+        engine, memory = self._engine, self._control.ctx.values.memory
         memory.load([WEIGHTS])
         for chunk, copy in self._weights:
             memory.write(WEIGHTS, chunk.start, chunk.stop, copy)
         memory.save([WEIGHTS])
         for name, place, before in self._arrays:
-            engine.ctx.values.arrays[name][place] = before
-        engine.state = engine.method.regrouped(self._state, len(engine.ctx.cluster.nodes))
-        engine.rounds.origin = self._origin or engine.rounds.origin
+            self._control.ctx.values.arrays[name][place] = before
+        engine.state = engine.method.regrouped(self._state, len(self._control.ctx.cluster.nodes))
+        self._control.origin = self._origin or self._control.origin
 
 
 class KeepingNodes(ElasticNodes):
     """See ``ElasticNodes`` for the arguments."""
 
-    def __init__(self, membership: Membership, take: ContextInView) -> None:
-        super().__init__(membership, take)
+    def __init__(self, membership: Membership, context_in: ContextInView) -> None:
+        super().__init__(membership, context_in)
         self._holders = frozenset() if membership.joining else self._view.ranks  # of the state
         self._origin_in_flight = 0.0
         self._piece: Piece | None = None
         self._joined, self._copied, self._rounds_left = 0, 0, ROUNDS
 
-    def attach(self, engine: Engine) -> None:
+    def attach(self, engine: Engine, control: EngineControl) -> None:
         """No transaction can have been completed without this rank."""
-        self.engine, self._membership.position = engine, self._position
+        self.engine, self._control = engine, control
+        self._membership.position = self._position
 
     @property
     def counters(self) -> tuple[Any, ...]:
@@ -109,22 +112,22 @@ class KeepingNodes(ElasticNodes):
         return False
 
     def _regroup(self, ctx: RankContext, *, together: bool) -> None:
-        rounds = self.engine.rounds
+        control = self._control
         # The nodes must still compare the weights with which they have begun.
-        origin = rounds.origin or (self._origin_in_flight if rounds.flying else 0.0)
-        self.engine.set_context(ctx, goes_on=True)
-        rounds.origin, self._piece, self._rounds_left = origin, None, ROUNDS
+        origin = control.origin or (self._origin_in_flight if self.engine.in_flight else 0.0)
+        control.set_context(ctx, keep_state=True)
+        control.origin, self._piece, self._rounds_left = origin, None, ROUNDS
         if self._joined != self._view.joined:
             self._joined, self._copied = self._view.joined, 0
             # New ranks have no pending rounds. A view without them may be missed, and drops none.
-            self.engine.continue_at(self.reductions, begun=rounds.scheduler.begun)
+            self.engine.continue_at(self.reductions, begun=control.method_has_begun)
 
     # Transactions ------------------------------------------------------------------------------
 
     def _transaction(self, plan: Round, steps: Steps) -> Generator[Subject, None, bool]:
         """Complete an operation on the chunks of a plan, or change nothing; returns which."""
-        undo = Undo(self.engine, plan)
-        if not (complete := (yield from self._commit(steps))):
+        undo = Undo(self.engine, self._control, plan)
+        if not (complete := (yield from self._run_with_commit(steps))):
             undo.apply()
         return complete
 
@@ -135,11 +138,11 @@ class KeepingNodes(ElasticNodes):
 
     def _merge(self) -> Steps:
         """Take the piece and the round that are in flight, each on all nodes or on none."""
-        rounds = self.engine.rounds
+        control = self._control
         yield from self._take_piece()
-        if rounds.flying and (plan := rounds.flying[0].spec.plan).stages:
-            complete = yield from self._transaction(plan, rounds.merge_all())
-            rounds.origin = rounds.origin or (0.0 if complete else self._origin_in_flight)
+        if (plan := control.plan_in_flight) and plan.stages:
+            complete = yield from self._transaction(plan, control.merge_all())
+            control.origin = control.origin or (0.0 if complete else self._origin_in_flight)
 
     def run(self, action: Action, round_: Callable[[], Steps]) -> Steps:
         """Run a round, unless another node has posted it in an earlier view."""
@@ -147,32 +150,34 @@ class KeepingNodes(ElasticNodes):
         yield from self._merge()
         while engine.number == number:
             if membership.agreeing or membership.view is not self._view:
-                yield from self._in_this_view(self._agreed())
+                yield from self._run_in_this_view(self._wait_for_agreement())
             elif number < self._view.start.rounds:
-                engine.do(Action("skip", number))
-            elif (plan := engine.rounds.plan(number)).blocking and self.catching_up:
+                self._control.apply_action(Action("skip", number))
+            elif (plan := engine.plan(number)).blocking and self.catching_up:
                 yield from self._catch_up()
             elif self._blocks(plan):
                 pending, self._uncommitted = engine.pending, number
                 if not (yield from self._transaction(plan, self._replicated(plan, round_()))):
-                    engine.continue_at(number, pending=pending, begun=engine.scheduler.begun)
+                    engine.continue_at(
+                        number, pending=pending, begun=self._control.method_has_begun
+                    )
                 self._uncommitted = None
             else:
-                self._rounds_begun, self._origin_in_flight = number + 1, engine.rounds.origin
-                yield from self._in_this_view(round_())
+                self._rounds_begun, self._origin_in_flight = number + 1, self._control.origin
+                yield from self._run_in_this_view(round_())
         if self.catching_up and number >= self._view.start.rounds:
             ahead = range(1, self._rounds_left)
-            means = (i for i in ahead if engine.rounds.plan(number + i).blocking)
+            means = (i for i in ahead if engine.plan(number + i).blocking)
             self._send_piece(next(means, self._rounds_left))
 
     def _blocks(self, plan: Round) -> bool:
         engine = self.engine
-        is_late = engine.scheduler.flies_late(plan) and not engine.method.tunes(engine.state)
+        is_late = self._control.is_delayed(plan) and not engine.method.tunes(engine.state)
         return bool(plan.stages) and not is_late
 
     def _replicated(self, plan: Round, round_: Steps) -> Steps:
         """The round; then the method brings up to date what other nodes have computed."""
-        ctx, last = self.engine.ctx, plan.stages[-1]
+        ctx, last = self._control.ctx, plan.stages[-1]
         yield from round_
         for transfer in last.receives if last.rule == "copy" else ():
             for chunk in ctx.chunks(last.grid, transfer.unit):
@@ -184,7 +189,7 @@ class KeepingNodes(ElasticNodes):
         engine, complete = self.engine, False
         yield from self.guard(engine.drain(), engine.drain)
         while not complete:
-            everything = exact_mean(0, engine.ctx.node, len(engine.ctx.cluster.nodes))
+            everything = exact_mean(0, self._control.ctx.node, len(self._control.ctx.cluster.nodes))
             complete = yield from self._transaction(everything, operation())
 
     # New nodes ---------------------------------------------------------------------------------
@@ -195,8 +200,8 @@ class KeepingNodes(ElasticNodes):
         if not (self._trained or self.engine.alone):
             if edits := self.engine.edits:  # Steps that were taken alone are no edit.
                 edits.restore({})
-            self.engine.do(Action("begin", self.engine.number))
-            self.engine.rounds.origin, self._trained = 0.0, True
+            self._control.apply_action(Action("begin", self.engine.number))
+            self._control.origin, self._trained = 0.0, True
         yield from ()
 
     def reduced_alone(self) -> None:
@@ -216,18 +221,20 @@ class KeepingNodes(ElasticNodes):
 
     def _send_piece(self, rounds: int) -> None:
         """Start the next piece, of a size with which all is sent in so many rounds."""
-        nbytes = self.engine.ctx.layout.nbytes
+        nbytes = self.engine.layout.nbytes
         size = max(SMALLEST_PIECE, -(-(nbytes - self._copied) // rounds))
         stop = min(nbytes, self._copied + -(-size // ALIGN) * ALIGN)
-        self._piece = Piece(self.engine, self._new, self._copied, stop)
+        self._piece = Piece(
+            self._control, self.engine.method.surviving, self._new, self._copied, stop
+        )
         self._rounds_left = max(1, rounds - 1)
 
     def _take_piece(self) -> Steps:
         piece, self._piece = self._piece, None
-        if piece and (yield from self._commit(piece.complete())):
+        if piece and (yield from self._run_with_commit(piece.complete())):
             piece.apply()
             self._copied = piece.stop
-            if piece.stop == self.engine.ctx.layout.nbytes:
+            if piece.stop == self.engine.layout.nbytes:
                 self._holders = self._view.ranks
 
     def _catch_up(self) -> Steps:

@@ -1,4 +1,4 @@
-"""The engine: the life of a step of one model on one rank.
+"""The engine turns the events of a step into rounds, for one model on one rank.
 
     ready         a gradient is final     its chunks are sent, if the timing is "backward"
     reduced       all gradients are       a round is due; an all-reduce is waited for here
@@ -9,6 +9,9 @@
 
 Every operation that waits is a generator that yields what it waits for. A caller may block on it
 (``progress.drive``), poll it from a hook, or, in a simulation, alternate with other ranks.
+
+Other folders use the operations and plain properties of ``Engine``, and none of its parts
+(``tests/engine/test_surface.py``). A membership also gets an ``EngineControl``.
 """
 
 from __future__ import annotations
@@ -17,8 +20,11 @@ from collections.abc import Callable, Iterable, Sequence
 from copy import copy
 from dataclasses import replace
 
+from gossip_hvd.buffer.layout import Layout
+from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.engine.backward import Source
 from gossip_hvd.engine.choice import Choice
+from gossip_hvd.engine.control import EngineControl
 from gossip_hvd.engine.deferred import Deferred
 from gossip_hvd.engine.edits import Edits
 from gossip_hvd.engine.membership import FixedNodes
@@ -29,8 +35,10 @@ from gossip_hvd.engine.rounds import Rounds
 from gossip_hvd.engine.scheduler import ROUNDS, Action, Scheduler
 from gossip_hvd.engine.tuner import AutoTuner
 from gossip_hvd.engine.weight_changes import WeightChanges
+from gossip_hvd.failures.events import Recorder
 from gossip_hvd.methods.contract import Context, Method, State
-from gossip_hvd.methods.plan import BLOCKING, GRADIENTS, WEIGHTS
+from gossip_hvd.methods.plan import BLOCKING, GRADIENTS, WEIGHTS, Round
+from gossip_hvd.topology.nodes import Cluster
 
 
 class Engine:
@@ -72,11 +80,12 @@ class Engine:
         self.staleness, self.tuner, self.membership = staleness, tuner, membership or FixedNodes()
         self.loss: float | None = None
         self._notices = Notices(self.rounds, warn)
-        self._changes, self._blocks = WeightChanges(self.rounds, self._notices), False
+        self._changes, self._backward_blocks = WeightChanges(self.rounds, self._notices), False
         if tuner:
             tuner.use(self.rounds, None)
         self.method.require_timing(self.timing)
-        self.membership.attach(self)
+        control = EngineControl(self.rounds, self._apply_action, self._on_new_context)
+        self.membership.attach(self, control)
 
     # The life of a step ------------------------------------------------------------------------
 
@@ -85,24 +94,24 @@ class Engine:
         self.ctx.values.learn(rates)
 
     def ready(self, fields: Iterable[int], source: Source) -> None:
-        """Backward has finished the gradients of these fields: send their chunks, if possible."""
-        if not (self.rounds.early or self._blocks):
+        """Send the chunks of these fields if the timing allows; their gradients are final."""
+        if not (self.rounds.early or self._backward_blocks):
             if self.tuner:
                 self.tuner.backward_begins()
-            idle = not (self.pending or self.deferred or self.alone) and self.scheduler.level
+            idle = not (self.pending or self.defers or self.alone) and self.scheduler.level
             if self.backward and idle and self.membership.may_start(self.number):
-                self.rounds.start_early(self._context(), source)
-            self._blocks = not self.rounds.early
+                self.rounds.start_early(self._method_context(), source)
+            self._backward_blocks = not self.rounds.early
         if not self.pending:
             self.rounds.admit_ready(fields)
 
     def end_of_backward(self) -> None:
-        """No more fields will be ready."""
-        self._blocks = False
+        """Read the last gradients that are ready; call it when backward has ended."""
+        self._backward_blocks = False
         self.rounds.end_of_backward()
 
     def reduced(self) -> Steps | None:
-        """The node has averaged its gradients: one more round is pending.
+        """Count one more pending round; call it when the node has averaged its gradients.
 
         Returns:
             The operation that runs it, if the local step needs its result; otherwise None.
@@ -112,19 +121,19 @@ class Engine:
             self._notices.reduced()
             actions = list(self.scheduler.actions("reduced"))
             while actions and actions[0].kind not in ROUNDS:
-                self.do(actions.pop(0))
+                self._apply_action(actions.pop(0))
         return (
-            self.membership.guard(self._carry_out(actions), self._after_step) if actions else None
+            self.membership.guard(self._run_actions(actions), self._after_step) if actions else None
         )
 
     def before_step(self) -> None:
-        """The optimizer is about to step."""
+        """Let the method prepare the weights; call it just before the optimizer steps."""
         self._changes.before_step()
         for action in self.scheduler.actions("before_step"):
-            self.do(action)
+            self._apply_action(action)
 
     def after_step(self) -> Steps:
-        """The optimizer has stepped, or leaves the step out: run the rounds that are due."""
+        """Run the rounds that are due, after the optimizer has stepped or skipped its step."""
         return self.membership.guard(self._after_step(), self._after_step)
 
     def _after_step(self) -> Steps:
@@ -132,42 +141,42 @@ class Engine:
             self.rounds.vectors.reducer.stepped()
         actions = list(self.scheduler.actions("after_step"))
         if actions and actions[0].kind == "after_step":  # The method's hook completes the step.
-            self.do(actions.pop(0))
-        yield from self._changes.after_step(self._carry_out(actions))
+            self._apply_action(actions.pop(0))
+        yield from self._changes.after_step(self._run_actions(actions))
 
     def step_failed(self) -> bool:
-        """The local step has raised; returns whether the method had changed the weights for it."""
+        """End a step that has raised; return whether the method had changed the weights for it."""
         stepping, self.rounds.scheduler = self.scheduler.stepping, self.scheduler.between_steps()
         return stepping is not None and bool({*self.method.hooks} - {"begin"}) and not self.alone
 
     def replaced(self) -> None:
-        """The program has replaced the weights: forget what belongs to the old ones."""
+        """Forget what belongs to the old weights, after the program has replaced them."""
         for action in self.scheduler.actions("replaced"):
-            self.do(action)
+            self._apply_action(action)
         if self.rounds.vectors:
             self.rounds.vectors.reducer.replaced()
 
     # The scheduler's actions -------------------------------------------------------------------
 
-    def _carry_out(self, actions: Iterable[Action]) -> Steps:
+    def _run_actions(self, actions: Iterable[Action]) -> Steps:
         late = False
         for action in actions:
             if action.patient and self.rounds.flying:
                 late = late or not (yield from self.rounds.arrived())
             if action.kind not in ROUNDS:
-                self.do(action)
+                self._apply_action(action)
             elif not (late and action.patient):
-                yield from self.membership.run(action, self._round)
+                yield from self.membership.run(action, self._run_round)
 
-    def _round(self) -> Steps:
+    def _run_round(self) -> Steps:
         def run() -> Steps:  # The tuner may change timing and method first.
-            yield from self.rounds.run(self._context())
+            yield from self.rounds.run(self._method_context())
             self._notices.posted()
 
         return self.tuner.timed(self.rounds, self.number, run()) if self.tuner else run()
 
-    def do(self, action: Action) -> None:
-        """Carry out an action that concerns this rank only."""
+    def _apply_action(self, action: Action) -> None:
+        """Carry out an action of the scheduler that needs no other rank."""
         self.rounds.scheduler, values = self.scheduler.done(action), self.ctx.values
         if action.kind == "begin":
             alone = len(self.ctx.cluster.nodes) == 1
@@ -176,10 +185,10 @@ class Engine:
         elif action.kind == "forget":
             self.rounds.forget()
         elif action.kind in self.method.hooks and not self.alone:
-            self._context()  # Raises if a report is missing.
+            self._method_context()  # Raises if a report is missing.
             values.call(action.kind, self.method, self.state, action.number)
 
-    def _context(self) -> Context:
+    def _method_context(self) -> Context:
         context = Context.of(self.method, self.ctx.values.rates, self.loss, self.timing)
         return replace(context, origin=self.rounds.origin) if self.rounds.origin else context
 
@@ -190,7 +199,7 @@ class Engine:
         self.rounds.poll()
 
     def defer(self) -> None:
-        """From now on rounds change a copy of the weights; ``commit`` copies it back."""
+        """Let rounds change a copy of the weights from now on; ``commit`` copies it back."""
         self.ctx.values.defer([slot for slot in self.method.writes if slot != GRADIENTS])
 
     def commit(self) -> None:
@@ -199,20 +208,24 @@ class Engine:
 
     def run_pending(self) -> Steps:
         """Run every pending round, even if staleness allows to wait: peers may need it."""
-        mixes = bool(self.pending) and self.deferred is None
-        yield from self._changes.between_steps(self._due(), self.replaced) if mixes else self._due()
+        mixes = bool(self.pending) and not self.defers
+        yield from (
+            self._changes.between_steps(self._run_due_rounds(), self.replaced)
+            if mixes
+            else self._run_due_rounds()
+        )
 
-    def _due(self) -> Steps:
-        yield from self._carry_out(self.scheduler.due(awaited=True))
+    def _run_due_rounds(self) -> Steps:
+        yield from self._run_actions(self.scheduler.due(awaited=True))
 
     def drain(self) -> Steps:
         """Run every pending round, and merge those in flight."""
-        mixes, steps = self.weights_pending or bool(self.deferred), self._drain()
+        mixes, steps = self.weights_pending or self.defers, self._drain()
         yield from self._changes.between_steps(steps, self.replaced) if mixes else steps
 
     def _drain(self) -> Steps:
         self.commit()
-        yield from self._due()
+        yield from self._run_due_rounds()
         yield from self.membership.settle()
         yield from self.rounds.merge_all()
 
@@ -231,7 +244,7 @@ class Engine:
         def drained_first() -> Steps:
             yield from self.drain()
             if not self.scheduler.level:
-                yield from self.membership.level()
+                yield from self.membership.resynchronize()
             yield from operation()
 
         return self.membership.together(drained_first)
@@ -256,7 +269,7 @@ class Engine:
         self._changes.made_equal(or_back=True)
 
     def before_broadcast(self, *, edited: bool, whole: bool) -> Steps:
-        """One rank's weights are about to replace those of all others; all ranks must call.
+        """Finish all rounds before one rank's weights replace the others'; all ranks must call.
 
         Args:
             edited: whether ``edited`` is true on that rank, or ``edits.origins`` differ between
@@ -275,7 +288,7 @@ class Engine:
         self._changes.before_broadcast(goes_on=whole and not edited and self.scheduler.begun)
 
     def after_broadcast(self) -> None:
-        """This rank has the weights that were sent."""
+        """Update the method's state, once this rank has the weights that were broadcast."""
         self._changes.after_broadcast()
 
     def close(self) -> None:
@@ -284,33 +297,15 @@ class Engine:
 
     # Going on with other nodes, another model or a saved state ---------------------------------
 
-    def regroup(self, start: int, *, together: bool = False) -> None:
-        """Count rounds among other nodes; see ``Scheduler.among``."""
-        self.rounds.scheduler = self.scheduler.among(start, together=together)
-
-    def set_context(self, ctx: RankContext, *, goes_on: bool = False) -> None:
-        """Set this rank's context, dropping flights; the state is reset unless it ``goes_on``."""
-        state = self.state
-        if goes_on:
-            assert ctx.shard == self.ctx.shard
-            ctx.values = self.ctx.values
-        self.rounds.set_context(ctx)
-        if goes_on:
-            self.state = self.method.regrouped(state, len(ctx.cluster.nodes))
-        else:
+    def _on_new_context(self, keep_state: bool) -> None:
+        if not keep_state:
             self._changes.reset()
-        self._blocks = False
+        self._backward_blocks = False
         if self.tuner:  # Other nodes may have other links.
             self.tuner.use(self.rounds, None)
 
-    def resynchronized(self) -> None:
-        """All nodes have taken the mean of their weights: the method begins with it."""
-        self.rounds.scheduler = self.scheduler.levelled()
-        if not self.alone:
-            self.do(Action("begin", self.number))
-
     def continue_at(self, number: int, *, pending: int = 0, begun: bool = False) -> None:
-        """Go on with this round; nothing may be in flight."""
+        """Set the number of the next round; nothing may be in flight."""
         self.rounds.scheduler = self.scheduler.at(number, pending=pending, begun=begun)
 
     def resume(self, before: Engine) -> None:
@@ -327,7 +322,7 @@ class Engine:
             self.state = before.state
 
     def with_choice(self, chosen: Choice | None) -> Engine:
-        """A copy whose tuner has made this choice, to be looked at and not to be run."""
+        """Return a copy whose tuner has made this choice; it is for inspection, not for rounds."""
         other = copy(self)
         other.rounds, other.tuner = copy(self.rounds), copy(self.tuner)
         if other.tuner:
@@ -338,18 +333,53 @@ class Engine:
     # What an adapter may ask -------------------------------------------------------------------
 
     @property
-    def ctx(self) -> RankContext:
-        """This rank's place, wire and values."""
-        return self.rounds.ctx
+    def layout(self) -> Layout:
+        """The model's tensors and segments."""
+        return self.ctx.layout
+
+    @property
+    def memory(self) -> Memory:
+        """The program's own tensors, also while rounds change a copy."""
+        values = self.ctx.values
+        return values.deferred.under if values.deferred else values.memory
+
+    @property
+    def cluster(self) -> Cluster:
+        """The nodes that exchange; of a sharded model, the ranks that have this rank's shards."""
+        return self.ctx.cluster
+
+    @property
+    def rank(self) -> int:
+        """This rank's number in the world."""
+        return self.ctx.rank
+
+    @property
+    def node_ranks(self) -> tuple[int, ...]:
+        """All ranks of this rank's node, whichever shards they hold."""
+        return self.ctx.nodes[self.ctx.node]
+
+    @property
+    def siblings(self) -> Sequence[int]:
+        """The other ranks of this node, with which it shares the result of every round."""
+        return self.ctx.siblings
+
+    @property
+    def record(self) -> Recorder:
+        """The counters of bytes, and the last events."""
+        return self.ctx.record
+
+    def plan(self, number: int) -> Round:
+        """Return what this node would send and receive in a round, given the present state."""
+        return self.rounds.plan(number)
 
     @property
     def method(self) -> Method:
-        """As given, or as the tuner has chosen it."""
+        """The method, as it was given or as the tuner has chosen it."""
         return self.rounds.method
 
     @property
     def state(self) -> State:
-        """The method's."""
+        """The method's state before the next round."""
         return self.rounds.state
 
     @state.setter
@@ -357,13 +387,8 @@ class Engine:
         self.rounds.state = state
 
     @property
-    def scheduler(self) -> Scheduler:
-        """Which rounds have run, and what follows from an event."""
-        return self.rounds.scheduler
-
-    @property
     def timing(self) -> str:
-        """By the name that methods and stored states use; see ``plan.of_method``."""
+        """The timing, by the name that methods and stored states use; see ``plan.of_method``."""
         return self.rounds.timing
 
     @property
@@ -380,6 +405,27 @@ class Engine:
     def pending(self) -> int:
         """Completed gradient reductions whose round has not been posted."""
         return self.rounds.scheduler.pending
+
+    @property
+    def reductions(self) -> int:
+        """Gradient reductions so far: the rounds that have been posted, and the pending ones."""
+        return self.scheduler.reductions
+
+    @property
+    def overdue(self) -> bool:
+        """Whether a pending round can wait no longer; between two steps, one was skipped."""
+        return self.scheduler.overdue
+
+    @property
+    def in_step(self) -> bool:
+        """Whether ``before_step`` has been called, and its ``after_step`` has not ended."""
+        return self.scheduler.stepping is not None
+
+    @property
+    def warming_up(self) -> bool:
+        """Whether the method's ``Reducer`` is still in its first, plain rounds."""
+        vectors = self.rounds.vectors
+        return vectors is not None and self.number <= vectors.reducer.warm_up
 
     @property
     def alone(self) -> bool:
@@ -403,16 +449,33 @@ class Engine:
         )
 
     @property
-    def deferred(self) -> Deferred | None:
-        """The copy of the weights that rounds change since ``defer``; None if there is none."""
-        return self.ctx.values.deferred
+    def defers(self) -> bool:
+        """Whether rounds change a copy of the weights, as they do from ``defer`` to ``commit``."""
+        return self.ctx.values.deferred is not None
 
     @property
     def edits(self) -> Edits | None:
-        """See ``WeightChanges.edits``."""
+        """The detector of edited weights; None if the method needs none."""
         return self._changes.edits
 
     @property
     def edited(self) -> bool:
-        """See ``WeightChanges.edited``."""
+        """Whether the method's state may belong to other weights than this rank has now."""
         return self._changes.edited
+
+    # For this folder only ----------------------------------------------------------------------
+
+    @property
+    def ctx(self) -> RankContext:
+        """This rank's place, wire and values."""
+        return self.rounds.ctx
+
+    @property
+    def scheduler(self) -> Scheduler:
+        """The scheduler, which says which rounds have run and what follows from an event."""
+        return self.rounds.scheduler
+
+    @property
+    def deferred(self) -> Deferred | None:
+        """The copy of the weights that rounds change since ``defer``; None if there is none."""
+        return self.ctx.values.deferred

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
+from gossip_hvd.engine.control import EngineControl
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.scheduler import Action
 
@@ -18,11 +19,11 @@ class FixedNodes:
         """Whether a node that has joined still gets the method's state."""
         return False
 
-    def attach(self, engine: Any) -> None:
-        """The engine has been made."""
+    def attach(self, engine: Any, control: EngineControl) -> None:
+        """Take the engine whose membership this is; called once, by that engine."""
 
     def newest(self) -> AbstractContextManager[None]:
-        """Within it the engine has the newest nodes, and they stay."""
+        """Return a context in which the engine has the newest nodes, and they cannot change."""
         return nullcontext()
 
     def may_start(self, number: int) -> bool:
@@ -45,7 +46,7 @@ class FixedNodes:
         """Run an operation that all nodes have to complete."""
         return operation()
 
-    def level(self) -> Steps:
+    def resynchronize(self) -> Steps:
         """Give all nodes the mean of their weights, after nodes have changed."""
         return iter(())
 
@@ -54,4 +55,4 @@ class FixedNodes:
         return iter(())
 
     def reduced_alone(self) -> None:
-        """The node has averaged its gradients, and no round follows."""
+        """Count a reduction of gradients after which no round follows."""

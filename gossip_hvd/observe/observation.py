@@ -192,7 +192,7 @@ class Observation:
 
     def ran(self, engine: Engine) -> None:
         """The program's thread has run rounds of a model."""
-        key = engine.ctx.record.key
+        key = engine.record.key
         if (model := self._models.get(key)) is None:
             return
         if engine.ctx.nodes != self._nodes:

@@ -238,7 +238,7 @@ def test_the_check_fails_without_the_exact_means(monkeypatch: pytest.MonkeyPatch
         nodes.engine.rounds.scheduler = nodes.engine.scheduler.levelled()
         yield from ()
 
-    monkeypatch.setattr(losses_training.RecordingNodes, "level", skip_the_mean)
+    monkeypatch.setattr(losses_training.RecordingNodes, "resynchronize", skip_the_mean)
     monkeypatch.setattr(losses_training.Engine, "average", lambda self: iter(()))
     with pytest.raises(AssertionError, match="differ"):
         for seed in range(8):

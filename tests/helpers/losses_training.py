@@ -56,11 +56,11 @@ class RecordingNodes(ElasticNodes):
 
     records: dict[tuple[int, str, int], Any]
 
-    def level(self) -> Steps:
+    def resynchronize(self) -> Steps:
         weights = self.engine.ctx.values.memory[WEIGHTS].view(np.float64)  # type: ignore[index]
         self.records[self._view.number, "before", self.engine.ctx.rank] = weights.copy()
         self.records[self._view.number, "trained", self.engine.ctx.rank] = self._trained
-        yield from super().level()
+        yield from super().resynchronize()
         self.records[self._view.number, "after", self.engine.ctx.rank] = weights.copy()
 
 

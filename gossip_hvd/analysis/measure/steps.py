@@ -97,7 +97,7 @@ def _engine(team: Team, method: Method, layout: Layout, options: EngineOptions) 
 def _step(engine: Engine, compute: float) -> None:
     """One training step: the computation, then whatever the method exchanges."""
     if engine.backward:
-        fields, source = range(len(engine.ctx.layout.fields)), _Zeros()
+        fields, source = range(len(engine.layout.fields)), _Zeros()
         time.sleep(compute * FORWARD)
         for field in reversed(fields):
             time.sleep(compute * (1 - FORWARD) / len(fields))

@@ -106,7 +106,7 @@ class Backward:
 
     def __init__(self, engine: Engine, slots: Mapping[str, Array], clip: float | None) -> None:
         self._engine, self._slots = engine, slots
-        self._predictor = Predictor(engine.ctx.layout, 1, clip)
+        self._predictor = Predictor(engine.layout, 1, clip)
         self._early = False
 
     def run(self, predict: LocalStep) -> Iterator[None]:
@@ -115,10 +115,10 @@ class Backward:
         if not engine.backward:
             return
         if not engine.method.needs.replicated:
-            self._early = gossips_early(engine.method, engine.rounds.plan(engine.number))
+            self._early = gossips_early(engine.method, engine.plan(engine.number))
             self._predictor.backward(self._slots[GRADIENTS][None])
             self._predictor.predict(self._slots, predict)
-        for field in reversed(range(len(engine.ctx.layout.fields))):
+        for field in reversed(range(len(engine.layout.fields))):
             engine.ready([field], self)
             yield
         engine.end_of_backward()

@@ -236,7 +236,7 @@ def _counter(training: VariablesTraining) -> Callable[[], None]:
 
     def count() -> None:
         if (alive := model()) is not None:
-            checks.reduced(alive.engine.scheduler.reductions)
+            checks.reduced(alive.engine.reductions)
 
     return count
 

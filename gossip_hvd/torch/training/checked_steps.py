@@ -42,7 +42,7 @@ class CheckedSteps(Observer):
 
     def reduced_in_node(self) -> None:  # noqa: D102
         checks = self._checks
-        checks.reduced(self.seen.model.engine.scheduler.reductions)
+        checks.reduced(self.seen.model.engine.reductions)
         start, self._start = self._start, None
         with checks:
             if checks.weighing and not self._shadows.following:

@@ -263,7 +263,7 @@ class TorchGossip(Trained):
         """
         super().load_state_dict(_arrays_as(_bytes_of, state))
         if isinstance(early := self._training.parameters.early, Predictions):
-            own = state["rank"] == self._model.engine.ctx.rank
+            own = state["rank"] == self._model.engine.rank
             early.restore(state.get("prediction") if own else None)
 
     def _unflatten(self) -> None:

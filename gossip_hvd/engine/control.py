@@ -1,0 +1,96 @@
+"""Lets a membership move its engine to other nodes; ``elastic/engine.py`` uses it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from gossip_hvd.engine.progress import Steps
+from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.engine.rounds import Rounds
+from gossip_hvd.engine.scheduler import Action
+from gossip_hvd.methods.contract import Method
+from gossip_hvd.methods.plan import Round
+
+
+class EngineControl:
+    """Gives a membership what it needs beyond the engine's public operations.
+
+    Args:
+        rounds: the engine's.
+        apply_action: carries out an action of the scheduler that needs no other rank.
+        on_new_context: called after the context has changed, with ``keep_state``.
+
+    Attributes:
+        apply_action: as given.
+    """
+
+    def __init__(
+        self,
+        rounds: Rounds,
+        apply_action: Callable[[Action], None],
+        on_new_context: Callable[[bool], None],
+    ) -> None:
+        self._rounds, self.apply_action, self._on_new_context = rounds, apply_action, on_new_context
+
+    @property
+    def ctx(self) -> RankContext:
+        """The context that the membership has given the engine last."""
+        return self._rounds.ctx
+
+    def set_context(self, ctx: RankContext, *, keep_state: bool = False) -> None:
+        """Move to other nodes. Flights are dropped, and the method restarts unless it is kept."""
+        rounds, state = self._rounds, self._rounds.state
+        if keep_state:
+            assert ctx.shard == rounds.ctx.shard
+            ctx.values = rounds.ctx.values
+        rounds.set_context(ctx)
+        if keep_state:
+            rounds.state = rounds.method.regrouped(state, len(ctx.cluster.nodes))
+        self._on_new_context(keep_state)
+
+    def regroup(self, start: int, *, together: bool = False) -> None:
+        """Count rounds among other nodes, whose first common round is ``start``."""
+        self._rounds.scheduler = self._rounds.scheduler.among(start, together=together)
+
+    @property
+    def synchronized(self) -> bool:
+        """Whether the present nodes have begun from equal weights."""
+        return self._rounds.scheduler.level
+
+    def mark_synchronized(self) -> None:
+        """Record that all nodes have taken the mean of their weights, and begin the method."""
+        rounds = self._rounds
+        rounds.scheduler = rounds.scheduler.levelled()
+        if not rounds.alone:
+            self.apply_action(Action("begin", rounds.number))
+
+    @property
+    def method_has_begun(self) -> bool:
+        """Whether the method's own arrays have their first values."""
+        return self._rounds.scheduler.begun
+
+    @property
+    def origin(self) -> float:
+        """The checksum of the first weights, until a round has compared it; otherwise 0."""
+        return self._rounds.origin
+
+    @origin.setter
+    def origin(self, checksum: float) -> None:
+        self._rounds.origin = checksum
+
+    def is_delayed(self, plan: Round) -> bool:
+        """Return whether this round would travel during the next step."""
+        return self._rounds.scheduler.flies_late(plan)
+
+    @property
+    def plan_in_flight(self) -> Round | None:
+        """The plan of the oldest delayed round that is not merged; None if there is none."""
+        return self._rounds.flying[0].spec.plan if self._rounds.flying else None
+
+    def merge_all(self) -> Steps:
+        """Wait for all rounds in flight, and merge them; all ranks must call."""
+        return self._rounds.merge_all()
+
+    def average_slot(self, ctx: RankContext, slot: str, method: Method) -> Steps:
+        """Replace a slot by its mean over the nodes of ``ctx``, as ``method`` computes it."""
+        return self._rounds.mean_of(ctx, slot, method)
