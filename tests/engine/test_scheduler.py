@@ -79,7 +79,7 @@ class Program(Model):
     """A model whose engine takes turns with those of the other node."""
 
     def __init__(self, engine: Engine, others: list[Steps], log: list[str]) -> None:
-        self.engine, self.method, self._others, self._log = engine, engine.method, others, log
+        self._built, self.method, self._others, self._log = engine, engine.method, others, log
         self._record, self.skipped = engine.ctx.record, 0
         self._aside = self._first = None
         self.first_meeting = FirstMeeting(keeps=False)
