@@ -18,6 +18,7 @@ from gossip_hvd.commands import (
     plan,
     postmortem,
     report,
+    secret,
     simulate,
 )
 from gossip_hvd.errors import GossipError
@@ -29,6 +30,7 @@ COMMANDS: tuple[Command, ...] = (
     simulate,
     peers,
     launch,
+    secret,
     report,
     info,
     postmortem,

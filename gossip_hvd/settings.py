@@ -19,6 +19,8 @@ PREFIX = "GOSSIP_HVD_"
 LONGEST = 1e9
 """The longest time limit in seconds, thirty years; larger ones overflow in timers."""
 
+SHORTEST_SECRET = 24
+
 NEVER = ("never", "inf", "infinity", "none", "off")
 
 OF_KUBERNETES = re.compile(r".*_(SERVICE_(HOST|PORT.*)|PORT(_\d+_.*)?)")
@@ -35,6 +37,8 @@ class Variable:
         expected: which values are valid, in words, for errors.
         meaning: what it sets, in one line.
         names: the valid values, if they are names.
+        is_shared: whether all ranks must have the same value; otherwise each machine has its own.
+        is_secret: whether its value must not be shown.
     """
 
     parse: Callable[[str], Any]
@@ -42,6 +46,8 @@ class Variable:
     expected: str
     meaning: str
     names: Collection[str] = ()
+    is_shared: bool = True
+    is_secret: bool = False
 
 
 def _positive(text: str) -> int:
@@ -60,11 +66,29 @@ def _count(text: str) -> int:
 
 def _addresses(text: str) -> tuple[tuple[str, int], ...]:
     """Host and port of every node."""
-    pairs = [address.rpartition(":") for address in text.split(",")]
+    pairs = [address.strip().removeprefix("tcp://").rpartition(":") for address in text.split(",")]
     found = tuple((host.strip(" []"), _positive(port)) for host, _, port in pairs)
     if not all(host and port < 1 << 16 for host, port in found):
         raise ValueError(text)
     return found
+
+
+def _address(text: str) -> tuple[str, int]:
+    (address,) = _addresses(text)
+    return address
+
+
+def _port(text: str) -> tuple[str, int]:
+    """An interface's address, which is empty for all interfaces, and a port."""
+    return (
+        _address(text) if text.rpartition(":")[0] else ("", _address(f"any:{text.lstrip(':')}")[1])
+    )
+
+
+def _secret(text: str) -> str:
+    if len(text) < SHORTEST_SECRET:
+        raise ValueError
+    return text
 
 
 def _seconds(text: str) -> float:
@@ -174,24 +198,58 @@ VARIABLES: dict[str, Variable] = {
         "a number of seconds",
         "after how long a silent node is lost, at the earliest",
     ),
+    "MEET": Variable(
+        _addresses,
+        None,
+        "host:port, or several separated by commas",
+        "where machines that start their own jobs meet",
+        is_shared=False,
+    ),
+    "SECRET": Variable(
+        _secret,
+        None,
+        f"at least {SHORTEST_SECRET} characters, as from `python -m gossip_hvd secret`",
+        "authenticates the machines of a job, and encrypts the sockets between them",
+        is_shared=False,  # The TLS handshake compares it.
+        is_secret=True,
+    ),
+    "MACHINES": Variable(_positive, 2, "a number of machines", "how many meet before a job begins"),
+    "LISTEN": Variable(
+        _port, None, "a port, or address:port", "where this machine listens", is_shared=False
+    ),
+    "ANNOUNCE": Variable(
+        _address, None, "host:port", "where other machines reach this one", is_shared=False
+    ),
+    "MEET_TIMEOUT": Variable(
+        _seconds_or_never,
+        3600.0,
+        "a number of seconds, or never",
+        "how long a machine waits for the others",
+        is_shared=False,
+    ),
     "NODES": Variable(
         _addresses,
         None,
         "host:port of each node, separated by commas",
         "where nodes that are jobs of their own listen; the command launch sets it",
+        is_shared=False,
     ),
     "NODE_RANKS": Variable(
         lambda text: tuple(map(_positive, text.split(","))),
         None,
         "the number of ranks of each node, separated by commas",
         "the sizes of nodes that are sites; then GOSSIP_HVD_NODES lists every rank",
+        is_shared=False,
     ),
-    "NODE": Variable(_count, None, "a number from 0", "which of the nodes this is"),
+    "NODE": Variable(
+        _count, None, "a number from 0", "which of the nodes this is", is_shared=False
+    ),
     "JOIN": Variable(
         _addresses,
         None,
         "host:port of some nodes, separated by commas",
         "where the nodes of a running job listen that this node joins; the command launch sets it",
+        is_shared=False,
     ),
     "JOB": Variable(_count, 0, "a number from 0", "tells the connections of jobs apart"),
 }
@@ -218,8 +276,9 @@ def setting(name: str, argument: Any = None, environ: Mapping[str, str] | None =
         return variable.parse(text)
     except ValueError as error:
         cause = f" In {error}" if isinstance(error, ConfigError) else ""
+        shown = "..." if variable.is_secret else f"{text!r:.100}"
         raise ConfigError(
-            f"{PREFIX}{name}={text!r:.100}: expected {variable.expected}"
+            f"{PREFIX}{name}={shown}: expected {variable.expected}"
             f"{nearest(text[:100], variable.names)}{cause} Correct or unset the environment "
             "variable."
         ) from None
@@ -228,6 +287,19 @@ def setting(name: str, argument: Any = None, environ: Mapping[str, str] | None =
 def given(name: str, argument: Any = None) -> bool:
     """Whether an argument or the environment gives a setting's value."""
     return argument is not None or bool(_text(name))
+
+
+def on_node_loss_setting(argument: str | None = None) -> str:
+    """Return what follows the loss of a node; machines that meet by address continue by default."""
+    if given("MEET") and not given("ON_NODE_LOSS", argument):
+        return "continue"
+    return str(setting("ON_NODE_LOSS", argument))
+
+
+def shared_settings(*but: str) -> dict[str, object]:
+    """Return the variables that ranks compare, by their full names."""
+    names = (name for name, one in VARIABLES.items() if one.is_shared and name not in but)
+    return {PREFIX + name: compared(name) for name in names}
 
 
 def compared(name: str) -> object:

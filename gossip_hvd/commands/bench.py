@@ -24,6 +24,7 @@ from gossip_hvd.commands.arguments import (
 from gossip_hvd.commands.tables import console, show
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.info.check import ENVIRONMENT
+from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.bare import bare_job, launched
 from gossip_hvd.methods.plan import plain_name
 from gossip_hvd.plain import as_json
@@ -80,21 +81,23 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(given: argparse.Namespace) -> int:
-    """Measure on all ranks; rank 0 prints."""
+    """Measure on all ranks, and print the results."""
     refuse_unknown()
     asked = _asked(given)
-    if not launched():
+    if not (launched() or setting("MEET")):
         return _launch(given)
     with bare_job() as (world, cluster):
-        # Rank 0 writes the file, so only rank 0 knows whether that is possible.
-        own = _problem(given, cluster) if world.rank == 0 else ""
-        problem = world.allgather(own.encode(), "the arguments of bench")[0].decode()
+        # Machines that meet by address have a terminal and a disk each.
+        reports = not (cluster.node_rank(world.rank) if setting("MEET") else world.rank)
+        own = _problem(given, cluster) if reports else ""
+        problem = max(world.allgather(own.encode(), "the arguments of bench")).decode()
         if not problem:
+            require_agreement(world, "bench", {"the options": asked})
             team = Team(world, cluster, world.wire())
-            report = measure(team, asked) if world.rank else measure(team, asked, _progress)
-            if world.rank == 0:
+            report = measure(team, asked, _progress) if reports else measure(team, asked)
+            if reports:
                 _tell(report, given.json)
-    if problem and world.rank == 0:
+    if problem and reports:
         raise ConfigError(f"bench: {problem}")
     return 2 if problem else 0
 
@@ -123,7 +126,7 @@ def _asked(given: argparse.Namespace) -> BenchOptions:
     longest = round(given.compute_ms or 0)
     require_at_most(longest, LONGEST, "ms of computation", "Give a smaller --compute-ms.")
     if nbytes is not None and given.steps:  # Each rank has weights, and as much for messages.
-        ranks = 1 if launched() else given.ranks
+        ranks = 1 if launched() or setting("MEET") else given.ranks
         require_memory(2 * ranks * nbytes, "bench", "Give a smaller --model-mb.")
     return BenchOptions(nbytes, compute, given.steps, find_sites=setting("SITES") != NONE)
 

@@ -12,13 +12,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from gossip_hvd.commands.arguments import PROCESSES, home_path, whole
-from gossip_hvd.elastic.new_nodes import timeout
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.job.environment import variables
+from gossip_hvd.rendezvous.arrival import call_timeout
 from gossip_hvd.rendezvous.launching.hosts import Host, ranks_of, read_hostfile, read_hosts
 from gossip_hvd.rendezvous.launching.launch import Launch, Node, listed, settings_of
+from gossip_hvd.rendezvous.launching.secret import launch_secret
 from gossip_hvd.rendezvous.launching.sites import Member, Site, grouped
 from gossip_hvd.rendezvous.launching.survey import addresses, survey
-from gossip_hvd.settings import VARIABLES, refuse_unknown, setting
+from gossip_hvd.settings import PREFIX, VARIABLES, refuse_unknown, setting
 from gossip_hvd.topology import sites
 from gossip_hvd.transport.sockets.connect import Address
 
@@ -35,7 +37,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("--sites", help="hosts that form one node, such as 'a1,a2;b1'; --hosts may be left out")
     add("--ranks", type=whole(most=PROCESSES), help="processes of each host (default 1)")
-    add("--port", type=whole(most=65_535), help="the first port; by default a random one")
+    add("--port", type=whole(most=65_535), help="of each host; by default a random one")
     add("--restart", type=whole(0), default=0, metavar="N", help="start a lost node again, N times")
     add("--join", metavar="JOB", help="join a running job, whose launch has printed this option")
     add("-p", "--ssh-port", type=whole(most=65_535), metavar="PORT", help="of ssh on all hosts")
@@ -49,11 +51,18 @@ def run(given: argparse.Namespace) -> int:
     program, hosts = _program(given), _hosts(given)
     job, running = (secrets.randbits(62), ()) if given.join is None else _running(given.join)
     declared = setting("SITES", None if given.sites is None else sites.read(given.sites))
-    if isinstance(declared, str):
-        nodes = _nodes(given, program, hosts, job, running)
-    else:
-        nodes = _sites(given, program, hosts, job, running, declared)
-    return Launch(nodes, job, joins=bool(running)).run()
+    if setting("MEET"):
+        raise ConfigError(
+            f"launch: {PREFIX}MEET is for machines that you start yourself: unset it."
+        )
+    # Only sites may differ in size, so such hosts are a site each.
+    is_flat = isinstance(declared, str) and len({ranks_of([h], given.ranks) for h in hosts}) == 1
+    with variables({f"{PREFIX}SECRET": setting("SECRET") or launch_secret()}):
+        if is_flat:
+            nodes = _nodes(given, program, hosts, job, running)
+        else:
+            nodes = _sites(given, program, hosts, job, running, declared)
+        return Launch(nodes, job, joins=bool(running)).run()
 
 
 def _nodes(
@@ -67,7 +76,7 @@ def _nodes(
     ranks = ranks_of(hosts, given.ranks)
     command = [*(["mpirun", "-np", f"{ranks}"] if ranks > 1 else []), *program]
     answers = survey(hosts, [program[0], command[0]])
-    places = addresses(hosts, answers, ranks, given.port, running)
+    places = addresses(hosts, answers, given.port, running)
     if not running:
         _say_how_to_join(job, places, f"--hosts HOST --ranks {ranks}")
     nodes = []
@@ -75,8 +84,7 @@ def _nodes(
         others = [*running, *places[:i], *places[i + 1 :]]
         again = settings_of(job, i, NODES=listed([place]), JOIN=listed(others))
         first = again if running else settings_of(job, i, NODES=listed(places))
-        of_ranks = [(place[0], place[1] + rank) for rank in range(ranks)]
-        nodes.append(Node(i, host, command, first, again, given.restart, of_ranks))
+        nodes.append(Node(i, host, command, first, again, given.restart, [place] * ranks))
     return nodes
 
 
@@ -86,19 +94,21 @@ def _sites(
     hosts: list[Host],
     job: int,
     running: Sequence[Address],
-    declared: sites.Declared,
+    declared: sites.Declared | str,
 ) -> list[Node]:
     """A node for each site; hosts and sites may differ in size."""
     ranks, since = [ranks_of([host], given.ranks) for host in hosts], time.monotonic()
     answers = survey(hosts, [program[0], "mpirun"])
-    patience = timeout() + 2 * (time.monotonic() - since)
-    groups = grouped(declared, hosts, ranks, [answers[host].machine for host in hosts])
-    places = addresses(hosts, answers, max(ranks), given.port, running)
+    patience = call_timeout() + 2 * (time.monotonic() - since)
+    groups = [[i] for i in range(len(hosts))]
+    if not isinstance(declared, str):
+        groups = grouped(declared, hosts, ranks, [answers[host].machine for host in hosts])
+    places = addresses(hosts, answers, given.port, running)
     if not running:
         _say_how_to_join(job, places, "--sites HOST,HOST")
     members = [
-        Member(host, tuple((name, port + rank) for rank in range(count)))
-        for host, count, (name, port) in zip(hosts, ranks, places, strict=True)
+        Member(host, (place,) * count)
+        for host, count, place in zip(hosts, ranks, places, strict=True)
     ]
     every = [[members[i] for i in group] for group in groups]
     return [

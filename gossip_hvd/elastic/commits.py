@@ -72,7 +72,11 @@ class Joining(Commits):
         if not self._lasting.membership.joining:
             horovods()
             return
-        drive(self._join())
+        try:
+            drive(self._join())
+        except Exception as error:
+            self._lasting.connector.report_failure(error)
+            raise
         self._serializer.free()
         self._enter_view()
         self._state.save()
@@ -160,7 +164,8 @@ class Joining(Commits):
         while membership.joining:
             if membership.failure:
                 raise NoJobError(membership.failure)
-            connected, others = lasting.connector.connect(), membership.others
+            others = membership.others
+            connected = lasting.connector.connect()
             oldest = min(others.ranks, default=-1)
             # Ask the oldest rank for the state; again, if it is lost.
             if first and oldest != asked and oldest in lasting.links.peers:

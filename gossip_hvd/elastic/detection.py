@@ -26,7 +26,7 @@ def advise_sites(world: Gatherer, job: LastingJob, *, wanted: bool) -> None:
     is_first = any(node[0] == me for node in job.operations.program_view.nodes)
     told = gather_values(world, (me, [*job.links.round_trips().items()] * is_first), "init")
     if wanted and not world.rank:
-        hosts = {rank: host for rank, (host, _) in job.connector.addresses.items()}
+        hosts = {rank: place.host for rank, place in job.connector.addresses.copy().items()}
         trips = {rank: dict(pairs) for rank, pairs in told}
         if text := advice(job.operations.program_view.nodes, hosts, trips):
             log.warning("gossip_hvd: %s", text)

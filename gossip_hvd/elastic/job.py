@@ -1,11 +1,10 @@
 """A job that continues when a node is lost, with ``on_node_loss="continue"``.
 
-Each node is an MPI job of its own, since MPI ends a whole job when one of its processes ends.
+Each node is a job of its own, since MPI and torchrun end a whole job when one process ends.
 """
 
 from __future__ import annotations
 
-import itertools
 import logging
 import threading
 import time
@@ -20,9 +19,8 @@ from gossip_hvd import __version__
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.collectives.named import Handle
 from gossip_hvd.collectives.request import Response
-from gossip_hvd.elastic.new_nodes import Connector, connect_new_node, pace, timeout
+from gossip_hvd.elastic.new_nodes import Connector
 from gossip_hvd.elastic.operations import LastingOperations
-from gossip_hvd.elastic.service import Membership
 from gossip_hvd.elastic.view import View
 from gossip_hvd.errors import ConfigError, NodeLostError, OperationError
 from gossip_hvd.failures.memberships import Change, write_change
@@ -30,10 +28,10 @@ from gossip_hvd.failures.output import say
 from gossip_hvd.failures.waits import current_waits
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.support import why_no_node_loss
-from gossip_hvd.settings import PREFIX, VARIABLES, compared, setting, stall_limits
+from gossip_hvd.rendezvous.arrival import arrive, machines_of
+from gossip_hvd.settings import setting, shared_settings
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import FAR
-from gossip_hvd.transport.sockets.connect import connect_all, listen
 from gossip_hvd.transport.sockets.links import SocketPost, SocketWire
 from gossip_hvd.transport.world import SHUTDOWN, Part, World
 
@@ -54,9 +52,6 @@ SHUFFLES = 1 << 40
 
 BUSY_PAUSE, IDLE_PAUSE = 1e-3, 2e-2
 """Seconds between two polls of the thread, while operations are under way and otherwise."""
-
-PER_NODE = ("NODE", "NODES", "NODE_RANKS", "SITES", "JOIN")
-"""Settings that may differ between nodes."""
 
 
 class LastingJob:
@@ -99,9 +94,7 @@ class LastingJob:
 
     def machines(self, view: View) -> list[tuple[int, ...]]:
         """The ranks of each machine; two nodes on one host count as two machines."""
-        addresses = self.connector.addresses
-        by_host = (itertools.groupby(node, lambda rank: addresses[rank][0]) for node in view.nodes)
-        return [tuple(ranks) for hosts in by_host for _, ranks in hosts]
+        return [ranks for node in view.nodes for ranks in machines_of(node, self.links)]
 
     def cluster(self, view: View, *, renumbered: bool = False) -> Cluster:
         """The nodes of a view with their machines; as users count ranks, if ``renumbered``."""
@@ -125,7 +118,8 @@ class LastingJob:
         """
         if self._has_model:
             raise ConfigError(
-                "on_node_loss='continue' works with one optimizer in a job, and this is the second."
+                "on_node_loss='continue' works with one optimizer in a job, and this is the "
+                f"second.{without_fault_tolerance()}"
             )
         self._has_model = True
         if nan_policy == "skip":
@@ -134,11 +128,12 @@ class LastingJob:
                 "nodes take an exact mean, which cannot leave values out. Use nan_policy='raise'."
             )
         if reason := why_no_node_loss(method, len(self.membership.others.nodes)):
-            raise ConfigError(f"on_node_loss='continue': {reason}")
+            raise ConfigError(f"on_node_loss='continue': {reason}{without_fault_tolerance()}")
 
     def stop(self) -> None:
         """Stop the thread once the others have all they need; call it at the end of the program."""
         self.links.flush(OPERATIONS)
+        self.connector.close()
         self._closed.set()
         self._thread.join()
 
@@ -151,6 +146,7 @@ class LastingJob:
         previous = self.membership.view
         while not self._closed.wait(BUSY_PAUSE if self._busy else IDLE_PAUSE):
             self.membership.report_moved(self.links.moved(OPERATIONS) + self.links.moved(STATES))
+            self.connector.poll()
             self.membership.poll()
             self.operations.poll()
             self._end_waits()
@@ -283,10 +279,11 @@ def _of_all_ranks(handle: Handle, what: str) -> tuple[list[Any], Response]:
     return results, response
 
 
-def start_lasting(comm: MPI.Intracomm, arguments: dict[str, Any]) -> LastingJob:
+def start_lasting(mpi: Any, comm: MPI.Intracomm, arguments: dict[str, Any]) -> LastingJob:
     """Connect this rank with the ranks of all other nodes.
 
     Args:
+        mpi: MPI's module, or the sockets that replace it.
         comm: the ranks of this node.
         arguments: those of ``init``.
 
@@ -294,47 +291,33 @@ def start_lasting(comm: MPI.Intracomm, arguments: dict[str, Any]) -> LastingJob:
         ConfigError: if the nodes are not MPI jobs of their own, or an argument is not supported.
         PeerLostError: if other ranks do not answer.
     """
-    hosts, node, running = setting("NODES"), setting("NODE"), setting("JOIN")
-    sizes = setting("NODE_RANKS")
-    if hosts is None or node is None or (running is None and node >= len(sizes or hosts)):
-        raise ConfigError(
-            "with on_node_loss='continue' each node must be an MPI job of its own. Start the job "
-            "with `python -m gossip_hvd launch --hosts a,b,c python train.py`."
-        )
     if arguments["horovod_scope"] != "node" or arguments["node_size"] or arguments["comm"]:
         raise ConfigError(
             "on_node_loss='continue' needs horovod_scope='node', and does not work with node_size "
             "or comm."
         )
-    if not (sizes or isinstance(arguments["sites"], str)):
+    if not (setting("NODE_RANKS") or isinstance(arguments["sites"], str)):
         raise ConfigError(
             "with on_node_loss='continue' each site must be one MPI job, so the launcher must know "
             "the sites: give them by `launch --sites` or GOSSIP_HVD_SITES, not only to init."
         )
-    size, patience, job = comm.Get_size(), min(stall_limits()[1], 3600.0), setting("JOB")
-    addresses = hosts if sizes else [(host, port + i) for host, port in hosts for i in range(size)]
-    if sizes and (sum(sizes), sizes[0 if running else node]) != (len(hosts), size):
-        raise ConfigError(
-            f"this site has {size} ranks, which {PREFIX}NODE_RANKS and {PREFIX}NODES do not say. "
-            "Give launch the program itself, without mpirun."
-        )
-    if running is not None:
-        connector = connect_new_node(comm, addresses, running, job, patience, MEMBERSHIP)
-        return LastingJob(connector)
-    firsts = itertools.accumulate(sizes or [size] * len(hosts), initial=0)
-    view = View(0, tuple(tuple(range(a, b)) for a, b in itertools.pairwise(firsts)))
-    rank = view.nodes[node][comm.Get_rank()]
-    listener = listen(rank, addresses[rank])
-    links = connect_all(rank, addresses, job, patience, listener, complete=False, timeout=timeout())
-    membership = Membership(links.wire(MEMBERSHIP), view, pace=pace())
-    return LastingJob(Connector(links, membership, dict(enumerate(addresses)), job, bool(sizes)))
+    arrival = arrive(mpi, comm, "continue")
+    connector = Connector(arrival)
+    if arrival.job:
+        connector.wait_until_connected()
+    return LastingJob(connector)
+
+
+def without_fault_tolerance() -> str:
+    """Return the remedy for a refusal, if machines that meet by address have one."""
+    remedy = " Set GOSSIP_HVD_ON_NODE_LOSS=abort on all machines; then a lost one ends the job."
+    return remedy if setting("MEET") else ""
 
 
 def facts_of(mpi: Any) -> dict[str, object]:
     """Versions and settings that must be equal on all ranks, by name."""
-    shared = [name for name in VARIABLES if name not in PER_NODE]
     return {
         "the version of gossip_hvd": __version__,
         "the version of MPI": mpi.Get_library_version(),
-        **{PREFIX + name: compared(name) for name in shared},
+        **shared_settings("SITES"),
     }

@@ -1,256 +1,275 @@
 """Connects new nodes with the ranks of a running job.
 
-A new node asks any rank of the job which ranks take part. Then it asks the lowest of them for
-numbers for its own ranks, higher than all so far. Then each rank of the new node connects to
-every rank of the job. The node takes part only after it has joined (see ``elastic/joining.py``).
+A new node's application reaches some rank of the job (see ``rendezvous/meeting.py``), which passes
+it to the lowest rank. That one gives the node rank numbers, higher than all so far, and tells all
+ranks. Then whichever of an old and a new rank can reach the other calls. The node takes part only
+after it has joined (see ``elastic/joining.py``).
+
+Every rank also has a *data shard*: the number of its part of the training data. Unlike the numbers
+that ``hvd.rank()`` gives, it stays when nodes are lost, and new ranks take over the vacant ones.
 """
 
 from __future__ import annotations
 
+import itertools
 import json
+import threading
 import time
-from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Mapping
+from typing import Any
 
-import numpy as np
-
-from gossip_hvd.elastic.ballot import MAX_RANKS
 from gossip_hvd.elastic.service import Membership, Pace
 from gossip_hvd.elastic.view import View
-from gossip_hvd.errors import ConfigError, NoJobError, PeerLostError
+from gossip_hvd.errors import NoJobError, PeerLostError
+from gossip_hvd.rendezvous.arrival import Arrival
+from gossip_hvd.rendezvous.connectivity import GRACE, cannot_connect
+from gossip_hvd.rendezvous.meeting import (
+    APPLY,
+    INVITE,
+    Json,
+    difference,
+    report_refusal,
+    seen_from,
+)
 from gossip_hvd.settings import setting
-from gossip_hvd.transport.sockets.connect import WHO, Mesh, connect_all, listen
-from gossip_hvd.transport.sockets.server import PAUSE, TIMEOUT, WELCOME, Address, ask
+from gossip_hvd.transport.sockets.channel import Address, ask
+from gossip_hvd.transport.sockets.links import SocketPost
+from gossip_hvd.transport.sockets.streams import CONTROL, HEARTBEATS
 
-if TYPE_CHECKING:
-    from mpi4py import MPI
+CHANNEL = (1 << 40) - 2
+"""The channel on which ranks tell each other about new nodes."""
 
-NUMBER, ENTER = "who takes part, and which number may I have", "enter"
-"""Requests besides ``WHO``: for the ranks of the job and new numbers; for a connection."""
-
-MAX_WAIT = 60.0
-"""Seconds after which a new node gives up if no rank of the job answers: the job has ended."""
-
-AT_ONCE = 32
-"""Ranks that a new rank calls at the same time; each call takes two round trips."""
+INVITE_INTERVAL, REPEAT_INTERVAL = 2.0, 0.5
+"""Seconds between two calls to a meeting address, and between two requests of a new rank."""
 
 
 class Connector:
-    """Accepts connections from new nodes; on a new node, also connects this rank with the job.
+    """Admits new nodes; on a new node, also connects this rank with the job.
 
     Args:
-        links: of this rank.
-        membership: of this rank.
-        addresses: of the ranks that this one knows; addresses of new ranks are added.
-        job: a number that only the ranks of this job know.
-        has_sites: whether nodes may span hosts and differ in size.
+        arrival: this rank's connections, and what it knows of the job.
 
     Attributes:
-        links: as given.
-        membership: as given.
-        addresses: as given.
-        has_sites: as given.
+        links: of this rank.
+        membership: of this rank.
+        addresses: the endpoints of the ranks that this one knows.
+        has_sites: whether nodes may span hosts and differ in size.
+        shards: by rank, its data shard.
+        shard_count: the number of ranks with which the job has started.
     """
 
-    def __init__(
-        self,
-        links: Mesh,
-        membership: Membership,
-        addresses: dict[int, Address],
-        job: int,
-        has_sites: bool = False,
-    ) -> None:
-        self.links, self.membership, self.addresses = links, membership, addresses
-        self._job, self.has_sites = job, has_sites
-        self._ranks_per_node = 0 if has_sites else len(membership.view.nodes[0])
-        self._highest = -1  # of the numbers that this rank has given to new ranks
-        links.answer_others = self._answer
+    def __init__(self, arrival: Arrival) -> None:
+        links = self.links = arrival.links
+        self.addresses, self.has_sites = links.endpoints, arrival.has_sites
+        self._application, self._meeting_addresses = arrival.application, arrival.meeting_addresses
+        self._ranks_per_node = 0 if self.has_sites else len(arrival.nodes[0])
+        self._lock, self._post = threading.RLock(), SocketPost(links, CHANNEL)
+        self._closed = threading.Event()
+        self._admitted: dict[int, tuple[Json, float]] = {}  # by id, an application and the time
+        self._reported: set[str] = set()
+        self._missing_since: dict[int, float] = {}
+        self._asked_at = time.monotonic()
+        wire, pace = links.wire(HEARTBEATS), Pace(patience=setting("LOSS_PATIENCE"))
+        if (job := arrival.job) is None:
+            self.membership = Membership(wire, View(0, arrival.nodes), pace=pace)
+            self.shards = {rank: rank for rank in self.addresses}
+            self.shard_count = len(self.shards)
+        else:
+            view, own = View(job["view"], tuple(map(tuple, job["nodes"]))), arrival.nodes[0]
+            self.membership = Membership(wire, view, pace=pace, room=job["room"], own=own)
+            self.shards = dict(zip(own, self._application["shards"], strict=True))
+            self.shard_count, links.far = job["shards"], job["far"]
+            self._learn(job)
+        self._answer_of_meeting, links.answer_others = links.answer_others, self._answer
+        threading.Thread(target=self._invite, name="gossip-invite", daemon=True).start()
+
+    def close(self) -> None:
+        """Stop calling the meeting addresses."""
+        self._closed.set()
+
+    def poll(self) -> None:
+        """Handle what other ranks say about new nodes; never blocks."""
+        with self._lock:
+            for sender, data in iter(self._post.receive, None):
+                message = json.loads(data)
+                if "job" in message:
+                    self._learn(message["job"])
+                elif "refused" in message:
+                    report_refusal(message["refused"], self._reported)
+                elif "admitted" in message:
+                    self._admit(message["admitted"])
+                elif self._serves and "repeated" in message:
+                    self._tell_members(message["repeated"])
+                    self._send([sender], job=self._description())
+                elif self._serves:
+                    self._reply_to(message["application"])
+
+    # A new node ------------------------------------------------------------------------------
 
     def connect(self) -> bool:
-        """On a new node: connect this rank with all ranks of the job.
-
-        Returns:
-            Whether this rank is connected with all of them.
+        """On a new node: return whether this rank is connected with all ranks of the job.
 
         Raises:
-            PeerLostError: if a rank refuses the connection.
+            PeerLostError: if it cannot connect with one of them.
         """
-        me, others = self.links.rank, self.membership.others
-        missing = sorted(others.ranks - self.links.peers - {me})
-        # Another new node may have joined since this one has received the addresses.
-        if missing and not self.addresses.keys() >= {*missing}:
-            for rank in sorted(others.ranks & self.links.peers):
-                found = ask(self.addresses[rank], self._job, {"what": WHO}, self.links.timeout)
-                if found is not None and "places" in found[0]:
-                    self.addresses.update(_addresses_in(found[0]))
-                if self.addresses.keys() >= {*missing}:
-                    break
-        if not missing:
-            return True
-        with ThreadPoolExecutor(AT_ONCE, "gossip-connect") as pool:
-            entered = list(pool.map(self._enter, missing))
-        return all(entered)
+        links, now = self.links, time.monotonic()
+        with self._lock:
+            others, met = self.membership.others.ranks - {links.rank}, links.met
+            for rank in met - {*self.membership.connected}:
+                self.membership.add_rank(rank)
+            if others - met and now > self._asked_at + REPEAT_INTERVAL:
+                # Another new node may have joined meanwhile, which does not know this one.
+                self._asked_at = now
+                self._send(sorted(others & met)[:2], repeated=self._application)
+            for rank in sorted(links.peers & others - met):
+                if now > self._missing_since.setdefault(rank, now) + GRACE + links.timeout:
+                    names = {links.rank: self._application["name"], rank: f"the job's rank {rank}"}
+                    raise PeerLostError(cannot_connect(links, rank, names))
+            return others <= met
 
-    def _enter(self, rank: int) -> bool:
-        """Connect with a rank of the job; returns whether it has answered."""
-        me, node, links = self.links.rank, self.membership.view.nodes[0], self.links
-        request = {"what": ENTER, "rank": me, "from": links.instance, "to": rank}
-        request |= {"node": node, "place": self.addresses[me]}
-        address = self.addresses.get(rank)
-        if address is None or (found := ask(address, self._job, request, links.timeout)) is None:
-            return False  # If this rank is lost, the next view will not contain it.
-        answer, connection = found
-        if not answer.get(WELCOME):
-            raise PeerLostError(
-                f"rank {me} cannot join: rank {rank} has refused the connection, because it "
-                f"already knows another rank {me}, or its program is about to end. Start this "
-                "node again."
-            )
-        links.introduce(rank, address, answer["from"], calls=True)
-        links.add(rank, connection)
-        self.membership.add_rank(rank)
-        return True
+    def wait_until_connected(self) -> None:
+        """On a new node: connect with all ranks of the job.
 
-    def _answer(self, request: Mapping[str, Any]) -> dict[str, Any]:
-        """The answer to a request of a new node; empty if this rank cannot help now."""
-        membership, me = self.membership, self.links.rank
-        if request["what"] == ENTER:
-            return {WELCOME: self._admit(request), "from": self.links.instance}
-        view = membership.others
-        if membership.joining or membership.failure or membership.leaving or self.links.far is None:
-            return {}
-        answer: dict[str, Any] = {
-            "rank": me,
+        Raises:
+            NoJobError: if the job has ended.
+            PeerLostError: if one of its ranks cannot be reached.
+        """
+        while not self.connect():
+            self.poll()
+            self.membership.poll()
+            if self.membership.failure:
+                raise NoJobError(self.membership.failure)
+            time.sleep(0.01)
+
+    def report_failure(self, error: Exception) -> None:
+        """On a new node: let the job's lowest rank print why this node cannot join."""
+        lowest = sorted(self.membership.others.ranks & self.links.met)[:1]
+        self._send(lowest, refused=f"{self._application['name']} says: {error}"[:2000])
+        self.links.flush(CHANNEL, lowest)
+
+    def _learn(self, job: Mapping[str, Any]) -> None:
+        for rank, place, instance, shard in job["places"]:
+            if rank not in self.addresses:
+                self.shards[rank] = shard
+                self.links.introduce(rank, place, instance, calls=True)
+
+    # Ranks of the job ------------------------------------------------------------------------
+
+    @property
+    def _serves(self) -> bool:
+        membership = self.membership
+        is_apart = membership.joining or membership.failure or membership.leaving
+        return not is_apart and self.links.far is not None
+
+    def _answer(self, request: Mapping[str, Any]) -> Json:
+        """Answer a new node or the launcher; the answer is empty if this rank cannot help now."""
+        if "roster" in (earlier := self._answer_of_meeting(request) or {}):
+            return earlier
+        with self._lock:
+            if not self._serves:
+                return {}
+            if request["what"] == APPLY:
+                return self._reply_to(seen_from(request["application"], request["caller"]))
+            return self._description()
+
+    def _description(self) -> Json:
+        view, links = self.membership.others, self.links
+        return {
+            "rank": links.rank,
             "view": view.number,
             "nodes": view.nodes,
-            "places": [[rank, *self.addresses[rank]] for rank in sorted(view.ranks)],
-            "room": membership.room,
-            "far": self.links.far,
+            "places": [
+                [rank, self.addresses[rank], links.instances.get(rank), self.shards[rank]]
+                for rank in view.order
+            ],
+            "shards": self.shard_count,
+            "room": self.membership.room,
+            "far": links.far,
             "ranks": self._ranks_per_node,
         }
-        if (
-            request["what"] == NUMBER
-            and me == min(view.ranks)
-            and len(view.nodes) < membership.room
-        ):
-            answer["first"] = max(self._highest, *self.links.peers, *view.ranks) + 1
-            if self._ranks_per_node:  # Only some ranks of an earlier node may have connected.
-                answer["first"] += -answer["first"] % self._ranks_per_node
-            self._highest = answer["first"] + (self._ranks_per_node or request["size"]) - 1
-        return answer
 
-    def _admit(self, request: Mapping[str, Any]) -> bool:
-        """Add the caller as a new rank, if it is one; returns whether it may connect."""
-        links, membership = self.links, self.membership
-        rank, node, (host, port) = request["rank"], tuple(request["node"]), request["place"]
-        if links.knows(rank, request["from"]):
-            return True  # The answer to its first call was lost.
-        valid = rank in node and all(type(one) is int and 0 <= one < MAX_RANKS for one in node)
-        known = links.peers | membership.others.ranks | {links.rank}
-        if not valid or rank in known or membership.leaving:
-            return False
-        self.addresses[rank] = host, port
-        links.introduce(rank, (host, port), request["from"], calls=False)
-        membership.add_rank(rank, node)
-        return True
+    def _reply_to(self, application: Json) -> Json:
+        """Return what a new node is told; empty until the lowest rank has given it numbers."""
+        view, size = self.membership.view, len(application["places"])
+        refusal = difference(self._application, application)
+        if self._ranks_per_node not in (0, size):
+            refusal = (
+                f"the nodes of the job have {self._ranks_per_node} ranks each, and this one has "
+                f"{size}: start it with --ranks {self._ranks_per_node}."
+            )
+        if refusal:
+            report_refusal(refusal, self._reported)
+            return {"refused": refusal}
+        if application["id"] not in self._admitted and self._is_settled(view):
+            if len(view.nodes) >= self.membership.room:
+                return {"refused": "the job already has its maximum number of nodes.", "full": True}
+            if self.links.rank == min(view.ranks):
+                self._tell_members(application | self._allocate(size))
+            else:
+                self._send([min(view.ranks)], application=application)
+        if known := self._admitted.get(application["id"]):
+            return {"job": self._description(), "application": known[0]}
+        return {}
 
+    def _is_settled(self, view: View) -> bool:
+        """Whether no node seems lost. A node may be back before its loss has been agreed on."""
+        others = view.ranks - {self.links.rank}
+        return not self.membership.agreeing and all(map(self._is_connected, others))
 
-def pace() -> Pace:
-    """The times of the agreement, with the patience that the user has set."""
-    return Pace(patience=setting("LOSS_PATIENCE"))
+    def _is_connected(self, rank: int) -> bool:
+        return CONTROL in self.links.streams(rank)
 
+    def _allocate(self, size: int) -> Json:
+        """Choose the first rank number and the data shards of a new node."""
+        first = max(self.addresses) + 1
+        first += -first % (self._ranks_per_node or 1)
+        recent = time.monotonic() - GRACE - self.links.timeout
+        coming = {one["first"] for one, at in self._admitted.values() if at > recent}
+        holders = set(self.membership.view.ranks)
+        for node in [*self.membership.halt.new_nodes]:
+            if node[0] in coming - self.links.met or self._is_connected(node[0]):
+                holders.update(node)
+        taken = {self.shards[rank] for rank in holders}
+        vacant = (shard for shard in itertools.count() if shard not in taken)
+        return {"first": first, "shards": [*itertools.islice(vacant, size)]}
 
-def timeout() -> float:
-    """Seconds that a step of making a connection may take: on slower links users set more."""
-    return float(max(TIMEOUT, setting("LOSS_PATIENCE")))
+    def _tell_members(self, application: Json) -> None:
+        self._send(self.membership.view.ranks - {self.links.rank}, admitted=application)
+        self._admit(application)
 
+    def _admit(self, application: Json) -> None:
+        """Add the ranks of a new node as peers, unless their numbers are taken."""
+        first, places = application["first"], application["places"]
+        node = tuple(range(first, first + len(places)))
+        if self.addresses.keys().isdisjoint(node) and not self.membership.leaving:
+            self._admitted[application["id"]] = application, time.monotonic()
+            self.shards.update(zip(node, application["shards"], strict=True))
+            for i, rank in enumerate(node):
+                self.links.introduce(rank, places[i], application["id"] + i, calls=False)
+                self.membership.add_rank(rank, node)
 
-def connect_new_node(
-    comm: MPI.Intracomm,
-    addresses: Sequence[Address],
-    running: Sequence[Address],
-    job: int,
-    patience: float,
-    channel: int,
-) -> Connector:
-    """Connect a new node with a running job; all ranks of the new node must call.
+    def _send(self, ranks: Iterable[int], **message: object) -> None:
+        for rank in ranks:
+            self._post.send(rank, json.dumps(message).encode())
 
-    Args:
-        comm: the ranks of the new node.
-        addresses: of each of these ranks.
-        running: addresses of some ranks of the job.
-        job: the number of the job.
-        patience: seconds after which all ranks of the new node must be connected.
-        channel: for the messages of the membership.
+    def _invite(self) -> None:
+        """On the lowest rank: call the meeting addresses at which no rank of the job answers."""
+        served: dict[Address, View] = {}
+        while not self._closed.wait(INVITE_INTERVAL):
+            for address in self._meeting_addresses:
+                view = self.membership.view
+                is_lowest = self._serves and self.links.rank == min(view.ranks, default=-1)
+                is_due = is_lowest and served.get(address) is not view
+                if is_due and self._invite_at(address):
+                    served[address] = view
 
-    Raises:
-        ConfigError: if the nodes of the job have another number of ranks.
-        NoJobError: if no rank of the job answers, or the job has its maximum number of nodes.
-    """
-    me, size = comm.Get_rank(), comm.Get_size()
-    answer = _ask_job(running, job, size, min(MAX_WAIT, patience)) if me == 0 else {}
-    answer = _broadcast(comm, answer)
-    if "error" in answer:
-        raise NoJobError(answer["error"])
-    if answer["ranks"] not in (0, size):
-        raise ConfigError(
-            f"the nodes of the job have {answer['ranks']} ranks each, and this one has {size}: "
-            f"start it with --ranks {answer['ranks']}."
-        )
-    first = answer["first"]
-    listener = listen(first + me, addresses[me])
-    links = connect_all(me, addresses, job, patience, listener, first, timeout=timeout())
-    links.far = bool(answer["far"])
-    own = tuple(range(first, first + size))
-    view = View(answer["view"], tuple(map(tuple, answer["nodes"])))
-    known = _addresses_in(answer) | dict(zip(own, addresses, strict=True))
-    # The membership begins with the ranks of this node. ``connect`` adds all others.
-    membership = Membership(links.wire(channel), view, pace=pace(), room=answer["room"], own=own)
-    connector = Connector(links, membership, known, job, has_sites=not answer["ranks"])
-    connector.connect()
-    return connector
-
-
-def _ask_job(running: Sequence[Address], job: int, size: int, patience: float) -> dict[str, Any]:
-    """Ask the lowest rank of the job for the numbers of so many ranks.
-
-    Returns:
-        Its answer; or an ``error``, if there was no such answer in time.
-    """
-    deadline = time.monotonic() + patience
-    addresses, full = list(running), False
-    while time.monotonic() < deadline:
-        for address in addresses:
-            found = ask(address, job, {"what": NUMBER, "size": size}, timeout())
-            if found is None or not 0 < found[0].get("room", 0) <= MAX_RANKS:
-                continue
-            answer = found[0]
-            if "first" in answer:
-                return answer
-            # Only the lowest rank gives numbers. If this is the lowest rank, the job is full.
-            lowest = _addresses_in(answer)[min(map(min, answer["nodes"]))]
-            full = address == lowest
-            addresses = [lowest, *running]
-            break
-        if full:
-            return {"error": "the job already has its maximum number of nodes."}
-        time.sleep(PAUSE)
-    names = ", ".join(f"{host}:{port}" for host, port in running)
-    return {"error": f"no rank of a running job answers at {names}. Is the job still running?"}
-
-
-def _addresses_in(answer: Mapping[str, Any]) -> dict[int, Address]:
-    """The address of each rank of the job, from an answer."""
-    return {rank: (host, port) for rank, host, port in answer["places"]}
-
-
-def _broadcast(comm: MPI.Intracomm, value: dict[str, Any]) -> dict[str, Any]:
-    """The value of the first rank, on all ranks of the node."""
-    data = np.frombuffer(json.dumps(value).encode(), np.uint8).copy()
-    length = np.array([data.size])
-    comm.Bcast(length, 0)
-    buffer = data if comm.Get_rank() == 0 else np.empty(int(length[0]), np.uint8)
-    comm.Bcast(buffer, 0)
-    received: dict[str, Any] = json.loads(buffer.tobytes())
-    return received
+    def _invite_at(self, address: Address) -> bool:
+        """Reply to a node that waits at this address; returns whether the job itself is there."""
+        request, server = {"what": INVITE, "dialed": address}, self.links.server
+        found = ask(address, server.job, request, self.links.timeout, server.tls)
+        answer = found[0] if found else {}
+        if application := answer.get("application"):
+            with self._lock:
+                request |= {"id": application["id"], "reply": self._reply_to(application)}
+            ask(address, server.job, request, self.links.timeout, server.tls)
+        return "places" in answer

@@ -12,7 +12,14 @@ from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.elastic.commits import Joining
 from gossip_hvd.elastic.detection import advise_sites
 from gossip_hvd.elastic.engine import ElasticNodes
-from gossip_hvd.elastic.job import SHUFFLES, LastingJob, LastingWorld, facts_of, start_lasting
+from gossip_hvd.elastic.job import (
+    SHUFFLES,
+    LastingJob,
+    LastingWorld,
+    facts_of,
+    start_lasting,
+    without_fault_tolerance,
+)
 from gossip_hvd.elastic.kept_state import KeepingNodes
 from gossip_hvd.elastic.shuffle import LastingShuffle
 from gossip_hvd.elastic.view import View
@@ -61,6 +68,12 @@ class LastingSession(Session):
     def joins_sites(self) -> bool:
         """Until it has joined."""
         return self.job.connector.has_sites and self.job.membership.joining
+
+    @property
+    def data_shard(self) -> tuple[int, int]:
+        """The shard stays when nodes are lost, and a new rank takes over a vacant one."""
+        connector = self.job.connector
+        return connector.shards[self.job.links.rank], connector.shard_count
 
     def scale_changes(self, *, summed: bool) -> bool:
         """It depends on the sizes of all sites, and for a sum on the number of nodes."""
@@ -205,7 +218,7 @@ class LastingSession(Session):
 
 def lasting_session(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]) -> Session:
     """Connect nodes that are MPI jobs of their own, and make the session."""
-    job = start_lasting(comm, arguments)
+    job = start_lasting(MPI, comm, arguments)
     world = LastingWorld(MPI, comm, job)
     _require_equal(world, job, {**versions(BENEATH), **facts_of(MPI)})
     advise_sites(world, job, wanted=arguments["sites"] == AUTO)
@@ -224,7 +237,7 @@ def lasting_session(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]
         Terminator(world.rank, world.size, watch.mailbox),
         job=job,
     )
-    if cluster.machines and not session.joins_sites:
+    if len(cluster.flat.nodes) > len(cluster.nodes) and not session.joins_sites:
         session.notices.tells(f"{described(cluster)}.")
     session.enter(view)
     job.operations.listeners.append(session.enter)
@@ -232,7 +245,9 @@ def lasting_session(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]
 
 
 def _refuse(what: str) -> NoReturn:
-    raise ConfigError(f"{what} does not work with on_node_loss='continue'.")
+    raise ConfigError(
+        f"{what} does not work with on_node_loss='continue'.{without_fault_tolerance()}"
+    )
 
 
 def _require_equal(world: World, job: LastingJob, facts: Mapping[str, object]) -> None:

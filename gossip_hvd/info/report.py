@@ -106,8 +106,8 @@ def settings() -> dict[str, dict[str, Any]]:
         if source == "default" and value != variable.default:
             source = "Horovod's"
         value = "never" if value == math.inf else value
-        if name == "JOB" and source != "default":
-            value = HIDDEN  # Whoever knows the number can join the job.
+        if (name == "JOB" or variable.is_secret) and source != "default":
+            value = HIDDEN  # Whoever knows it can join the job.
         elif isinstance(value, str):
             value = redacted(value)
         found[PREFIX + name] = {"value": value, "from": source, "meaning": variable.meaning}

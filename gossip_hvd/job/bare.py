@@ -9,11 +9,13 @@ from contextlib import contextmanager
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.environment import refuse_other_launchers, several_ranks, warn_if_bound
 from gossip_hvd.job.guard import guarded
+from gossip_hvd.job.met import meet_others
 from gossip_hvd.job.sites import find_nodes
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import mpi
 from gossip_hvd.transport.mpi.implementations import OF_MPIRUN
+from gossip_hvd.transport.sockets.communicator import Network
 from gossip_hvd.transport.world import SHUTDOWN, World
 
 
@@ -28,19 +30,23 @@ def launched() -> bool:
 
 @contextmanager
 def bare_job() -> Iterator[tuple[World, Cluster]]:
-    """All ranks that the launcher has started, and their nodes, as ``init`` would find them.
+    """All ranks that the launcher has started or that meet, and their nodes, as for ``init``.
 
     The ranks leave together. If one of them fails, the whole job ends.
     """
-    MPI = mpi.start()
+    meets, met = setting("MEET"), None
+    MPI = Network.alone() if meets and not launched() else mpi.start()
     refuse_other_launchers(MPI.COMM_WORLD.Get_size())
     warn_if_bound()
+    if meets:
+        MPI, met = meet_others(MPI, MPI.COMM_WORLD)
+        met = met.flat.in_sites(met.nodes)
     watch = guarded(MPI, MPI.COMM_WORLD)
-    world = World(MPI, MPI.COMM_WORLD)
+    world = getattr(MPI, "World", World)(MPI, MPI.COMM_WORLD)
     post = world.post()
     watch.connect(post)
     try:
-        yield world, find_nodes(world, setting("NODE_SIZE"), setting("SITES"))
+        yield world, met or find_nodes(world, setting("NODE_SIZE"), setting("SITES"))
     except ConfigError:
         watch.close()  # The command ends all ranks, and MPI with them.
         raise

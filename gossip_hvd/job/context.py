@@ -90,6 +90,8 @@ class Session:
             sharded model; None if this rank is the only one.
         sample_weight: the factor for this rank's gradients, if batches differ in size.
         emulated: the slow link that the models' rounds take, if the user asks for one.
+        own_job: if machines meet by address, what this node's launcher has started: MPI's module
+            or the sockets that replace it, and the communicator of these ranks.
     """
 
     world: World
@@ -116,6 +118,7 @@ class Session:
     shard_set: Any = None
     sample_weight: SampleWeight = field(default_factory=SampleWeight)
     emulated: EmulatedLink | None = None
+    own_job: tuple[Any, Any] | None = None
 
     @property
     def node(self) -> int:
@@ -191,6 +194,11 @@ class Session:
     def joins_sites(self) -> bool:
         """Whether this node gets its state from running sites, whose checkpoints it cannot see."""
         return False
+
+    @property
+    def data_shard(self) -> tuple[int, int]:
+        """This rank's part of the training data, and the number of parts."""
+        return self.world.rank, self.world.size
 
     def scale_changes(self, *, summed: bool) -> bool:
         """Whether the factor for a node's gradient may change while the job runs."""

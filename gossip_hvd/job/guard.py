@@ -30,19 +30,20 @@ _latest: Watch | None = None
 _at_exit: Callable[[], None] | None = None
 
 
-def guarded(MPI: Any, comm: Any) -> Watch:
+def guarded(MPI: Any, comm: Any, *, is_node: bool = False) -> Watch:
     """Start the watch of this rank; from now on a failure of this rank ends the whole job.
 
     Args:
         MPI: mpi4py's module.
         comm: the communicator of all ranks.
+        is_node: whether these are one node of a fault-tolerant job.
 
     Returns:
         The watch, not yet connected to other ranks.
     """
     # Nodes that are jobs of their own count their ranks one after the other.
     sizes = setting("NODE_RANKS") or [comm.Get_size()] * len(setting("NODES") or (None,))
-    node, joins = setting("NODE") or 0, setting("JOIN") is not None
+    node, joins = setting("NODE") or 0, is_node and bool(setting("JOIN") or setting("MEET"))
     rank = comm.Get_rank() + (node * comm.Get_size() if joins else sum(sizes[:node]))
     named = setting("RECORD_DIR")
     folder = None if named is None else Path(named)
@@ -75,7 +76,7 @@ def guarded(MPI: Any, comm: Any) -> Watch:
     def end_because(why: str, code: int) -> None:
         # This also runs after ``shutdown``: other ranks may wait for this one in MPI_Finalize.
         # Other nodes wait for this rank, also if it is the only one of its MPI job.
-        alone = MPI.COMM_WORLD.Get_size() == 1 and setting("NODE") is None
+        alone = MPI.COMM_WORLD.Get_size() == 1 and not is_node
         alone = alone or MPI.Is_finalized()
         try:
             if not alone:
@@ -88,7 +89,7 @@ def guarded(MPI: Any, comm: Any) -> Watch:
 
     _at_exit = partial(end_after_uncaught, rank, end_because)
     _check_before_threads_are_joined()
-    end_on_errors(rank, end_because, "the job" if setting("NODE") is None else "its node")
+    end_on_errors(rank, end_because, "its node" if is_node else "the job")
     if folder is not None:
         # Signal handlers outlive a session, so they use the latest watch.
         record_on_sigterm(lambda why, cause: _latest is None or _latest.recording.write(why, cause))

@@ -36,13 +36,14 @@ def start_horovod(session: Session, framework: str, hvd: Any, process_sets: Any)
     else:
         inside = (some for some in alike if some[0] in ranks)
         sets, others = {some: hvd.ProcessSet([*map(ranks.index, some)]) for some in inside}, []
+    inside_node = session.own_job[1] if session.own_job else session.node_comm
     node, idle = 0 if everywhere else session.node, len(ranks) == 1 < len(session.cluster.nodes)
     with (
         horovod_variables(framework, node, bool(session.frameworks), idle=idle),
         waiting(session.waits_for(ranks, "start Horovod")),
     ):
         hvd.init(
-            comm=session.world.comm if everywhere else session.node_comm,
+            comm=session.world.comm if everywhere else inside_node,
             process_sets=[*sets.values(), *others] or None,
         )
     session.node_sets[framework] = sets if everywhere else {}

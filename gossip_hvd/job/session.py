@@ -23,24 +23,26 @@ from gossip_hvd.job.context import Horovod, Session
 from gossip_hvd.job.environment import refuse_other_launchers, warn_if_bound
 from gossip_hvd.job.guard import end_if_uncaught, guarded
 from gossip_hvd.job.horovod import start_horovod
+from gossip_hvd.job.met import meet_others
 from gossip_hvd.job.notices import Notices, emulating, one_node
 from gossip_hvd.job.sites import ONE_SITE, described, find_nodes
 from gossip_hvd.job.workers import hand_down, inherited, refuse_in_worker
 from gossip_hvd.observe.observation import Wanted
 from gossip_hvd.settings import (
     LOSSES,
-    PREFIX,
     SCOPES,
-    VARIABLES,
-    compared,
+    on_node_loss_setting,
     refuse_unknown,
     setting,
+    shared_settings,
     stall_limits,
 )
+from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.topology.sites import AUTO, Sites, read
 from gossip_hvd.transport import mpi
 from gossip_hvd.transport.emulated import EmulatedLink
 from gossip_hvd.transport.mpi.implementations import launcher_rank
+from gossip_hvd.transport.sockets.communicator import Network
 from gossip_hvd.transport.world import World
 
 log = logging.getLogger("gossip_hvd")
@@ -148,12 +150,19 @@ def init(
         "horovod_scope": setting("SCOPE", horovod_scope),
         "node_size": setting("NODE_SIZE", node_size),
         "sites": setting("SITES", None if sites is None else read(sites)),
-        "on_node_loss": setting("ON_NODE_LOSS", on_node_loss),
+        "on_node_loss": on_node_loss_setting(on_node_loss),
     }
     plain = (arguments["horovod_scope"], arguments["on_node_loss"]) == ("node", "abort")
     if setting("EMULATE_LINK") and not plain:
         raise ConfigError(
-            "GOSSIP_HVD_EMULATE_LINK works neither in scope 'world' nor under launch: unset it."
+            "GOSSIP_HVD_EMULATE_LINK works neither in scope 'world' nor with fault tolerance: "
+            "unset it."
+        )
+    divides = arguments["node_size"] or not isinstance(arguments["sites"], str)
+    if setting("MEET") and (divides or arguments["horovod_scope"] != "node"):
+        raise ConfigError(
+            "with GOSSIP_HVD_MEET, the ranks that one command starts are one node: leave out "
+            "node_size, sites and the scope 'world'."
         )
     if _session is None:
         if hvd.is_initialized():
@@ -261,6 +270,8 @@ def shutdown() -> None:
     if session.machine_comm is not None:
         session.machine_comm.Free()
     session.world.free()
+    if session.own_job and isinstance(session.own_job[0], Network):
+        session.own_job[0].close()
 
 
 def _shutdown_at_exit() -> None:
@@ -286,10 +297,7 @@ def _start(
     arguments: dict[str, Any], network: Callable[[], Any] | None, fault_tolerant: MakeSession | None
 ) -> Session:
     refuse_unknown()
-    if level := setting("LOG"):
-        log.setLevel(level.upper())
-        if log.level < logging.WARNING and not log.hasHandlers():
-            _show_the_log()
+    _set_up_the_log()
     scope = arguments["horovod_scope"]
     if scope not in SCOPES:
         raise unknown("horovod_scope", scope, SCOPES)
@@ -309,26 +317,39 @@ def _start(
         comm = MPI.COMM_WORLD.Create_group(MPI.COMM_WORLD.Get_group().Incl(comm))
     refuse_other_launchers(MPI.COMM_WORLD.Get_size())
     warn_if_bound()
-    watch = guarded(MPI, comm)
+    own_job = (MPI, comm) if setting("MEET") else None
+    continues, met = arguments["on_node_loss"] == "continue", None
+    if own_job and not continues:
+        MPI, met = meet_others(MPI, comm)
+        comm = MPI.COMM_WORLD
+    watch = guarded(MPI, comm, is_node=continues)
     try:
-        if arguments["on_node_loss"] == "continue":
+        if continues:
             assert fault_tolerant is not None
-            return fault_tolerant(MPI, comm, watch, arguments)
-        return _connected(MPI, comm, watch, arguments)
+            session = fault_tolerant(MPI, comm, watch, arguments)
+        else:
+            session = _connected(MPI, comm, watch, arguments, met)
+        session.own_job = own_job
+        return session
     except ConfigError:
         watch.close()  # The program may catch the error, go on without us, and end MPI.
         raise
 
 
-def _show_the_log() -> None:
+def _set_up_the_log() -> None:
     """Print our log until the program sets up its own; Python would show warnings only."""
-    handler = logging.StreamHandler()
-    handler.addFilter(lambda _: not logging.root.handlers)
-    log.addHandler(handler)
+    if level := setting("LOG"):
+        log.setLevel(level.upper())
+        if log.level < logging.WARNING and not log.hasHandlers():
+            handler = logging.StreamHandler()
+            handler.addFilter(lambda _: not logging.root.handlers)
+            log.addHandler(handler)
 
 
-def _connected(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]) -> Session:
-    """Connect all ranks, compare their settings, and make the session."""
+def _connected(
+    MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any], met: Cluster | None
+) -> Session:
+    """Connect all ranks, compare their settings, and make the session; ``met`` are known nodes."""
     world = getattr(MPI, "World", World)(MPI, comm)
     watch.activity.calls.add(world.calls)
     post = world.post()
@@ -346,12 +367,12 @@ def _connected(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]) -> 
             "node_size": node_size,
             "sites": arguments["sites"],
             "the limits of waits": stall_limits(),
-            **{PREFIX + name: compared(name) for name in VARIABLES},
+            **shared_settings(),
         },
     )
     if (link := setting("EMULATE_LINK")) and node_size is None and len({*world.hosts}) == 1:
         node_size = 1
-    cluster = find_nodes(world, node_size, arguments["sites"])
+    cluster = met or find_nodes(world, node_size, arguments["sites"])
     world.divide(cluster)
     node_comm = world.split(cluster.node_of(world.rank))
     if len(cluster.nodes) == 1 and world.rank == 0:
@@ -359,7 +380,9 @@ def _connected(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]) -> 
     watch.activity.node = cluster.node_of(world.rank)
     operations = Operations(world, watch)
     notices = Notices(world.rank, len(cluster.nodes))
-    if cluster.machines and arguments["sites"] != AUTO:  # Those that were found have been told.
+    if (
+        cluster.machines and not met and arguments["sites"] != AUTO
+    ):  # Those that were found have been told.
         notices.tells(f"{described(cluster)}.")
     session = Session(
         world, watch, cluster, scope, node_comm, arguments, operations, post, notices, terminator

@@ -25,6 +25,16 @@ def addresses() -> dict[str, IPv4Address]:
     return found
 
 
+def address_towards(host: str) -> str:
+    """Return this machine's address on its route to a host; empty if there is no route."""
+    with suppress(OSError, UnicodeError):
+        for family, kind, _, _, target in socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM):
+            with suppress(OSError), socket.socket(family, kind) as probe:
+                probe.connect(target)  # It only chooses a route; nothing is sent.
+                return str(probe.getsockname()[0])
+    return ""
+
+
 def used(there: Mapping[str, IPv4Address], include: str, exclude: str) -> list[str]:
     """What Open MPI chooses with ``btl_tcp_if_include`` and ``btl_tcp_if_exclude``.
 

@@ -50,7 +50,7 @@ def test_hosts_as_people_name_them() -> None:
         ("--hosts localhost, second true", "no blank after a comma"),
         ("--hosts n[1-4] true", "scontrol show hostnames"),
         ("--hosts , true", "expected a host"),
-        ("--hosts localhost:2,localhost:4 true", "say 2 and 4"),
+        ("--hosts localhost:2,localhost:2 --ranks 4 true", "say 2 and 4"),
         ("--hosts localhost,localhost --port 65535 true", "room for 2 ports"),
         ("--hosts localhost pyhton", "localhost: there is no program 'pyhton'"),
         ("--hosts localhost,127.0.0.9 echo trains", "127.0.0.9: ssh: Connection refused"),
@@ -70,8 +70,8 @@ def test_nodes_get_addresses_that_all_hosts_understand(monkeypatch: pytest.Monke
     hosts = read_hosts("localhost,me@far,alias")
     far = survey.HostReport("", "far", "fd00::7", unknown=["alias"])
     answers = dict(zip(hosts, [survey.HostReport("", "near"), far, far], strict=True))
-    found = survey.addresses(hosts, answers, ranks=2, port=100)
-    assert found == [("towards far", 100), ("far", 100), ("fd00::7", 102)]
+    found = survey.addresses(hosts, answers, port=100)
+    assert found == [("towards far", 100), ("far", 100), ("fd00::7", 101)]
 
 
 def test_variables_travel_and_a_missing_node_is_the_last_line(
@@ -108,10 +108,13 @@ MEET = """
 import os, sys
 if os.environ["GOSSIP_HVD_NODE"] == "1" and sys.argv[1] == "fails":
     sys.exit(9)
-from gossip_hvd.settings import setting
-from gossip_hvd.transport.sockets.connect import connect_all, listen
-me, nodes = setting("NODE"), setting("NODES")
-connect_all(me, nodes, setting("JOB"), 120, listen(me, nodes[me]))
+from gossip_hvd.rendezvous.arrival import arrive
+from gossip_hvd.transport.sockets.communicator import Network
+alone = Network.alone()
+links = arrive(alone, alone.COMM_WORLD, "continue").links
+assert links.server.tls
+links.flush((1 << 40) - 3)
+links.close()
 os.write(1, b"trains ")
 """
 

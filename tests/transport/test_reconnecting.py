@@ -18,11 +18,10 @@ import pytest
 from launch import ROOT, SLOWER
 from relay import EOF, RESET, Relay
 
-from gossip_hvd.elastic.new_nodes import Connector
 from gossip_hvd.elastic.service import Membership, Pace
 from gossip_hvd.elastic.view import View
 from gossip_hvd.errors import PeerLostError
-from gossip_hvd.transport.sockets import server
+from gossip_hvd.transport.sockets import channel, connect, server
 from gossip_hvd.transport.sockets.connect import BULK_STREAMS, Mesh, tell_ended
 from gossip_hvd.transport.sockets.links import Links, SocketPost
 from gossip_hvd.transport.sockets.server import Server, ask
@@ -128,7 +127,8 @@ def members_of(ranks: list[Mesh], clock: Callable[[], float]) -> list[Membership
 
 
 @pytest.mark.parametrize("how", [RESET, EOF])
-def test_two_living_nodes_never_both_continue_alone(stack, how) -> None:
+def test_two_living_nodes_never_both_continue_alone(stack, how, monkeypatch) -> None:
+    monkeypatch.setattr(connect, "REVERSE_DELAY", 1e6)  # Only the witness goes round the relay.
     (ranks, relay), now = pair(stack, how=how), [0.0]
     members = members_of(ranks, lambda: now[0])
 
@@ -205,28 +205,6 @@ def test_only_a_peers_own_witness_confirms_its_end_and_no_other_process_replaces
     assert not ranks[0].ended(4)
     ranks[1].close()
     until(ranks[:1], lambda: ranks[0].ended(4) == {1})
-
-
-def test_a_new_node_connects_although_its_first_answer_is_lost_and_reconnects(stack) -> None:
-    listeners, view = (listener(), listener()), View(0, ((0,),))
-    relay = stack.enter_context(closing(Relay(listeners[0].getsockname()[1])))
-    addresses, connectors = {0: relay.address, 1: listeners[1].getsockname()}, []
-    for rank in (0, 1):
-        mesh = Mesh(rank, {rank: addresses[rank]}, JOB, listeners[rank])
-        member = Membership(mesh.wire(HEARTBEATS), view, own=(1,) * rank)
-        stack.callback(mesh.close)
-        connectors.append(Connector(mesh, member, dict(addresses), JOB))
-    old, new = (one.links for one in connectors)
-    answer = old.answer_others
-    old.answer_others = lambda request: answer(request) and None
-    assert not connectors[1].connect()
-    old.answer_others = answer
-    assert connectors[1].connect()
-    assert connectors[0].membership.new_ranks == {1}
-    until([old, new], lambda: len(old.streams(1)) > BULK_STREAMS)
-    relay.break_all()
-    SocketPost(old, 2).send(1, b"state")
-    until([old, new], lambda: SocketPost(new, 2).receive() == (0, b"state"))
 
 
 def test_the_last_message_arrives_although_its_sender_closes_after_a_reset(stack) -> None:
@@ -318,14 +296,14 @@ def test_no_caller_delays_another_or_ends_the_server(stack, monkeypatch) -> None
         *[b""] * 12,
         server.encode(JOB, {"what": 1})[:-1],
         b"GET /healthz HTTP/1.1\r\nHost: node\r\n\r\n",
-        server.HEADER.pack(server.MARK, JOB, -1),
-        server.HEADER.pack(server.MARK, JOB, 1 << 60),
-        server.HEADER.pack(server.MARK, JOB, len(nested)) + nested,
+        channel.HEADER.pack(channel.MARK, JOB, -1),
+        channel.HEADER.pack(channel.MARK, JOB, 1 << 60),
+        channel.HEADER.pack(channel.MARK, JOB, len(nested)) + nested,
         server.encode(JOB, {}),
     ]:
         caller = stack.enter_context(socket.create_connection(address))
         with suppress(OSError):
-            caller.sendall(sent)
+            caller.sendall(sent and channel.preamble(0, None) + sent)
     long = "x" * 60000
     # Sooner than any of them is dropped for its silence.
     assert ask(address, JOB, {"what": long}, server.CALLER_TIMEOUT / 2)[0] == {"is": long}

@@ -169,15 +169,15 @@ def test_a_server_keeps_the_connections_of_accepted_callers_of_its_own_job() -> 
     found = ask(address, JOB_NUMBER, {"name": "refused"})
     assert found is not None
     assert found[0]["name"] == "refused"
-    assert found[1].fileno() == -1, "the connection is still open"
+    assert found[1].socket.fileno() == -1, "the connection is still open"
     found = ask(address, JOB_NUMBER, {"name": "accepted"})
     assert found is not None
-    found[1].sendall(b"hello")
+    found[1].socket.sendall(b"hello")
     while not kept:
         threading.Event().wait(0.01)
-    assert kept[0].recv(5) == b"hello"
+    assert kept[0].socket.recv(5) == b"hello"
     for one in (*kept, found[1]):
-        one.close()
+        one.socket.close()
     server.close()
     assert ask(address, JOB_NUMBER, {"name": "accepted"}) is None, "a closed server has answered"
 

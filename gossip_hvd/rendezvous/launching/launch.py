@@ -11,10 +11,12 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 
 from gossip_hvd.failures.exits import NO_JOB
+from gossip_hvd.rendezvous.arrival import configured_tls
 from gossip_hvd.rendezvous.launching.attendant import PATIENCE
 from gossip_hvd.rendezvous.launching.attended import Attended
 from gossip_hvd.rendezvous.launching.hosts import Host
 from gossip_hvd.settings import PREFIX, stall_limits
+from gossip_hvd.transport.sockets.channel import Endpoint, endpoints_of
 from gossip_hvd.transport.sockets.connect import Address, still_misses, tell_ended
 
 INCOMPLETE = 3
@@ -50,6 +52,7 @@ class Launch:
 
     def __init__(self, nodes: Sequence[Node], job: int, joins: bool) -> None:
         self._nodes, self._job, self._joins = nodes, job, joins
+        self._tls = configured_tls()
         self._size = sum(len(node.addresses) for node in nodes)
         self._codes: dict[int, int] = {}  # of nodes that have ended for good
         self._signals: list[int] = []
@@ -131,14 +134,14 @@ class Launch:
         ranks = range(first, first + len(node.addresses))
         line = f"{node} has failed before it met the others, so the job has not begun."
 
-        def ask(address: Address) -> bool:
-            misses = still_misses(address, ranks[0], self._size, self._job)
+        def ask(address: Endpoint) -> bool:
+            misses = still_misses(address, ranks[0], self._size, self._job, self._tls)
             if misses:
                 self._never_started = line, code
             return misses is not None
 
-        def tell(address: Address) -> bool:
-            return tell_ended(address, ranks, self._size, self._job)
+        def tell(address: Endpoint) -> bool:
+            return tell_ended(address, ranks, self._size, self._job, self._tls)
 
         # After so long it may have finished the job without the others, which must not repeat it.
         finished = not code and time.monotonic() - node.since > min(stall_limits()[1], STARTING)
@@ -146,10 +149,12 @@ class Launch:
             call = ask if node.has_failed else tell
             threading.Thread(target=self._reach_all, args=[call], daemon=True).start()
 
-    def _reach_all(self, call: Callable[[Address], bool]) -> None:
+    def _reach_all(self, call: Callable[[Endpoint], bool]) -> None:
         """Call each rank of the job's start until it is reached, or has ended."""
         until = time.monotonic() + STARTING
-        waiting = [(node, address) for node in self._nodes for address in node.addresses]
+        waiting = [
+            (node, address) for node in self._nodes for address in endpoints_of(node.addresses)
+        ]
         while waiting and time.monotonic() < until:
             waiting = [
                 (node, address)

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.rendezvous.arrival import configured_tls
 from gossip_hvd.rendezvous.launching.attendant import MARK
 from gossip_hvd.rendezvous.launching.hosts import Host, for_another_host
 from gossip_hvd.rendezvous.launching.launch import SSH_FAILED, Node, listed, say, settings_of
@@ -133,6 +134,7 @@ class Site(Node):
         others = [one.addresses[0] for site in every if site is not members for one in site]
         self._others, self._is_new_job = [*running, *others], not running
         self._training: Sequence[Address] = ()  # the first ranks of other nodes, as last heard
+        self._tls = configured_tls()
         self._starts, self._start = 0, Start(members, None)
         self._found: Sequence[Member] = members
         self._search, self._searched_at = threading.Thread(), -math.inf
@@ -255,14 +257,14 @@ class Site(Node):
         while start is self._start and start.given_up_at == math.inf and not self.is_over:
             time.sleep(ASK)
             for address in [own, *self._elsewhere]:
-                found = ask(address, self._job, {"what": WHO}, 2 * ASK)
+                found = ask(address, self._job, {"what": WHO}, 2 * ASK, self._tls)
                 if found is not None and "rank" in found[0] and start is self._start:
                     self._hear(start, found[0], is_own=address == own)
                     break
 
     def _hear(self, start: Start, answer: Mapping[str, Any], is_own: bool) -> None:
         now, firsts = time.monotonic(), [node[0] for node in answer["nodes"]]
-        places = {rank: (host, port) for rank, host, port in answer["places"]}
+        places = {rank: (host, port) for rank, (host, port, *_), *_ in answer["places"]}
         self._training = [places[rank] for rank in firsts if places[rank] not in self.addresses]
         if is_own:
             if (answer["view"], firsts) != (start.view, start.nodes):

@@ -17,6 +17,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.rendezvous.launching.attendant import ANSWER
 from gossip_hvd.rendezvous.launching.attended import attendant_command, attendant_input
 from gossip_hvd.rendezvous.launching.hosts import HERE, Host
+from gossip_hvd.transport.interfaces import address_towards
 from gossip_hvd.transport.sockets.connect import Address
 
 PORTS = range(20000, 30000)
@@ -98,16 +99,14 @@ def _answer(call: subprocess.Popen[bytes], until: float, seconds: float) -> Host
 def addresses(
     hosts: Sequence[Host],
     answers: dict[Host, HostReport],
-    ranks: int,
     port: int | None,
     running: Sequence[Address] = (),
 ) -> list[Address]:
-    """Where the first rank of each node listens, in words that all hosts understand.
+    """Where each node listens, in words that all hosts understand.
 
     Args:
         hosts: one for each node.
         answers: of ``survey``.
-        ranks: of each node; they take one port each.
         port: the first one on each machine; by default a random one.
         running: nodes of the job that these will join.
 
@@ -115,7 +114,7 @@ def addresses(
         ConfigError: if there are too few ports.
     """
     machines = [answers[host].machine for host in hosts]
-    count = ranks * max(map(machines.count, machines))
+    count = max(map(machines.count, machines))
     if (port or PORTS[-1]) + count > 1 << 16:
         raise ConfigError(f"launch: expected room for {count} ports between --port and 65535.")
     first = port or _free_ports(count)
@@ -128,22 +127,13 @@ def addresses(
         names = [
             own if own and host.name in hidden else n for host, n in zip(hosts, names, strict=True)
         ]
-    return [(name, first + ranks * machines[:i].count(machines[i])) for i, name in enumerate(names)]
+    return [(name, first + machines[:i].count(machines[i])) for i, name in enumerate(names)]
 
 
 def _own_address(others: Sequence[str]) -> str:
     """This machine's address on its route to other hosts; empty if none is another machine."""
-    for name in others:
-        with suppress(OSError):
-            family, kind, _, _, place = socket.getaddrinfo(name, PORTS[0], type=socket.SOCK_DGRAM)[
-                0
-            ]
-            with socket.socket(family, kind) as route:
-                route.connect(place)  # This sends nothing.
-                address: str = route.getsockname()[0]
-            if not ipaddress.ip_address(address).is_loopback:
-                return address
-    return ""
+    found = filter(None, map(address_towards, others))
+    return next((one for one in found if not ipaddress.ip_address(one).is_loopback), "")
 
 
 def _free_ports(count: int) -> int:

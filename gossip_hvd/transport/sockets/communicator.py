@@ -1,4 +1,4 @@
-"""The communicators that this library needs of MPI, over sockets, for jobs that torchrun starts.
+"""The communicators that this library needs of MPI, over sockets, for jobs without it.
 
 They have the names of mpi4py, so ``transport.world`` and ``collectives`` run on both. A
 communicator is a channel of ``Links``, and every collective is one or two all-to-all exchanges.
@@ -25,7 +25,7 @@ from gossip_hvd.failures.children import refuse_in_child
 from gossip_hvd.failures.exits import end_with
 from gossip_hvd.transport import EAGER, FAR, PAUSE
 from gossip_hvd.transport.sockets.links import Links, SocketMessage, SocketPost
-from gossip_hvd.transport.world import World
+from gossip_hvd.transport.world import SHUTDOWN, Part, World
 
 COLLECTIVE = -1
 """The tag of collectives, which follow each other in one order on all ranks."""
@@ -225,7 +225,7 @@ class SocketWorld(World):
         return int(comm.channel)
 
     def free(self) -> None:
-        self._mpi.close(self)
+        self._mpi.close()
 
 
 class Network:
@@ -234,18 +234,26 @@ class Network:
     Args:
         links: to all other ranks.
         host: a number that the ranks of one machine share.
+        poll: see ``POLL``.
     """
 
     BYTE, COMM_NULL, COMM_TYPE_SHARED, IN_PLACE, UNDEFINED = None, None, None, object(), -1
     SUM, MIN, MAX, PROD = np.add, np.minimum, np.maximum, np.multiply
     Request, World = Request, SocketWorld
 
-    def __init__(self, links: Links, host: int) -> None:
+    def __init__(self, links: Links, host: int, poll: float = POLL) -> None:
         self.links, self.host, self._closed = links, host, threading.Event()
         self.COMM_WORLD = Communicator(self, range(len(links.peers) + 1), 1)
         self._goodbyes = _Post(links, 2)
-        self._thread = threading.Thread(target=self._run, name="gossip-sockets", daemon=True)
+        self._thread = threading.Thread(
+            target=self._run, args=[poll], name="gossip-sockets", daemon=True
+        )
         self._thread.start()
+
+    @classmethod
+    def alone(cls) -> Network:
+        """Return the network of a single rank, which opens no socket."""
+        return cls(Links(0, {}), 0)
 
     def Get_library_version(self) -> str:
         return "none"
@@ -253,9 +261,9 @@ class Network:
     def Is_finalized(self) -> bool:
         return self._closed.is_set()
 
-    def _run(self) -> None:
+    def _run(self, poll: float) -> None:
         left = set()
-        while not self._closed.wait(POLL):
+        while self.links.peers and not self._closed.wait(poll):
             while message := self._goodbyes.receive():
                 left.add(message[0])
             if lost := sorted(self.links.ended(2) - left):
@@ -263,12 +271,14 @@ class Network:
                 end_with(PeerLostError(f"rank {self.links.rank}: {text}"))
                 return
 
-    def close(self, world: SocketWorld) -> None:
+    def close(self) -> None:
         """Tell the other ranks that this one ends as it should, and close the sockets."""
         for peer in self.links.peers:
             self._goodbyes.send(peer, b"")
-        world.barrier("shutdown")  # Nobody closes before everybody's messages have arrived.
-        self.links.flush(world.comm.channel)  # type: ignore[attr-defined]
+        comm: Any = self.COMM_WORLD.Dup()
+        # Nobody closes before everybody's messages have arrived.
+        Part(self, comm, range(comm.Get_size()), self.links.rank).barrier(SHUTDOWN)
+        self.links.flush(comm.channel)
         self._closed.set()
         self._thread.join()
         self.links.close()

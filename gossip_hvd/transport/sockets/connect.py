@@ -1,7 +1,10 @@
 """Connects the ranks of all nodes with each other, and again whenever a connection breaks.
 
-Of two ranks, always the same one calls: the higher one of those that start together, or the one
-that joins. Each process has a random *instance* number, which its peers learn when they first meet
+Whichever of two ranks can reach the other calls. One of them calls at once, and the other after a
+delay if there is still no connection. The one that succeeds opens the further streams, and is the
+first to call when a connection breaks. So one of two machines may be behind NAT or a firewall.
+
+Each process has a random *instance* number, which its peers are told or learn when they first meet
 it. So another process with the same rank, or at the same address, is never taken for it.
 """
 
@@ -13,21 +16,31 @@ import secrets
 import socket
 import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
 from gossip_hvd.errors import ConfigError, PeerLostError
+from gossip_hvd.transport.sockets.channel import (
+    TIMEOUT,
+    WELCOME,
+    CallError,
+    Channel,
+    Endpoint,
+    Tls,
+    ask,
+    call,
+)
+from gossip_hvd.transport.sockets.channel import Address as Address
 from gossip_hvd.transport.sockets.links import Links
-from gossip_hvd.transport.sockets.server import TIMEOUT, WELCOME, Answer, Server, ask, encode
-from gossip_hvd.transport.sockets.server import Address as Address
+from gossip_hvd.transport.sockets.server import Server
 from gossip_hvd.transport.sockets.streams import CONTROL, Peer
-from gossip_hvd.transport.sockets.witness import Witness
+from gossip_hvd.transport.sockets.witness import ENDED, Witness
 
 log = logging.getLogger("gossip_hvd")
 
-CONNECT, ENDED = "connect", "this process has ended"
-"""Requests of a rank and of its witness."""
+CONNECT = "connect"
+"""A rank's request for a stream."""
 
 NEVER_COME, MISSED = "these ranks will never come", "is this rank still missed"
 """Requests of the launcher, to a rank that starts."""
@@ -44,6 +57,9 @@ MAX_BULK_STREAMS = 1024
 FIRST_PAUSE, CONTROL_PAUSE, BULK_PAUSE = 0.005, 0.2, 2.0
 """Seconds between two attempts to connect: at first, and at most for each kind of stream."""
 
+REVERSE_DELAY = 1.0
+"""Seconds, up to twice as many, after which a rank calls a peer that was expected to call it."""
+
 TELL_EXCLUDED = 60.0
 """Seconds for which a rank that the others continue without is still called, to be told so."""
 
@@ -55,29 +71,40 @@ class Mesh(Links):
         rank: this one.
         addresses: by rank, those of the ranks that start together, including this one.
         job: a number that only the ranks of this job know.
-        listener: listens at this rank's address; it is taken over.
+        listener: listens at this rank's address, or serves it already; it is taken over.
         timeout: seconds for which a peer may be silent.
+        instances: by rank, the instance numbers that are known; perhaps also this rank's.
 
     Attributes:
         instance: of this process.
-        answer_others: answers all other requests. A caller that it accepts must be introduced.
+        instances: of the peers, as far as they are known.
+        endpoints: by rank, those of this rank and of all that it has known.
+        server: answers at this rank's port.
+        answer_others: answers the requests that are not about connections.
     """
 
     def __init__(
         self,
         rank: int,
-        addresses: Mapping[int, Address],
+        addresses: Mapping[int, Address | Endpoint],
         job: int,
-        listener: socket.socket,
+        listener: socket.socket | Server,
         timeout: float = TIMEOUT,
+        instances: Mapping[int, int] | None = None,
     ) -> None:
-        self.instance = secrets.randbits(62)
-        self.answer_others: Answer = lambda request: None
-        self._job, self._size, self._starting = job, len(addresses), True
-        self._instances: dict[int, int] = {}
-        self._called: dict[int, Address] = {}  # the peers that this rank calls
+        if not isinstance(listener, Server):
+            listener = Server(socket.socket(fileno=listener.detach()), job)
+        self.server, self.answer_others = listener, listener.answer
+        self.instances = dict(instances or {})
+        self.instance = self.instances.setdefault(rank, secrets.randbits(62))
+        self.endpoints = {number: Endpoint(*address) for number, address in addresses.items()}
+        self._size, self._starting = len(addresses), True
+        self._met: set[int] = set()  # the peers with which there has been a connection
+        self._calls_first: set[int] = set()  # the peers that this rank calls without a delay
         self._calling: set[tuple[int, int]] = set()  # peer and stream
-        self._witness = Witness(encode(job, {"what": ENDED, "rank": rank, "from": self.instance}))
+        self._routes: dict[int, list[Endpoint]] = {}  # by peer; the next one to try is first
+        self._failures: dict[int, dict[str, str]] = {}  # by peer and address, why a call failed
+        self._witness = Witness(self.server, rank, self.instance)
         if self._witness.problem:
             log.warning(
                 "rank %d cannot start the process that would confirm its end (%s): if it is lost, "
@@ -85,36 +112,52 @@ class Mesh(Links):
                 *(rank, self._witness.problem),
             )
         super().__init__(rank, {}, timeout)
-        others = sorted(addresses.keys() - {rank})
         with self._lock:
+            others = sorted(addresses.keys() - {rank})
             for peer in others:
-                self._add_peer(peer, addresses[peer], calls=peer < rank)
+                self._add_peer(peer, calls=peer < rank)
+            self.server.accept, self.server.answer = self._accept, self._answer
             for peer in others:
                 self._connections_changed(peer)
-        own = socket.socket(fileno=listener.detach())
-        self._server = Server(own, job, self._answer, self._accept)
 
-    def wait_for_peers(self, seconds: float) -> list[int]:
-        """Wait until all peers are met or have ended; returns those that are still missing."""
+    @property
+    def met(self) -> frozenset[int]:
+        """The peers with which this rank is or was connected."""
+        with self._lock:
+            return frozenset(self._met)
+
+    @property
+    def missing(self) -> list[int]:
+        """The peers that have never been connected, and are not known to have ended."""
+        with self._lock:
+            return sorted(self._peers.keys() - self._met - self._ended)
+
+    def wait_for_peers(self, seconds: float, until: Callable[[], bool] | None = None) -> list[int]:
+        """Wait until no peer is missing, or else ``until`` is true; returns the missing ones."""
         deadline = time.monotonic() + seconds
         while True:
-            with self._lock:
-                self.poll()
-                missing = sorted(self._peers.keys() - self._instances.keys() - self._ended)
-                if not missing or time.monotonic() > deadline:
-                    self._starting = False
-                    return missing
+            self.poll()
+            if (until() if until else not self.missing) or time.monotonic() > deadline:
+                self._starting = False
+                return self.missing
             time.sleep(0.01)
 
-    def introduce(self, peer: int, address: Address, instance: int, calls: bool) -> None:
-        """Add a peer that has not started with this rank; ``calls`` if this rank has called it."""
+    def attempts(self, peer: int) -> str:
+        """Say at which addresses this rank has called a peer, and why the calls have failed."""
         with self._lock:
-            self._instances[peer] = instance
-            self._add_peer(peer, address, calls)
+            failures = self._failures.get(peer) or {f"{self.endpoints[peer]}": "no answer yet"}
+            return ", ".join(f"{address} ({why})" for address, why in failures.items())
+
+    def introduce(self, peer: int, address: Address | Endpoint, instance: int, calls: bool) -> None:
+        """Add a peer that has not started with this rank; ``calls`` if this rank calls first."""
+        with self._lock:
+            self.instances[peer], self.endpoints[peer] = instance, Endpoint(*address)
+            self._add_peer(peer, calls)
+            self._connections_changed(peer)
 
     def knows(self, peer: int, instance: int) -> bool:
-        """Whether this process is the one that was met as this rank."""
-        return peer in self._instances and self._instances[peer] == instance
+        """Whether this process is the one that is known as this rank."""
+        return peer in self.instances and self.instances[peer] == instance
 
     def exclude(self, peer: int) -> None:
         """See ``Links.exclude``. The peer is not told of this rank's end: it must not take over."""
@@ -124,7 +167,7 @@ class Mesh(Links):
 
     def close(self) -> None:
         """Close all connections and the port; for its peers this rank has then ended."""
-        self._server.close()
+        self.server.close()
         super().close()
 
     def close_sockets(self) -> None:
@@ -132,11 +175,26 @@ class Mesh(Links):
         super().close_sockets()
         self._witness.close()
 
-    def _add_peer(self, peer: int, address: Address, calls: bool) -> None:
+    def _add_peer(self, peer: int, calls: bool) -> None:
+        endpoint = self.endpoints[peer]
+        if self._shares_port(peer):
+            endpoint = Endpoint(*self.server.address, endpoint.slot)
         self._peers.setdefault(peer, Peer())
-        self._witness.add(peer, address)
+        self._routes[peer] = endpoint.alternatives()
+        self._witness.add(peer, endpoint)
         if calls:
-            self._called[peer] = address
+            self._calls_first.add(peer)
+
+    def _shares_port(self, peer: int) -> bool:
+        mine, theirs = self.endpoints[self.rank], self.endpoints[peer]
+        # Two machines in different private networks may have equal addresses.
+        return mine[:2] == theirs[:2] and self.rank - mine.slot == peer - theirs.slot
+
+    def _add_channel(self, peer: int, channel: Channel, stream: int) -> None:
+        if self._shares_port(peer):  # These bytes do not leave the machine.
+            channel.stop_encrypting()
+        self._met.add(peer)
+        self.add(peer, channel, stream)
 
     # Calls of this rank ----------------------------------------------------------------------
 
@@ -152,13 +210,13 @@ class Mesh(Links):
 
     def _lacks(self, peer: int, stream: int) -> bool:
         """Whether this rank is to connect this stream now."""
-        if self._closed.is_set() or peer in self._confirmed or peer not in self._called:
+        if self._closed.is_set() or peer in self._confirmed:
             return False
         connected = self._peers[peer].connections
         if peer in self._excluded:
             wanted = stream == CONTROL and time.monotonic() < self._excluded[peer] + TELL_EXCLUDED
         else:
-            wanted = stream == CONTROL or CONTROL in connected
+            wanted = stream == CONTROL or (CONTROL in connected and peer in self._calls_first)
         return wanted and stream not in connected
 
     def _call(self, peer: int, stream: int) -> None:
@@ -166,19 +224,40 @@ class Mesh(Links):
         pause, longest = FIRST_PAUSE, CONTROL_PAUSE if stream == CONTROL else BULK_PAUSE
         request = {"what": CONNECT, "rank": self.rank, "from": self.instance, "size": self._size}
         while True:
-            self._closed.wait(pause)
+            delay = REVERSE_DELAY * (1 + secrets.randbelow(100) / 100)  # Not both at one time.
+            self._closed.wait(pause if peer in self._calls_first else delay)
             pause = min(2 * pause, longest)
             with self._lock:
                 if not self._lacks(peer, stream):
                     self._calling.remove((peer, stream))
                     return
-                request |= {"to": peer, "instance": self._instances.get(peer), "stream": stream}
-            found = ask(self._called[peer], self._job, request, self.timeout)
-            if found is not None and found[0].get(WELCOME):
+                request |= {"to": peer, "instance": self.instances.get(peer), "stream": stream}
+                route = self._routes[peer][0]
+            try:
+                answer, channel = call(
+                    route, self.server.job, request, self.timeout, self.server.tls
+                )
+                if answer.get(WELCOME):
+                    self._keep_call(peer, stream, answer["from"], channel)
+                    pause = FIRST_PAUSE
+                elif answer.get("what") != ENDED or self._answer(answer) is None:
+                    raise CallError("it does not know this rank")
+            except CallError as error:
                 with self._lock:
-                    self._instances[peer] = found[0]["from"]
-                    self.add(peer, found[1], stream)
-                pause = FIRST_PAUSE
+                    self._failures.setdefault(peer, {})[f"{route}"] = f"{error}"
+                    if stream == CONTROL:
+                        self._routes[peer].append(self._routes[peer].pop(0))
+
+    def _keep_call(self, peer: int, stream: int, instance: int, channel: Channel) -> None:
+        """Use the connection of a call; if both ranks have called at once, that of the higher."""
+        with self._lock:
+            if stream in self._peers[peer].connections and peer > self.rank:
+                channel.socket.close()
+                return
+            self.instances[peer] = instance
+            if stream == CONTROL:
+                self._calls_first.add(peer)
+            self._add_channel(peer, channel, stream)
 
     # Calls of others -------------------------------------------------------------------------
 
@@ -198,7 +277,7 @@ class Mesh(Links):
                 # The launcher cannot know whether a rank has continued without this one before it
                 # ended. So its word counts only at the start, for ranks that were never met.
                 counts = self._starting and request["size"] == self._size
-                unmet = self._peers.keys() - self._instances.keys() - self._confirmed
+                unmet = self._peers.keys() - self._met - self._confirmed
                 missed = unmet.intersection(request["ranks"] if counts else ())
                 for peer in missed if what == NEVER_COME else ():
                     self.confirm_end(peer)
@@ -211,13 +290,16 @@ class Mesh(Links):
         if peer not in self._peers or peer in self._confirmed:
             return False
         if request["instance"] is None and request["size"] == self._size:
-            self._instances.setdefault(peer, request["from"])
+            self.instances.setdefault(peer, request["from"])
         elif request["instance"] != self.instance:
             return False
         return self.knows(peer, request["from"]) and stream in range(1 + BULK_STREAMS)
 
-    def _accept(self, request: Mapping[str, Any], connection: socket.socket) -> None:
-        self.add(request["rank"], connection, request.get("stream", CONTROL))
+    def _accept(self, request: Mapping[str, Any], channel: Channel) -> None:
+        with self._lock:
+            if request["stream"] == CONTROL:
+                self._calls_first.discard(request["rank"])
+            self._add_channel(request["rank"], channel, request["stream"])
 
 
 def bulk_streams(peers: int) -> int:
@@ -229,10 +311,10 @@ def bulk_streams(peers: int) -> int:
 
 def connect_all(
     rank: int,
-    addresses: Sequence[Address],
+    addresses: Sequence[Address | Endpoint],
     job: int,
     patience: float,
-    listener: socket.socket,
+    listener: socket.socket | Server,
     first: int = 0,
     complete: bool = True,
     timeout: float = TIMEOUT,
@@ -258,7 +340,7 @@ def connect_all(
     missing = [peer - first for peer in mesh.wait_for_peers(patience)]
     if complete and missing:
         mesh.close()
-        names = ", ".join(f"{r} ({':'.join(map(str, addresses[r]))})" for r in missing)
+        names = ", ".join(f"{r} at {mesh.attempts(first + r)}" for r in missing)
         raise PeerLostError(
             f"rank {rank} has waited {patience:.0f} s for a connection to ranks {names}. Are their "
             f"programs running, and can they reach {addresses[rank][0]}, port {addresses[rank][1]}?"
@@ -266,7 +348,9 @@ def connect_all(
     return mesh
 
 
-def tell_ended(address: Address, ranks: Iterable[int], size: int, job: int) -> bool:
+def tell_ended(
+    address: Address | Endpoint, ranks: Iterable[int], size: int, job: int, tls: Tls | None = None
+) -> bool:
     """Tell a rank that starts which others have ended; returns whether it was there to be told.
 
     Args:
@@ -274,11 +358,17 @@ def tell_ended(address: Address, ranks: Iterable[int], size: int, job: int) -> b
         ranks: those whose processes have certainly ended.
         size: number of ranks at the start of the job.
         job: the number of the job.
+        tls: of the job's secret.
     """
-    return ask(address, job, {"what": NEVER_COME, "ranks": [*ranks], "size": size}) is not None
+    return (
+        ask(address, job, {"what": NEVER_COME, "ranks": [*ranks], "size": size}, tls=tls)
+        is not None
+    )
 
 
-def still_misses(address: Address, rank: int, size: int, job: int) -> bool | None:
+def still_misses(
+    address: Address | Endpoint, rank: int, size: int, job: int, tls: Tls | None = None
+) -> bool | None:
     """Whether the rank at an address still waits to meet another; None if it does not answer yet.
 
     Args:
@@ -286,25 +376,31 @@ def still_misses(address: Address, rank: int, size: int, job: int) -> bool | Non
         rank: the other one.
         size: number of ranks at the start of the job.
         job: the number of the job.
+        tls: of the job's secret.
     """
-    found = ask(address, job, {"what": MISSED, "ranks": [rank], "size": size})
+    found = ask(address, job, {"what": MISSED, "ranks": [rank], "size": size}, tls=tls)
     return None if found is None else bool(found[0].get("missed"))
 
 
 def listen(rank: int, address: Address) -> socket.socket:
-    """Listen at a rank's port, by IPv4 and IPv6, until the job ends.
+    """Listen at a rank's port, on all interfaces, until the job ends.
 
     Raises:
         ConfigError: if the port is already in use.
     """
-    both = socket.has_dualstack_ipv6()
-    family = socket.AF_INET6 if both else socket.AF_INET
     try:
-        return socket.create_server(
-            ("", address[1]), family=family, backlog=MAX_BULK_STREAMS, dualstack_ipv6=both
-        )
+        return bind("", address[1])
     except OSError as error:
         raise ConfigError(
             f"rank {rank} cannot listen on port {address[1]}: {error.strerror}. Does another job "
             "use this port? Choose other ports."
         ) from None
+
+
+def bind(host: str, port: int) -> socket.socket:
+    """Listen at one address of this machine; with an empty host at all, by IPv4 and IPv6."""
+    both = not host and socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if both or ":" in host else socket.AF_INET
+    return socket.create_server(
+        (host, port), family=family, backlog=MAX_BULK_STREAMS, dualstack_ipv6=both
+    )

@@ -1,4 +1,4 @@
-"""Messages between the ranks of several MPI jobs, over TCP, and wires for them.
+"""Messages between ranks that share no MPI job, over TCP, and wires for them.
 
 MPI ends a job when one of its processes ends. So if training is to continue after a node is lost,
 each node must be an MPI job of its own, and ranks of different nodes communicate through sockets.
@@ -28,7 +28,7 @@ from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import PeerLostError
 from gossip_hvd.failures.children import off_in_children
 from gossip_hvd.transport.backlog import unsent_bytes
-from gossip_hvd.transport.sockets.server import TIMEOUT
+from gossip_hvd.transport.sockets.channel import TIMEOUT, Channel
 from gossip_hvd.transport.sockets.streams import CONTROL, FRAME, Connection, Header, Peer
 from gossip_hvd.transport.sockets.streams import HEADER as HEADER
 from gossip_hvd.transport.sockets.streams import SocketMessage as SocketMessage
@@ -236,22 +236,25 @@ class Links:
         with self._lock:
             return self._channels[channel].moved
 
-    def add(self, peer: int, connection: socket.socket, stream: int = CONTROL) -> None:
+    def add(self, peer: int, connection: Channel | socket.socket, stream: int = CONTROL) -> None:
         """Add a connection to a rank; it replaces an earlier one of the same stream."""
+        channel = connection if isinstance(connection, Channel) else Channel(connection)
         timeout = self.timeout * (CONTROL_TIMEOUT if stream == CONTROL else BULK_TIMEOUT)
         with self._lock:
             if self._closed.is_set() or peer in self._confirmed:
-                connection.close()
+                channel.socket.close()
                 return
             connections = self._peers.setdefault(peer, Peer()).connections
             if stream in connections:
                 self._remove(connections[stream])
-            connections[stream] = Connection(connection, peer, stream, timeout)
-            self._selector.register(connection, selectors.EVENT_READ, connections[stream])
+            connections[stream] = Connection(channel, peer, stream, timeout)
+            self._selector.register(channel.socket, selectors.EVENT_READ, connections[stream])
             if peer not in self._excluded and (trip := connections[stream].round_trip()):
                 self._round_trips[peer] = min(trip, self._round_trips.get(peer, trip))
             self._writing.add(peer)
             self._connections_changed(peer)
+            if channel.has_buffered:  # Frames have come together with the answer.
+                self._read(connections[stream])
 
     def confirm_end(self, peer: int) -> None:
         """Note that the process of a rank has certainly ended."""
@@ -276,13 +279,14 @@ class Links:
             unread = self._channels[channel].unread() if self._ended else ()
             return frozenset(self._ended.difference(key[0] for key in unread))
 
-    def flush(self, channel: int) -> None:
-        """Wait, at most for ``timeout``, until all messages of a channel have arrived."""
+    def flush(self, channel: int, peers: Collection[int] | None = None) -> None:
+        """Wait, at most for ``timeout``, until all or some peers have a channel's messages."""
         deadline = time.monotonic() + self.timeout
         while time.monotonic() < deadline:
             with self._lock:
                 self.poll()
-                awaited = self._peers.keys() - self._confirmed - self._excluded.keys()
+                awaited = {*(self._peers if peers is None else peers)}
+                awaited -= self._confirmed | self._excluded.keys()
                 if not any(self._peers[peer].undelivered(channel) for peer in awaited):
                     return
             time.sleep(1e-3)

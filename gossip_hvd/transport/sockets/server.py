@@ -1,45 +1,37 @@
-"""Answers requests at a rank's port: of peers, of nodes that want to join, and of the launcher.
+"""Answers calls at a machine's port: of peers, of nodes that want to join, and of the launcher.
 
-A request is a header and a JSON object, and so is its answer. If the answer accepts the caller, the
-connection stays open, and carries the messages between both ranks from then on.
+The ranks of a machine share one port. The rank in slot 0 listens, reads each caller's preamble, and
+passes calls for other slots on as file descriptors. So no data is forwarded, and TLS ends at the
+rank that was called. If an answer accepts the caller, the connection stays open, and carries the
+messages between both ranks from then on. ``channel`` has the protocol and the caller's side.
 """
 
 from __future__ import annotations
 
-import json
 import logging
 import selectors
 import socket
-import struct
+import ssl
 import threading
 import time
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 from gossip_hvd.failures.children import off_in_children
+from gossip_hvd.transport.sockets.channel import MAX_REQUEST, PREAMBLE, Channel, Tls, preamble
+from gossip_hvd.transport.sockets.channel import TIMEOUT as TIMEOUT
+from gossip_hvd.transport.sockets.channel import WELCOME as WELCOME
+from gossip_hvd.transport.sockets.channel import Address as Address
+from gossip_hvd.transport.sockets.channel import ask as ask
+from gossip_hvd.transport.sockets.channel import encode as encode
 
 log = logging.getLogger("gossip_hvd")
 
-Address = tuple[str, int]
-"""Host and port."""
-
-HEADER = struct.Struct("<8sqq")
-"""``MARK``, the number of the job, and the length of the JSON text that follows."""
-
-MARK = b"gossip2\n"
-"""Every request and every answer starts with these bytes."""
-
-MAX_REQUEST, MAX_ANSWER = 1 << 16, 1 << 24
-"""The maximum lengths of the JSON text."""
-
 MAX_CALLERS = 256
 """Callers that are served at the same time; one more displaces the oldest."""
-
-TIMEOUT = 5.0
-"""Seconds that a caller waits for its connection, and for each part of the answer, by default."""
 
 CALLER_TIMEOUT = 60.0
 """Seconds after which a caller that has not been served is dropped."""
@@ -47,13 +39,14 @@ CALLER_TIMEOUT = 60.0
 PAUSE = 0.1
 """Seconds between two attempts to reach a rank that does not listen yet."""
 
-WELCOME = "welcome"
-"""An answer accepts the caller if it has a true value for this key."""
+MAX_WARNINGS = 8
+"""Hosts with another secret that are reported; strangers must not fill the log."""
 
 Answer = Callable[[Mapping[str, Any]], dict[str, Any] | None]
-"""Returns the answer to a request; None to close the connection without one."""
+"""Returns the answer to a request, whose ``caller`` is the host that it came from; None to close
+the connection without one."""
 
-Accept = Callable[[Mapping[str, Any], socket.socket], None]
+Accept = Callable[[Mapping[str, Any], Channel], None]
 """Receives the request and the connection of a caller that is accepted."""
 
 
@@ -72,12 +65,12 @@ def close_servers() -> None:
 
 @dataclass
 class _Caller:
-    """A connection whose request is being read, or whose answer is being written."""
+    """A connection in one of its stages: preamble, handshake and request, answer."""
 
     deadline: float
-    received: bytearray = field(default_factory=bytearray)
+    preamble: bytes = b""
+    channel: Channel | None = None
     request: dict[str, Any] | None = None
-    unsent: bytes = b""
     welcome: bool = False
 
 
@@ -85,18 +78,45 @@ class Server:
     """Serves callers side by side, in one thread that waits for none of them.
 
     Args:
-        listener: listens at this rank's address.
+        listener: listens at the port. For a rank in another slot than 0, it is a local connection
+            over which calls are passed on.
         job: a number that only the ranks of this job know.
         answer: see ``Answer``.
         accept: see ``Accept``.
+        tls: if given, callers must have the same secret.
+        siblings: local connections to the ranks in slots 1, 2, ….
+        address: at which this machine reaches the port; by default the listener's.
+
+    Attributes:
+        listener: as given; None for a rank that does not listen itself.
+        job: as given.
+        answer: as given; it may be replaced.
+        accept: as given; it may be replaced.
+        tls: as given.
+        address: as given.
     """
 
-    def __init__(self, listener: socket.socket, job: int, answer: Answer, accept: Accept) -> None:
-        self._listener, self._job, self._answer, self._accept = listener, job, answer, accept
+    def __init__(
+        self,
+        listener: socket.socket,
+        job: int,
+        answer: Answer = lambda request: None,
+        accept: Accept = lambda request, channel: channel.socket.close(),
+        tls: Tls | None = None,
+        siblings: Sequence[socket.socket] = (),
+        address: Address | None = None,
+    ) -> None:
+        self.job, self.answer, self.accept, self.tls = job, answer, accept, tls
+        self.address = address or local_address(listener)
+        self.listener = None if listener.family == socket.AF_UNIX else listener
+        self._source = listener
+        self._siblings = {preamble(slot, tls): one for slot, one in enumerate(siblings, 1)}
         self._closed = threading.Event()
         self._callers: dict[socket.socket, _Caller] = {}  # the oldest first
+        self._reported: set[str] = set()
         self._selector = selectors.DefaultSelector()
-        listener.setblocking(False)
+        for one in (listener, *siblings):
+            one.setblocking(False)
         self._selector.register(listener, selectors.EVENT_READ)
         _open.add(self)
         self._thread = threading.Thread(target=self._run, name="gossip-server", daemon=True)
@@ -106,14 +126,14 @@ class Server:
         """Stop answering requests."""
         self._closed.set()
         with suppress(OSError):
-            self._listener.shutdown(socket.SHUT_RDWR)  # Wakes the thread.
+            self._source.shutdown(socket.SHUT_RDWR)  # Wakes the thread.
         self._thread.join()
         self.close_sockets()
         self._selector.close()
 
     def close_sockets(self) -> None:
         """Close the sockets in this process only; a forked child and its rank share them."""
-        for one in (self._listener, *self._callers):
+        for one in (self._source, *self._siblings.values(), *self._callers):
             one.close()
 
     def _run(self) -> None:
@@ -129,43 +149,74 @@ class Server:
                 self._release(connection).close()
 
     def _take_call(self) -> None:
+        caller = _Caller(time.monotonic() + CALLER_TIMEOUT)
         try:
-            connection, _ = self._listener.accept()
-        except OSError:
-            self._closed.wait(PAUSE)  # Too many files are open, or this server is closed.
+            if self.listener:
+                connection, _ = self.listener.accept()
+            else:
+                connection = socket.socket(fileno=socket.recv_fds(self._source, 1, 1)[1][0])
+                connection.set_inheritable(False)
+                caller.preamble = preamble(0, self.tls)
+        except (OSError, IndexError):
+            self._closed.wait(PAUSE)  # Too many files are open, or the port is closed.
             return
         connection.setblocking(False)
-        self._callers[connection] = _Caller(time.monotonic() + CALLER_TIMEOUT)
+        self._callers[connection] = caller
         self._selector.register(connection, selectors.EVENT_READ, connection)
 
     def _serve(self, connection: socket.socket) -> None:
         caller = self._callers[connection]
         try:
-            if caller.request is None:
-                self._read(connection, caller)
-            if caller.request is None:
-                return
-            caller.unsent = caller.unsent[connection.send(caller.unsent, socket.MSG_NOSIGNAL) :]
-            if caller.unsent:
-                return
-            if caller.welcome:
-                connection.settimeout(TIMEOUT)
-                self._accept(caller.request, self._release(connection))
+            caller.channel = caller.channel or self._route(connection, caller)
+            if caller.channel and self._converse(caller.channel, caller):
+                assert caller.request is not None
+                self._release(connection).settimeout(TIMEOUT)
+                self.accept(caller.request, caller.channel)
                 return
         except BlockingIOError:
+            writes = caller.channel and caller.channel.has_unsent
+            events = selectors.EVENT_WRITE if writes else selectors.EVENT_READ
+            self._selector.modify(connection, events, connection)
             return
         except Exception as error:  # Whatever a caller sends, the server must go on.
             log.debug("a request was dropped: %r", error)
         self._release(connection).close()
 
-    def _read(self, connection: socket.socket, caller: _Caller) -> None:
-        """Read a part of the request; once it is complete, prepare the answer."""
-        caller.request = _receive(connection, caller.received, self._job, MAX_REQUEST)
-        if caller.request is not None:
-            if (answer := self._answer(caller.request)) is None:
-                raise ValueError(caller.request)
-            caller.unsent, caller.welcome = encode(self._job, answer), bool(answer.get(WELCOME))
-            self._selector.modify(connection, selectors.EVENT_WRITE, connection)
+    def _route(self, connection: socket.socket, caller: _Caller) -> Channel | None:
+        """Read the preamble; returns the channel of a call for this rank, and passes others on."""
+        while missing := PREAMBLE.size - len(caller.preamble):
+            if not (more := connection.recv(missing)):
+                raise ConnectionResetError
+            caller.preamble += more
+        if caller.preamble == preamble(0, self.tls):
+            return Channel(connection, self.tls and self.tls.server)
+        if sibling := self._siblings.get(caller.preamble):
+            with suppress(BlockingIOError):  # That rank is stuck; the caller tries again.
+                socket.send_fds(sibling, [b"c"], [connection.fileno()])
+        return None
+
+    def _converse(self, channel: Channel, caller: _Caller) -> bool:
+        """Authenticate, read the request and send the answer; returns whether that accepts."""
+        if caller.request is None:
+            host = channel.socket.getpeername()[0].removeprefix("::ffff:")
+            try:
+                channel.handshake()
+            except ssl.SSLError as error:
+                self._report_wrong_secret(host, error)
+                raise
+            caller.request = channel.receive_message(self.job, MAX_REQUEST) | {"caller": host}
+            if (answer := self.answer(caller.request)) is None:
+                return False
+            channel.queue(encode(self.job, answer))
+            caller.welcome = bool(answer.get(WELCOME))
+        channel.flush()
+        return caller.welcome
+
+    def _report_wrong_secret(self, host: str, error: ssl.SSLError) -> None:
+        is_new = host not in self._reported and len(self._reported) < MAX_WARNINGS
+        if is_new and error.reason in ("TLSV1_ALERT_UNKNOWN_CA", "CERTIFICATE_VERIFY_FAILED"):
+            self._reported.add(host)
+            log.warning("gossip_hvd: refused %s, which has another GOSSIP_HVD_SECRET.", host)
 
     def _release(self, connection: socket.socket) -> socket.socket:
         if self._callers.pop(connection, None) is not None:
@@ -173,62 +224,7 @@ class Server:
         return connection
 
 
-def ask(
-    address: Address, job: int, request: Mapping[str, Any], timeout: float = TIMEOUT
-) -> tuple[dict[str, Any], socket.socket] | None:
-    """Send a request to a rank of a running job, and wait for the answer.
-
-    Returns:
-        The answer and the connection, which is open only if the answer accepts this caller. None if
-        no rank of this job answers at the address.
-    """
-    try:
-        connection = socket.create_connection(address, timeout=timeout)
-    except OSError:
-        return None
-    answer, received = None, bytearray()
-    with suppress(OSError, ValueError, RecursionError):
-        # A call to a local port at which nobody listens may be connected with itself.
-        if connection.getsockname() != connection.getpeername():
-            connection.sendall(encode(job, request), socket.MSG_NOSIGNAL)
-            while answer is None:
-                answer = _receive(connection, received, job, MAX_ANSWER)
-    if answer is None or not answer.get(WELCOME):
-        connection.close()
-    return None if answer is None else (answer, connection)
-
-
-def encode(job: int, content: Mapping[str, Any]) -> bytes:
-    """A request or an answer, as it is sent."""
-    text = json.dumps(content).encode()
-    return HEADER.pack(MARK, job, len(text)) + text
-
-
-def _receive(
-    connection: socket.socket, received: bytearray, job: int, limit: int
-) -> dict[str, Any] | None:
-    """Read once, and never past the end of a request or an answer; returns it if it is complete.
-
-    Raises:
-        OSError: if the connection has ended.
-        ValueError: if the sender is another program, or belongs to another job.
-    """
-    if not (more := connection.recv(min(_missing(received, job, limit), 1 << 16))):
-        raise ConnectionResetError
-    received += more
-    if _missing(received, job, limit):
-        return None
-    content = json.loads(received[HEADER.size :])
-    if not isinstance(content, dict):
-        raise ValueError(content)
-    return content
-
-
-def _missing(received: bytearray, job: int, limit: int) -> int:
-    """Bytes that are missing of the header, or else of the text."""
-    if len(received) < HEADER.size:
-        return HEADER.size - len(received)
-    mark, senders_job, length = HEADER.unpack_from(received)
-    if (mark, senders_job) != (MARK, job) or not 0 <= length <= limit:
-        raise ValueError(mark)
-    return int(HEADER.size + length - len(received))
+def local_address(listener: socket.socket) -> Address:
+    """Return the address at which a listener's own machine reaches it."""
+    host, port = listener.getsockname()[:2]
+    return "127.0.0.1" if host in ("0.0.0.0", "::") else host, port

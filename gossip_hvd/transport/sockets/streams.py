@@ -13,11 +13,14 @@ from __future__ import annotations
 
 import socket
 import struct
+import sys
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain
 from typing import NamedTuple, Protocol
+
+from gossip_hvd.transport.sockets.channel import NO_SIGPIPE, Channel
 
 HEADER = struct.Struct("<qqq")
 """The start of a frame: channel, tag and size of its message."""
@@ -48,6 +51,9 @@ BATCH = 64
 
 MIN_RTT = struct.Struct("148xI")
 """``tcpi_min_rtt`` in Linux's ``struct tcp_info``: microseconds, or all ones if it is unknown."""
+
+UNNAMED_OPTIONS = {"TCP_NOTSENT_LOWAT": 25} if sys.platform == "linux" else {}
+"""Numbers of socket options whose names conda-forge's Python 3.10 lacks."""
 
 _DISCARDED = memoryview(bytearray(FRAME))
 """Receives the data of frames that are not needed."""
@@ -120,27 +126,29 @@ class Connection:
     """One TCP connection to a peer; never blocks.
 
     Args:
-        connected: its socket.
+        channel: its socket, with or without TLS.
         peer: the rank at the other end.
         stream: its number among the connections to this rank.
         timeout: seconds without a TCP acknowledgment after which it counts as broken.
     """
 
-    def __init__(self, connected: socket.socket, peer: int, stream: int, timeout: float) -> None:
-        self.socket, self.peer, self.stream = connected, peer, stream
+    def __init__(self, channel: Channel, peer: int, stream: int, timeout: float) -> None:
+        connected = self.socket = channel.socket
+        self._channel, self.peer, self.stream = channel, peer, stream
         connected.setblocking(False)
         connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         # The sizes of the buffers are left to the kernel: setting one turns its autotuning off.
-        for option, value in (
-            (socket.TCP_NODELAY, 1),
-            # Linux's number: conda-forge's Python 3.10 is built without the name.
-            (getattr(socket, "TCP_NOTSENT_LOWAT", 25), FRAME),
-            (socket.TCP_USER_TIMEOUT, int(1000 * min(timeout, 86400))),
-            (socket.TCP_KEEPIDLE, 20),
-            (socket.TCP_KEEPINTVL, 1),
+        for name, value in (
+            ("TCP_NODELAY", 1),
+            ("TCP_NOTSENT_LOWAT", FRAME),
+            ("TCP_USER_TIMEOUT", int(1000 * min(timeout, 86400))),
+            ("TCP_KEEPIDLE", 20),
+            ("TCP_KEEPINTVL", 1),
         ):
-            with suppress(OSError):  # Sandboxes such as gVisor lack some of them.
-                connected.setsockopt(socket.IPPROTO_TCP, option, value)
+            # macOS lacks some of them, and so do sandboxes such as gVisor.
+            if (option := getattr(socket, name, UNNAMED_OPTIONS.get(name))) is not None:
+                with suppress(OSError):
+                    connected.setsockopt(socket.IPPROTO_TCP, option, value)
         self.unacknowledged: deque[_Frame] = deque()
         self.unsent = memoryview(b"")
         self._acknowledged = self._received = self._reported = 0
@@ -150,18 +158,17 @@ class Connection:
 
     def round_trip(self) -> float | None:
         """The shortest round trip that the kernel has seen, in seconds; None if it does not say."""
-        with suppress(OSError, struct.error):
+        with suppress(OSError, AttributeError, struct.error):
             info = self.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, MIN_RTT.size)
             (microseconds,) = MIN_RTT.unpack(info)
             return None if microseconds == 0xFFFFFFFF else float(microseconds / 1e6)
         return None
 
-    def begin(self, frame: _Frame) -> bool:
-        """Start to write a frame; returns False if the socket takes nothing now."""
-        if sent := self._send(frame.content):
-            self.unsent = memoryview(frame.content)[sent:]
-            self.unacknowledged.append(frame)
-        return sent > 0
+    def begin(self, frame: _Frame) -> None:
+        """Start to write a frame; ``resume`` writes what the socket does not take now."""
+        data = memoryview(self._channel.encrypt(frame.content))
+        self.unsent = data[self._send(data) :]
+        self.unacknowledged.append(frame)
 
     def resume(self) -> None:
         """Write the rest of the current frame, and acknowledge what has been received."""
@@ -169,12 +176,14 @@ class Connection:
             self.unsent = self.unsent[self._send(self.unsent) :]
         if self._reported < self._received and not self.unsent:
             self._reported = self._received
-            self.unsent = memoryview(Header(ACK, 0, 0, self._received, 0).pack())
+            self.unsent = memoryview(
+                self._channel.encrypt(Header(ACK, 0, 0, self._received, 0).pack())
+            )
             self.resume()
 
     def _send(self, data: bytes | memoryview) -> int:
         try:
-            return self.socket.send(data, socket.MSG_NOSIGNAL)
+            return self.socket.send(data, NO_SIGPIPE)
         except BlockingIOError:
             return 0
         except OSError:
@@ -195,9 +204,10 @@ class Connection:
         if self._header is not None and not receiver.needs(self.peer, self._header):
             # A duplicate was faster, or the channel is closed: the buffer is no longer ours.
             self._data, self._unfilled = None, _DISCARDED[: len(self._unfilled)]
-        for _ in range(BATCH):
+        last = self._channel.reads + BATCH
+        while self._channel.reads < last or self._channel.has_buffered:
             try:
-                count = self.socket.recv_into(self._unfilled)
+                count = self._channel.recv_into(self._unfilled, self._channel.reads < last)
             except BlockingIOError:
                 break
             except OSError:
@@ -294,16 +304,16 @@ def _spread(queue: deque[_Frame | _Uncut], connections: list[Connection]) -> Non
         if not (queue and ready):
             return
         connection = ready.popleft()
-        if connection.begin(_first_frame(queue)):
-            queue.popleft()
-            if not connection.unsent:
-                ready.append(connection)
+        connection.begin(_take_frame(queue))
+        if not connection.unsent:
+            ready.append(connection)
 
 
-def _first_frame(queue: deque[_Frame | _Uncut]) -> _Frame:
-    """The first frame of a queue, cut from its message if need be; it stays in the queue."""
+def _take_frame(queue: deque[_Frame | _Uncut]) -> _Frame:
+    """Remove the first frame from a queue, and cut it from its message if need be."""
     first = queue[0]
     if isinstance(first, _Frame):
+        queue.popleft()
         return first
     header = first.header
     frame = _Frame(header, header.pack() + first.rest[:FRAME])
@@ -312,5 +322,4 @@ def _first_frame(queue: deque[_Frame | _Uncut]) -> _Frame:
     else:
         first.transfer.done = True
         queue.popleft()
-    queue.appendleft(frame)
     return frame

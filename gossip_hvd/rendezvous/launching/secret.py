@@ -1,0 +1,31 @@
+"""Keeps the secret that ``launch`` gives its nodes if the user has set none."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from tempfile import NamedTemporaryFile
+
+from gossip_hvd.buffer.compiled import cache_folder
+from gossip_hvd.settings import SHORTEST_SECRET
+from gossip_hvd.transport.sockets.secret import new_secret
+
+
+def launch_secret() -> str:
+    """Return this user's secret, which is made at its first use.
+
+    It is kept in a private file, so that a later ``launch --join`` needs no secret in its command
+    line. Without such a file, the secret is that of this launch alone.
+    """
+    with suppress(OSError, RuntimeError, UnicodeError):
+        path = cache_folder() / "launch-secret"
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with NamedTemporaryFile("w", dir=path.parent) as draft, suppress(FileExistsError):
+            print(new_secret(), file=draft, flush=True)
+            os.link(draft.name, path)
+        with path.open() as file:
+            found, secret = os.fstat(file.fileno()), file.read(1024).strip()
+        is_private = found.st_uid == os.geteuid() and not found.st_mode & 0o077
+        if is_private and len(secret) >= SHORTEST_SECRET:
+            return secret
+    return new_secret()

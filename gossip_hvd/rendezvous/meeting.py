@@ -1,0 +1,245 @@
+"""Lets nodes that were started separately find each other, or a job that is already running.
+
+The first rank of every node listens, and calls the meeting address again and again with its
+*application*: its name, its settings and the endpoints of its ranks. No node needs to know that the
+address is its own. Whichever receives the calls collects the applications, and once there are
+enough, answers with the *roster* of the new job.
+
+If a rank of a running job receives the call, it answers with a description of that job instead. A
+running job also calls the meeting address itself, so a node that has restarted there finds the job
+even if all others are behind NAT. ``elastic/new_nodes.py`` is the job's side of both.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from gossip_hvd.errors import ConfigError, GossipError, NoJobError
+from gossip_hvd.failures.output import say
+from gossip_hvd.transport.sockets.channel import (
+    Address,
+    CallError,
+    Endpoint,
+    WrongSecretError,
+    call,
+)
+from gossip_hvd.transport.sockets.server import Server
+
+APPLY, INVITE = "may this node take part", "does a node wait here"
+"""Requests of a node that waits, and of a running job."""
+
+INTERVAL = 0.3
+"""Seconds between two calls of a node that waits."""
+
+EXPIRY = 15.0
+"""Seconds without a call after which a node no longer counts as waiting."""
+
+FIRST_REPORT, REPORT_INTERVAL = 2.0, 60.0
+"""Seconds after which a node says whom it waits for, and repeats it if nothing changes."""
+
+Json = dict[str, Any]
+
+
+class Meeting:
+    """One node's wait for the others; it answers at the node's port.
+
+    Args:
+        server: of the node's first rank.
+        application: has a random ``id``, the node's ``name``, an ``order`` among the nodes, the
+            ``facts`` that must be equal on all, the ``places`` of its ranks, and whether the user
+            has ``announced`` these.
+        addresses: a new job meets at the first one; a running job may answer at any.
+        nodes: how many nodes a new job has; None if this one may only join.
+        timeout: of a call.
+    """
+
+    def __init__(
+        self,
+        server: Server,
+        application: Json,
+        addresses: Sequence[Address],
+        nodes: int | None,
+        timeout: float,
+    ) -> None:
+        self._server, self._own, self._addresses = server, application, addresses
+        self._nodes, self._timeout = nodes, timeout
+        self._lock, self._over = threading.RLock(), threading.Event()
+        self._result: Json | GossipError = {}
+        self._waiting: dict[int, tuple[Json, float]] = {}  # by id, with the time of the last call
+        self._last_arrival, self._invited_at = 0.0, -EXPIRY
+        self._present, self._replies = [application["name"]], dict[Address, str]()
+        self._refused: set[str] = set()
+        server.answer = self._answer
+
+    def wait(self, seconds: float) -> Json:
+        """Return the ``roster`` of a new job, or the description of a running ``job``.
+
+        Both come with this node's ``application``, which a running job has given rank numbers.
+
+        Raises:
+            ConfigError: if the others have another secret, version or setting.
+            NoJobError: if the time is over, or the running job is full.
+        """
+        began = reported_at = time.monotonic()
+        reported = ""
+        if self._nodes == 1:
+            self._finish({"roster": [self._own]})
+        for address in self._addresses:
+            threading.Thread(target=self._apply, args=[address], daemon=True).start()
+        while not self._over.wait(INTERVAL):
+            now, status = time.monotonic(), self._status()
+            is_due = status != reported or now > reported_at + REPORT_INTERVAL
+            if now > began + seconds:
+                self._finish(NoJobError(f"gave up after {seconds:.0f} s of {status}"))
+            elif is_due and now > began + FIRST_REPORT:
+                say(f"gossip_hvd: {status}\n")
+                reported, reported_at = status, now
+        if isinstance(self._result, GossipError):
+            raise self._result
+        return {"application": self._own, **self._result}
+
+    def _finish(self, result: Json | GossipError) -> None:
+        with self._lock:
+            if not self._over.is_set():
+                self._result = result
+                self._over.set()
+
+    def _status(self) -> str:
+        with self._lock:
+            present = self._names() if self._waiting else self._present
+            replies = "".join(f" {Endpoint(*a)}: {text}." for a, text in self._replies.items())
+        if self._nodes is None:
+            return f"waiting for a running job. Is it still running?{replies}"
+        return (
+            f"waiting for {max(0, self._nodes - len(present))} more of {self._nodes} machines "
+            f"(present: {', '.join(present)}).{replies} This machine listens on port "
+            f"{self._server.address[1]}."
+        )
+
+    # Calls of this node ----------------------------------------------------------------------
+
+    def _apply(self, address: Address) -> None:
+        """Call one address until the meeting is over."""
+        request = {"what": APPLY, "dialed": address, "starts": address == self._addresses[0]}
+        while not self._over.is_set():
+            request["application"] = self._own
+            try:
+                server = self._server
+                answer, _ = call(Endpoint(*address), server.job, request, self._timeout, server.tls)
+                reply = self._hear(answer, address)
+            except WrongSecretError:
+                text = f"the machine at {Endpoint(*address)} has another GOSSIP_HVD_SECRET."
+                self._finish(ConfigError(f"{text} Give all machines the same one."))
+                return
+            except CallError as error:
+                reply = f"{error}"
+            with self._lock:
+                self._replies[address] = reply
+            self._over.wait(INTERVAL)
+
+    def _hear(self, answer: Mapping[str, Any], dialed: Address | None) -> str:
+        """Act on what the others say, and return it in words."""
+        if "refused" in answer:
+            self._finish((NoJobError if answer.get("full") else ConfigError)(answer["refused"]))
+        elif "roster" in answer and dialed:
+            # Nodes may know the meeting address by different names.
+            host, *_ = (one for one in answer["roster"] if one["id"] == answer["from"])
+            host.update(reached_at(host, dialed))
+            self._finish({"roster": answer["roster"]})
+        elif "job" in answer:
+            job = answer["job"]
+            own = next(place for rank, place, *_ in job["places"] if rank == job["rank"])
+            for row in job["places"] if dialed else ():
+                row[1] = [*dialed, row[1][2]] if row[1][:2] == own[:2] else row[1]  # type: ignore[misc]
+            self._finish({"job": job, "application": answer["application"]})
+        self._present = answer.get("present", self._present)
+        return f"{answer.get('status', 'a running job answers')}"
+
+    # Calls of others -------------------------------------------------------------------------
+
+    def _answer(self, request: Mapping[str, Any]) -> Json:
+        with self._lock:
+            if request["what"] == APPLY:
+                return self._register(request)
+            if request["what"] != INVITE or self._over.is_set():
+                return {}
+            self._invited_at = time.monotonic()
+            self._learn_address(request["dialed"])
+            if request.get("id") == self._own["id"]:
+                self._hear(request["reply"], None)
+            return {"application": self._own}
+
+    def _register(self, request: Mapping[str, Any]) -> Json:
+        theirs, now = seen_from(request["application"], request["caller"]), time.monotonic()
+        if theirs["id"] == self._own["id"]:
+            return {"status": "that is this machine"}
+        is_open = not self._over.is_set() and now > self._invited_at + EXPIRY
+        if is_open and self._nodes and request["starts"]:
+            if text := difference(self._own, theirs):
+                report_refusal(text, self._refused)
+                return {"refused": text}
+            self._learn_address(request["dialed"])
+            if theirs["id"] not in self._waiting:
+                self._last_arrival = now
+            self._waiting[theirs["id"]] = theirs, now
+            self._start_if_complete(self._nodes)
+            if not self._over.is_set():
+                return {"present": self._names(), "status": "reached"}
+        roster = self._result.get("roster", ()) if isinstance(self._result, dict) else ()
+        if any(one["id"] == theirs["id"] for one in roster):
+            return {"roster": roster, "from": self._own["id"]}
+        return {"status": "a job there takes no further machine now"}
+
+    def _start_if_complete(self, nodes: int) -> None:
+        """Count only nodes that have called since the last one came: others may have given up."""
+        alive = [one for one, at in self._waiting.values() if at >= self._last_arrival]
+        if len(alive) + 1 >= nodes:
+            others = sorted(alive[: nodes - 1], key=lambda one: (one["name"], one["places"]))
+            self._finish({"roster": sorted([self._own, *others], key=lambda one: one["order"])})
+
+    def _names(self) -> list[str]:
+        recent = (one for one, at in self._waiting.values() if at > time.monotonic() - EXPIRY)
+        return [one["name"] for one in (self._own, *recent)]
+
+    def _learn_address(self, dialed: Address) -> None:
+        if not self._own["announced"]:
+            self._own = reached_at(self._own, dialed)
+
+
+def reached_at(application: Json, address: Address) -> Json:
+    """Return the application with the address at which its first machine has been reached."""
+    first = application["places"][0][:2]
+    places = [[*address, one[2]] if one[:2] == first else one for one in application["places"]]
+    return application | {"places": places, "announced": True}
+
+
+def seen_from(application: Json, host: str) -> Json:
+    """Return the application with the host that its call came from, which NAT may have changed."""
+    own, port = application["places"][0][:2]
+    if application["announced"] or host == own:
+        return application
+    places = [
+        [host, port, one[2], [own]] if one[0] == own else one for one in application["places"]
+    ]
+    return application | {"places": places}
+
+
+def difference(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> str:
+    """Name the first fact in which two applications differ; empty if there is none."""
+    for name, value in ours["facts"].items():
+        if (other := theirs["facts"].get(name)) != value:
+            return (
+                f"the machines differ in {name}: {theirs['name']} has {other}, and {ours['name']} "
+                f"has {value}. Start all with the same."
+            )
+    return ""
+
+
+def report_refusal(text: str, reported: set[str]) -> None:
+    """Print why a node is refused, unless that is in ``reported`` already."""
+    if text not in reported:
+        reported.add(text)
+        say(f"gossip_hvd: a machine cannot take part: {text}\n")

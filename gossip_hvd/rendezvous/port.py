@@ -1,0 +1,132 @@
+"""Opens one TCP port on each machine of a node, which the machine's ranks share."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import secrets
+import socket
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from gossip_hvd import errors
+from gossip_hvd.errors import ConfigError, GossipError
+from gossip_hvd.transport.sockets.channel import Address, Endpoint, Tls, ask
+from gossip_hvd.transport.sockets.connect import WHO, bind
+from gossip_hvd.transport.sockets.server import PAUSE, Server, local_address
+from gossip_hvd.transport.world import Part
+
+RELEASE_TIMEOUT = 8.0
+"""Seconds for which a port in use is tried: the witness of an ended rank may still hold it."""
+
+
+class NodeRanks:
+    """The ranks of one node, before they are connected with other nodes.
+
+    Args:
+        mpi: MPI's module, or the sockets that replace it.
+        comm: the communicator of these ranks.
+
+    Attributes:
+        rank: this one's position in the node.
+        size: the number of ranks.
+    """
+
+    def __init__(self, mpi: Any, comm: Any) -> None:
+        self.rank, self.size = comm.Get_rank(), comm.Get_size()
+        self._part = Part(mpi, comm, range(self.size), self.rank)
+
+    def gather(self, compute: Callable[[], object]) -> list[Any]:
+        """Call a function on every rank, however long it takes, and return all its results.
+
+        Raises:
+            GossipError: on every rank, if the function has raised it on one.
+        """
+        try:
+            mine = [None, compute()]
+        except GossipError as error:
+            mine = [type(error).__name__, f"{error}"]
+        barrier = self._part.comm.Ibarrier()
+        while not barrier.Test():
+            time.sleep(0.005)
+        every = [json.loads(one) for one in self._part.allgather(json.dumps(mine).encode(), "init")]
+        for kind, text in every:
+            if kind:
+                raise getattr(errors, kind)(text)
+        return [value for _, value in every]
+
+
+def open_port(
+    ranks: NodeRanks, machine: object, address: Address, movable: bool, job: int, tls: Tls | None
+) -> tuple[Server, int]:
+    """Start this rank's server; all ranks of the node must call.
+
+    Args:
+        ranks: of this node.
+        machine: a value for JSON; ranks that give equal ones share a port.
+        address: the interface and port to listen at; an empty host stands for all interfaces.
+        movable: whether to take any free port if another node of this job has that one.
+        job: the number of the job.
+        tls: of the job's secret, if it has one.
+
+    Returns:
+        The server, and this rank's slot among those that share the port.
+
+    Raises:
+        ConfigError: on every rank, if a port cannot be opened.
+    """
+    machines = ranks.gather(lambda: machine)
+    sharing = [rank for rank, one in enumerate(machines) if one == machines[ranks.rank]]
+    slot, opened = sharing.index(ranks.rank), list[socket.socket]()
+
+    def listen() -> object:
+        opened.append(_listen_locally() if slot else _listen(address, movable, job, tls))
+        return os.fsdecode(opened[0].getsockname()) if slot else local_address(opened[0])
+
+    try:
+        names = ranks.gather(listen)
+    except GossipError:
+        for one in opened:
+            one.close()
+        raise
+    if not slot:
+        siblings = [socket.socket(socket.AF_UNIX) for _ in sharing[1:]]
+        for sibling, rank in zip(siblings, sharing[1:], strict=True):
+            sibling.connect(names[rank])
+        return Server(opened[0], job, tls=tls, siblings=siblings), slot
+    with opened[0] as local:
+        calls = local.accept()[0]
+    with suppress(OSError, ValueError):
+        os.unlink(names[ranks.rank])
+    return Server(calls, job, tls=tls, address=tuple(names[sharing[0]])), slot
+
+
+def _listen(address: Address, movable: bool, job: int, tls: Tls | None) -> socket.socket:
+    (host, port), deadline = address, time.monotonic() + RELEASE_TIMEOUT
+    while True:
+        try:
+            return bind(host, port)
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE or time.monotonic() > deadline:
+                where = Endpoint(host, port) if host else f"port {port}"
+                reason = f"{error.strerror}".partition(" (while")[0]
+                raise ConfigError(
+                    f"{socket.gethostname()} cannot listen on {where}: {reason}. Another "
+                    "job may use it, or torchrun itself, which takes 29500 without --standalone. "
+                    "Choose another by GOSSIP_HVD_LISTEN, or by --port of launch."
+                ) from None
+        if movable and ask((host or "127.0.0.1", port), job, {"what": WHO}, 1.0, tls):
+            return bind(host, 0)
+        time.sleep(5 * PAUSE)
+
+
+def _listen_locally() -> socket.socket:
+    """Listen for the rank that passes calls on. TMPDIR may be too long for a socket's name."""
+    listener, name = socket.socket(socket.AF_UNIX), f"gossip_hvd-{secrets.token_hex(16)}"
+    listener.bind(f"\0{name}" if sys.platform == "linux" else f"/tmp/{name}")
+    listener.listen(1)
+    return listener
