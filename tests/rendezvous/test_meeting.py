@@ -1,0 +1,149 @@
+"""Nodes that wait for each other at one address; each is a thread with a port of its own."""
+
+from __future__ import annotations
+
+import os
+import socket
+import stat
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+from launch import SLOWER
+
+from gossip_hvd.cli import main
+from gossip_hvd.errors import ConfigError, NoJobError, PeerLostError
+from gossip_hvd.rendezvous import connectivity, meeting, port
+from gossip_hvd.rendezvous.arrival import arrive
+from gossip_hvd.rendezvous.launching.secret import launch_secret
+from gossip_hvd.rendezvous.meeting import Meeting
+from gossip_hvd.settings import setting, shared_settings
+from gossip_hvd.transport.sockets.communicator import Network
+from gossip_hvd.transport.sockets.connect import Mesh
+from gossip_hvd.transport.sockets.secret import new_secret, tls_of
+from gossip_hvd.transport.sockets.server import Server
+
+SECRET = new_secret()
+LONG = 30 * SLOWER
+
+
+@pytest.fixture
+def stack(monkeypatch):
+    monkeypatch.setattr(meeting, "INTERVAL", 0.02)
+    monkeypatch.setattr(meeting, "FIRST_REPORT", 0.0)
+    with ExitStack() as one:
+        yield one
+
+
+@pytest.fixture
+def pool():
+    with ThreadPoolExecutor(4) as one:
+        yield one
+
+
+def node(stack, name, address=None, nodes=2, secret=SECRET, version="1", listener=None):
+    """A meeting whose node believes that its address is 127.0.0.9."""
+    server = Server(listener or socket.create_server(("127.0.0.1", 0)), 0, tls=tls_of(secret))
+    stack.callback(server.close)
+    application = {"id": ord(name), "name": name, "order": 0, "announced": False}
+    application |= {
+        "facts": {"the version": version},
+        "places": [["127.0.0.9", server.address[1], 0]],
+    }
+    return Meeting(server, application, [address or server.address], nodes, 5.0), server.address
+
+
+def test_nodes_come_in_any_order_and_say_whom_they_wait_for(stack, pool, capfd) -> None:
+    reserved = socket.socket()
+    reserved.bind(("127.0.0.1", 0))
+    address = reserved.getsockname()
+    c, of_c = node(stack, "c", address, 3)
+    waits, said = [pool.submit(c.wait, LONG)], ""
+    while "2 more of 3 machines (present: c)" not in said or "refused" not in said:
+        said += capfd.readouterr().err
+    reserved.listen()
+    waits.append(pool.submit(node(stack, "z", address, 3, listener=reserved)[0].wait, LONG))
+    while "1 more of 3 machines (present: z, c)" not in said:
+        said += capfd.readouterr().err
+    waits.append(pool.submit(node(stack, "b", address, 3)[0].wait, LONG))
+    first, *others = (wait.result()["roster"] for wait in waits)
+    assert others == [first, first]
+    assert [one["name"] for one in first] == ["z", "b", "c"]
+    assert first[0]["places"] == [[*address, 0]]
+    assert first[2]["places"] == [[*of_c, 0, ["127.0.0.9"]]]
+
+
+def test_a_node_that_has_given_up_is_not_counted(stack, pool) -> None:
+    host, address = node(stack, "a", nodes=3)
+    waits = [pool.submit(host.wait, LONG)]
+    with pytest.raises(NoJobError, match=r"gave up after 0 s of waiting for . more of 3"):
+        node(stack, "x", address, 3)[0].wait(0.4)
+    time.sleep(0.1 * SLOWER)  # Its last call is over.
+    waits += [pool.submit(node(stack, name, address, 3)[0].wait, LONG) for name in "bc"]
+    assert [one["name"] for one in waits[0].result()["roster"]] == ["a", "b", "c"]
+
+
+def test_a_node_that_differs_is_refused_and_the_others_go_on_waiting(stack, pool, capfd) -> None:
+    host, address = node(stack, "a")
+    wait = pool.submit(host.wait, LONG)
+    with pytest.raises(ConfigError, match="has another GOSSIP_HVD_SECRET"):
+        node(stack, "b", address, secret=SECRET[::-1])[0].wait(LONG)
+    with pytest.raises(ConfigError, match="differ in the version: b has 2, and a has 1"):
+        node(stack, "b", address, version="2")[0].wait(LONG)
+    assert "differ in the version: b has 2, and a has 1" in capfd.readouterr().err
+    assert node(stack, "c", address)[0].wait(LONG)["roster"] == wait.result()["roster"]
+
+
+def test_a_pair_that_cannot_connect_ends_the_job_on_all_nodes(stack, pool, monkeypatch) -> None:
+    monkeypatch.setattr(connectivity, "GRACE", -4.0)
+    listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(3)]
+    closed = [stack.enter_context(socket.socket()) for _ in range(2)]
+    for one in closed:
+        one.bind(("127.0.0.1", 0))
+    addresses = dict(enumerate(one.getsockname() for one in (listeners[0], *closed)))
+    ranks = [Mesh(rank, addresses, 0, one) for rank, one in enumerate(listeners)]
+    names = dict(enumerate("abc"))
+    waits = [pool.submit(connectivity.require_connected, one, names, (), LONG) for one in ranks]
+    for wait in waits:
+        pattern = r"[bc] and [bc] cannot connect.*127.0.0.1:\d+ \(.*GOSSIP_HVD_ANNOUNCE"
+        with pytest.raises(PeerLostError, match=pattern):
+            wait.result()
+
+
+@pytest.mark.parametrize(
+    ("variables", "says"),
+    [
+        ({}, "MEET needs GOSSIP_HVD_SECRET"),
+        ({"SECRET": "my own password"}, r"SECRET=\.\.\.: expected at least 24 characters"),
+        ({"SECRET": SECRET, "LISTEN": "port"}, "expected a port, or address:port"),
+        ({"SECRET": SECRET, "NODES": "a:1"}, "jobs that `launch` does not start"),
+        ({"SECRET": SECRET}, r"cannot listen on port \d+: Address already in use\. Another job"),
+    ],
+)
+def test_settings_that_cannot_work_are_refused(stack, monkeypatch, variables, says) -> None:
+    monkeypatch.setattr(port, "RELEASE_TIMEOUT", 0.0)
+    taken = stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
+    for name, value in (variables | {"MEET": f"127.0.0.1:{taken}"}).items():
+        monkeypatch.setenv(f"GOSSIP_HVD_{name}", value)
+    alone = Network.alone()
+    with pytest.raises(ConfigError, match=says):
+        arrive(alone, alone.COMM_WORLD, "continue")
+
+
+def test_the_command_makes_a_secret_that_is_neither_shown_nor_sent(monkeypatch, capsys) -> None:
+    assert main(["secret"]) == 0
+    secret = capsys.readouterr().out
+    monkeypatch.setenv("GOSSIP_HVD_SECRET", secret)
+    assert setting("SECRET") == secret.strip() != new_secret()
+    assert main(["info", "--json"]) == 0
+    assert secret.strip() not in f"{capsys.readouterr()}{shared_settings()}"
+
+
+def test_launch_keeps_its_secret_in_a_private_file(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", f"{tmp_path}")
+    secret = launch_secret()
+    (file,) = (tmp_path / "gossip_hvd").iterdir()
+    assert (launch_secret(), stat.S_IMODE(file.stat().st_mode)) == (secret, 0o600)
+    os.chmod(file, 0o644)
+    assert launch_secret() != secret
