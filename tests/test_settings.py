@@ -225,7 +225,7 @@ def test_messages_are_small_until_the_link_is_known(
     options: dict[str, int], largest: int, first: int
 ) -> None:
     made = EngineOptions.take(dict(options))
-    assert (made.largest, made.traffic().piece(largest, 1.0)) == (largest, first)
+    assert (made.largest, made.traffic().piece_size(largest, 1.0)) == (largest, first)
 
 
 @pytest.mark.parametrize("chunk_bytes", [65, 100, 1_000_001])

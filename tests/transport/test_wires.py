@@ -49,7 +49,8 @@ def a_short_message_is_an_error(wire):
         with pytest.raises(PeerLostError, match="5 bytes"):
             yield [wire.receive(0, 4, np.zeros(5, np.uint8))]
     else:
-        yield [wire.send(1, 4, np.zeros(4, np.uint8))]
+        wire.send(1, 4, np.zeros(4, np.uint8))  # It need not ever complete.
+        yield []
 
 
 CHECKS = [
