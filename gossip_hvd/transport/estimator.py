@@ -1,4 +1,8 @@
-"""Estimates the bandwidth, latency and congestion of a link, from which its window follows."""
+"""Estimates the bandwidth, latency and congestion of a link, from which its window follows.
+
+The constants of the short queue (``LinkEstimator.short_queue``) answer to BBR and to late polls.
+Virtual time has neither, so judge a change to them by ``python -m benchmarks.curve.compare``.
+"""
 
 from __future__ import annotations
 

@@ -48,8 +48,9 @@ above the second number for all peers together."""
 UNEVEN_RATIO = 1.25
 """Shares are uneven if one is so many times as large as another."""
 
-SHALLOW_QUEUE, HALF, DEEP_QUEUE = 0.4, 0.5, 3.0
-"""Multiples of ``QUEUE_TIME``; see ``Sharing.of``."""
+SHALLOW_QUEUE, DEEP_QUEUE = 0.4, 3.0
+"""Multiples of ``QUEUE_TIME``; see ``Sharing.of``. Both are tuned on the testbed: virtual time has
+neither late polls nor several connections to a peer."""
 
 Flow = tuple[int, int, int]
 """Flight, stage and peer."""
@@ -100,7 +101,7 @@ class Sharing(NamedTuple):
         if ordered:
             return cls(depth=SHALLOW_QUEUE if len(loads) > 1 else DEEP_QUEUE)
         uneven = max(loads) > UNEVEN_RATIO * min(loads)
-        return cls(min(loads) / sum(loads), uneven, HALF if uneven else 1.0)
+        return cls(min(loads) / sum(loads), uneven, SHALLOW_QUEUE if uneven else 1.0)
 
 
 ONE_PEER = Sharing()
@@ -265,7 +266,8 @@ class Traffic:
         if self.link.short_queue:
             return max(MIN_PIECES * piece, self.link.window)
         fewest = min(MIN_PIECES / sharing.smallest, MAX_PIECES)
-        fair = fewest * (HALF * min(piece, EAGER) if sharing.uneven else piece)
+        # With uneven shares one small piece is enough for the smallest, so the queue stays short.
+        fair = fewest * (min(piece, EAGER) / MIN_PIECES if sharing.uneven else piece)
         depth = sharing.depth
         return round(
             max(min(1, depth) * min_window, self.link.window_for(depth * QUEUE_TIME), fair)

@@ -433,6 +433,17 @@ def test_requests_tell_a_peer_whether_the_link_is_congested(rates, short) -> Non
     assert [link.traffic.link.short_queue for link in links] == [short, short]
 
 
+def test_a_rise_of_the_latency_is_limited_and_fades_on_a_long_link() -> None:
+    link = ModelledLink(0.01)
+    link.run(25e6, 5.0)
+    link.latency = 0.8
+    link.run(25e6, 20.0)
+    assert 0.2 < link.traffic.link.latency <= 0.5
+    link.latency = 0.01
+    link.run(25e6, 200.0)
+    assert link.traffic.link.latency == 0.01
+
+
 def test_a_straggler_is_not_taken_for_latency() -> None:
     link = ModelledLink(1e-4)
     for _ in range(5):
