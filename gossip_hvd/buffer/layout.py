@@ -10,6 +10,15 @@ range is cut in several ways, each a list of byte offsets:
   one dtype and, for every size of a node, one owner. It is one message and is mixed as a whole.
 
 So a cell of a large parameter lies in this parameter alone, and is sent and mixed in place.
+
+Published hierarchical gossip sends the whole model through one rank of each node. But the ranks of
+a node hold equal weights, so each can send a share: the mathematics is the same, and every core and
+network interface is used. Shares are byte ranges, not segments, because one block may be a quarter
+of a model. If nodes differ in size, each overlap of two shares is a message.
+
+A site's shares are interleaved in stripes. TCP restarts slowly on a connection that has paused, and
+this way all of a site's connections are used throughout backward. Nodes of a flat network keep one
+range a rank, as their stored states have it.
 """
 
 from __future__ import annotations

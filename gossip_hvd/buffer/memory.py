@@ -4,6 +4,10 @@ A layout gives every parameter an address, but a parameter keeps the storage tha
 it. So neighbours in the address space may be far apart in memory. A range of addresses either is a
 *stretch*, which lies in one piece of memory and is used in place, or it is copied to and from
 memory of the caller.
+
+So a parameter may be saved, shared, copied and replaced as without this library. Tensors with gaps
+or changed strides are copied and copied back. Under PyTorch every write tells autograd, so that a
+misuse ends in PyTorch's own error.
 """
 
 from __future__ import annotations

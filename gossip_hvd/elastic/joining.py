@@ -12,6 +12,8 @@ A rank that is behind only takes over a higher H. So soon all ranks have the sam
 this commit. There the oldest node sends its state to the new one, and a ballot adds the new node to
 the view (see ``ballot``). New nodes are not connected to each other, so they join one at a time:
 the next one first connects to the one before.
+
+A barrier at every commit would cost time in each step, so ranks wait only if a new node is ready.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """The engine's one agreement: ranks tell each other a few numbers, and each keeps the largest.
 
 A vote is the largest of the objections. Its uses differ only in who tells whom.
+
+Settings, reports and SIGTERM have agreements of their own, since they block, are not awaited, or
+run on the watchdog's thread.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Keeps the last events of one model's transfers on this rank, for profiles and post-mortems."""
+"""Keeps the last events of one model's transfers on this rank, for profiles and post-mortems.
+
+An observer makes the recorder keep all events, together with a few marks: a round begins, the
+program's thread enters or leaves rounds, it waits for its node. That is the whole contract between
+the engine and ``observe/``. Without an observer it costs one comparison for each event.
+"""
 
 from __future__ import annotations
 

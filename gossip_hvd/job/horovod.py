@@ -1,4 +1,10 @@
-"""Starts the Horovod of one framework, inside the node or across the world."""
+"""Starts the Horovod of one framework, inside the node or across the world.
+
+Horovod runs inside the node (scope ``"node"``). Its one background thread joins a blocking
+agreement of its whole world in every cycle, whatever process sets exist. With a world-wide Horovod,
+a small all-reduce inside a node waits for the other nodes' traffic, and a stopped rank stops every
+node. Scope ``"world"`` is for scripts that call Horovod's own world operations.
+"""
 
 from __future__ import annotations
 

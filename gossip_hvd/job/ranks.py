@@ -1,4 +1,9 @@
-"""Ranks and nodes of the running job: ``rank`` and ``size`` count all ranks of all machines."""
+"""Ranks and nodes of the running job: ``rank`` and ``size`` count all ranks of all machines.
+
+Scripts shard their data and scale learning rates by these two. ``local_*`` and ``cross_*`` mean
+physical machines, since scripts choose GPUs by them. So the nodes of gossip have names of their
+own.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The factor for this rank's gradients when ranks have batches of different sizes."""
+"""The factor for this rank's gradients when ranks have batches of different sizes.
+
+It is applied before any average. ``shares.py`` computes the sizes, and ``adapter/speeds.py`` says
+how all ranks change them at the same batch.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The nodes of a job: which ranks belong to which node."""
+"""The nodes of a job: which ranks belong to which node.
+
+A site is one node whose ranks span machines (``Cluster.machines``). So every method, timing and
+framework sends one copy over an uplink, without a second engine. Checkpoint files and device meshes
+belong to machines (``Cluster.flat``), which share no disk and no memory.
+"""
 
 from __future__ import annotations
 

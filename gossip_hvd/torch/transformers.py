@@ -4,6 +4,10 @@
 
 ``GossipCallback`` serves every trainer, on its own DDP path. ``Trainer`` and ``TrainingArguments``
 replace Hugging Face's classes under ``horovodrun`` or ``launch``, and train without DDP.
+
+Hugging Face gives callbacks no DDP wrapper, so PyTorch's hook for module registration reports it.
+After an ``evaluate`` there may be none; the callback then broadcasts the weights and lends the
+model a ``no_sync``.
 """
 
 from __future__ import annotations
