@@ -274,7 +274,7 @@ def test_a_slow_link_moves_the_messages_of_all_peers_in_proportion() -> None:
 
 
 @pytest.mark.parametrize(
-    ("peers", "pieces", "size"), [([1], 4, 1 << 18), ([1, 2], 2, 1 << 18), ([1, 1, 1, 2], 6, EAGER)]
+    ("peers", "pieces", "size"), [([1], 4, 1 << 18), ([1, 2], 2, 1 << 18), ([1, 1, 1, 2], 4, EAGER)]
 )
 def test_only_uneven_parts_get_small_pieces_from_the_first_cell_on(peers, pieces, size):
     wire, first = ScriptedWire(), Message(1, 7, data(16 * size))
