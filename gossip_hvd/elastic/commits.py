@@ -209,5 +209,5 @@ class Joining(Commits):
         for model in self._state.models():
             engine = model.engine
             found["method"], found["options"] = str(model.method), str(model.options)
-            found["a model of"] = fingerprint(engine.ctx.layout)
+            found["a model of"] = fingerprint(engine.layout)
         return found
