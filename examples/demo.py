@@ -39,7 +39,7 @@ from gossip_hvd.rendezvous.launching.hosts import MPIRUN
 EXAMPLE = Path(__file__).with_name(sys.argv[1] if sys.argv[1:] else "torch_digits.py")
 PLOT = Path(__file__).resolve().parents[1] / "build" / "demo.png"
 RANKS = 4
-SEEDS = (0, 1)
+SEEDS = (0, 1, 2)
 EPOCHS = 10
 MEGABITS, ROUND_TRIP = 25, 20
 EXACT, ADVICE = 'method="allreduce"', 'timing="delayed", wire_dtype="int4"'
@@ -87,7 +87,7 @@ def main() -> int:
     console.print(
         f"{RANKS} nodes learn to read handwritten digits over an EMULATED link of {MEGABITS} "
         f"Mbit/s and {ROUND_TRIP} ms: {EPOCHS} epochs, {len(SEEDS)} seeds. With PyTorch this takes "
-        "about two minutes on two cores.",
+        "about three minutes on two cores.",
         highlight=False,
     )
     try:
