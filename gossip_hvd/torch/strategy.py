@@ -6,6 +6,7 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from copy import copy
 from functools import partial
 from typing import Any, TypeVar
 
@@ -15,12 +16,13 @@ from torch.nn.parallel import DistributedDataParallel
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.adapter.registry import run_all_pending
-from gossip_hvd.errors import ConfigError
+from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.averaging import average_parameters
 from gossip_hvd.torch.buffers import broadcast_model
 from gossip_hvd.torch.distributed import init_process_group, wait_for_all
+from gossip_hvd.torch.operations import dtensors
 
 T = TypeVar("T")
 MODULES = {
@@ -319,6 +321,44 @@ class Gossiping:
             assert self.model is not None
             hvd.DistributedOptimizer(optimizer, self.model.named_parameters(), **self._options)
 
+    # Checkpoints: rank 0 alone writes the file, so it must hold whole tensors of a sharded model --
+
+    def lightning_module_state_dict(self) -> dict[str, Any]:
+        """The model's state, with shards gathered from this rank's node; all ranks call this."""
+        state = dtensors.state_of(self.lightning_module)
+        state.update({name: _gathered(value) for name, value in state.items()})
+        return state
+
+    def optimizer_state(self, optimizer: Any) -> dict[str, Any]:
+        """An optimizer's state, with shards gathered from this rank's node; all ranks call this."""
+        if not any(map(dtensors.is_dtensor, _parameters(optimizer))):
+            return super().optimizer_state(optimizer)  # type: ignore[misc,no-any-return]
+        saved = dtensors.state_of(getattr(optimizer, "optimizer", optimizer))
+        of_each = saved["state"].items()
+        whole = {i: {name: _gathered(value) for name, value in one.items()} for i, one in of_each}
+        return {**saved, "state": whole}
+
+    def load_model_state_dict(self, checkpoint: Any, *args: Any, **kwargs: Any) -> None:
+        """Load a checkpoint's model; each rank takes its shards."""
+        own, state = dtensors.state_of(self.lightning_module), copy(checkpoint["state_dict"])
+        state.update({name: _sharded_like(own.get(name), value) for name, value in state.items()})
+        load = super().load_model_state_dict  # type: ignore[misc]
+        load({**checkpoint, "state_dict": state}, *args, **kwargs)
+
+    def load_optimizer_state_dict(self, checkpoint: Any) -> None:
+        """Load a checkpoint's optimizers; each rank takes its shards."""
+        states = []
+        for optimizer, saved in zip(self.optimizers, checkpoint["optimizer_states"], strict=False):
+            if any(map(dtensors.is_dtensor, own := _parameters(optimizer))):
+                sharded = {
+                    i: {name: _sharded_like(own[i], value) for name, value in one.items()}
+                    for i, one in saved["state"].items()
+                }
+                saved = {**saved, "state": sharded}
+            states.append(saved)
+        load = super().load_optimizer_state_dict  # type: ignore[misc]
+        load({**checkpoint, "optimizer_states": states})
+
     # World-wide operations ------------------------------------------------------------------
 
     def barrier(self, name: str | None = None) -> None:
@@ -347,6 +387,33 @@ class Gossiping:
             torch.distributed.all_reduce(tensor := tensor.clone(), op, group)
             return tensor / group.size() if name == "mean" else tensor
         return hvd.allreduce(tensor, op=getattr(hvd, REDUCTIONS.get(name, name.capitalize())))
+
+
+def _parameters(optimizer: Any) -> list[torch.Tensor]:
+    return [p for group in optimizer.param_groups for p in group["params"]]
+
+
+def _gathered(value: Any) -> Any:
+    """A sharded tensor as a whole one on the host; any other value as it is."""
+    return value.full_tensor().cpu() if dtensors.is_dtensor(value) else value
+
+
+def _sharded_like(target: Any, saved: Any) -> Any:
+    """A saved tensor, sharded as the target is if they have one shape; otherwise as it is.
+
+    Raises:
+        CheckpointError: if the checkpoint holds one rank's shard, as earlier versions wrote it.
+    """
+    if dtensors.is_dtensor(saved):
+        raise CheckpointError(
+            "this checkpoint holds only rank 0's shards of a sharded model, so no run can resume "
+            "from it. Checkpoints that this version writes hold the whole model."
+        )
+    if not (dtensors.is_dtensor(target) and getattr(saved, "shape", None) == target.shape):
+        return saved
+    from torch.distributed.tensor import distribute_tensor  # Older versions have no such module.
+
+    return distribute_tensor(saved, target.device_mesh, target.placements)
 
 
 def _is_world(group: Any) -> bool:
