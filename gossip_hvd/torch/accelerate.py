@@ -201,7 +201,10 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
         if not is_distributed(optimizer):
             named = self._names(optimizer)
             all_named = len(named) == len(set(_parameters(optimizer)))
-            hvd.DistributedOptimizer(optimizer, named if all_named else None, **self._gossip)
+            of_ddp = self.ddp_handler
+            unused = bool(of_ddp and (of_ddp.find_unused_parameters or of_ddp.static_graph))
+            options: dict[str, Any] = {"find_unused_parameters": unused, **self._gossip}
+            hvd.DistributedOptimizer(optimizer, named if all_named else None, **options)
         self._distributed.add(optimizer)
 
     def _find_optimizers(self) -> None:
@@ -265,11 +268,13 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
 
     @contextmanager
     def no_sync(self, model: Any) -> Iterator[None]:
-        """Let backward passes accumulate gradients without averaging them."""
+        """Let the optimizers of this model accumulate gradients without averaging them."""
         self._find_optimizers()
+        own = {*model.parameters()} if isinstance(model, torch.nn.Module) else None
         with ExitStack() as stack:
             for optimizer in filter(is_distributed, self._distributed):
-                stack.enter_context(optimizer.gossip.no_sync())
+                if own is None or not own.isdisjoint(_parameters(optimizer)):
+                    stack.enter_context(optimizer.gossip.no_sync())
             yield
 
     @contextmanager

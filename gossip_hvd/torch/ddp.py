@@ -144,7 +144,8 @@ def attach(
         current.process_sets["torch"] = torchrun.own_set(current.cluster.nodes)
         if current.cluster.machines and any(dtensors.is_dtensor(p) for _, p in named):
             current.shard_set = torchrun.own_set(counterparts(current) or current.cluster.nodes)
-    unused = not reducers or any(one.finds_unused for one in reducers)
+    unused = bool(options.pop("find_unused_parameters", False))
+    unused |= not reducers or any(one.finds_unused for one in reducers)
     reduction = ReductionOptions(
         NoneCompressor,
         backward_passes_per_step,

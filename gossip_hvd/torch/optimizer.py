@@ -45,6 +45,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     method: str | Method | None = None,
     segments: Segments = "blocks",
     weight_copies: str | Iterable[str] | None = None,
+    find_unused_parameters: bool = False,
     recipe: RecipeName | None = None,
     timing: Timing | None = None,
     wire_dtype: WireDtype | None = None,
@@ -84,6 +85,8 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         weight_copies: the keys of ``optimizer.state[parameter]`` that hold copies of the weights,
             such as master weights; they are sent and mixed too. By default new optimizers of the
             same class take some steps on a small matrix to find them; ``()`` says there are none.
+        find_unused_parameters: as in DDP, a gradient stays None if no rank of the node has computed
+            it (under all-reduce, no rank at all). By default it becomes zero, as in Horovod.
         recipe: a tested combination, in place of ``method``. ``"accurate"`` is an all-reduce of
             gradients quantized to 7 bits, so all nodes keep equal weights. With
             ``timing="delayed"``, also if ``"auto"`` chooses that, it sends 4 bits instead of 7.
@@ -137,6 +140,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         gradient_predivide_factor,
         sparse_as_dense,
         _groups_of(named, num_groups, groups),
+        find_unused_parameters=bool(find_unused_parameters),
     )
     # Ours concern what happens between nodes; the method must suit the optimizer.
     options |= specified(

@@ -362,9 +362,37 @@ def split_between_processes() -> None:
         assert mine == [2 * rank, 2 * rank + 1], mine
 
 
+def no_sync_concerns_its_model_only() -> None:
+    (maker, of_maker, *_), (critic, *_) = prepared(4), prepared()
+    with accelerator.no_sync(critic):
+        accelerator.backward(critic(maker(torch.randn(8, 4) + rank)).square().mean())
+        of_maker.optimizer.step()
+    assert of_maker.optimizer.gossip.round == 1
+    assert accelerator._optimizers[-1].optimizer.gossip._model.engine.pending == 0
+    assert_equal(maker)
+
+
+def a_head_that_no_rank_uses_stays_as_it_is() -> None:
+    handler = utils.DistributedDataParallelKwargs(find_unused_parameters=True)
+    for method in ("crossover", "allreduce"):
+        finding = GossipAccelerator(gossip={"method": method}, kwargs_handlers=[handler], cpu=True)
+        heads = torch.nn.ModuleList(torch.nn.Linear(4, 2) for _ in range(2))
+        heads, optimizer = finding.prepare(heads, torch.optim.AdamW(heads.parameters(), 0.1))
+        with finding.join_uneven_inputs([heads], even_batches=False):
+            for step in range(3 + rank):
+                optimizer.zero_grad()
+                finding.backward(heads[step > 0](torch.randn(8, 4)).square().mean())
+                optimizer.optimizer.step()
+                if step == 0:
+                    resting = heads[0].weight.detach().clone()
+        torch.testing.assert_close(heads[0].weight, resting, atol=1e-7, rtol=0)
+        assert_equal(heads)
+
+
 USES = [
     accumulation_clipping_and_schedules,
     no_sync_by_hand,
+    no_sync_concerns_its_model_only,
     two_models_and_optimizers,
     weights_by_safetensors,
     state_saved_and_loaded,
@@ -385,6 +413,7 @@ USES = [
     the_main_process_may_take_long,
     each_rank_gets_a_gpu,
     what_has_no_effect_is_named,
+    a_head_that_no_rank_uses_stays_as_it_is,
     the_program_goes_on_after_end_training,
 ]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
 import torch
@@ -20,7 +20,8 @@ class DdpReduction(NodeReduction):
     """Reduces in one order on all ranks, since gloo and NCCL match operations by their order.
 
     A forward pass decides whether its backward pass reduces, and with ``find_unused_parameters``
-    a gradient that nobody has computed stays None.
+    a gradient that nobody has computed stays None. ``any_joined`` tells whether a rank of the job
+    has followed the last reduction in ``join``.
     """
 
     def __init__(
@@ -30,9 +31,11 @@ class DdpReduction(NodeReduction):
         reducers: Reducers,
         listener: Listener,
         model: Model,
+        any_joined: Callable[[], bool | None],
     ) -> None:
         super().__init__(named, options, reducers, listener)
         self._model, self._pause, self._expected = model, ExitStack(), False
+        self._following, self._any_joined = False, any_joined
         self._complete_bundles: set[int] = set()
         self._queue: list[Bundle] | None = None
 
@@ -49,6 +52,14 @@ class DdpReduction(NodeReduction):
         self._pause.close()
         with super().paused(), self._pause:
             yield
+
+    def follow(self) -> None:
+        """Take part in one reduction without data; this rank's zeros count as unused."""
+        self._following = True
+        try:
+            super().follow()
+        finally:
+            self._following = False
 
     def _forget(self) -> None:
         super()._forget()
@@ -82,16 +93,22 @@ class DdpReduction(NodeReduction):
             super()._reduce()
             return
         members = [p for bundle in self._bundles for _, p in bundle.members]
-        used = torch.tensor([p.grad is not None for p in members], dtype=torch.int32, device="cpu")
+        mine = [p.grad is not None and not self._following for p in members]
+        used = torch.tensor(mine, dtype=torch.int32, device="cpu")
         model, name = self._model, f"{self._reducers.prefix}.used"
         everywhere = model.method.needs.replicated and not model.session.stays_alone
-        if everywhere:  # It travels beside the last gradients.
+        everywhere &= not model.delegated  # Then the process set has all ranks.
+        handle = None
+        if everywhere and not self._following:  # It travels beside the last gradients.
             flags, submit = [used.numpy()], model.session.operations.submit
             handle = submit("allreduce", name, flags, [used.shape], flags, op="max")
         super()._reduce()
-        if everywhere:
+        if handle is not None:
             handle.wait()
-        elif self._process_set is not None:
+        if everywhere and (self._following or self._any_joined()):
+            # A rank in ``join`` gets no result, so all ranks go by the averaged gradients.
+            used, everywhere = torch.zeros_like(used), False
+        elif not everywhere and self._process_set is not None:
             how = {"name": name, "op": horovod.Max, "process_set": self._process_set}
             awaited = self._reducers.awaited("find unused parameters")
             watched(horovod.allreduce_async_(used, **how), lambda: awaited)

@@ -76,8 +76,8 @@ class Training:
         self._reducers = Reducers(model, options.op)
         self.loss = NodeLoss(self._reducers)
         self.reduction = (
-            DdpReduction(named, options, self._reducers, self, model)
-            if options.as_ddp
+            DdpReduction(named, options, self._reducers, self, model, weakly(self._any_joined))
+            if options.as_ddp or options.find_unused_parameters
             else NodeReduction(named, options, self._reducers, self)
         )
         self._steps = StepHooks(self)
@@ -250,6 +250,11 @@ class Training:
         by_id = {id(p): float(group["lr"]) for group in groups for p in group["params"]}
         # Zero for one that the program has taken out of the groups: it is not trained.
         return [by_id.get(id(p), 0.0) for p in self.parameters.of_fields]
+
+    def _any_joined(self) -> bool:
+        """Whether a rank of the job has only followed the last reduction, in ``join``."""
+        job = self.model.session
+        return job.operations.shadowed(self._number, range(job.world.size))
 
     def _find_leader(self) -> None:
         if not self.model.delegated:

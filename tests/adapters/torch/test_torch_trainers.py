@@ -81,7 +81,8 @@ from accelerate import utils
 import gossip_hvd.torch as hvd
 from gossip_hvd.torch.accelerate import GossipAccelerator
 
-accelerator = GossipAccelerator(cpu=True)
+handler = utils.DistributedDataParallelKwargs(find_unused_parameters=True)
+accelerator = GossipAccelerator(cpu=True, kwargs_handlers=[handler])
 model = torch.nn.Linear(3, 2)
 model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
 for step in range(6):
@@ -152,6 +153,61 @@ else:
 assert "from gossip_hvd.torch.pytorch_lightning import GossipStrategy" in repr(GossipStrategy())
 print("all passed")
 """
+
+
+SHARDED = """
+import sys
+import lightning.pytorch as pl
+import torch
+from torch.distributed.fsdp import fully_shard
+import gossip_hvd.torch as hvd
+from gossip_hvd.torch.lightning import GossipStrategy
+
+hvd.init(node_size=2)
+
+
+class Model(pl.LightningModule):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.net = torch.nn.Sequential(torch.nn.Linear(4, 5), torch.nn.Linear(5, 1))
+
+    def configure_model(self):
+        fully_shard(self.net, mesh=hvd.node_mesh("cpu"))
+
+    def training_step(self, batch, index):
+        return self.net(batch).square().mean()
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters(), 0.05)
+
+
+def fit(epochs, resume=None):
+    rows = torch.randn(8, 4, generator=torch.Generator().manual_seed(hvd.rank()))
+    trainer, model = pl.Trainer(
+        strategy=GossipStrategy(), accelerator="cpu", devices=1, max_epochs=epochs, logger=False,
+        use_distributed_sampler=False, enable_checkpointing=False, enable_progress_bar=False,
+        enable_model_summary=False,
+    ), Model()
+    trainer.fit(model, torch.utils.data.DataLoader(rows, batch_size=4), ckpt_path=resume)
+    return trainer, {name: value.full_tensor() for name, value in model.state_dict().items()}
+
+
+trainer, saved = fit(1)
+trainer.save_checkpoint(path := f"{sys.argv[1]}/last.ckpt")
+torch.testing.assert_close(dict(torch.load(path)["state_dict"]), saved, atol=0, rtol=0)
+torch.testing.assert_close(fit(2, path)[1], fit(2)[1], atol=0, rtol=0)
+print("all passed")
+"""
+
+
+def test_lightning_resumes_a_sharded_model(tmp_path: Path) -> None:
+    pytest.importorskip("torch", minversion="2.6")
+    if importlib.util.find_spec("lightning") is None:
+        pytest.skip("lightning is not installed")
+    done = launch(SHARDED, 2, f"{tmp_path}", limit=120)
+    assert done.code == 0, done.text
+    assert done.out.count("all passed") == 2
 
 
 def test_lightnings_sync_batchnorm_uses_the_ranks_of_a_node() -> None:
