@@ -10,7 +10,7 @@ from functools import partial
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.topology import sites
-from gossip_hvd.topology.detection import FAR, Measured, confirmed, detect
+from gossip_hvd.topology.detection import FAR, Measured, confirmed, detect, with_fast_links
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.topology.sites import Declared, Host
 from gossip_hvd.transport.mpi.paths import tcp_round_trips
@@ -59,15 +59,30 @@ def described(cluster: Cluster) -> str:
 
 
 def _with_detected(world: World, flat: Cluster) -> Cluster:
-    """The sites that round trips show, which rank 0 reports; if there are none, ``flat``."""
+    """The sites that round trips and bandwidths show, which rank 0 reports; else ``flat``."""
     if len(flat.nodes) < 3 or world.round_trip < FAR:
         return flat
     firsts = [ranks[0] for ranks in flat.nodes]
     found = detect(len(firsts), partial(_round_trips, world, firsts))
     if found is None:
         return flat
-    cluster = flat.in_sites([r for host in site for r in flat.nodes[host]] for site in found.sites)
+    bandwidths = _bandwidths(world, firsts, found.sites)
+    fast = with_fast_links(found.sites, bandwidths)
+    near, cluster = (
+        flat.in_sites([r for host in site for r in flat.nodes[host]] for site in groups)
+        for groups in (found.sites, fast)
+    )
     hosts = hosts_of(world)
+    if fast != found.sites and not world.rank:
+        log.warning(
+            "gossip_hvd: some hosts are near each other, but a link between them carries only %.2g "
+            "Gbit/s, too little to average gradients in every step. So they stay separate nodes. "
+            'If your model is small, make them sites by GOSSIP_HVD_SITES="%s".',
+            min(bandwidths.values()) / 1e9,
+            sites.written(near.nodes, hosts),
+        )
+    if len(fast) == len(firsts):
+        return flat
     if not world.rank:
         log.warning(
             "gossip_hvd: found %s. Round trips take up to %.2f ms in a site, and %.1f ms or more "
@@ -91,6 +106,19 @@ def _round_trips(world: World, firsts: Sequence[int], landmarks: Sequence[int]) 
         mine = [pings.get(firsts[host], 0.0) for host in landmarks], *tcp_round_trips()
     told = gather_values(world, mine, "init")
     return confirmed([Measured(*told[rank]) for rank in firsts], landmarks)
+
+
+def _bandwidths(
+    world: World, firsts: Sequence[int], groups: Sequence[Sequence[int]]
+) -> dict[int, float]:
+    """By host, bits per second to the next of its group, as in an all-reduce; all must call."""
+    mine = None
+    for ring in ([firsts[host] for host in group] for group in groups if len(group) > 1):
+        if world.rank in ring:
+            place = ring.index(world.rank)
+            mine = world.bandwidth(ring[(place + 1) % len(ring)], ring[place - 1])
+    told = gather_values(world, mine, "init")
+    return {host: told[rank] for host, rank in enumerate(firsts) if told[rank] is not None}
 
 
 def hosts_of(world: World, declared: Declared = ()) -> list[Host]:

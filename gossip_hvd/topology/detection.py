@@ -3,6 +3,8 @@
 All hosts measure their round trips to a few *landmarks*; the hosts near a landmark are its site.
 Hosts that are near none provide the next landmarks. So n hosts measure 16 n pairs, not n².
 
+Near hosts are one site only if their links are fast too (``with_fast_links``).
+
 Sites change the result of training, so whatever is not clear counts as a flat network.
 """
 
@@ -20,6 +22,12 @@ FAR = 1.5e-3
 
 GAP = 4.0
 """How many times longer the shortest round trip between sites is than the longest inside one."""
+
+FAST = 3e9
+"""Bits per second from which links carry a site's float32 all-reduce, which runs in every step.
+
+100 million weights then take a second. Ethernet of 1 and 2.5 Gbit/s is below it; that of 10 Gbit/s
+is above, also where a busy host measures too little."""
 
 LANDMARKS, TURNS = 16, 4
 """Hosts that are measured to at once, and how often that is done at most."""
@@ -96,3 +104,17 @@ def detect(hosts: int, measure: Measure) -> Detected | None:
         if len(site_of) == hosts:
             return Detected(sorted(set(site_of.values())), float(inside), float(between))
     return None
+
+
+def with_fast_links(
+    groups: Sequence[tuple[int, ...]], bandwidths: Mapping[int, float]
+) -> list[tuple[int, ...]]:
+    """The sites among groups of near hosts: a group with a slow link falls into single hosts.
+
+    Args:
+        groups: as ``detect`` has found them.
+        bandwidths: by host, bits per second to the next host of its group.
+    """
+    fast = [one for one in groups if all(bandwidths.get(host, 0.0) >= FAST for host in one)]
+    alone = [(host,) for one in groups if one not in fast for host in one]
+    return sorted([*fast, *alone])

@@ -224,6 +224,12 @@ class World(Part):
         with waiting(Facts(f"rank {self.rank} measures round trips at: init", peers)) as wait:
             return paths.round_trips(self._mpi, self.comm, targets, sources, wait)
 
+    def bandwidth(self, target: int, source: int) -> float:
+        """See ``paths.bandwidth``."""
+        text = f"rank {self.rank} measures bandwidth at: init"
+        with waiting(Facts(text, tuple({target, source}))) as wait:
+            return paths.bandwidth(self._mpi, self.comm, target, source, wait)
+
     def wire(self, number: int | None = None) -> MpiWire:
         """A wire with a communicator of its own; collective.
 

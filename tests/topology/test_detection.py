@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import os
 import socket
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
+from gossip_hvd.job import sites
 from gossip_hvd.topology.detection import LANDMARKS, TURNS, Measured, confirmed, detect
+from gossip_hvd.topology.sites import Host
 from gossip_hvd.transport.mpi.paths import tcp_round_trips
 
 SEEDS = range(30)
@@ -89,6 +93,27 @@ def test_round_trips_without_a_gap_or_without_groups_are_a_flat_network(seed):
 def test_one_host_that_is_really_far_is_a_site():
     seconds = network([0, 0, 1, 0], np.random.default_rng(0))
     assert detected(seconds) == [(0, 1, 3), (2,)]
+
+
+@pytest.mark.parametrize(
+    ("gigabits", "nodes"),
+    [
+        ((9.4, 9.4, 9.4, 9.4, None), ((0, 1), (2, 3), (4,))),
+        ((9.4, 9.4, 9.4, 0.94, None), ((0, 1), (2,), (3,), (4,))),
+        ((0.94, 0.94, 2.3, 2.3, None), ((0,), (1,), (2,), (3,), (4,))),
+    ],
+)
+def test_near_hosts_are_a_site_only_if_their_links_are_fast(gigabits, nodes, monkeypatch, caplog):
+    seconds, rings = network([0, 0, 1, 1, 2], np.random.default_rng(0)), []
+    world = SimpleNamespace(rank=0, hosts=[*"abcde"], round_trip=seconds.max())
+    world.bandwidth = lambda *peers: rings.append(peers) or 1.0
+    world.allgather = lambda *_: [json.dumps(one and one * 1e9).encode() for one in gigabits]
+    hosts = [Host(name, (rank,), ()) for rank, name in enumerate(world.hosts)]
+    monkeypatch.setattr(sites, "hosts_of", lambda _: hosts)
+    monkeypatch.setattr(sites, "_round_trips", lambda _, __, landmarks: seconds[:, landmarks])
+    assert sites.find_nodes(world, None, "auto").nodes == nodes
+    assert rings == [(1, 1)]
+    assert ('make them sites by GOSSIP_HVD_SITES="a,b;c,d;e"' in caplog.text) == (len(nodes) > 3)
 
 
 def test_a_thousand_hosts_measure_to_a_few():

@@ -1,4 +1,4 @@
-"""Opens the connections between ranks at the start of a job, and measures their round trip."""
+"""Opens the connections between ranks at the start of a job, and measures them."""
 
 from __future__ import annotations
 
@@ -24,6 +24,9 @@ TAG = 32_767
 
 PINGS = 3
 """Round trips to each peer; the shortest counts, since the first waits for the peer to begin."""
+
+PROBE, PROBES = 1 << 22, 8
+"""Bytes that measure a bandwidth, and how often they are sent; a busy host is slow in some."""
 
 MIN_RTT = struct.Struct("148xI")
 """``struct tcp_info`` up to ``tcpi_min_rtt``; see ``linux/tcp.h``."""
@@ -110,6 +113,19 @@ def round_trips(
             (listen if sent is None else ping)(peer, left - 1)
     _complete(mpi, sends, wait)
     return list(shortest.values())
+
+
+def bandwidth(mpi: Any, comm: MPI.Comm, target: int, source: int, wait: Wait) -> float:
+    """Bits per second in a ring, in which this rank sends to ``target`` and hears ``source``."""
+    sent, received, nothing = np.ones(PROBE, np.uint8), np.empty(PROBE, np.uint8), np.empty(0, "B")
+    shortest = float("inf")
+    for _ in range(PROBES):
+        began = time.perf_counter()
+        _complete(mpi, [comm.Irecv(received, source, 2), comm.Isend(sent, target, 2)], wait)
+        # A send is complete before it has travelled, so the target confirms it.
+        _complete(mpi, [comm.Irecv(nothing, target, 3), comm.Isend(nothing, source, 3)], wait)
+        shortest = min(shortest, time.perf_counter() - began)
+    return 8 * PROBE / shortest
 
 
 def tcp_round_trips() -> tuple[list[str], dict[str, float]]:

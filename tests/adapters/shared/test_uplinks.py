@@ -56,3 +56,13 @@ def test_one_copy_crosses_each_uplink(adapter: str, sizes: tuple[int, ...], tmp_
 def test_a_flat_network_has_no_sites(round_trip: float | None) -> None:
     with Testbed(4, name=NAME, network=NETWORK, round_trip=round_trip) as bed:
         assert run(bed, "-c", NODES)[0] == "((0,), (1,), (2,), (3,))"
+
+
+@pytest.mark.parametrize(
+    ("rate", "nodes"), [(None, "((0, 1), (2,))"), ("1gbit", "((0,), (1,), (2,))")]
+)
+def test_near_hosts_are_a_site_only_on_a_fast_link(rate: str | None, nodes: str) -> None:
+    with Testbed(rate=rate, sites=Sites((2, 1), None, 10), name=NAME, network=NETWORK) as bed:
+        line, errors = run(bed, "-c", NODES)
+    assert line == nodes, errors
+    assert ("stay separate nodes" in errors) == bool(rate)
