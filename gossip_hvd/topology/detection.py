@@ -6,6 +6,8 @@ Hosts that are near none provide the next landmarks. So n hosts measure 16 n pai
 Near hosts are one site only if their links are fast too (``with_fast_links``).
 
 Sites change the result of training, so whatever is not clear counts as a flat network.
+
+Only the kernel's round trip counts: a message's time also includes the wait for a busy process.
 """
 
 from __future__ import annotations

@@ -4,6 +4,10 @@
 
 ``attach`` works on Accelerate's own DDP path. ``GossipAccelerator`` replaces ``Accelerator`` under
 ``horovodrun`` or ``launch``, and trains without DDP.
+
+Its programs, like those of ``Trainer`` and ``GossipStrategy``, expect an unwrapped model, Horovod's
+zeros for unused gradients, and jobs that lose nodes. It looks for optimizers that were not prepared
+at its first backward pass, and meets later ones in PyTorch's global step hook.
 """
 
 from __future__ import annotations
