@@ -26,7 +26,12 @@ from gossip_hvd.tensorflow.keras.arguments import (
     warn_of_rounds_without_update,
 )
 from gossip_hvd.tensorflow.keras.backend import framework
-from gossip_hvd.tensorflow.keras.distributed import Distributed, distribute, make_ordinary
+from gossip_hvd.tensorflow.keras.distributed import (
+    Distributed,
+    distribute,
+    make_ordinary,
+    wrapping_of,
+)
 from gossip_hvd.tensorflow.keras.nesting import nested
 from gossip_hvd.tensorflow.keras.versions import MULTI, version_of
 from gossip_hvd.tensorflow.keras.watching import watch
@@ -114,6 +119,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         The same optimizer, which now has the attribute ``gossip``. Under Keras 3's policy
         ``mixed_float16`` it is inside a ``LossScaleOptimizer``, where ``model.compile`` would put
         it too, so that gradients are averaged before they are checked for infinities.
+        An optimizer that was wrapped before gives a new one without state, as in Horovod.
 
     Raises:
         ConfigError: for an option that is unknown, cannot work here, or differs between ranks.
@@ -131,6 +137,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     require_eager_tensorflow(optimizer)
     watch()
     optimizer = version_of(optimizer).keras.optimizers.get(optimizer)
+    optimizer = _new_if_wrapped(optimizer)
     _make_ordinary(optimizer)
     # Horovod's arguments concern the node, ours what happens between nodes.
     how = node_average(
@@ -178,16 +185,41 @@ def _with_loss_scaling(optimizer: Any) -> Any:
     return scaler(optimizer) if wanted else optimizer
 
 
+def _in_this_job(optimizer: Any) -> bool:
+    """Whether an optimizer exchanges weights in the running job."""
+    gossip = getattr(optimizer, "__dict__", {}).get("gossip")
+    return gossip is not None and training_of(gossip).model.session is session.current()
+
+
+def _new_if_wrapped(optimizer: Any) -> Any:
+    """A new optimizer with the same configuration, if this one is in use; else this one.
+
+    Horovod leaves its argument alone, so a script may wrap it again for each ``compile``.
+    """
+    scaler = getattr(optimizer, "_gossip_hvd_held_by", lambda: None)()
+    used = next(filter(_in_this_job, (optimizer, scaler)), None)
+    if used is None:
+        return optimizer
+    kind = vars(type(optimizer)).get("_original_class", type(optimizer))
+    new = kind.from_config(optimizer.get_config())
+    passes = wrapping.passes if (wrapping := wrapping_of(used)) else 1
+    for one in nested(new):  # Undo ``accumulate``: the new call has its own argument.
+        if getattr(one, "gradient_accumulation_steps", None) == passes:
+            one.gradient_accumulation_steps = None
+    return new
+
+
 def _make_ordinary(optimizer: Any) -> None:
     """Let copies that have not trained, and optimizers of an ended job, forget their arguments.
 
     Raises:
-        ConfigError: if the optimizer, or one inside it, takes part in this job.
+        ConfigError: if an optimizer inside it takes part in this job.
     """
     for one in nested(optimizer):
         if not isinstance(one, Distributed):
             continue
-        if hasattr(one, "gossip") and training_of(one.gossip).model.session is session.current():
-            which = "this optimizer" if one is optimizer else f"the inner {type(one).__name__}"
-            raise ConfigError(f"{which} is distributed already: wrap it once.")
+        if _in_this_job(one):
+            raise ConfigError(
+                f"the inner {type(one).__name__} is distributed already: wrap it once."
+            )
         make_ordinary(one)

@@ -198,6 +198,8 @@ class Keras2(Keras3):
 
     def rate(self, optimizer: Any) -> Any:  # noqa: D102
         inner = unscaled(optimizer)
+        if isinstance(inner, self.keras.optimizers.legacy.Nadam):  # Its decay is the momentum's.
+            return inner._get_hyper("learning_rate", self._tf.float32)
         if self._is_legacy(inner):
             return inner._decayed_lr(self._tf.float32) if "learning_rate" in inner._hyper else None
         # With a schedule, ``learning_rate`` is that of the last step.

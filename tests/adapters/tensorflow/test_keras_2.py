@@ -19,7 +19,9 @@ from rank import Rank
 from ranks import Job, on_ranks
 
 import gossip_hvd.keras as hvd
+import gossip_hvd.tensorflow as hvd_tf
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.tensorflow.keras.versions import version_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.keras2]
 
@@ -118,6 +120,43 @@ def test_a_legacy_optimizer_takes_on_more_variables(me: Rank) -> None:
     apply(new, [a + 0], [a])
     with pytest.raises(KeyError, match="not built for the variable b"):
         apply(new, [b + 0], [b])
+
+
+@on_ranks(TWO_NODES)
+def test_an_optimizer_inside_a_loss_scaler_can_be_wrapped_again(me: Rank) -> None:
+    for family in families():
+        plain, weight = family.SGD(1.0, momentum=0.5), tf.Variable(0.0)
+        for _ in range(2):
+            scaler = keras.mixed_precision.LossScaleOptimizer(hvd.DistributedOptimizer(plain))
+            apply(scaler, [tf.constant(1.0 + me.rank)], [weight])
+        assert float(weight) == -3.0
+
+
+@on_ranks(TWO_NODES)
+def test_the_rate_of_legacy_nadam_does_not_decay(me: Rank) -> None:
+    legacy = keras.optimizers.legacy
+    for optimizer, wanted in ((legacy.Nadam(0.1), 0.1), (legacy.SGD(0.1, decay=0.004), 0.02)):
+        optimizer.iterations.assign(1000)
+        assert float(version_of(optimizer).rate(optimizer)) == pytest.approx(wanted)
+
+
+@on_ranks(TWO_NODES)
+def test_differences_from_horovod_are_those_of_the_manual(me: Rank) -> None:
+    legacy = keras.optimizers.legacy
+    # A sparse gradient is dense after an all-reduce, so momentum moves row 0 a second time.
+    table = tf.Variable(tf.zeros([2, 1]))
+    optimizer = hvd.DistributedOptimizer(legacy.SGD(1.0, 0.5), method="allreduce")
+    for row in range(2):
+        apply(optimizer, [tf.IndexedSlices(tf.ones([1, 1]), [row], [2, 1])], [table])
+    assert table.numpy().ravel().tolist() == [-1.5, -1.0]
+    # The nodes' momenta are 1 and 2, whose mean is Horovod's, until a broadcast makes both 1.
+    for broadcasts, wanted in ((False, -2.25), (True, -2.0)):
+        weight, optimizer = tf.Variable(0.0), hvd.DistributedOptimizer(legacy.SGD(1.0, 0.5))
+        apply(optimizer, [tf.constant(1.0 + me.rank)], [weight])
+        if broadcasts:
+            hvd_tf.broadcast_variables([weight, *optimizer.variables()], root_rank=0)
+        apply(optimizer, [tf.constant(0.0)], [weight])
+        assert float(weight) == wanted
 
 
 @on_ranks(ONE_NODE)

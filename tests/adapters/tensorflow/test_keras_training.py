@@ -37,6 +37,7 @@ from which_keras import KERAS, KERAS_2
 import gossip_hvd.keras as hvd
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS
+from gossip_hvd.tensorflow.keras.versions import ops
 
 EVERYWHERE = on(BOTH, [*ALONE, Job(2), Job(2, "node", 2), *UNEVEN[:2], Job(3)])
 PAIRS = on(BOTH, FEW_RANKS)
@@ -643,8 +644,21 @@ def test_settings_without_a_meaning_are_refused_by_name(me: Rank) -> None:
         wrap(method="crosover")
     with pytest.raises(ConfigError, match="optimizer of their own"):
         wrap().register_local_var(keras.Variable(0.0))
-    with pytest.raises(ConfigError, match="wrap it once"):
-        hvd.DistributedOptimizer(wrap())
+
+
+@on_ranks(on(BOTH, [Job(2)]))
+def test_wrapping_an_optimizer_again_gives_a_new_one(me: Rank) -> None:
+    """The second has other variables, no momentum yet, and does not accumulate."""
+    plain = keras.optimizers.SGD(1.0, momentum=0.5)
+    weights = [keras.Variable(0.0, name=n) for n in "ab"]
+    first = hvd.DistributedOptimizer(plain, backward_passes_per_step=2)
+    gradient = ops.convert_to_tensor(1.0 + me.rank)
+    for _ in range(2):
+        apply(first, [gradient], weights[:1])
+    second = hvd.DistributedOptimizer(plain)
+    apply(second, [gradient] * 2, weights)
+    assert [float(ops.convert_to_numpy(one)) for one in weights] == [-4.5, -1.5]
+    assert (first.gossip.round, second.gossip.round) == (1, 1)
 
 
 @on_ranks(on(BOTH, [Job(2)]))

@@ -2,7 +2,8 @@
 
 The momentum is corrected where the velocity v ← μ v − γ g contains the learning rate γ: when γ
 becomes γ', v is multiplied by γ'/γ once. Horovod multiplies μ for one step instead, with the same
-result. In Keras 3 this is impossible, because μ is part of the compiled step.
+result, except that Nesterov's look-ahead then gets the factor twice. In Keras 3 μ cannot be
+changed, because it is part of the compiled step.
 
 Reference: Goyal et al., "Accurate, large minibatch SGD: training ImageNet in 1 hour", 2017.
 """
