@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from gossip_hvd.engine.backward import why_it_blocks
-from gossip_hvd.engine.on_card import suits_a_card
+from gossip_hvd.engine.device_stage import runs_on_device
 from gossip_hvd.methods import METHODS, Method, method_of
 from gossip_hvd.methods.choices import CHOICES, FEW
 from gossip_hvd.methods.recipes import RECIPES
@@ -96,7 +96,7 @@ def features_of(method: Method, delayed: Method | None = None) -> dict[str, str]
         "PyTorch": ", ".join(needs.optimizers) or YES,
         "Keras": YES if not needs.optimizers and "SGD" in in_keras else ", ".join(in_keras) or NO,
         "tape": "not delayed" if tape == YES and why_no_tape(late, "awc") else tape,
-        "GPU": "by chunks" if suits_a_card(method) else "whole copy",
+        "GPU": "by chunks" if runs_on_device(method) else "whole copy",
         "lost nodes": NO if why_no_node_loss(method, NODES) else YES,
     }
 

@@ -16,8 +16,8 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator
-from typing import Protocol
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Protocol
 
 from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
@@ -86,6 +86,16 @@ class Source(Protocol):
         """Write the predicted weights of a chunk, or its gradients; padding is zero."""
 
 
+class DeviceSource(Source, Protocol):
+    """The source of a model on a GPU, where the host runs ahead of the gradients."""
+
+    def packed(self, chunks: Sequence[Chunk]) -> Any:
+        """Return what ``read`` would write for a batch, as one flat tensor on the GPU."""
+
+    def wait(self) -> None:
+        """Block until the GPU has computed all gradients; then all fields are averaged."""
+
+
 class ReadyChunks:
     """Finds the chunks whose gradients are all ready.
 
@@ -112,16 +122,16 @@ class ReadyChunks:
             for field, _, _ in pieces:
                 self._chunks_of[field].append(chunk)
 
-    def batches(self) -> Iterator[list[Chunk]]:
-        """The chunks that have become complete, about ``BATCH`` bytes at a time."""
+    def batches(self, nbytes: float) -> Iterator[list[Chunk]]:
+        """The chunks that have become complete, about ``nbytes`` at a time."""
         batch: list[Chunk] = []
-        room = BATCH
+        room = nbytes
         while self.fields and self.source.is_averaged(self.fields[0]):
             for chunk in self._completed_by(self.fields.popleft()):
                 batch.append(chunk)
                 if (room := room - chunk.nbytes) <= 0:
                     yield batch
-                    batch, room = [], BATCH
+                    batch, room = [], nbytes
         if batch:
             yield batch
 

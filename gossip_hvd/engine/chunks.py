@@ -11,12 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import accumulate, product
 from typing import Any, Literal
 
 import numpy as np
 
+from gossip_hvd.buffer.device import Event
 from gossip_hvd.buffer.layout import ALIGN, LARGEST_MESSAGE, Chunk, Layout, Span
 from gossip_hvd.buffer.memory import Bytes, PlainMemory
 from gossip_hvd.buffer.mixing import Array, accumulator, dtype_of
@@ -197,7 +198,7 @@ class ChunkState:
         missing: messages that must be complete before the merge.
         pending: its sends and merges that are not complete; at 0 the next round may use its memory.
         key: the slot's name and the chunk's index.
-        fetching: waits until a GPU has written what this rank sends; None if the host has.
+        fetching: ends when a GPU has written what this rank sends; None if the host has.
     """
 
     slot: str
@@ -214,7 +215,7 @@ class ChunkState:
     missing: int = 0
     pending: int = 0
     key: Key = field(init=False)
-    fetching: Callable[[], None] | None = None
+    fetching: Event | None = None
 
     def __post_init__(self) -> None:
         self.key = self.slot, self.format.place.index
@@ -222,7 +223,7 @@ class ChunkState:
     def fetched(self) -> None:
         """Wait until the host may read what this rank sends."""
         if self.fetching is not None:
-            self.fetching()
+            self.fetching.wait()
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -231,9 +232,10 @@ class ChunkMessage(Message):
 
     state: ChunkState
 
-    def before_send(self) -> None:
-        """Wait for values that come from a GPU."""
-        self.state.fetched()
+
+def pageable(nbytes: int) -> Bytes:
+    """Allocate ordinary memory."""
+    return np.empty(nbytes, np.uint8)
 
 
 class Arena:
@@ -250,7 +252,7 @@ class Arena:
         self._sizes: dict[Key, int] = {}
         self._starts: dict[Key, int] = {}
         self._total = 0
-        self.allocate: Callable[[int], Bytes] = partial(np.empty, dtype=np.uint8)
+        self.allocate: Callable[[int], Bytes] = pageable
 
     @property
     def nbytes(self) -> int:
@@ -279,8 +281,9 @@ class Arena:
 class RangeCopy(PlainMemory):
     """A copy of some addresses of the gradients."""
 
-    def __init__(self, span: Span) -> None:
-        super().__init__({GRADIENTS: np.zeros(span.nbytes, np.uint8)})
+    def __init__(self, span: Span, memory: Bytes) -> None:
+        memory[...] = 0
+        super().__init__({GRADIENTS: memory})
         self._start = span.start
 
     def stretch(self, slot: str, start: int, stop: int) -> Bytes:
@@ -312,10 +315,10 @@ class Buffers:
         """Those of a second stage that runs beside the first."""
         return Buffers()
 
-    def copy_of(self, span: Span) -> RangeCopy:
+    def copy_of(self, span: Span, allocate: Callable[[int], Bytes]) -> RangeCopy:
         """Memory for these addresses of the gradients, which are the same in every round."""
         if self._copy is None:
-            self._copy = RangeCopy(span)
+            self._copy = RangeCopy(span, allocate(span.nbytes))
         return self._copy
 
     def lay(self, incoming: Mapping[Key, int], outgoing: Mapping[Key, int]) -> None:

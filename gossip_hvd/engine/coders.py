@@ -210,9 +210,9 @@ class SparseCoder(Coder):
     def put(self, state: ChunkState) -> Bytes:
         """This node's message; in the second stage the sum, if this node owns the chunk."""
         box, form, stage = self._outbox, state.format, self._outbox.exchange.stage
-        message = box.arena.place(state.key, form.nbytes)[: form.nbytes]
         if stage and state.sources:
-            return message
+            return box.arena.place(state.key, form.nbytes)[: form.nbytes]
+        message = self.reserve(state)
         if box.before:
             message[...] = box.before[state.key][0]
         elif stage:
@@ -220,9 +220,15 @@ class SparseCoder(Coder):
             total = self._codec(0).summed(box.spec.messages[0, state.key], first.shares, form.size)
             form.codec.encode(total, message, Side())
         else:
-            box.ctx.values.compute(state.slot, form.place, partial(self._select, state, message))
-        state.copy = state.outgoing = message
-        box.spec.messages[stage, state.key][box.ctx.node] = message
+            with box.ctx.values.opened(form.place) as slots, np.errstate(invalid="ignore"):
+                self._select(state, message, slots)
+        return message
+
+    def reserve(self, state: ChunkState) -> Bytes:
+        """Return the memory for this node's message, which the round keeps."""
+        box, nbytes = self._outbox, state.format.nbytes
+        state.copy = state.outgoing = message = box.arena.place(state.key, nbytes)[:nbytes]
+        box.spec.messages[box.exchange.stage, state.key][box.ctx.node] = message
         return message
 
     def read(self, state: ChunkState) -> None:
@@ -231,12 +237,12 @@ class SparseCoder(Coder):
         messages.update((transfer.peer, data) for transfer, data in state.received)
 
     def decoded(self, state: ChunkState) -> tuple[Array, Array]:
-        """What this node has sent, and the sum that all nodes have; within ``Values.compute``."""
+        """What this node has sent, and the sum that all nodes have."""
         box, size, last = self._outbox, state.format.size, self._outbox.exchange.stage
-        messages, node, there = box.spec.messages, box.ctx.node, box.ctx.values.codec
-        sent = there(self._codec(0)).summed({node: messages[0, state.key][node]}, (), size)
+        messages, node = box.spec.messages, box.ctx.node
+        sent = self._codec(0).summed({node: messages[0, state.key][node]}, (), size)
         shares = () if last else box.spec.plan.stages[0].shares
-        return sent, there(self._codec(last)).summed(messages[last, state.key], shares, size)
+        return sent, self._codec(last).summed(messages[last, state.key], shares, size)
 
     def _codec(self, stage: int) -> Codec:
         return cast(Codec, self._outbox.spec.plan.stages[stage].codec)
@@ -246,14 +252,20 @@ class SparseCoder(Coder):
         values = box.instead(state.slot, place.unit, slots) if box.instead else None
         assert values is not None
         if box.ctx.nan_policy != "ignore" and not max(values.max(), -values.min()) < DIVERGED:
-            first, layout = int((1 * (abs(values) < DIVERGED)).argmin()), box.ctx.layout
-            pieces = layout.pieces(place.start, place.start + first * state.format.own.itemsize + 1)
-            raise NotFiniteError(
-                f"{box.spec.where}: the weights {layout.fields[pieces[-1][0]].name!r} of this node "
-                "are not finite, or have diverged. Lower compression_ratio or the learning rate; "
-                "if that does not help, look at this node's data and loss."
-            )
-        box.ctx.values.codec(state.format.codec).encode(values, message, Side())
+            first = int((abs(values) < DIVERGED).argmin())
+            raise diverged(box.spec, place.start + first * state.format.own.itemsize)
+        state.format.codec.encode(values, message, Side())
+
+
+def diverged(spec: RoundSpec, address: int) -> NotFiniteError:
+    """Return the error for a weight at this address whose progress is not finite, or absurd."""
+    layout = spec.ctx.layout
+    name = layout.fields[layout.pieces(0, address + 1)[-1][0]].name
+    return NotFiniteError(
+        f"{spec.where}: the weights {name!r} of this node are not finite, or have diverged. Lower "
+        "compression_ratio or the learning rate; if that does not help, look at this node's data "
+        "and loss."
+    )
 
 
 @dataclass(slots=True, eq=False, kw_only=True)

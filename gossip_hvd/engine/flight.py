@@ -17,17 +17,20 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
+from typing import cast
 
+from gossip_hvd.buffer.device import Collector, Event, chunk_batches
 from gossip_hvd.buffer.layout import Chunk, Span
 from gossip_hvd.buffer.memory import PlainMemory
-from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.backward import SHARDED, ReadyChunks, Source
-from gossip_hvd.engine.chunks import Buffers, Posted, RangeCopy
-from gossip_hvd.engine.gather import Gather
+from gossip_hvd.buffer.mixing import Array, dtype_of
+from gossip_hvd.engine.backward import BATCH, SHARDED, DeviceSource, ReadyChunks, Source
+from gossip_hvd.engine.chunks import Buffers, Posted, RangeCopy, pageable
+from gossip_hvd.engine.gather import DeviceGather, Gather, gather_for
 from gossip_hvd.engine.spec import RoundSpec
-from gossip_hvd.engine.stage import Final, Read, StageRun
+from gossip_hvd.engine.stage import Final, StageRun
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.methods.plan import BACKWARD, DELAYED, GRADIENTS
 from gossip_hvd.transport import Wire
@@ -70,12 +73,16 @@ class Flight:
         self.copy: RangeCopy | None = None
         self.done = self.reported = self._landed = False
         self._final: deque[tuple[str, Chunk]] = deque()
-        self._gather: Gather | None = None
+        self._gather: Gather | DeviceGather | None = None
+        self._device = device = ctx.values.device
         ctx.record.mark("round", spec.sequence, spec.plan.number, spec.plan)
-        if spec.timing == BACKWARD and not spec.predicted:
+        # The host averages gradients, so those on a GPU are copied under every timing.
+        on_host = device is not None and spec.pipelined and not spec.plan.sparse
+        if on_host or (spec.timing == BACKWARD and not spec.predicted):
             # Over a network the gather is worth a copy of all shards, so that it overlaps too.
             own = Span(ctx.shard[0].start, ctx.shard[-1].stop)
-            self.copy = buffers.copy_of(Span(0, ctx.layout.nbytes) if ctx.spread else own)
+            span = Span(0, ctx.layout.nbytes) if ctx.spread else own
+            self.copy = buffers.copy_of(span, device.pinned if device else pageable)
             self._work = replace(spec, ctx=ctx.on(self.copy))
             if ctx.spread:
                 self._gather = Gather(self._work.ctx, spec.plan, spec.sequence)
@@ -86,6 +93,10 @@ class Flight:
         if spec.predicted and ctx.wire.fragment and ctx.wire_dtype is None:
             # With latency a later request would queue behind bulk data, and the link pause.
             self.stages[0].request(sorted(self.stages[0].waiting, reverse=True))
+        self._unstored: Collector[Chunk] | None = None
+        if on_host:
+            copied = ctx.grid(spec.plan.stages[0].grid).cells if ctx.spread else self.held
+            self._unstored = Collector(chunk_batches(sorted(copied, key=lambda c: c.start)))
         budget = SHARDED * ctx.layout.nbytes if ctx.sharded and spec.predicted else math.inf
         self.ready = ReadyChunks(ctx.layout, self.held, source, budget) if source else None
         if spec.timing == BACKWARD:
@@ -104,26 +115,49 @@ class Flight:
         if held := self.held:
             self._enter(held)
 
+    def await_gradients(self) -> None:
+        """Backward has returned; wait until a GPU has computed it too."""
+        if self.ready and self._device:
+            cast(DeviceSource, self.ready.source).wait()
+
     def _admit_ready(self) -> None:
         if self.ready and self.ready.fields:
-            for batch in self.ready.batches():
-                self._enter(batch, self.ready.source.read)
+            for batch in self.ready.batches(math.inf if self._device else BATCH):
+                self._enter(batch, self.ready.source)
                 self._move()
 
-    def _enter(self, chunks: Sequence[Chunk], read: Read | None = None) -> None:
-        """Give chunks to the first stage; ``read`` has their values, if not memory."""
+    def _enter(self, chunks: Sequence[Chunk], source: Source | None = None) -> None:
+        """Give chunks to the first stage; ``source`` has their values, if not memory."""
+        parts: Iterable[tuple[Sequence[Chunk], Event | None]] = [(chunks, None)]
         if self.copy is not None:
-            for chunk in () if self.spec.ignored else chunks:
-                if read:
-                    read(chunk, self.copy.of(chunk))
+            parts = parts if self.spec.ignored else self._fill(self.copy, chunks, source)
+            source = None
+        for part, copied in parts:
+            indices = [chunk.index for chunk in part]
+            if self.spec.pipelined:  # Later a request for a mean would queue behind bulk data.
+                self.stages[1].request(indices)
+            self._admit(self.stages[0], indices, source, copied)
+
+    def _fill(
+        self, copy: RangeCopy, chunks: Sequence[Chunk], source: Source | None
+    ) -> Iterator[tuple[Sequence[Chunk], Event | None]]:
+        """Copy gradients; yields them in batches, each with the end of its copy from a GPU."""
+        if (device := self._device) is None:
+            for chunk in chunks:
+                if source:
+                    source.read(chunk, copy.of(chunk))
                 else:
                     memory = self.spec.ctx.values.memory
-                    memory.read(GRADIENTS, chunk.start, chunk.stop, self.copy.of(chunk))
-            read = None
-        indices = [chunk.index for chunk in chunks]
-        if self.spec.pipelined:  # Later a request for a mean would queue behind bulk data.
-            self.stages[1].request(indices)
-        self._admit(self.stages[0], indices, read)
+                    memory.read(GRADIENTS, chunk.start, chunk.stop, copy.of(chunk))
+            yield chunks, None
+            return
+        for batch in chunk_batches(chunks if source else sorted(chunks, key=lambda c: c.start)):
+            outs = [copy.of(chunk).view(dtype_of(chunk.dtype)) for chunk in batch]
+            if source:
+                values = partial(cast(DeviceSource, source).packed, batch)
+                yield batch, device.fetch_early(values, outs)
+            else:
+                yield batch, device.fetch(GRADIENTS, batch, outs, late=False)
 
     def follow(self, ahead: Flight) -> None:
         """Admit the chunks that a flight with the same buffers has merged, since these are final.
@@ -140,7 +174,7 @@ class Flight:
         """Merge into the model: what has arrived now, the rest as it arrives."""
         spec, self._landed = self.spec, True
         if self.stages and spec.ctx.siblings and not self._gather and self.touches_model:
-            self._gather = Gather(spec.ctx, spec.plan, spec.sequence, discards=spec.apart)
+            self._gather = gather_for(spec.ctx, spec.plan, spec.sequence, discards=spec.apart)
         self._deliver()
         for stage in self.stages:
             self._pass_on(stage, stage.land())
@@ -184,11 +218,17 @@ class Flight:
             self._pass_on(stage, stage.land())
         return stage
 
-    def _admit(self, stage: StageRun, indices: Sequence[int], read: Read | None = None) -> None:
+    def _admit(
+        self,
+        stage: StageRun,
+        indices: Sequence[int],
+        source: Source | None = None,
+        copied: Event | None = None,
+    ) -> None:
         # Observers count a chunk's time from now on; until then the link may be idle.
         for index in indices if self.spec.timing == BACKWARD else ():
             self.spec.ctx.record("ready", self.spec.sequence, stage.index, index)
-        self._pass_on(stage, stage.admit(indices, read))
+        self._pass_on(stage, stage.admit(indices, source, copied))
 
     def _pass_on(self, stage: StageRun, final: Final) -> None:
         """Give the chunks that leave a stage to the next one, or to the model and the node."""
@@ -206,11 +246,22 @@ class Flight:
     def _deliver(self) -> None:
         while self._landed and self._final:
             slot, chunk = self._final.popleft()
+            final = [chunk]
             if self.copy is not None and self.touches_model:
-                memory = self.spec.ctx.values.memory
-                memory.write(slot, chunk.start, chunk.stop, self.copy.of(chunk))
+                final = self._copy_back(self.copy, chunk)
             if self._gather is not None:
-                self._gather.release(self.spec.plan.stages[-1].grid, slot, chunk.index)
+                for one in final:
+                    self._gather.release(self.spec.plan.stages[-1].grid, slot, one.index)
+
+    def _copy_back(self, copy: RangeCopy, chunk: Chunk) -> list[Chunk]:
+        """Write a mean to the model; returns the chunks written, which on a GPU are a batch."""
+        if self._device is None or self._unstored is None:
+            self.spec.ctx.values.memory.write(GRADIENTS, chunk.start, chunk.stop, copy.of(chunk))
+            return [chunk]
+        if batch := self._unstored.add(chunk):
+            kind = dtype_of(chunk.dtype)
+            self._device.store(GRADIENTS, batch, [copy.of(one).view(kind) for one in batch])
+        return batch
 
     # How far it is -----------------------------------------------------------------------------
 
@@ -233,14 +284,14 @@ class Flight:
         if self._landed or not self.stages:
             return self.done
         gathered = self._gather is None or self._gather.done
-        return gathered and all(stage.exchange.done for stage in self.stages)
+        return gathered and all(s.exchange.done and not s.fetching for s in self.stages)
 
     @property
     def idle(self) -> bool:
         """Whether nothing will happen until more chunks are admitted."""
         waits = self.spec.timing == BACKWARD and self._gather is None
         waits = waits and not (self.ready and self.ready.fields)
-        return waits and all(stage.exchange.idle for stage in self.stages)
+        return waits and all(stage.exchange.idle and not stage.fetching for stage in self.stages)
 
     @property
     def notes(self) -> dict[int, Array]:
@@ -270,6 +321,8 @@ class Flight:
             *(current.exchange.outstanding() if current else ()),
             *(self._gather.outstanding() if self._gather and not current else ()),
         ]
+        if not waiting and any(stage.fetching for stage in self.stages):
+            return Facts(f"{spec.where}: waits for its GPU", round=spec.plan.number)
         if not waiting:
             return Facts(f"{spec.where}: nothing outstanding", round=spec.plan.number)
         # Name a message that has a segment, if there is one: notes have none.

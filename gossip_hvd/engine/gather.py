@@ -1,16 +1,21 @@
 """The gather in a node: every rank gets from its siblings the chunks that they have mixed.
 
 A chunk that lies in one piece of memory is sent and received in place. A chunk of several small
-parameters is copied; the memory for such copies is limited.
+parameters is copied; the memory for such copies is limited. Chunks on a GPU pass from device
+to device by the node's collective (``DeviceGather``).
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 
+from gossip_hvd.buffer import device as devices
+from gossip_hvd.buffer.device import Device, chunk_batches, size_of
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.rank_context import RankContext
@@ -46,28 +51,20 @@ class Gather:
         self, ctx: RankContext, round_: Round, sequence: int, *, discards: bool = False
     ) -> None:
         self._ctx, self._sequence, self._discards = ctx, sequence, discards
-        touched = dict.fromkeys(
-            (stage.grid, t.slot, t.unit)
-            for stage in round_.stages
-            for t in (*stage.receives, *stage.sends)
-            if t.slot in SHARED_SLOTS
-        )
         self._mine: dict[tuple[str, str, int], Chunk] = {}
         self._pieces: deque[Gathered] = deque()
         self._window = WINDOW
         in_place: list[Gathered] = []
-        for grid, slot, unit in touched:
-            for chunk in ctx.grid(grid).by_unit[unit]:
-                holder = ctx.holder(grid, chunk, ctx.node)
-                if holder == ctx.rank:
-                    self._mine[grid, slot, chunk.index] = chunk
-                    continue
-                tag = self._tag(grid, slot, chunk)
-                data = ctx.values.memory.stretch(slot, chunk.start, chunk.stop)
-                scattered = data is None or discards  # Its memory comes with the receive.
-                about = holder, tag, NOTHING if data is None else data, chunk.index
-                message = Gathered(*about, slot=slot, place=chunk, scattered=scattered)
-                (self._pieces if scattered else in_place).append(message)
+        for grid, slot, chunk, holder in _changed(ctx, round_):
+            if holder == ctx.rank:
+                self._mine[grid, slot, chunk.index] = chunk
+                continue
+            tag = self._tag(grid, slot, chunk)
+            data = ctx.values.memory.stretch(slot, chunk.start, chunk.stop)
+            scattered = data is None or discards  # Its memory comes with the receive.
+            about = holder, tag, NOTHING if data is None else data, chunk.index
+            message = Gathered(*about, slot=slot, place=chunk, scattered=scattered)
+            (self._pieces if scattered else in_place).append(message)
         holders = [message.peer for message in (*in_place, *self._pieces)]
         self._exchange = Exchange(ctx.wire, sequence, 0, holders, gated=False, record=ctx.record)
         self._exchange.receive(in_place)
@@ -124,3 +121,106 @@ class Gather:
         # A round may change one slot in both grids, whose chunks have the same numbers.
         part = int(grid == "parts")
         return tag_of("gather", self._sequence, part, chunk.index, SHARED_SLOTS.index(slot))
+
+
+class DeviceGather:
+    """Passes the shards between the GPUs of a node, by broadcasts in one order on all its ranks.
+
+    Each rank first tells its siblings that its shard is final. So no collective occupies a GPU,
+    or runs into its timeout, while a sibling waits for a slow link. If any rank works on a copy on
+    the host, as after a skipped step, all use a ``Gather`` instead. See there for the members.
+    """
+
+    def __init__(
+        self, ctx: RankContext, round_: Round, sequence: int, device: Device, *, discards: bool
+    ) -> None:
+        self._ctx, self._sequence, self._device, self._discards = ctx, sequence, device, discards
+        self._on_host = partial(Gather, ctx, round_, sequence, discards=discards)
+        self._instead: Gather | None = None
+        shards: dict[tuple[int, str], dict[tuple[int, int], Chunk]] = {}
+        for _, slot, chunk, holder in _changed(ctx, round_):
+            shards.setdefault((holder, slot), {})[chunk.start, chunk.stop] = chunk
+        self._unsent = deque(
+            (holder, slot, batch)
+            for (holder, slot), chunks in sorted(shards.items())
+            for batch in chunk_batches(chunks[span] for span in sorted(chunks))
+        )
+        self._running: deque[tuple[int, list[Chunk], Callable[[], bool]]] = deque()
+        self._votes = Exchange(ctx.wire, sequence, 0, gated=False, record=ctx.record)
+        self._deferred = np.zeros((ctx.ranks, 1), np.uint8)  # this rank's, then its siblings'
+        self._released = False
+
+    @property
+    def done(self) -> bool:
+        """True once every chunk has been released, sent and received."""
+        if self._instead:
+            return self._instead.done
+        return self._released and self._votes.done and not (self._unsent or self._running)
+
+    def release(self, grid: str, slot: str, index: int) -> None:
+        """Do nothing: the shard is sent as a whole."""
+
+    def release_all(self) -> None:
+        """Tell the siblings that this rank's shard is final."""
+        if self._released:
+            return
+        self._released, tag = True, tag_of("vote", self._sequence, 0, 1)
+        self._deferred[0] = self._ctx.values.deferred is not None
+        for rank, vote in zip(self._ctx.siblings, self._deferred[1:], strict=True):
+            self._votes.receive_direct(Message(rank, tag, vote))
+            self._votes.send_direct(Message(rank, tag, self._deferred[0]))
+
+    def poll(self) -> list[tuple[str, Chunk]]:
+        """Poll the votes and the broadcasts; what arrives is in the model after its ``save``."""
+        self._votes.poll()
+        if not (self._released and self._votes.done):
+            return []
+        if self._deferred.any():
+            self._instead = self._instead or self._on_host()
+            self._instead.release_all()
+            return self._instead.poll()
+        ctx = self._ctx
+        while self._running and self._running[0][2]():
+            holder, batch, _ = self._running.popleft()
+            ctx.record("gathered", self._sequence, 0, batch[0].index, holder)
+            if holder == ctx.rank:
+                ctx.record.bytes_shared += len(ctx.siblings) * sum(c.nbytes for c in batch)
+        while self._unsent and self._values_running() <= devices.BATCH:
+            number, (holder, slot, batch) = len(self._unsent), self._unsent.popleft()
+            root = ctx.cluster.nodes[ctx.node].index(holder)
+            how = {"sends": holder == ctx.rank, "keeps": not self._discards}
+            poll = self._device.broadcast(slot, batch, root, number, **how)
+            self._running.append((holder, batch, poll))
+        return []
+
+    def outstanding(self) -> list[tuple[str, Message]]:
+        """Return what is waited for; a broadcast counts as a message from every sibling."""
+        if self._instead or not self._running:
+            return (self._instead or self._votes).outstanding()
+        index = self._running[0][1][0].index
+        return [("receive", Message(rank, 0, NOTHING, index)) for rank in self._ctx.siblings]
+
+    def _values_running(self) -> int:
+        return sum(size_of(chunk) for _, batch, _ in self._running for chunk in batch)
+
+
+def gather_for(
+    ctx: RankContext, round_: Round, sequence: int, *, discards: bool = False
+) -> Gather | DeviceGather:
+    """Return the gather that suits the model's memory; see ``Gather`` for the arguments."""
+    if (device := ctx.values.device) is not None and device.can_broadcast:
+        return DeviceGather(ctx, round_, sequence, device, discards=discards)
+    return Gather(ctx, round_, sequence, discards=discards)
+
+
+def _changed(ctx: RankContext, round_: Round) -> Iterator[tuple[str, str, Chunk, int]]:
+    """Yield the grid, slot and holder of every chunk that a round changes in this node."""
+    touched = dict.fromkeys(
+        (stage.grid, t.slot, t.unit)
+        for stage in round_.stages
+        for t in (*stage.receives, *stage.sends)
+        if t.slot in SHARED_SLOTS
+    )
+    for grid, slot, unit in touched:
+        for chunk in ctx.grid(grid).by_unit[unit]:
+            yield grid, slot, chunk, ctx.holder(grid, chunk, ctx.node)

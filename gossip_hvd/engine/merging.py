@@ -27,7 +27,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import cached_property
 
 import numpy as np
 
@@ -100,7 +100,8 @@ class Merging:
         place, values = chunk.format.place, self._ctx.values
         if isinstance(coder := self._coders[chunk.format.kind], SparseCoder):
             if self._stage is self._spec.plan.stages[-1]:
-                values.compute(chunk.slot, place, partial(self._apply, coder, chunk), writes=True)
+                with values.opened(place, [chunk.slot]) as slots, np.errstate(invalid="ignore"):
+                    self._apply(coder, chunk, slots)
         elif self.plain:
             now, gathered = values.unpadded(chunk.slot, place)
             self._merge(chunk, now, None, gathered)

@@ -21,7 +21,7 @@ from gossip_hvd.engine.backward import (
 )
 from gossip_hvd.engine.chunks import Buffers, Posted
 from gossip_hvd.engine.flight import Flight
-from gossip_hvd.engine.gather import Gather
+from gossip_hvd.engine.gather import gather_for
 from gossip_hvd.engine.progress import CallerProgress, Progress, Steps
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.scheduler import Action, Scheduler
@@ -155,7 +155,7 @@ class Rounds:
         if ahead:
             yield from self._merge(ahead, flight)
         flight.admit()
-        if flight.copy is not None and not (yield from intact_everywhere(flight)):
+        if flight.copy is not None and early and not (yield from intact_everywhere(flight)):
             yield from self._abandon(flight)
             flight = self._start(plan, timing, context)
             flight.admit()
@@ -281,6 +281,7 @@ class Rounds:
     def end_of_backward(self) -> None:
         """Read what is ready now, before the program may change it."""
         if self.early:
+            self.early.await_gradients()  # Meanwhile the thread sends what is ready.
             self.progress.release(self.early)
             self.early.poll()
             self.progress.take(self.early)
@@ -396,7 +397,7 @@ class Rounds:
                 slots[WEIGHTS][...] = slots[self.method.needs.shared]
         self.sequence += 1
         every = tuple(Transfer(ctx.node, unit) for unit in range(len(ctx.layout.segments)))
-        gather = Gather(ctx, Round(self.number, (Stage(every, ()),)), self.sequence)
+        gather = gather_for(ctx, Round(self.number, (Stage(every, ()),)), self.sequence)
         gather.release_all()
         while not gather.done:
             yield Facts(f"rank {ctx.rank} waits for the shards of its node", tuple(ctx.siblings))

@@ -2,26 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import cast
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import Chunk
+from gossip_hvd.buffer.device import Event
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.engine.backward import DeviceSource, Source
 from gossip_hvd.engine.chunks import Buffers, ChunkMessage, ChunkState, Key, Posted, aligned
 from gossip_hvd.engine.coders import Outbox, coders_of
+from gossip_hvd.engine.device_stage import DeviceStage
 from gossip_hvd.engine.merging import Merging, too_large
-from gossip_hvd.engine.on_card import OnCard
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.spec import RoundSpec
 from gossip_hvd.methods.plan import BACKWARD, DELAYED, SHARED_SLOTS, Stage, Transfer
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
-
-Read = Callable[[Chunk, Bytes], None]
-"""Writes the values of a chunk that are to be sent."""
 
 Final = Iterator[ChunkState]
 """Does some work, and yields each chunk as soon as the stage will not change it any more."""
@@ -60,6 +60,7 @@ class StageRun:
         chunks: see ``chunks_of``.
         states: those of all chunks.
         waiting: the chunks that have not been admitted.
+        fetching: admitted chunks that a GPU is copying to the host, and the end of each copy.
         open: what is still to be mixed.
         notes: of all peers so far, by node; filled as they arrive.
         exchange: carries the messages.
@@ -73,6 +74,7 @@ class StageRun:
         self.chunks = chunks_of(ctx, stage)
         self.states = [state for states in self.chunks.values() for state in states]
         self.waiting = dict(self.chunks)
+        self.fetching: deque[tuple[list[ChunkState], Event]] = deque()
         self.open: dict[Key, ChunkState] = {}
         # A chunk's change is computed on arrival, unless the merge needs ŷ and r apart, or the
         # changes would take one more shard of a sharded model.
@@ -106,41 +108,50 @@ class StageRun:
             merging=stage.sparse and spec.pipelined and not index,  # It does not touch the model.
         )
         self._coders = coders_of(self._outbox, self.states)
-        if (card := ctx.values.card) is not None:
-            buffers.incoming.allocate = buffers.outgoing.allocate = card.pinned
-        merging = Merging if card is None else OnCard
-        self._merging = merging(spec, stage, self._coders, self.notes)
+        self._device: DeviceStage | None = None
+        if (device := ctx.values.device) is not None:
+            self._device = DeviceStage(self._outbox, stage, self._coders, self.notes, self.states)
+            if not stage.sparse:  # The host packs those small messages for each copy.
+                buffers.incoming.allocate = buffers.outgoing.allocate = device.pinned
+        self._merging = self._device or Merging(spec, stage, self._coders, self.notes)
 
     @property
     def done(self) -> bool:
         """Whether all is sent and mixed."""
-        return self._outbox.merging and self.exchange.done and not self.open
+        return self._outbox.merging and self.exchange.done and not (self.open or self.fetching)
 
     def request(self, indices: Iterable[int]) -> None:
         """Tell peers that they may send these chunks."""
-        states = [s for i in indices for s in self.waiting.get(i, ()) if s.key not in self.open]
+        self._request([state for index in indices for state in self.waiting.get(index, ())])
+
+    def admit(
+        self, indices: Sequence[int], source: Source | None = None, copied: Event | None = None
+    ) -> Final:
+        """Exchange these chunks from now on.
+
+        Args:
+            indices: of the chunks.
+            source: gives their values, if memory does not.
+            copied: ends when a GPU has put their values into memory; None if they are there.
+        """
+        states = [state for index in indices for state in self.waiting.pop(index, ())]
         if not states:
             return
-        if not self._laid:  # Until now the buffers may have been another flight's.
-            self._buffers.lay(*self._sizes)
-            self._laid = True
-        if messages := [message for state in states for message in self._receives(state)]:
-            self.exchange.receive(messages)
-
-    def admit(self, indices: Sequence[int], read: Read | None = None) -> Final:
-        """Exchange these chunks from now on; ``read`` gives their values, if not memory."""
-        # Peers learn that they may send before this rank copies what it sends itself.
-        self.request(indices)
-        states = [state for index in indices for state in self.waiting.pop(index, ())]
+        self._lay_buffers()
         # What backward has not predicted is admitted after the step, and needs no snapshot.
-        self._outbox.read = read
-        self._outbox.late = self._spec.timing == DELAYED or read is not None
-        self.exchange.send([message for state in states for message in self._sends(state)])
-        for state in states:
-            if state.key not in self.open:
-                yield state
-            elif self._outbox.merging and not state.missing:
-                yield self._mix(state)
+        self._outbox.read = source.read if source else None
+        self._outbox.late = self._spec.timing == DELAYED or source is not None
+        batches: Iterable[tuple[list[ChunkState], Event | None]] = [(states, copied)]
+        if self._device:
+            sent = self._device.fetch([*filter(self._is_sent, states)], cast(DeviceSource, source))
+            batches = [([state for state in states if not self._is_sent(state)], None), *sent]
+        for batch, event in batches:
+            if event is None:
+                yield from self._exchange(batch)
+                continue
+            self.fetching.append((batch, event))
+            for state in batch:  # They are neither merged nor free until they have been sent.
+                state.missing, state.pending = state.missing + 1, state.pending + 1
 
     def land(self) -> Final:
         """Mix what has arrived now, and the rest as it arrives."""
@@ -148,19 +159,25 @@ class StageRun:
         for coder in self._coders.values():
             coder.land()
         for state in [state for state in self.open.values() if not state.missing]:
-            yield self._mix(state)
+            yield from self._mix(state)
 
     def poll(self) -> Final:
         """Move the messages, and mix the chunks that are complete."""
+        while self.fetching and self.fetching[0][1].done():
+            batch, _ = self.fetching.popleft()
+            for state in batch:
+                state.missing, state.pending = state.missing - 1, state.pending - 1
+            yield from self._exchange(batch)
         for what, message in self.exchange.poll():
             for state in self._waiting_for(what, message):
                 state.missing -= 1
                 if state.missing:
                     continue
                 if self._outbox.merging:
-                    yield self._mix(state)
+                    yield from self._mix(state)
                 else:
                     self._merging.prepare(state)
+        yield from map(self._mixed, self._device.merged() if self._device else ())
 
     def freed_by(self, ahead: StageRun) -> list[int]:
         """The waiting chunks that a stage with the same buffers has sent and merged."""
@@ -168,6 +185,8 @@ class StageRun:
         if len(grids) > 1 or self._sizes != ahead._sizes:
             return []
         free = [i for i in self.waiting if not any(s.pending for s in ahead.chunks[i])]
+        if self._device and free:
+            free = self._device.in_whole_batches(free)
         copied = {state.key for i in free for state in ahead.chunks[i] if state.renewed}
         self._outbox.copied |= copied
         return free
@@ -197,6 +216,33 @@ class StageRun:
                 outgoing[state.key] = aligned(form.copied)
         return incoming, outgoing
 
+    def _lay_buffers(self) -> None:
+        if not self._laid:  # Until now the buffers may have been another flight's.
+            self._buffers.lay(*self._sizes)
+            self._laid = True
+
+    def _request(self, states: Iterable[ChunkState]) -> None:
+        if states := [state for state in states if state.key not in self.open]:
+            self._lay_buffers()
+        if messages := [message for state in states for message in self._receives(state)]:
+            self.exchange.receive(messages)
+
+    def _exchange(self, states: Sequence[ChunkState]) -> Final:
+        """Request and send chunks whose values the host can read."""
+        # Peers learn that they may send before this rank copies what it sends itself.
+        self._request(states)
+        self.exchange.send([message for state in states for message in self._sends(state)])
+        for state in states:
+            if state.key not in self.open:
+                yield state
+            elif self._outbox.merging and not state.missing:
+                yield from self._mix(state)
+
+    def _is_sent(self, state: ChunkState) -> bool:
+        """Return whether the chunk needs a message, if only for this rank's own use."""
+        needed = self._spec.late or self._coders[state.format.kind].needs_copy
+        return needed or bool(state.destinations)
+
     def _receives(self, state: ChunkState) -> list[Message]:
         if not state.sources:
             return []
@@ -220,7 +266,7 @@ class StageRun:
 
     def _sends(self, state: ChunkState) -> list[Message]:
         messages, coder = [], self._coders[state.format.kind]
-        if state.destinations or self._spec.late or coder.needs_copy:
+        if self._is_sent(state):
             data, tag = self._put_out(state), self._tag(state)
             messages = [coder.message(state, peer, tag, data) for peer in state.destinations]
             if state.copy is not None:
@@ -232,13 +278,12 @@ class StageRun:
 
     def _put_out(self, state: ChunkState) -> Bytes:
         """The message to send: in place if nothing changes it meanwhile, otherwise a copy."""
-        merging, box = self._merging, self._outbox
-        if isinstance(merging, OnCard) and not box.read and merging.fetches(again=bool(box.before)):
-            return merging.put_out(state, box.arena)
+        if self._device and state.fetching:
+            return self._device.messages.pop(state.key)
         try:
             return self._coders[state.format.kind].put(state)
         except FloatingPointError:
-            raise too_large(merging.about(state), box.ctx.wire_dtype) from None
+            raise too_large(self._merging.about(state), self._spec.ctx.wire_dtype) from None
 
     def _tag(self, state: ChunkState) -> int:
         slot, index = state.key
@@ -258,13 +303,20 @@ class StageRun:
         state.pending -= what == "send"
         return [state] if what != "send" or state.in_place else []
 
-    def _mix(self, state: ChunkState) -> ChunkState:
-        del self.open[state.key]
-        state.pending -= 1
+    def _mix(self, state: ChunkState) -> Final:
+        """Merge a chunk whose messages are complete; a GPU does so once its batch is."""
         if state.format.kind == "sparse":  # Peers need the sum, even if this node ignores it.
             self._coders["sparse"].read(state)
+        if self._device and self._device.takes(state):
+            yield from map(self._mixed, self._device.merged())
+            return
         if not self._spec.ignored:
             self._merging.merge(state)
+        yield self._mixed(state)
+
+    def _mixed(self, state: ChunkState) -> ChunkState:
+        del self.open[state.key]
+        state.pending -= 1
         self._spec.ctx.record("mixed", self._spec.sequence, self.index, state.key[1])
         return state
 

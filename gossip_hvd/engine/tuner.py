@@ -90,8 +90,8 @@ class AutoTuner:
             yield from round_
             return
         nbytes = _mixed_bytes(rounds, number)
-        if nbytes and (card := rounds.ctx.values.card) is not None:
-            card.finish()  # The host is ahead of the GPU, and would take its work for a slow link.
+        if nbytes and (device := rounds.ctx.values.device) is not None:
+            device.synchronize()  # The host is ahead, and would take the GPU's work for the link's.
         begin, began, self._began = self._clock(), self._began, None
         self._hidden.append(0.0 if began is None else begin - began)
         yield from round_

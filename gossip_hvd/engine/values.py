@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import zlib
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import accumulate
 from typing import Any
 
 import numpy as np
 
-from gossip_hvd.buffer.card import Card, Work
+from gossip_hvd.buffer.device import Device, Event, joined
 from gossip_hvd.buffer.layout import Chunk, Layout, Span
 from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.buffer.mixing import Array, accumulator, dtype_of
-from gossip_hvd.compression.codec import Codec
 from gossip_hvd.engine.deferred import Deferred
-from gossip_hvd.methods.contract import RATE, Arrival, Context, Method, State
+from gossip_hvd.methods.contract import RATE, Arrival, Context, Method, Slots, State
 from gossip_hvd.methods.plan import WEIGHTS, Stage
 
 
@@ -44,7 +43,7 @@ class Values:
         shard: the ranges that this rank carries, in order.
 
     Attributes:
-        card: the model's own memory if it is on a GPU; otherwise None.
+        device: the model's own memory if it is on a GPU; otherwise None.
         replicas: the method's own arrays that are whole on every rank of a node.
         rates: the learning rate, one for all fields or one a field; None if not reported.
     """
@@ -54,7 +53,7 @@ class Values:
         self._starts = [span.start for span in shard]
         *self._places, self._nbytes = accumulate((span.nbytes for span in shard), initial=0)
         own = memory.under if isinstance(memory, Deferred) else memory
-        self.card = own if isinstance(own, Card) else None
+        self.device = own if isinstance(own, Device) else None
         self._arrays: dict[str, Bytes] = {}
         self._uploaded: dict[str, Any] = {}
         self.replicas: dict[str, Bytes] = {}
@@ -63,9 +62,9 @@ class Values:
     @property
     def arrays(self) -> dict[str, Bytes]:
         """The method's own, this rank's ranges only, end to end; ``compute`` may move them away."""
-        while self.card is not None and self._uploaded:
+        while self.device is not None and self._uploaded:
             name, uploaded = self._uploaded.popitem()
-            self.card.download(uploaded, self._arrays[name])
+            self.device.download(uploaded, self._arrays[name])
         return self._arrays
 
     def learn(self, rates: float | Sequence[float]) -> None:
@@ -134,21 +133,22 @@ class Values:
         yield views
         self._scatter(views, writes)
 
-    def compute(self, slot: str, chunk: Chunk, work: Work, *, writes: bool = False) -> None:
-        """Give ``work`` a chunk of a slot and of the arrays; on a GPU, which then keeps these."""
-        if not isinstance(card := self.memory, Card):
-            with self.opened(chunk, [slot] * writes) as slots, np.errstate(invalid="ignore"):
-                work(slots)
-            return
-        self._uploaded = self._uploaded or {k: card.upload(m) for k, m in self._arrays.items()}
-        place = self.in_arrays(chunk.start, chunk.stop)
-        card.call(
-            slot, chunk, {k: m[place] for k, m in self._uploaded.items()}, work, writes=writes
-        )
+    def compute(
+        self, slot: str, chunks: Sequence[Chunk], work: Callable[[Slots], Any], *, writes: bool
+    ) -> Event:
+        """Let the GPU run ``work`` on a batch of a slot and of the arrays, which then stay there.
 
-    def codec(self, sparse: Codec) -> Codec:
-        """This codec for the values that ``compute`` gives."""
-        return self.memory.codec(sparse) if isinstance(self.memory, Card) else sparse
+        While rounds change a copy of the slot on the host, only that copy's chunks travel.
+        """
+        device = self.device
+        assert device is not None
+        self._uploaded = self._uploaded or {k: device.upload(m) for k, m in self._arrays.items()}
+        chunks = joined(chunks)
+        places = [self.in_arrays(chunk.start, chunk.stop) for chunk in chunks]
+        arrays = {k: [m[place] for place in places] for k, m in self._uploaded.items()}
+        copy = [self.memory.stretch(slot, chunk.start, chunk.stop) for chunk in chunks]
+        inputs = {slot: None if copy[0] is None else copy, **arrays}
+        return device.call(chunks, inputs, work, writes=writes)
 
     @contextmanager
     def whole(self, writes: Iterable[str] = ()) -> Iterator[list[Views]]:

@@ -1,6 +1,7 @@
-"""A card for machines without one: tensors on the CPU, and streams that work as late as they may.
+"""A GPU for machines without one: tensors on the CPU, and streams that work as late as they may.
 
-Work is done only when something waits for it. So a missing wait gives wrong values every time.
+Work is done only when something waits for it, or has polled it before. So a missing wait gives
+wrong values every time.
 """
 
 from __future__ import annotations
@@ -11,49 +12,82 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest import mock
 
-import numpy as np
 import torch
 
-from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.buffer.device import Event
 from gossip_hvd.torch.training import cuda
-from gossip_hvd.torch.training.cuda import Call
 
 
 class LazyStream:
-    def __init__(self) -> None:
-        self._work: deque[Call] = deque()
-        self._done = 0
-        self._lock = threading.Lock()
+    """Queued work; while ``running`` is clear it stands still, as behind an open collective."""
 
-    def __call__(self, work: Call) -> Call:
+    def __init__(self) -> None:
+        self._work = deque()
+        self._done = self._seen = 0  # The host learns of work only by a wait or by polls.
+        self._lock = threading.RLock()
+        self.running = threading.Event()
+        self.running.set()
+
+    def __call__(self, work):
+        """Queues work, and returns the function that blocks until it is done."""
         with self._lock:
             self._work.append(work)
             count = self._done + len(self._work)
 
-        def wait() -> None:
-            with self._lock:
-                while self._done < count:
-                    self._done += 1
-                    self._work.popleft()()
+        def synchronize() -> None:
+            self.running.wait()
+            self._run(count, seen=True)
 
-        return wait
+        return synchronize
+
+    def event(self, work) -> Event:
+        results, polls = [], []
+        with self._lock:
+            synchronize = self(lambda: results.append(work()))
+            count = self._done + len(self._work)
+
+        def query() -> bool:
+            if polls and self.running.is_set():
+                self._run(count, seen=True)
+            polls.append(None)
+            return self._seen >= count
+
+        return Event(query, synchronize, results)
+
+    def flush(self) -> None:
+        """Does all work now, since the program's own work on a CPU is not queued."""
+        with self._lock:
+            self._run(self._done + len(self._work), seen=False)
+
+    def _run(self, count: int, *, seen: bool) -> None:
+        with self._lock:
+            while self._done < count and self._work:
+                try:
+                    self._work.popleft()()
+                finally:
+                    self._done += 1
+            self._seen = max(self._seen, count * seen)
 
 
 class LazyStreams:
     """See ``cuda.Streams``."""
 
     def __init__(self, device: torch.device) -> None:
-        self.device, self.here, self.aside = device, LazyStream(), LazyStream()
+        self.device, self.compute, self.side = device, LazyStream(), LazyStream()
+        self.here, self.aside = self.compute.event, self.side.event
 
     def follow(self) -> None:
-        # At once: the program's own work on a CPU is not queued, and must not overtake this.
-        self.here(lambda: None)()
+        self.compute.flush()
 
-    def share(self, tensor: torch.Tensor) -> None:
+    def join(self) -> None:
+        self.side.flush()
+
+    def share(self, tensor: torch.Tensor) -> torch.Tensor:
         """Queued work keeps its tensors."""
+        return tensor
 
-    def pinned(self, nbytes: int) -> Bytes:
-        return np.full(nbytes, 0xFF, np.uint8)  # NaN in every dtype
+    def pinned(self, nbytes: int) -> torch.Tensor:
+        return torch.full((nbytes,), 0xFF, dtype=torch.uint8, device="cpu")  # NaN in every dtype
 
 
 @contextmanager

@@ -14,14 +14,14 @@ from gossip_hvd.analysis.costs.job import Job
 from gossip_hvd.analysis.costs.loads import Load
 from gossip_hvd.analysis.costs.pace import Beat
 from gossip_hvd.analysis.costs.wires import is_encoded
-from gossip_hvd.engine.on_card import suits_a_card
+from gossip_hvd.engine.device_stage import runs_on_device
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import WEIGHTS
 
 
 def on_card(method: Method, job: Job) -> bool:
     """Whether cells go from a card to the wire, and the host has no copy of the model."""
-    return job.pcie is not None and suits_a_card(method)
+    return job.pcie is not None and runs_on_device(method)
 
 
 def pinned(nbytes: float) -> int:

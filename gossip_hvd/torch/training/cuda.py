@@ -4,62 +4,62 @@ from __future__ import annotations
 
 import os
 import socket
-import weakref
 from collections.abc import Callable
+from typing import Any
 
 import torch
 
-from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.buffer.device import Event
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 
-Call = Callable[[], None]
-
 
 class Streams:
-    """Two queues of work on one card: the program's current stream, and a side stream."""
+    """The two streams that rounds use on one GPU: the program's current one, and a side stream."""
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
-        # Its kernels are short, and the wire waits for them.
+        # Its kernels are short, and the link waits for them.
         self._side = torch.cuda.Stream(device, priority=-1)  # type: ignore[no-untyped-call]
 
-    def here(self, work: Call) -> Call:
-        """Queue work behind the program's; returns what makes the host wait for it."""
+    def here(self, work: Callable[[], Any]) -> Event:
+        """Queue work behind the program's."""
         return self._queue(torch.cuda.current_stream(self.device), work)
 
-    def aside(self, work: Call) -> Call:
-        """Queue work on the side stream; returns what makes the host wait for it."""
+    def aside(self, work: Callable[[], Any]) -> Event:
+        """Queue work on the side stream."""
         return self._queue(self._side, work)
 
     def follow(self) -> None:
         """Make the side stream wait for all that the program has queued so far."""
-        refuse_capture()
         self._side.wait_stream(torch.cuda.current_stream(self.device))
 
-    def share(self, tensor: torch.Tensor) -> None:
-        """Keep PyTorch from using this memory anew before both streams are done with it."""
+    def join(self) -> None:
+        """Make the program's stream wait for all that is queued on the side stream."""
+        torch.cuda.current_stream(self.device).wait_stream(self._side)
+
+    def share(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Keep PyTorch from reusing this memory before both streams are done with it."""
         tensor.record_stream(self._side)
         tensor.record_stream(torch.cuda.current_stream(self.device))
+        return tensor
 
-    def pinned(self, nbytes: int) -> Bytes:
-        """Pinned memory, which is not given back while the card may use it."""
-        array: Bytes = torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=True).numpy()
-        # PyTorch does not know of copies through NumPy's views.
-        weakref.finalize(array, torch.cuda.synchronize, self.device).atexit = False
-        return array
+    def pinned(self, nbytes: int) -> torch.Tensor:
+        """Allocate pinned memory on the host."""
+        with torch.cuda.device(self.device):
+            return torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=True)
 
-    def _queue(self, stream: torch.cuda.Stream, work: Call) -> Call:
-        # A new thread begins on card 0, and should leave no context there.
+    def _queue(self, stream: torch.cuda.Stream, work: Callable[[], Any]) -> Event:
+        # A new thread begins on GPU 0, and should leave no context there.
         with torch.cuda.device(self.device), torch.cuda.stream(stream):
             refuse_capture()
-            work()
-            wait: Call = stream.record_event().synchronize
-        return wait
+            results = [work()]
+            event = stream.record_event()
+        return Event(event.query, event.synchronize, results)
 
 
 def streams_of(device: torch.device) -> Streams | None:
-    """New streams on this device; None if it is no card."""
+    """Return new streams on this device; None if it is no GPU."""
     return Streams(device) if device.type == "cuda" else None
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
@@ -28,7 +29,7 @@ from gossip_hvd.methods.plan import BACKWARD
 from gossip_hvd.torch.operations import compat, dtensors
 from gossip_hvd.torch.operations.backend import horovod
 from gossip_hvd.torch.training import cuda
-from gossip_hvd.torch.training.card import memory_for
+from gossip_hvd.torch.training.device_memory import NodeGroup, memory_for
 from gossip_hvd.torch.training.gradients import Named
 from gossip_hvd.torch.training.prediction import Predictions, why_unpredicted
 from gossip_hvd.torch.training.ready import ReadyGradients
@@ -79,6 +80,10 @@ class TrainedParameters:
         self.known = set(map(id, self.names))
         self.sharding = Sharding(model, named, optimizer.itself) if model.sharded else None
         self._part = self.sharding.part if self.sharding else whole
+        # A round that loses a node may break off on one rank, which a collective cannot survive.
+        current, ranks = model.session, model.session.process_sets["torch"]
+        usable = ranks is not None and not model.sharded and math.isfinite(current.most_nodes)
+        self._node = NodeGroup(ranks, model.key) if usable else None
         self.polling: dict[int, Any] = {}
         self._polls = threading.Lock()
 
@@ -108,7 +113,9 @@ class TrainedParameters:
         held = (layout, tensors, model.slots, self._optimizer.history)
         sent = [copies[n] for n in names if n in copies]
         memory = (
-            MemoryWithCopies(*held, sent) if sent else memory_for(model.method, *held, self._part)
+            MemoryWithCopies(*held, sent)
+            if sent
+            else memory_for(model.method, *held, self._part, self._node)
         )
         model.build(layout, memory, state)
         self._memory = memory

@@ -36,9 +36,8 @@ class Inputs(NamedTuple):
     group: Mapping[str, Any]
 
     def copied(self, out: torch.Tensor | None = None) -> Inputs:
-        """With own weights and state; the weights go to ``out`` if that is on their device."""
-        in_place = out is not None and out.device == self.weights.device
-        weights = out.copy_(self.weights) if out is not None and in_place else self.weights.clone()
+        """With own weights and state; the weights go to ``out`` if that is given."""
+        weights = self.weights.clone() if out is None else out.copy_(self.weights)
         return self._replace(weights=weights, state=cloned(self.state))
 
 
@@ -48,6 +47,25 @@ def cloned(values: Mapping[str, Any]) -> dict[str, Any]:
         name: value.detach().clone() if isinstance(value, torch.Tensor) else value
         for name, value in values.items()
     }
+
+
+def copied_together(inputs: Sequence[Inputs], weights: Sequence[torch.Tensor]) -> list[Inputs]:
+    """Return inputs with these weights and with copies of their state, made by few kernels."""
+    states = [dict(one.state) for one in inputs]
+    alike: dict[Hashable, list[tuple[dict[str, Any], str]]] = defaultdict(list)
+    for state in states:
+        for name, value in state.items():
+            if isinstance(value, torch.Tensor):
+                alike[name, value.dtype, value.device].append((state, name))
+    for entries in alike.values():
+        originals = [state[name].detach().reshape(-1) for state, name in entries]
+        copies = torch.split(torch.cat(originals), [*map(len, originals)])
+        for (state, name), copy in zip(entries, copies, strict=True):
+            state[name] = copy.view(state[name].shape)
+    return [
+        one._replace(weights=own, state=state)
+        for one, own, state in zip(inputs, weights, states, strict=True)
+    ]
 
 
 def is_elementwise(name: str, value: object) -> bool:
@@ -68,20 +86,20 @@ class PredictedStep:
             if self.is_compiled(inputs):
                 self._loop(inputs, scale, out)
             else:
-                copies.append((inputs.copied(out), out))
+                copies.append(inputs.copied(out))
         if copies:
-            self.in_place([inputs for inputs, _ in copies], scale)
-        for inputs, out in copies:
-            if inputs.weights is not out:
-                out.copy_(inputs.weights, non_blocking=True)
+            self.in_place(copies, scale)
 
     def in_place(self, copies: Sequence[Inputs], scale: float) -> None:
         """Step copies by the code of the optimizer's class, without any hook."""
         twin, groups = object.__new__(self._kind), dict[int, dict[str, Any]]()
         twin.state = defaultdict(dict)
-        for weights, gradient, state, group in copies:
-            # With foreach, Nesterov's step overwrites the gradient.
-            weights.grad = gradient * scale if scale != 1 or group.get("nesterov") else gradient
+        gradients: Sequence[torch.Tensor] = [one.gradient for one in copies]
+        # With foreach, Nesterov's step overwrites the gradient.
+        if scale != 1 or any(one.group.get("nesterov") for one in copies):
+            gradients = torch._foreach_mul([*gradients], scale)
+        for (weights, _, state, group), gradient in zip(copies, gradients, strict=True):
+            weights.grad = gradient
             twin.state[weights] = state
             groups.setdefault(id(group), {**group, "params": []})["params"].append(weights)
         twin.param_groups = list(groups.values())

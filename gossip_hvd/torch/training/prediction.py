@@ -22,11 +22,19 @@ from typing import Any
 
 import torch
 
+from gossip_hvd.buffer.device import Event, joined
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.backward import DECAY, SPIKE, rounded_scale
 from gossip_hvd.methods import Method
-from gossip_hvd.torch.training.predicted_step import Inputs, PredictedStep, cloned, is_elementwise
+from gossip_hvd.torch.operations import compat
+from gossip_hvd.torch.training.predicted_step import (
+    Inputs,
+    PredictedStep,
+    cloned,
+    copied_together,
+    is_elementwise,
+)
 from gossip_hvd.torch.training.ready import ReadyGradients
 from gossip_hvd.torch.training.tensor_memory import TorchMemory, flat
 from gossip_hvd.torch.training.wrapped import WrappedOptimizer
@@ -101,6 +109,7 @@ class Predictions(ReadyGradients):
         self._step = PredictedStep(optimizer.kind)
         self._groups: dict[int, Mapping[str, Any]] = {}
         self._norms: dict[int, float] = {}
+        self._measured: dict[int, float] = {}  # the norms that a GPU has reported
         self._probes: dict[int, Inputs] = {}
         self._scale: float | None = None
         self._versions: list[tuple[weakref.ref[torch.Tensor], int]] = []
@@ -152,7 +161,7 @@ class Predictions(ReadyGradients):
         if not self._predictable(field, parameter):
             self._refused[UNPREDICTABLE] += nbytes
             return False
-        (norm,) = self._norms_of([self._gradients[field][0]])
+        norm = self._measured[field] if self._device else _norm(self._gradients[field][0])
         self._norms[field] = norm
         self._square += norm * norm
         usual = trust.scale * math.sqrt(self._square) <= SPIKE * trust.norm
@@ -180,7 +189,28 @@ class Predictions(ReadyGradients):
     def read(self, chunk: Chunk, out: Bytes) -> None:
         """Write ŷ."""
         pieces = [(self._inputs(i, where), host) for i, where, host in self._pieces(chunk, out)]
-        self._memory.aside(lambda: self._step.write(pieces, self.trust.scale))
+        self._step.write(pieces, self.trust.scale)
+
+    def packed(self, chunks: Sequence[Chunk]) -> torch.Tensor:
+        """Return ŷ of a batch on a GPU."""
+        assert self._device is not None
+        layout, inputs = self._memory.layout, []
+        for chunk in joined(chunks):
+            for i, a, b in layout.pieces(chunk.start, chunk.stop):
+                offset, size = layout.offsets[i], layout.fields[i].itemsize
+                inputs.append(self._inputs(i, slice((a - offset) // size, (b - offset) // size)))
+        weights = self._device.scattered(chunks, self._weights)
+        found = weights.pack()
+        views = [found[start : start + len(part)] for start, part in weights.parts]
+        self._step.in_place(copied_together(inputs, views), self.trust.scale)
+        return found
+
+    def _measure(self, fields: list[int]) -> Event:
+        """Let the GPU compute the norms of these gradients."""
+        gradients = [self._gradients[i][0] for i in fields]
+        return self._queue_norms(gradients).then(
+            lambda norms: self._measured.update(zip(fields, norms.tolist(), strict=True))
+        )
 
     def end(self) -> None:
         """Keep a few values, to see after the step whether it was regular."""
@@ -214,7 +244,6 @@ class Predictions(ReadyGradients):
         present = [part(p, p.grad) for p in measured if p.grad is not None and not p.grad.is_sparse]
         if not (self._awaits_step and present and len(present) == len(measured)):
             return
-        self._memory.follow()
         before, now = [self._norms[i] for i in fields], self._norms_of(present)
         scale = math.hypot(*now) / math.hypot(*before) if any(before) else self.trust.scale
         if (used := self._parameters[min(self._norms)].grad) is not None:
@@ -289,20 +318,14 @@ class Predictions(ReadyGradients):
         )
 
     def _norms_of(self, gradients: Sequence[torch.Tensor]) -> list[float]:
-        found: list[torch.Tensor] = []
+        if self._device is None:
+            return [*map(_norm, gradients)]
+        return [*self._queue_norms(gradients).wait().tolist()]
 
-        def work() -> None:
-            torch.get_num_threads()  # A new thread takes over this number, and so sums alike.
-            squares = [_square(gradient) for gradient in gradients]
-            if all(square.is_cpu for square in squares):
-                found.extend(squares)
-            else:  # One copy for all.
-                found.extend(
-                    torch.stack([s.double() for s in squares]).to("cpu", non_blocking=True)
-                )
-
-        self._memory.aside(work)
-        return [math.sqrt(square.item()) for square in found]
+    def _queue_norms(self, gradients: Sequence[torch.Tensor]) -> Event:
+        assert self._device is not None
+        values = [*map(flat, gradients)]
+        return self._device.streams.here(lambda: compat.norms(values).to("cpu", non_blocking=True))
 
 
 def _is_one_factor(before: list[float], now: list[float], scale: float, eps: float) -> bool:
@@ -314,10 +337,16 @@ def _is_one_factor(before: list[float], now: list[float], scale: float, eps: flo
     return all(abs(b - scale * a) <= rounding * (b + rounding * max(now)) for a, b in pairs)
 
 
+def _norm(gradient: torch.Tensor) -> float:
+    """Return the norm of a gradient on the CPU."""
+    torch.get_num_threads()  # A new thread takes over this number, and so sums alike.
+    return math.sqrt(_square(gradient).item())
+
+
 def _square(gradient: torch.Tensor) -> torch.Tensor:
     """Of its norm."""
     values = gradient.detach()
-    if values.is_cpu and values.numel() > BLOCK and values.is_contiguous():  # A GPU sums in a tree.
+    if values.numel() > BLOCK and values.is_contiguous():
         return torch.stack([*map(_square, torch.split(values.view(-1), BLOCK))]).double().sum()
     if values.dtype == torch.float32 and values.is_contiguous():
         return torch.dot(line := values.view(-1), line)  # several times as fast

@@ -3,13 +3,14 @@
 A parameter keeps its own storage. On the CPU its bytes are used in place, in whatever order its
 strides have, as they were when the optimizer was wrapped. A tensor on a GPU, with gaps, or whose
 strides have changed is copied to the host and back (*staged*); the results are the same. Most
-models on a GPU need no such copy: see ``card``.
+models on a GPU need no such copy: see ``device_memory``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -194,28 +195,32 @@ class TorchMemory(FieldMemory):
 
     def sample(self, places: Sequence[Array]) -> Array:
         """The weights at these places of each field, in float32; only they leave a GPU."""
+        groups = [[i] for i in range(len(places))]
+        found: Array = self._sampled(places, groups).cpu().numpy()
+        return found
+
+    def _sampled(self, places: Sequence[Array], groups: Sequence[list[int]]) -> torch.Tensor:
+        """Return the sample; the fields of a group are packed, which saves kernels on a GPU."""
         if self._places is not places:
-            self._places, self._indices = places, [torch.from_numpy(some) for some in places]
-        parts, device = [], self._parameters[0].device
+            self._places, self._indices = places, []
+            for group in groups:
+                starts = accumulate((self.layout.fields[i].size for i in group), initial=0)
+                shifted = [places[i] + start for i, start in zip(group, starts, strict=False)]
+                self._indices.append(torch.from_numpy(np.concatenate(shifted)))
+        tensors, parts = [], []
         for i, tensor in enumerate(map(self.part, self._parameters, self._parameters)):
             self._require_form(WEIGHTS, i, tensor)
-            self._indices[i] = index = self._indices[i].to(tensor.device)
-            values = flat(tensor if _dense(tensor) else tensor.detach().contiguous())
-            parts.append(values.index_select(0, index).to(device, torch.float32))
-        found: Array = torch.cat(parts).cpu().numpy()
-        return found
+            tensors.append(flat(tensor if _dense(tensor) else tensor.detach().contiguous()))
+        for number, group in enumerate(groups):
+            values = torch.cat([tensors[i] for i in group]) if group[1:] else tensors[group[0]]
+            self._indices[number] = index = self._indices[number].to(values.device)
+            parts.append(values.index_select(0, index).to(tensors[0].device, torch.float32))
+        return torch.cat(parts)
 
     def fits(self, i: int, tensor: torch.Tensor) -> bool:
         """Whether a tensor lies in memory as field ``i`` does, so that ``flat`` has its order."""
         form = self._forms[i]
         return tensor.shape == form.shape and form.fits(tensor, self._device)
-
-    def follow(self) -> None:
-        """Let ``aside`` see the gradients that backward has computed so far."""
-
-    def aside(self, work: Callable[[], None]) -> None:
-        """Compute with the tensors beside the program, from any thread."""
-        work()
 
     def _tensors(self, slot: str) -> list[torch.Tensor | None]:
         if slot == WEIGHTS:

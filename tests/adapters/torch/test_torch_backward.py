@@ -427,7 +427,7 @@ def test_the_gpu_path_keeps_its_bits(rank: Rank) -> None:
     with a_card() as device:
         for options in {}, {"wire_dtype": "int8"}, {"dtype": torch.bfloat16}, MEANS[2]:
             run = both(rank, make=OPTIMIZERS[-1], device=device, **options)
-            assert run.optimizer.gossip.engine.ctx.values.card is not None
+            assert run.optimizer.gossip.engine.ctx.values.device is not None
             assert options.keys() & {"recipe", "dtype"} or all(run.early[1:])
 
 

@@ -19,7 +19,7 @@ from gossip_hvd.methods import SplitAllReduce
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.simulate import VectorSimulation
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.torch.training.card import memory_for
+from gossip_hvd.torch.training.device_memory import memory_for
 from gossip_hvd.torch.training.tensor_memory import field_of
 
 SHAPES = ((48, 64), (32,), (64, 8, 3, 2))

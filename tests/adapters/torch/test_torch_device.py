@@ -1,11 +1,13 @@
-"""Rounds on a card give the values of the CPU; a machine without one has ``gpu.stand_in``."""
+"""Rounds on a GPU give the values of the CPU; a machine without one has ``gpu.stand_in``."""
 
 from __future__ import annotations
 
 import json
 import weakref
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -16,20 +18,32 @@ from launch import launch
 from rows import CASES, ROWS, SLOTS, cases_on
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from gossip_hvd.buffer.layout import Chunk, Layout
-from gossip_hvd.buffer.mixing import dtype_of
+from gossip_hvd.buffer import device as devices
+from gossip_hvd.buffer.layout import Layout
+from gossip_hvd.compression.codec import Side
+from gossip_hvd.compression.sparse import TopK
 from gossip_hvd.engine.choice import Choice
+from gossip_hvd.engine.device_stage import runs_on_device
 from gossip_hvd.engine.engine import Engine
-from gossip_hvd.engine.on_card import suits_a_card
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.tuner import AutoTuner
 from gossip_hvd.errors import NotFiniteError, PlanError
-from gossip_hvd.methods import METHODS, Crossover, Gossip, Method, Sparse, method_of
+from gossip_hvd.methods import (
+    METHODS,
+    Crossover,
+    Gossip,
+    Method,
+    RoundedAllReduce,
+    Sparse,
+    method_of,
+)
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.torch.training.card import CardMemory, memory_for
+from gossip_hvd.torch.training import cuda
+from gossip_hvd.torch.training.device_memory import DeviceMemory, memory_for
 from gossip_hvd.torch.training.tensor_memory import field_of
+from gossip_hvd.torch.training.top_k import DeviceTopK
 
 SIZES = (3, 16, 0, 17_000, 5)
 CPU = torch.device("cpu")
@@ -100,7 +114,7 @@ def assert_as_on_the_cpu(method: Method, timing: str, within: float = 1e-6, **ho
     expected = Nodes(CPU, method, timing, **how).train(skipped=2)
     with a_card() as device:
         nodes = Nodes(device, method, timing, **how)
-    assert nodes.sim.engines[0].ctx.values.card is not None
+    assert nodes.sim.engines[0].ctx.values.device is not None
     found = nodes.train(skipped=2)
     assert torch.equal(found[0], found[1]), "the ranks of a node differ"
     torch.testing.assert_close(found, expected, rtol=within, atol=within)
@@ -116,8 +130,12 @@ def test_only_sparse_messages_reach_the_host(monkeypatch: pytest.MonkeyPatch) ->
         nodes = Nodes(device, Sparse(100), "awc", node_size=1)
     nodes.train(1)
     for name in ("read", "write", "fetch", "upload", "download"):
-        monkeypatch.setattr(CardMemory, name, None)
+        monkeypatch.setattr(DeviceMemory, name, None)
     nodes.train(3)
+    monkeypatch.undo()
+    for name in ("upload", "download"):  # A skipped step copies the weights, but not the arrays.
+        monkeypatch.setattr(DeviceMemory, name, None)
+    nodes.train(3, skipped=1)
     monkeypatch.undo()
     first, *others = (engine.ctx.values.arrays["shared"] for engine in nodes.sim.engines)
     assert first.any()
@@ -126,9 +144,9 @@ def test_only_sparse_messages_reach_the_host(monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "timing"), [c for c in COVERING if suits_a_card(ROWS[c[0]].method)]
+    ("name", "timing"), [c for c in COVERING if runs_on_device(ROWS[c[0]].method)]
 )
-def test_every_method_that_suits_a_card(name: str, timing: str) -> None:
+def test_every_method_that_runs_on_device(name: str, timing: str) -> None:
     assert_as_on_the_cpu(ROWS[name].method, timing)
 
 
@@ -159,7 +177,7 @@ def test_stale_rounds() -> None:
 @pytest.mark.parametrize("name", ["crossover", "gossip"])
 def test_the_host_mixes_nothing(name: str, timing: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for call in ("read", "write"):
-        monkeypatch.setattr(CardMemory, call, lambda *_: pytest.fail("the host took a cell"))
+        monkeypatch.setattr(DeviceMemory, call, lambda *_: pytest.fail("the host took a cell"))
     with a_card() as device:
         Nodes(device, method_of(name), timing, node_size=1).train(2)
 
@@ -198,7 +216,7 @@ def test_auto_counts_queued_work_as_computation() -> None:
     tuner = AutoTuner(Crossover(), Choice("auto", "auto"), print, lambda: sum(seconds))
     engine = Engine(ctx, Crossover(), tuner=tuner)
     nodes.sim.engines[0] = engine
-    ctx.values.card._streams.here(lambda: seconds.append(1.0))
+    ctx.values.device.streams.here(lambda: seconds.append(1.0))
     nodes.train(1)
     assert tuner._measured(engine.rounds)[:2] == (1.0, 0.0)
 
@@ -222,19 +240,97 @@ class Allocations(TorchDispatchMode):
 
 @needs("torch", "2.2", "a weak reference to a storage")
 @pytest.mark.parametrize(
-    ("dtype", "wire"),
-    [("float32", None), ("float32", "bfloat16"), ("float32", "float32"), ("bfloat16", None)],
+    ("method", "timing", "how", "per_value"),
+    [
+        (Crossover(), "atc", {}, 12),
+        (Gossip("ring"), "atc", {"wire_dtype": "bfloat16"}, 20),
+        (Sparse(), "awc", {}, 40),
+    ],
 )
-def test_mixing_takes_one_more_cell_at_most(dtype: str, wire: str | None) -> None:
+def test_scratch_memory_is_bounded_by_a_batch(
+    method: Method, timing: str, how: dict[str, Any], per_value: int, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(devices, "BATCH", 1 << 14)
+    monkeypatch.setitem(globals(), "SIZES", (3, 1 << 19, 5))
     with a_card() as device:
-        x = torch.ones(1 << 16, dtype=getattr(torch, dtype), device=device)
-        memory = memory_for(Crossover(), Layout.equal([field_of("x", x)], 1), [x], (), None)
-    cell, sent = Chunk(0, 0, 0, x.nbytes, dtype), np.empty(len(x), dtype_of(wire or dtype))
-    with Allocations() as allocations:
-        memory.fetch(WEIGHTS, cell, sent, late=False)()
-        peak = memory.mix(WEIGHTS, cell, sent if wire else None, [(0.25, sent + sent)] * 3)
-        assert peak() == 1.75
-    assert 0 < allocations.most <= cell.nbytes
+        nodes = Nodes(device, method, timing, node_size=1, largest=1 << 13, **how)
+    nodes.train(1)
+    streams, allocations = nodes.sim.engines[0].ctx.values.device.streams, Allocations()
+    queue = streams.here
+
+    def counted(work: Any) -> Any:
+        with allocations:
+            return work()
+
+    streams.here = lambda work: queue(lambda: counted(work))
+    nodes.train(1)
+    assert 4 * devices.BATCH <= allocations.most <= per_value * devices.BATCH
+
+
+@pytest.mark.parametrize("kept", [1, 120, 700, 4096])
+def test_a_gpu_writes_and_reads_the_hosts_sparse_messages(kept: int) -> None:
+    codec, sizes = TopK(kept), (2 * 4096 + 48, 16, 4 * 4096)
+    chunks = [np.random.default_rng(n).normal(size=n).astype(np.float32) for n in sizes]
+    blocks = chunks[2].reshape(4, -1)
+    blocks[0], blocks[1, 7:], blocks[2] = 0, 0, np.sign(blocks[2])
+    blocks[3, 5] = np.inf
+    expected = [np.empty(codec.nbytes(n), np.uint8) for n in sizes]
+    for chunk, message in zip(chunks, expected, strict=True):
+        codec.encode(chunk, message, Side())
+
+    def flat(parts: list[Any]) -> Any:
+        return np.concatenate([parts[0][:8192], parts[2], parts[0][8192:], parts[1]])
+
+    with a_card() as device:
+        there = DeviceTopK(codec, sizes, lambda a: torch.tensor(np.concatenate(a), device=device))
+    encoded = there.encode(torch.tensor(flat(chunks), device=device))
+    values = there.decode(expected).cpu()  # It also waits for the copy.
+    found = [np.empty_like(message) for message in expected]
+    assert there.write(encoded, found) == (np.inf, 8192 + 3 * 4096 + 5)
+    assert all(map(np.array_equal, found[:2], expected))
+    sides = [Side(out=np.empty_like(chunk)) for chunk in chunks]
+    for messages in (expected, found):  # The codes of a block that is not finite may differ.
+        np.testing.assert_array_equal(values, flat([*map(codec.decode, messages, sides)]))
+
+
+def test_a_gpu_names_the_weights_that_have_diverged() -> None:
+    with a_card() as device:
+        nodes = Nodes(device, Sparse(100, turns=1), "awc", node_size=1)
+    nodes.train(1)
+    nodes.slots[2][WEIGHTS][3][9000] = 1e13  # The sample that looks for edits misses it.
+    with pytest.raises(NotFiniteError, match=r"node 2.*'p17000' of this node"):
+        nodes.train(1)
+
+
+def test_nodes_with_and_without_a_gpu_share_one_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(devices, "BATCH", 5000)
+    with a_card() as device:
+        streams = [cuda.streams_of(device), None] * 2
+        with mock.patch.object(cuda, "streams_of", side_effect=streams):
+            nodes = Nodes(device, Sparse(100), "awc", node_size=1)
+    nodes.train(7, skipped=3)
+    values = [engine.ctx.values for engine in nodes.sim.engines]
+    assert [one.device is None for one in values] == [False, True] * 2
+    assert values[0].arrays["shared"].any()
+    assert len({one.arrays["shared"].tobytes() for one in values}) == 1
+
+
+@pytest.mark.parametrize(
+    ("method", "timing"), [(Crossover(), "atc"), (Crossover(), "awc"), (RoundedAllReduce(), "atc")]
+)
+def test_several_batches(method: Method, timing: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(devices, "BATCH", 3000)
+    assert_as_on_the_cpu(method, timing, largest=1 << 12)
+
+
+def test_a_gpu_has_a_name_before_it_has_a_uuid(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(name="A"))
+
+    def name(visible: str, index: int) -> str:
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+        return cuda.name_of(torch.device("cuda", index))
+
+    assert name("", 1) == name("3,1", 1) == name("1", 0) != name("3,1", 0)
 
 
 @pytest.mark.slow

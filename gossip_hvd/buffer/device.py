@@ -1,0 +1,234 @@
+"""The interface of a model's memory on a GPU, which works on large batches of chunks.
+
+The cost of a kernel launch does not depend on its size, so chunks are packed end to end into one
+flat tensor, computed there, and unpacked. Calls only queue their work. Arrays of the host that they
+were given must be left alone until the work is complete; ``Memory.save`` waits for all of it.
+"""
+
+from __future__ import annotations
+
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Generic, TypeVar
+
+from gossip_hvd.buffer.layout import Chunk
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.buffer.mixing import Array, dtype_of
+
+BATCH = 1 << 24
+"""The most values in a batch, unless it is one larger chunk. This bounds the scratch memory."""
+
+Item = TypeVar("Item", bound=Hashable)
+
+Chunks = Sequence[Chunk]
+"""A batch; its chunks have one dtype."""
+
+Terms = Sequence[tuple[float, Sequence[Array]]]
+"""For each peer, its weight wⱼ and its values rⱼ of every chunk of a batch."""
+
+
+class Event:
+    """The end of some work that has been queued on a GPU; any thread may use it.
+
+    Args:
+        query: returns whether the work is complete, without waiting.
+        synchronize: waits until it is.
+        results: has the work's return value once it is complete.
+    """
+
+    def __init__(
+        self, query: Callable[[], bool], synchronize: Callable[[], None], results: list[Any]
+    ) -> None:
+        self._query, self._synchronize, self._results = query, synchronize, results
+        self._callback: Callable[[Any], None] | None = None
+        self._complete, self._lock = False, threading.Lock()
+
+    @property
+    def result(self) -> Any:
+        """What the work has returned."""
+        return self._results[0]
+
+    def take(self) -> Any:
+        """Return the result, and keep it no longer."""
+        return self._results.pop()
+
+    def then(self, callback: Callable[[Any], None]) -> Event:
+        """Let the thread that first finds the work complete pass its result to ``callback``."""
+        self._callback = callback
+        if self._complete:
+            self._finish()
+        return self
+
+    def done(self) -> bool:
+        """Return whether the work is complete, without waiting."""
+        if not self._complete and self._query():
+            self._finish()
+        return self._complete
+
+    def wait(self) -> Any:
+        """Block until the work is complete, and return its result."""
+        if not self.done():
+            self._synchronize()
+            self._finish()
+        return self.result
+
+    def _finish(self) -> None:
+        with self._lock:
+            if self._callback is not None:
+                self._callback(self.result)
+            self._callback, self._complete = None, True
+
+
+class Device(ABC):
+    """The part of a ``Memory`` whose slots are on a GPU; x is a batch of one slot.
+
+    The result of an event is called a peak if it is the largest magnitude of some values, or NaN.
+
+    Attributes:
+        can_broadcast: whether the ranks of the node have a collective for ``broadcast``.
+    """
+
+    can_broadcast = False
+
+    @abstractmethod
+    def pinned(self, nbytes: int) -> Bytes:
+        """Allocate host memory that the GPU can read and write while the host goes on."""
+
+    @abstractmethod
+    def fetch(self, slot: str, chunks: Chunks, outs: Sequence[Array], *, late: bool) -> Event:
+        """Copy x to the host, rounded to the dtype of ``outs``; if ``late``, from a snapshot.
+
+        The result is the peak of x if that dtype is float16, which may overflow; otherwise 0.
+        """
+
+    @abstractmethod
+    def fetch_early(self, values: Callable[[], Any], outs: Sequence[Array]) -> Event:
+        """Like ``fetch``, for a flat tensor that ``values`` computes beside backward."""
+
+    @abstractmethod
+    def store(self, slot: str, chunks: Chunks, values: Sequence[Array]) -> None:
+        """Copy values from the host to x."""
+
+    @abstractmethod
+    def mix(
+        self, slot: str, chunks: Chunks, sent: Sequence[Array], terms: Terms, *, predicted: bool
+    ) -> Event:
+        """Compute ``x ← x + Σⱼ wⱼ (rⱼ − sent)`` and its peak; an empty ``sent`` stands for x.
+
+        Where ``sent`` was ``predicted`` and equals x, the bits are those for an empty one.
+        """
+
+    @abstractmethod
+    def difference(self, chunks: Chunks, sent: Sequence[Array], terms: Terms) -> Event:
+        """Compute ``Σⱼ wⱼ (rⱼ − sent)`` beside the program; the result is it and its peak."""
+
+    @abstractmethod
+    def add(self, slot: str, chunks: Chunks, change: Any) -> Event:
+        """Add a complete ``difference`` to x, and compute the peak of x."""
+
+    @abstractmethod
+    def upload(self, values: Bytes) -> Any:
+        """Return a copy of an array as a tensor on the GPU, when it is complete."""
+
+    @abstractmethod
+    def download(self, uploaded: Any, out: Bytes) -> None:
+        """Copy the result of ``upload`` back, and wait."""
+
+    @abstractmethod
+    def call(
+        self,
+        chunks: Chunks,
+        inputs: Mapping[str, Sequence[Any] | None],
+        work: Callable[[Mapping[str, Any]], Any],
+        *,
+        writes: bool,
+    ) -> Event:
+        """Call ``work`` with a flat tensor for each input; the result is what it returns.
+
+        An input is None for the slot of that name, or has the bytes of each chunk: as parts of
+        uploads, or as arrays of the host. If it ``writes``, all are copied back.
+        """
+
+    @abstractmethod
+    def codec(self, sparse: Any, sizes: Sequence[int]) -> Any:
+        """Return a sparse codec for the tensors of ``call``, and chunks of these sizes."""
+
+    @abstractmethod
+    def broadcast(
+        self, slot: str, chunks: Chunks, root: int, number: int, *, sends: bool, keeps: bool
+    ) -> Callable[[], bool]:
+        """Start to copy x from the node's rank at place ``root`` to its other ranks.
+
+        All of them must call, in one order. Call the result until it returns True.
+
+        Args:
+            slot: of x.
+            chunks: of x.
+            root: the sender's place in the node.
+            number: differs between broadcasts that run at the same time.
+            sends: whether this rank is the sender.
+            keeps: whether this rank writes what it receives to x.
+        """
+
+    @abstractmethod
+    def synchronize(self) -> None:
+        """Wait until the program's work on the GPU is complete."""
+
+
+def size_of(chunk: Chunk) -> int:
+    """Return the number of values in a chunk."""
+    return chunk.nbytes // dtype_of(chunk.dtype).itemsize
+
+
+def batches(
+    items: Iterable[Item], size: Callable[[Item], int], kind: Callable[[Item], Hashable]
+) -> Iterator[list[Item]]:
+    """Group items of the same kind, in their order, into batches of up to ``BATCH`` values."""
+    growing: dict[Hashable, tuple[list[Item], int]] = {}
+    for item in items:
+        batch, values = growing.get(key := kind(item), ([], 0))
+        if batch and values + size(item) > BATCH:
+            yield batch
+            batch, values = [], 0
+        batch.append(item)
+        growing[key] = batch, values + size(item)
+    yield from (batch for batch, _ in growing.values())
+
+
+def chunk_batches(chunks: Iterable[Chunk]) -> Iterator[list[Chunk]]:
+    """Group chunks into batches, each in the order of its addresses."""
+    for batch in batches(chunks, size_of, lambda chunk: chunk.dtype):
+        yield sorted(batch, key=lambda chunk: chunk.start)
+
+
+def joined(chunks: Iterable[Chunk]) -> list[Chunk]:
+    """Return the same addresses in the same order, with neighbours joined."""
+    found: list[Chunk] = []
+    for chunk in chunks:
+        if found and found[-1].stop == chunk.start:
+            found[-1] = replace(found[-1], stop=chunk.stop)
+        else:
+            found.append(chunk)
+    return found
+
+
+class Collector(Generic[Item]):
+    """Collects items that come in any order into batches that are fixed in advance.
+
+    So the number of kernels does not depend on when messages arrive.
+    """
+
+    def __init__(self, fixed: Iterable[list[Item]]) -> None:
+        self._batch_of = {item: batch for batch in fixed for item in batch}
+        self._missing = {id(batch): len(batch) for batch in self._batch_of.values()}
+
+    def __contains__(self, item: Item) -> bool:
+        return item in self._batch_of
+
+    def add(self, item: Item) -> list[Item]:
+        """Return the item's batch if it is complete now; otherwise an empty list."""
+        batch = self._batch_of[item]
+        self._missing[id(batch)] -= 1
+        return [] if self._missing[id(batch)] else batch

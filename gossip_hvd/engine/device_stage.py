@@ -1,0 +1,288 @@
+"""The arithmetic of a stage whose values are on a GPU, which gets its chunks in batches.
+
+    blocking   fetch x ─► send, receive r ─► mix                    all inside the step
+    backward   fetch ŷ ─► send, receive r                           during backward; mix in the step
+    delayed    fetch a snapshot ─► send, receive r ─► difference    during the next step; add in it
+    sparse     select, encode ─► send, receive ─► decode, apply     only messages leave the GPU
+
+Nothing here waits for the GPU: the stage polls its events. All other arithmetic is that of
+``Merging``, on a copy of one chunk.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, cast
+
+import numpy as np
+
+from gossip_hvd.buffer.device import Collector, Device, Event, Terms, batches
+from gossip_hvd.buffer.layout import Chunk
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.buffer.mixing import Array, dtype_of
+from gossip_hvd.buffer.turns import BLOCK
+from gossip_hvd.engine.backward import DeviceSource
+from gossip_hvd.engine.chunks import ChunkState, Key, Kind
+from gossip_hvd.engine.coders import DIVERGED, Coder, Outbox, SparseCoder, diverged
+from gossip_hvd.engine.merging import Merging, finite, policy_of, refusal, too_large
+from gossip_hvd.methods.contract import Method, Slots
+from gossip_hvd.methods.plan import DELAYED, VARIANCE, Stage
+
+BEYOND_FLOAT16 = 65520.0
+"""The least magnitude that float16 rounds to infinity."""
+
+Batch = list[ChunkState]
+
+
+def runs_on_device(method: Method) -> bool:
+    """Return whether a method's usual step works without a copy of the model on the host."""
+    plain = not method.hooks and (method.linear or method.standard_mixing)
+    return plain or bool(method.needs.shared)
+
+
+class DeviceStage(Merging):
+    """Fetches and merges the chunks of one stage on a GPU; see ``Merging`` for the arguments.
+
+    Attributes:
+        messages: those of fetched chunks that have not been sent.
+    """
+
+    def __init__(
+        self,
+        outbox: Outbox,
+        stage: Stage,
+        coders: Mapping[Kind, Coder],
+        notes: Mapping[int, Array],
+        states: Sequence[ChunkState],
+    ) -> None:
+        super().__init__(spec := outbox.spec, stage, coders, notes)
+        self._outbox, self._device = outbox, cast(Device, spec.ctx.values.device)
+        self.messages: dict[Key, Bytes] = {}
+        linear = self.plain or (spec.method.linear and stage.rule == "mix")
+        # A second stage would take the first one's buffers while the GPU still reads them.
+        self._linear = linear and len(spec.plan.stages) == 1
+        self._order = {state: i for i, state in enumerate(states)}
+        self._merged = [*_batches([*filter(self._merges, states)])]
+        self._prepared, self._complete = Collector(self._merged), Collector(self._merged)
+        self._due: deque[Batch] = deque()
+        self._differences: dict[Key, Event] = {}
+
+    # Sending -----------------------------------------------------------------------------------
+
+    def fetch(
+        self, states: Batch, source: DeviceSource | None
+    ) -> Iterator[tuple[Batch, Event | None]]:
+        """Start to copy the messages of these chunks to the host; no event where the host does."""
+        stage, box = self._stage, self._outbox
+        if stage.sparse:
+            on_host = stage is not self._spec.plan.stages[0]
+        else:
+            custom = bool(stage.codec_name) or (stage.rule == "mix" and not self._linear)
+            on_host = custom or (self._deferred and source is None)
+        if on_host or box.before:
+            yield states, None
+            return
+        for batch in _batches(states):
+            ordered = sorted(batch, key=self._order.__getitem__)  # as in the buffer: few copies
+            event = self._select(ordered) if stage.sparse else self._copy(ordered, source)
+            for state in batch:
+                state.fetching = event
+            yield batch, event
+
+    def in_whole_batches(self, indices: list[int]) -> list[int]:
+        """Return these chunks, without those that share a batch with a chunk that is missing."""
+        given, apart = set(indices), set[int]()
+        for batch in self._merged:
+            members = {state.key[1] for state in batch if state.fetching is None}
+            apart |= members if members - given else set()
+        return [index for index in indices if index not in apart]
+
+    def _copy(self, batch: Batch, source: DeviceSource | None) -> Event:
+        first, places, copies = batch[0], _places(batch), []
+        for state in batch:
+            form = state.format
+            outgoing = self._outbox.arena.place(state.key, form.copied)[: form.copied]
+            copy, self.messages[state.key] = form.parts(outgoing)
+            if self._spec.late or form.rounded:
+                state.copy, state.outgoing = copy, outgoing
+            self._coders[form.kind].take(state, copy, self.messages[state.key])
+            copies.append(copy)
+        if source is None:
+            event = self._device.fetch(first.slot, places, copies, late=self._outbox.late)
+        else:
+            event = self._device.fetch_early(partial(source.packed, places), copies)
+        return event.then(partial(self._require_range, batch, copies))
+
+    def _require_range(self, batch: Batch, copies: Sequence[Array], peak: Any) -> None:
+        if BEYOND_FLOAT16 <= float(peak) < math.inf:
+            first = next(s for s, copy in zip(batch, copies, strict=True) if not finite(copy))
+            raise too_large(self.about(first), "float16")
+
+    # Merging -----------------------------------------------------------------------------------
+
+    def prepare(self, chunk: ChunkState) -> None:
+        """Begin to compute the change of a chunk whose messages are complete."""
+        if chunk not in self._prepared:
+            super().prepare(chunk)
+        elif chunk.room is not None:
+            self._read(chunk)
+            if self._spec.timing == DELAYED and (batch := self._prepared.add(chunk)):
+                self._start_difference(batch)
+
+    def merge(self, chunk: ChunkState) -> None:
+        """Merge one chunk on the host; a mean replaces the values, so these are not read."""
+        if self._stage.rule == "copy" and self._spec.standard:
+            place, ((_, mean),) = chunk.format.place, self._read(chunk)
+            self._ctx.values.memory.write(chunk.slot, place.start, place.stop, mean.view(np.uint8))
+        else:
+            super().merge(chunk)
+
+    def takes(self, chunk: ChunkState) -> bool:
+        """Take a chunk whose messages are complete, unless the host has to merge it."""
+        if taken := chunk in self._complete:
+            self._due.extend(filter(None, [self._complete.add(chunk)]))
+        return taken
+
+    def merged(self) -> Iterator[ChunkState]:
+        """Queue the merges of complete batches; yields their chunks."""
+        while self._due and self._merge_batch(self._due[0]):
+            yield from self._due.popleft()
+
+    def _merges(self, chunk: ChunkState) -> bool:
+        """Return whether the GPU merges this chunk. A variance must not fall below zero."""
+        if self._stage.sparse:
+            return self._stage is self._spec.plan.stages[-1]
+        simple = chunk.slot != VARIANCE and policy_of(self._ctx.nan_policy, chunk.slot) != "skip"
+        return self._linear and simple and bool(chunk.sources)
+
+    def _merge_batch(self, batch: Batch) -> bool:
+        """Return False if it has to be tried again, since the GPU still reads the buffers."""
+        first, spec = batch[0], self._spec
+        if spec.ignored:
+            return True
+        if self._stage.sparse:
+            self._apply_sums(batch)
+            return True
+        if self._deferred:
+            for chunk in batch:
+                self.merge(chunk)
+            return True
+        if spec.timing != DELAYED:
+            sent, terms = self._terms(batch)
+            corrects = spec.predicted and not first.format.rounded
+            event = self._device.mix(first.slot, _places(batch), sent, terms, predicted=corrects)
+        elif (self._differences.get(first.key) or self._start_difference(batch)).done():
+            change, peak = self._differences.pop(first.key).result
+            self._require_finite(batch, peak)
+            event = self._device.add(first.slot, _places(batch), change)
+            for chunk in batch:
+                chunk.received = []  # The next round takes this memory.
+        else:
+            return False
+        event.then(partial(self._require_finite, batch))
+        for chunk in batch:
+            self._coders[chunk.format.kind].mixed(chunk, None)
+        return True
+
+    def _start_difference(self, batch: Batch) -> Event:
+        event = self._device.difference(_places(batch), *self._terms(batch))
+        return self._differences.setdefault(batch[0].key, event)
+
+    def _terms(self, batch: Batch) -> tuple[list[Array], Terms]:
+        """Return the copies that were sent, if any are kept, and what each peer has sent."""
+        by_peer = zip(*map(self._read, batch), strict=True)
+        terms = [(each[0][0].weight, [values for _, values in each]) for each in by_peer]
+        return [chunk.copy for chunk in batch if chunk.copy is not None], terms
+
+    def _require_finite(self, batch: Batch, peak: Any) -> None:
+        if math.isfinite(float(peak)) or policy_of(self._ctx.nan_policy, batch[0].slot) != "raise":
+            return
+
+        def is_finite(chunk: ChunkState) -> bool:
+            own = self._ctx.values.of(chunk.slot, chunk.format.place)
+            return all(map(finite, (own, *(values for _, values in chunk.received))))
+
+        chunk = next((chunk for chunk in batch if not is_finite(chunk)), batch[0])
+        raise refusal(self.about(chunk), self._ctx.node, np.empty(0), chunk.received)
+
+    @property
+    def _deferred(self) -> bool:
+        """Whether rounds change a copy on the host at present."""
+        return self._ctx.values.deferred is not None
+
+    # Sparse sums -------------------------------------------------------------------------------
+
+    def _select(self, batch: Batch) -> Event:
+        """Encode the method's ``message``; the event's callback checks and writes the bytes."""
+        spec, slot, parts = self._spec, batch[0].slot, _whole_blocks_first(batch)
+        codec, coder = self._codec(0, batch), cast(SparseCoder, self._coders["sparse"])
+        messages = [coder.reserve(state) for state in batch]
+        self.messages.update(zip((state.key for state in batch), messages, strict=True))
+
+        def work(slots: Slots) -> Any:
+            return codec.encode(spec.method.message(spec.state, spec.plan.number, slot, -1, slots))
+
+        def finish(encoded: Any) -> None:
+            peak, index = codec.write(encoded, messages)
+            if self._ctx.nan_policy != "ignore" and not peak < DIVERGED:
+                raise diverged(spec, _address(parts, index))
+
+        return self._ctx.values.compute(slot, parts, work, writes=False).then(finish)
+
+    def _apply_sums(self, batch: Batch) -> None:
+        """Decode what this node has sent and the sum of all nodes, and call the method."""
+        spec, node, last = self._spec, self._ctx.node, len(self._spec.plan.stages) - 1
+        shares = () if last else spec.plan.stages[0].shares
+        own = [spec.messages[0, state.key][node] for state in batch]
+        # The sum is added up in the order of the nodes; a second stage has brought it as a whole.
+        ordered = [sorted(spec.messages[last, state.key].items()) for state in batch]
+        terms = [[message for _, message in each] for each in zip(*ordered, strict=True)]
+
+        def work(slots: Slots) -> None:
+            sent, codec = self._codec(0, batch).decode(own), self._codec(last, batch)
+            total = sent.new_zeros(len(sent))
+            for i, messages in enumerate(terms):
+                term = sent if i == node and not last else codec.decode(messages)
+                total += term * (shares[i] if shares else 1 / len(terms))
+            arrival = replace(self._arrival(batch[0], sent, ()), unit=-1, received=[total])
+            spec.method.apply(spec.state, arrival, slots)
+
+        self._ctx.values.compute(batch[0].slot, _whole_blocks_first(batch), work, writes=True)
+
+    def _codec(self, stage: int, batch: Batch) -> Any:
+        sizes = [state.format.size for state in batch]
+        return self._device.codec(self._spec.plan.stages[stage].codec, sizes)
+
+
+def _batches(states: Batch) -> Iterator[Batch]:
+    def kind(state: ChunkState) -> Hashable:
+        weights = () if state.format.in_mean else (t.weight for t, _ in state.sources)
+        return state.slot, state.format.own, state.format.dtype, *weights
+
+    return batches(states, lambda state: state.format.size, kind)
+
+
+def _places(batch: Batch) -> list[Chunk]:
+    return [state.format.place for state in batch]
+
+
+def _whole_blocks_first(batch: Batch) -> list[Chunk]:
+    """Return the chunks' whole blocks, and behind them the shorter blocks that some end with."""
+    block, places = BLOCK * batch[0].format.own.itemsize, _places(batch)
+    ends = [(place, place.stop - place.nbytes % block) for place in places]
+    parts = [replace(p, stop=end) for p, end in ends] + [replace(p, start=end) for p, end in ends]
+    return [part for part in parts if part.nbytes]
+
+
+def _address(parts: Sequence[Chunk], index: int) -> int:
+    """Return the address of the value with this index in the flat tensor of ``parts``."""
+    offset = index * dtype_of(parts[0].dtype).itemsize
+    for part in parts:
+        if offset < part.nbytes:
+            break
+        offset -= part.nbytes
+    return part.start + offset

@@ -1,0 +1,200 @@
+"""Counts what this library asks of a GPU in a step, on the stand-in; start it by torchrun.
+
+    counts.py SHRINK CASE...      a case is NODE_SIZE:LAYERS:OPTION, as in 2:12:sparse
+
+GPT-2 is made SHRINK² times smaller, and with it every limit in bytes. So it has about as many
+tensors, chunks and batches as the real one, which SHRINK = 1 counts. Each rank prints the most that
+any of five steps has needed; the occasional checks of the script are off.
+
+    kernels      operations of PyTorch that are neither views nor allocations, copies included
+    waits        calls that block the host until the GPU has caught up; a poll is none
+    down, up     bytes from the GPU to the host, and back
+    collective   bytes that the rank gives to its node's collectives, in so many ``calls``
+    in_node      bytes that it sends to the ranks of its node by this library's own transport
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import threading
+from collections import Counter
+from contextlib import ExitStack, contextmanager
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+from torch.overrides import TorchFunctionMode
+from torch.utils._python_dispatch import TorchDispatchMode
+
+import gossip_hvd
+from gossip_hvd.buffer import device, layout
+from gossip_hvd.engine import progress, rounds
+from gossip_hvd.torch import ddp
+from gossip_hvd.torch.training import reduction
+from gossip_hvd.transport.exchange import Exchange
+from gpu.gpt2 import Gpt2
+from gpu.stand_in import LazyStream, a_card
+
+OPTIONS = {
+    "sparse": {"recipe": "sparse"},
+    "default": {},
+    "accurate": {"recipe": "accurate"},
+    "int8": {"timing": "delayed", "wire_dtype": "int8"},
+    "int4": {"timing": "delayed", "wire_dtype": "int4"},
+}
+"""What README recommends."""
+
+LIMITS = [
+    (device, "BATCH"),
+    *((layout, name) for name in ("LARGE", "CLUSTER")),
+    *((reduction, name) for name in ("BUCKET", "BUNDLE")),
+    (rounds, "LARGE_IF_ROUNDED"),
+]
+
+PACKAGE = os.path.dirname(gossip_hvd.__file__)
+NO_KERNEL = ("empty", "_record_function", "_unsafe_view", "_local_scalar", "lift_fresh", "_reshape")
+READS = {"item", "tolist", "cpu", "numpy", "equal", "nonzero", "__bool__", "__float__", "__int__"}
+
+ENGINE = torch.autograd.Variable._execution_engine
+
+counts = Counter()
+counting = threading.Lock()
+
+
+def count(**more):
+    with counting:
+        counts.update(more)
+
+
+def is_ours(*, directly=False):
+    """Whether the package has made the operation that is being counted."""
+    frame = sys._getframe(2)
+    while frame and not directly and not frame.f_code.co_filename.startswith(PACKAGE):
+        frame = frame.f_back
+    return bool(frame) and frame.f_code.co_filename.startswith(PACKAGE)
+
+
+def on_host(tensor):
+    """Memory that NumPy shares cannot be resized; that marks the host's tensors."""
+    return not tensor.untyped_storage().resizable()
+
+
+class Kernels(TorchDispatchMode):
+    def __torch_dispatch__(self, operation, types, args=(), kwargs=None):
+        free = operation.is_view or any(word in operation.__name__ for word in NO_KERNEL)
+        count(kernels=not free and is_ours())
+        return operation(*args, **kwargs or {})
+
+
+class Copies(TorchFunctionMode):
+    def __torch_function__(self, function, types, args=(), kwargs=None):
+        name, kwargs = getattr(function, "__name__", ""), kwargs or {}
+        result = function(*args, **kwargs)
+        if not is_ours(directly=True):
+            return result
+        blocks = not kwargs.get("non_blocking")
+        if name == "copy_" and on_host(args[0]) != on_host(args[1]):
+            count(**{"down" if on_host(args[0]) else "up": args[0].nbytes}, waits=blocks)
+        elif name == "to" and args[1:2] == ("cpu",):
+            count(down=result.nbytes, waits=blocks)
+            result = result.clone()  # which counts as the copy's kernel
+            result.view(-1).view(torch.uint8).numpy()
+        elif name == "to" and isinstance(args[-1], torch.device) and on_host(args[0]):
+            count(up=result.nbytes, waits=blocks)
+            result = result.clone()
+        elif name in READS and not on_host(args[0]) and args[0].dtype != torch.uint8:
+            count(waits=1)
+        return result
+
+
+@contextmanager
+def modes():
+    with Copies(), Kernels():
+        yield
+
+
+def counted(owner, name, around):
+    """Patches a function with ``around(function, *args, **kwargs)``."""
+    function = getattr(owner, name)
+    return mock.patch.object(owner, name, lambda *a, **k: around(function, *a, **k))
+
+
+def patches(siblings):
+    def poll(function, self):
+        with modes():
+            function(self)
+
+    def queue(function, self, work):
+        synchronize = function(self, work)
+
+        def wait():
+            background = threading.current_thread().name.startswith("gossip-")
+            count(waits=1, background_waits=background)
+            synchronize()
+
+        return wait
+
+    def post(function, self, what, piece):
+        if "send" in what and piece.message.peer in siblings:
+            count(in_node=piece.data.nbytes)
+        function(self, what, piece)
+
+    def collective(function, tensor, *args, **kwargs):
+        count(collective=tensor.nbytes, calls=1)
+        return function(tensor, *args, **kwargs)
+
+    yield counted(progress.ThreadProgress, "_poll", poll)
+    yield counted(LazyStream, "__call__", queue)
+    yield counted(Exchange, "_post", post)
+    yield from (counted(dist, name, collective) for name in ("all_reduce", "broadcast"))
+
+
+def measure(shrink, node_size, layers, option):
+    torch.manual_seed(0)
+    dtype = torch.bfloat16 if option.endswith("+bf16") else torch.float32
+    model = torch.nn.parallel.DistributedDataParallel(Gpt2(shrink, layers).to(dtype))
+    optimizer = torch.optim.AdamW(model.parameters(), 1e-4, foreach=True)
+    how = OPTIONS[option.removesuffix("+bf16")]
+    if "recipe" not in how and shrink > 1:
+        how = {**how, "chunk_bytes": (1 << 22) // shrink**2}
+    with a_card():
+        gossip = ddp.attach(model, optimizer, node_size=node_size, **how)
+    most, data = Counter(), torch.Generator().manual_seed(dist.get_rank())
+    with ExitStack() as stack:
+        for patch in patches(gossip.engine.ctx.siblings):
+            stack.enter_context(patch)
+        for step in range(8):
+            counts.clear()
+            optimizer.zero_grad()
+            loss = model(torch.randint(8, (1, 3), generator=data))
+            with modes():
+                # Within ``loss.backward()`` PyTorch would turn ``Copies`` off.
+                ENGINE.run_backward((loss,), (torch.ones_like(loss),), False, False, (), True, True)
+                optimizer.step()
+            most |= counts if step > 2 else Counter()
+    gossip.average_parameters()
+    return {**most, "model": sum(p.nbytes for p in model.parameters())}
+
+
+def main():
+    shrink, nodes = int(sys.argv[1]), None
+    os.environ["GOSSIP_HVD_CHECKS"] = "0"
+    for module, name in LIMITS:
+        setattr(module, name, getattr(module, name) // shrink**2)
+    rounds.pipelined_chunk = lambda of: max((1 << 20) // shrink**2, of.nbytes // 64)
+    dist.init_process_group("gloo")
+    for case in sys.argv[2:]:
+        node_size, layers, option = case.split(":")
+        if nodes not in (None, node_size):
+            ddp.shutdown()
+        nodes = node_size
+        found = measure(shrink, int(node_size), int(layers), option)
+        sys.stdout.write(json.dumps({"case": case, "rank": dist.get_rank(), **found}) + "\n")
+    ddp.shutdown()
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
