@@ -13,7 +13,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Seq
 from dataclasses import replace
 from typing import Any, Generic, TypeVar
 
-from gossip_hvd.buffer.layout import Chunk
+from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of
 
@@ -201,6 +201,13 @@ def chunk_batches(chunks: Iterable[Chunk]) -> Iterator[list[Chunk]]:
     """Group chunks into batches, each in the order of its addresses."""
     for batch in batches(chunks, size_of, lambda chunk: chunk.dtype):
         yield sorted(batch, key=lambda chunk: chunk.start)
+
+
+def cut_grains(layout: Layout) -> Iterator[Chunk]:
+    """Yield the whole address space in chunks that fit into a batch."""
+    for start, stop, dtype in layout.grains:
+        for first in range(start, stop, most := BATCH * dtype_of(dtype).itemsize):
+            yield Chunk(-1, -1, first, min(first + most, stop), dtype)
 
 
 def joined(chunks: Iterable[Chunk]) -> list[Chunk]:

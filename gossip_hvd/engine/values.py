@@ -11,10 +11,10 @@ from typing import Any
 
 import numpy as np
 
-from gossip_hvd.buffer.device import Device, Event, joined
+from gossip_hvd.buffer.device import Device, Event, chunk_batches, cut_grains, joined
 from gossip_hvd.buffer.layout import Chunk, Layout, Span
 from gossip_hvd.buffer.memory import Bytes, Memory
-from gossip_hvd.buffer.mixing import Array, accumulator, dtype_of
+from gossip_hvd.buffer.mixing import Array, accumulator, cache_blocks, dtype_of
 from gossip_hvd.engine.deferred import Deferred
 from gossip_hvd.methods.contract import RATE, Arrival, Context, Method, Slots, State
 from gossip_hvd.methods.plan import WEIGHTS, Stage
@@ -34,6 +34,28 @@ class Views(dict[str, Array]):
         self.gathered: list[str] = []
 
 
+class MethodArrays:
+    """Arrays of a method, by name, which move between host and GPU to where they are used."""
+
+    def __init__(self, device: Device | None) -> None:
+        self._device = device
+        self._arrays: dict[str, Bytes] = {}
+        self._uploaded: dict[str, Any] = {}
+
+    def on_host(self) -> dict[str, Bytes]:
+        """Return them as arrays."""
+        while self._device is not None and self._uploaded:
+            name, uploaded = self._uploaded.popitem()
+            self._device.download(uploaded, self._arrays[name])
+        return self._arrays
+
+    def on_device(self) -> dict[str, Any]:
+        """Return them as tensors of bytes."""
+        if self._device is not None and not self._uploaded:
+            self._uploaded = {name: self._device.upload(m) for name, m in self._arrays.items()}
+        return self._uploaded
+
+
 class Values:
     """All values of one model on one rank.
 
@@ -44,7 +66,6 @@ class Values:
 
     Attributes:
         device: the model's own memory if it is on a GPU; otherwise None.
-        replicas: the method's own arrays that are whole on every rank of a node.
         rates: the learning rate, one for all fields or one a field; None if not reported.
     """
 
@@ -54,18 +75,18 @@ class Values:
         *self._places, self._nbytes = accumulate((span.nbytes for span in shard), initial=0)
         own = memory.under if isinstance(memory, Deferred) else memory
         self.device = own if isinstance(own, Device) else None
-        self._arrays: dict[str, Bytes] = {}
-        self._uploaded: dict[str, Any] = {}
-        self.replicas: dict[str, Bytes] = {}
+        self._arrays, self._replicas = MethodArrays(self.device), MethodArrays(self.device)
         self.rates: float | Sequence[float] | None = None
 
     @property
     def arrays(self) -> dict[str, Bytes]:
         """The method's own, this rank's ranges only, end to end; ``compute`` may move them away."""
-        while self.device is not None and self._uploaded:
-            name, uploaded = self._uploaded.popitem()
-            self.device.download(uploaded, self._arrays[name])
-        return self._arrays
+        return self._arrays.on_host()
+
+    @property
+    def replicas(self) -> dict[str, Bytes]:
+        """The method's arrays that are whole on every rank; ``compute_whole`` may move them."""
+        return self._replicas.on_host()
 
     def learn(self, rates: float | Sequence[float]) -> None:
         """Set the learning rate of the next step: one for all fields, or one for each."""
@@ -142,13 +163,30 @@ class Values:
         """
         device = self.device
         assert device is not None
-        self._uploaded = self._uploaded or {k: device.upload(m) for k, m in self._arrays.items()}
         chunks = joined(chunks)
         places = [self.in_arrays(chunk.start, chunk.stop) for chunk in chunks]
-        arrays = {k: [m[place] for place in places] for k, m in self._uploaded.items()}
+        arrays = {k: [m[place] for place in places] for k, m in self._arrays.on_device().items()}
         copy = [self.memory.stretch(slot, chunk.start, chunk.stop) for chunk in chunks]
         inputs = {slot: None if copy[0] is None else copy, **arrays}
         return device.call(chunks, inputs, work, writes=writes)
+
+    def compute_whole(self, work: Callable[[Slots], None]) -> None:
+        """Let ``work`` change all weights and replicas in place, one flat piece at a time.
+
+        The pieces are batches on a GPU, where the replicas then stay; otherwise they fit the cache.
+        """
+        self.memory.load([WEIGHTS])
+        if isinstance(self.memory, Device):
+            replicas = self._replicas.on_device()
+            for batch in map(joined, chunk_batches(cut_grains(self._layout))):
+                parts = {k: [m[c.start : c.stop] for c in batch] for k, m in replicas.items()}
+                self.memory.call(batch, {WEIGHTS: None, **parts}, work, writes=True)
+        else:
+            with self.whole([WEIGHTS]) as grains, np.errstate(invalid="ignore"):
+                for grain in grains:
+                    for block in cache_blocks(grain[WEIGHTS].size):
+                        work({name: grain[name][block] for name in (WEIGHTS, *self.replicas)})
+        self.memory.save([WEIGHTS])
 
     @contextmanager
     def whole(self, writes: Iterable[str] = ()) -> Iterator[list[Views]]:

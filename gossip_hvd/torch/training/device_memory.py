@@ -213,18 +213,21 @@ class DeviceMemory(TorchMemory, Device):
         """See ``Device.call``."""
         dtype, kind = getattr(torch, chunks[0].dtype), dtype_of(chunks[0].dtype)
         on_host, on_device = dict[str, list[Array]](), dict[str, Scattered]()
+        in_place: dict[str, torch.Tensor] = {}
         for name, parts in inputs.items():
             if parts is None:
                 on_device[name] = self._slot(name, chunks)
             elif isinstance(parts[0], np.ndarray):
                 on_host[name] = [part.view(kind) for part in parts]
+            elif len(parts) == 1:
+                in_place[name] = parts[0].view(dtype)
             else:
                 *starts, size = np.cumsum([0, *map(size_of, chunks)]).tolist()
                 views = [(at, part.view(dtype)) for at, part in zip(starts, parts, strict=True)]
                 on_device[name] = Scattered(views, size, {"dtype": dtype, "device": self._device})
 
         def packed() -> Any:
-            slots = {name: scattered.pack() for name, scattered in on_device.items()}
+            slots = in_place | {name: scattered.pack() for name, scattered in on_device.items()}
             slots |= {name: self._upload(parts) for name, parts in on_host.items()}
             result = work(slots)
             for name in on_device if writes else ():

@@ -79,7 +79,7 @@ def _bits(numbers: torch.Tensor, width: int) -> torch.Tensor:
 def _numbers(bits: torch.Tensor, width: int, dtype: torch.dtype) -> torch.Tensor:
     """Return the inverse of ``_bits``."""
     places = torch.arange(width, dtype=dtype, device=bits.device)
-    return (bits.unflatten(1, (-1, width)).to(dtype) << places).sum(2, dtype=dtype)
+    return (bits.view(len(bits), -1, width).to(dtype) << places).sum(2, dtype=dtype)
 
 
 def _written(x: torch.Tensor, k: int, low: int) -> torch.Tensor:

@@ -20,6 +20,7 @@ from torch.optim import SGD, Adam, AdamW
 from torch.utils.checkpoint import checkpoint
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.transport.exchange import Exchange
 from gossip_hvd.transport.mpi import MpiWire
 
 TWO = [Job(2)]
@@ -429,6 +430,26 @@ def test_the_gpu_path_keeps_its_bits(rank: Rank) -> None:
             run = both(rank, make=OPTIMIZERS[-1], device=device, **options)
             assert run.optimizer.gossip.engine.ctx.values.device is not None
             assert options.keys() & {"recipe", "dtype"} or all(run.early[1:])
+
+
+@on_ranks([Job(3, "node", 2), Job(4, "world", 2)])
+def test_shards_on_gpus_pass_through_horovod(rank: Rank) -> None:
+    post, sent = Exchange._post, []
+
+    def counted(self, what, piece):
+        if "send" in what and piece.message.peer in siblings:
+            sent.append(piece.data.nbytes)
+        post(self, what, piece)
+
+    for options in {}, {"recipe": "sparse"}, {"recipe": "accurate"}:
+        expected = Run(rank, **options).train().weights()
+        with a_card() as device, mock.patch.object(Exchange, "_post", counted):
+            run = Run(rank, device=device, **options)
+            siblings = run.optimizer.gossip.engine.ctx.siblings
+            found = run.train().weights()
+        assert (found - expected).norm() < 1e-3 * expected.norm()
+        assert bool(sent) == bool(siblings)
+        assert sum(sent) < 0.001 * found.numel()
 
 
 @on_ranks(TWO, bare=True)

@@ -323,6 +323,26 @@ def test_several_batches(method: Method, timing: str, monkeypatch: pytest.Monkey
     assert_as_on_the_cpu(method, timing, largest=1 << 12)
 
 
+def test_whole_replicas_are_computed_as_on_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    def work(slots: Any) -> None:
+        slots["kept"] += slots[WEIGHTS]
+        slots[WEIGHTS] += 1
+
+    def computed(nodes: Nodes) -> tuple[bytes, list[float]]:
+        values = nodes.sim.engines[0].ctx.values
+        values.replicas["kept"] = np.zeros(nodes.sim.layout.nbytes, np.uint8)
+        for _ in range(3):
+            values.compute_whole(work)
+        return values.replicas["kept"].tobytes(), torch.cat(nodes.slots[0][WEIGHTS]).tolist()
+
+    monkeypatch.setattr(devices, "BATCH", 3000)
+    expected = computed(Nodes(CPU, Crossover(), "atc"))
+    with a_card() as device:
+        assert computed(Nodes(device, Crossover(), "atc")) == expected
+    assert set(expected[1]) == {3.0}
+    assert np.frombuffer(expected[0], np.float32).sum() == 3 * sum(SIZES)
+
+
 def test_a_gpu_has_a_name_before_it_has_a_uuid(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(name="A"))
 
