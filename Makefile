@@ -78,7 +78,7 @@ bundle:  ## pack test-gpu and its wheels for a machine without a network; ARGS=
 	@$(ANY_PYTHON) tools/bundle.py $(ARGS)
 
 test-links: setup  ## the faults of links too, on hosts of their own; needs root
-	$(IN_VENV) GOSSIP_TESTS=links .venv/bin/python -m pytest -s tests/adapters/torch/test_torch_links.py tests/project/test_testbed_sites.py tests/adapters/shared/test_uplinks.py $(ARGS)
+	$(IN_VENV) GOSSIP_TESTS=links .venv/bin/python -m pytest -s tests/adapters/torch/test_torch_links.py tests/project/test_testbed_sites.py tests/adapters/shared/test_uplinks.py tests/rendezvous/test_shapes.py $(ARGS)
 
 soak: setup  ## a thousand seeded runs with faults of every method, and 10,000 steps of real ranks
 	$(IN_VENV) .venv/bin/python tests/helpers/soak.py $(ARGS)

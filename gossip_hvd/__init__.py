@@ -22,6 +22,9 @@ from gossip_hvd.errors import (
 
 __version__ = "0.3.0"
 
+if sys.platform == "win32":
+    raise ImportError("gossip_hvd does not run on Windows itself: install and run it inside WSL 2.")
+
 sys.meta_path.insert(0, OldNames())
 
 

@@ -23,8 +23,9 @@ from benchmarks.churn.summary import summarize
 from benchmarks.race.saving import add_save
 from benchmarks.testbed import Sites, Testbed, exit_on_sigterm, site_sizes
 from gossip_hvd.rendezvous.launching.launch import INCOMPLETE
+from gossip_hvd.transport.sockets.secret import new_secret
 
-PROGRAM = Path(__file__).with_name("training.py")
+PROGRAM, ATTACHED = (Path(__file__).with_name(name) for name in ("training.py", "attached.py"))
 
 FAULTS = ("kill", "stop", "cut")
 """``kill``: all processes of a node get SIGKILL. ``stop``: they get SIGSTOP, and later SIGCONT.
@@ -74,7 +75,7 @@ class Churn:
         self._file.write(json.dumps({"time": time.time(), "what": what, **more}) + "\n")
         self._file.flush()
 
-    def run(self, job: subprocess.Popen[bytes], until: float) -> None:
+    def run(self, job: subprocess.Popen[bytes] | Machines, until: float) -> None:
         """Cause faults until the given time, or until the job ends."""
         next_fault = time.time() + self._draw.uniform(0.5, 1.5) * self._interval
         while time.time() < until and job.poll() is None:
@@ -156,6 +157,34 @@ class Churn:
                 os.kill(pid, number)
 
 
+class Machines:
+    """Runs one command on every host, and starts it again there when it has failed.
+
+    It has the methods of ``subprocess.Popen`` that the driver uses.
+    """
+
+    def __init__(self, commands: list[list[str]], until: float, **options: Any) -> None:
+        self._until, self._options = until, options
+        self._running = [subprocess.Popen(command, **options) for command in commands]
+
+    def poll(self) -> int | None:
+        """Return the best exit code once all have ended, and start failed ones again till then."""
+        for i, process in enumerate(self._running):
+            if process.poll() and time.time() < self._until:
+                self._running[i] = subprocess.Popen(process.args, **self._options)
+        codes = [process.poll() for process in self._running]
+        return None if None in codes else min(abs(code or 0) for code in codes)
+
+    def wait(self, timeout: float) -> int:
+        """Wait for all; returns 0 if one has come to the end of the program."""
+        return min(abs(process.wait(timeout)) for process in self._running)
+
+    def kill(self) -> None:
+        """Kill all commands."""
+        for process in self._running:
+            process.kill()
+
+
 def on_the_switch(bed: Testbed) -> list[str]:
     """The start of a command that runs between the sites, and reaches their hosts by name."""
     switch, names = f"{bed.name}-switch", Path("/etc/netns")
@@ -185,8 +214,15 @@ def main() -> int:
         "--recipe", default="", help="accurate, sparse or diloco; by default crossover"
     )
     parser.add_argument("--round-trip", type=float, help="milliseconds between two hosts")
+    parser.add_argument(
+        "--meet",
+        action="store_true",
+        help="a torchrun on each host, in place of launch and Horovod",
+    )
     add_save(parser, "churn")
     asked = parser.parse_args()
+    if asked.meet and asked.sites:
+        parser.error("--meet has no sites")
     exit_on_sigterm()
     folder = asked.out or Path(tempfile.mkdtemp(prefix="churn-"))
     folder.mkdir(parents=True, exist_ok=True)
@@ -202,14 +238,32 @@ def main() -> int:
         launch += ["--hosts", ",".join(bed.hosts), "--ranks", str(asked.ranks)]
         if asked.sites:
             launch = [*on_the_switch(bed), *launch, "--sites", bed.declaration]
-        program = [*WHILE_STARTING, sys.executable, str(PROGRAM), str(folder), str(until)]
-        program += filter(None, [asked.recipe])
+        arguments = [str(folder), str(until), *filter(None, [asked.recipe])]
         environ = {**os.environ, **bed.environment(), "OMP_NUM_THREADS": "1"}
         environ["GOSSIP_HVD_LOSS_PATIENCE"] = str(asked.patience)
         environ["PYTHONPATH"] = str(PROGRAM.parents[2])
         with (folder / "output.txt").open("wb") as output:
-            job = subprocess.Popen([*launch, *program], env=environ, stdout=output, stderr=output)
-        churn.run(job, until)
+            options: dict[str, Any] = {"env": environ, "stdout": output, "stderr": output}
+            job: subprocess.Popen[bytes] | Machines
+            if asked.meet:
+                environ["GOSSIP_HVD_MEET"] = f"{bed.hosts[0]}:29500"
+                environ["GOSSIP_HVD_SECRET"] = new_secret()
+                environ |= {
+                    "GOSSIP_HVD_MACHINES": f"{asked.hosts}",
+                    "GOSSIP_HVD_MEET_TIMEOUT": "120",
+                }
+                torchrun = [
+                    "-m",
+                    "torch.distributed.run",
+                    "--standalone",
+                    f"--nproc-per-node={asked.ranks}",
+                ]
+                words = [*WHILE_STARTING, sys.executable, *torchrun, f"{ATTACHED}", *arguments]
+                job = Machines([bed.command(words, host) for host in bed.hosts], until, **options)
+            else:
+                program = [*WHILE_STARTING, sys.executable, f"{PROGRAM}", *arguments]
+                job = subprocess.Popen([*launch, *program], **options)
+            churn.run(job, until)
         ended = False
         with suppress(subprocess.TimeoutExpired):
             ended = job.wait(END_LIMIT) in (0, INCOMPLETE)  # A node may be down at the end.

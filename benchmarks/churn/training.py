@@ -40,6 +40,13 @@ class Log:
         self._file.flush()
 
 
+def options_of(words: list[str]) -> dict[str, Any]:
+    """Return the optimizer's options for the recipe on the command line, if there is one."""
+    if words == ["diloco"]:
+        return {"method": "diloco", "period": 20}
+    return {"recipe": words[0]} if words else {"method": "crossover"}
+
+
 def main() -> None:
     """Train until the time on the command line, in seconds since 1970; a recipe may follow."""
     folder, until = Path(sys.argv[1]), float(sys.argv[2])
@@ -51,9 +58,7 @@ def main() -> None:
     torch.manual_seed(0)
     model = torch_text.Transformer()
     adam = torch.optim.AdamW(model.parameters(), 2e-3)
-    options: dict[str, Any] = {"recipe": sys.argv[3]} if sys.argv[3:] else {"method": "crossover"}
-    if sys.argv[3:] == ["diloco"]:
-        options = {"method": "diloco", "period": 20}
+    options = options_of(sys.argv[3:])
     optimizer = hvd.DistributedOptimizer(adam, model.named_parameters(), **options)
     state = hvd.elastic.TorchState(model, optimizer, step=0, over=False)
     state.register_reset_callbacks([lambda: log.write("members", nodes=hvd.nodes())])
@@ -101,7 +106,11 @@ def check_sum(log: Log, step: int, over: bool, value: float = 0.0) -> bool:
     place = host * hvd.local_size() + hvd.local_rank()
     mine = torch.tensor([1.0, step, value, over, 2.0**place], dtype=torch.float64)
     total = hvd.allreduce(mine, op=hvd.Sum).tolist()
-    n = hvd.size()
+    return verify(log, step, value, total, hvd.size())
+
+
+def verify(log: Log, step: int, value: float, total: list[float], n: int) -> bool:
+    """Write whether the sums of ``n`` ranks are correct; returns whether any wants to stop."""
     expected = [n, n * step, n * value]
     correct = all(math.isclose(a, b, rel_tol=1e-12) for a, b in zip(total, expected, strict=False))
     correct = correct and int(total[4]).bit_count() == n

@@ -59,8 +59,8 @@ class Directory(NamedTuple):
         return self.path != other.path and self.target != other.target
 
 
-def compare(every: Sequence[Directory], cluster: Cluster) -> str:
-    """Compare the directories of all ranks.
+def compare(every: Sequence[Directory], cluster: Cluster, own_paths: bool = False) -> str:
+    """Compare the directories of all ranks; with ``own_paths``, only within each machine.
 
     Returns:
         A warning if the nodes begin to save in directories of their own; otherwise nothing.
@@ -73,7 +73,7 @@ def compare(every: Sequence[Directory], cluster: Cluster) -> str:
             raise _refused(difference)
     leaders = [ranks[0] for ranks in cluster.flat.nodes]
     difference = _difference(every, leaders)
-    if not difference or all(every[rank].used for rank in leaders):
+    if own_paths or not difference or all(every[rank].used for rank in leaders):
         return ""
     if not _named_by_node([every[rank] for rank in leaders], leaders, cluster):
         raise _refused(difference)

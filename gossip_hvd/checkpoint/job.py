@@ -51,11 +51,13 @@ class Party:
         world: all ranks.
         cluster: the nodes.
         siblings: the ranks that write this rank's file.
+        has_met: whether the machines have met by address, and so share neither disk nor paths.
     """
 
     world: Gatherer
     cluster: Cluster
     siblings: Gatherer
+    has_met: bool = False
 
     @property
     def writers(self) -> Cluster:
@@ -162,7 +164,7 @@ def _gathered(party: Party, mine: Content) -> list[tuple[str, list[Any]]]:
 def _next_number(party: Party, mine: Directory) -> int:
     """The number of the new checkpoint, after a check that the ranks' directories fit together."""
     every = [Directory(*one) for one in gather_values(party.world, mine, SAVE)]
-    if (warning := compare(every, party.cluster)) and party.world.rank == 0:
+    if (warning := compare(every, party.cluster, party.has_met)) and party.world.rank == 0:
         log.warning("gossip_hvd: %s", warning)
     return 1 + max(one.last for one in every)
 

@@ -83,7 +83,11 @@ class Restore:
 
     def _manifest(self, number: int) -> Manifest | None:
         """The manifest of the first machine that has one; None if no sites are involved."""
-        party, text, sited = self.party, b"", bool(self.party.cluster.machines)
+        party, text, sited = (
+            self.party,
+            b"",
+            self.party.has_met or bool(self.party.cluster.machines),
+        )
         if party.leads:
             try:
                 whole = folder.read_manifest(self.directory, number)

@@ -229,7 +229,8 @@ class ElasticNodes(FixedNodes):
             raise ConfigError(
                 "this node was started to join a running job, but trains before it has joined. On "
                 "all nodes, train in a function with @hvd.elastic.run, and call "
-                "state.check_host_updates() after each step."
+                "state.check_host_updates() after each step; or after attach, loop over "
+                "gossip.steps(…)."
             )
         with self._membership.lock:
             self.engine.continue_at(self.reductions + 1, begun=self._control.method_has_begun)

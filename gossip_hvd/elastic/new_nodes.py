@@ -265,7 +265,8 @@ class Connector:
 
     def _invite_at(self, address: Address) -> bool:
         """Reply to a node that waits at this address; returns whether the job itself is there."""
-        request, server = {"what": INVITE, "dialed": address}, self.links.server
+        request: Json = {"what": INVITE, "dialed": address}
+        server = self.links.server
         found = ask(address, server.job, request, self.links.timeout, server.tls)
         answer = found[0] if found else {}
         if application := answer.get("application"):

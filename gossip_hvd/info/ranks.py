@@ -62,6 +62,8 @@ def _library() -> tuple[str, str]:
 
 def _one_mpi() -> tuple[str, str]:
     """Check that exactly one MPI library is loaded, by the files that this process has mapped."""
+    if not Path("/proc/self/maps").exists():
+        return "none", "this system does not say"
     lines = Path("/proc/self/maps").read_text(encoding="utf-8").splitlines()
     paths = {line.split(maxsplit=5)[5] for line in lines if "/libmpi" in line}
     libraries = sorted(path for path in paths if LIBRARY.match(Path(path).name))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.environment import refuse_other_launchers, several_ranks, warn_if_bound
@@ -35,12 +36,11 @@ def bare_job() -> Iterator[tuple[World, Cluster]]:
     The ranks leave together. If one of them fails, the whole job ends.
     """
     meets, met = setting("MEET"), None
-    MPI = Network.alone() if meets and not launched() else mpi.start()
+    MPI: Any = Network.alone() if meets and not launched() else mpi.start()
     refuse_other_launchers(MPI.COMM_WORLD.Get_size())
     warn_if_bound()
     if meets:
         MPI, met = meet_others(MPI, MPI.COMM_WORLD)
-        met = met.flat.in_sites(met.nodes)
     watch = guarded(MPI, MPI.COMM_WORLD)
     world = getattr(MPI, "World", World)(MPI, MPI.COMM_WORLD)
     post = world.post()

@@ -136,7 +136,7 @@ def refuse_other_launchers(size: int) -> None:
 @functools.cache
 def warn_if_bound() -> None:
     """Warn once on each host. A launcher that has only one core itself has not bound its ranks."""
-    if launcher_rank(LOCAL_RANK):
+    if launcher_rank(LOCAL_RANK) or not hasattr(os, "sched_getaffinity"):
         return
     with suppress(OSError):  # without /proc, or an ancestor has just ended
         if _cores(os.sched_getaffinity(0)) > 1 or (launcher := _launcher()) is None:

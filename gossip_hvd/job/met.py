@@ -12,5 +12,5 @@ from gossip_hvd.transport.sockets.communicator import Network
 def meet_others(mpi: Any, comm: Any) -> tuple[Network, Cluster]:
     """Connect this node's ranks with all others; returns what replaces MPI, and the nodes."""
     arrival = arrive(mpi, comm, "abort")
-    cluster = arrival.cluster
+    cluster = arrival.cluster.flat.in_sites(arrival.nodes)  # Single machines are no sites.
     return Network(arrival.links, cluster.flat.node_of(arrival.links.rank)), cluster

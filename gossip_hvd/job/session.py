@@ -51,6 +51,8 @@ log = logging.getLogger("gossip_hvd")
 NUMBERS: dict[str, Callable[[Session], int]] = {
     **{name: attrgetter(f"world.{name}") for name in ("rank", "local_rank", "cross_rank")},
     **{name: attrgetter(f"world.{name}") for name in ("size", "local_size", "cross_size")},
+    "data_rank": lambda session: session.data_shard[0],
+    "data_size": lambda session: session.data_shard[1],
     "node": attrgetter("node"),
     "nodes": lambda session: len(session.cluster.nodes),
     "node_rank": lambda session: session.cluster.node_rank(session.world.rank),

@@ -199,7 +199,7 @@ def _begin(
 
 def _mesh(roster: Sequence[Json], nodes: Nodes, rank: int, server: Server) -> Mesh:
     """Start to connect with the ranks of these nodes; a rank's instance follows from its node's."""
-    places, instances = {}, {}
+    places, instances = dict[int, Any](), dict[int, int]()
     for application, node in zip(roster, nodes, strict=True):
         places.update(zip(node, application["places"], strict=True))
         if "id" in application:

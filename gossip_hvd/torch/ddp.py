@@ -6,52 +6,60 @@ See docs/from-ddp.md.
 from __future__ import annotations
 
 import os
-import weakref
 from collections.abc import Iterable, Mapping, Sequence
-from functools import cache
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
-from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils import data
 
 from gossip_hvd.adapter.observing import observe
-from gossip_hvd.adapter.options import specified
+from gossip_hvd.adapter.options import choose, specified
 from gossip_hvd.adapter.registry import running
 from gossip_hvd.advice import advise_for_attach
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.failures.waits import waiting
 from gossip_hvd.job import session
+from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.horovod import counterparts
 from gossip_hvd.job.session import end_of_iteration, on_terminate, shutdown
 from gossip_hvd.methods import Method
+from gossip_hvd.settings import setting
 from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch import averaging, checkpoint, mesh, torchrun
+from gossip_hvd.torch.broadcasting import broadcast_differing
 from gossip_hvd.torch.compiler import keep_compiler_out
+from gossip_hvd.torch.data import EqualDataCheck, endless
+from gossip_hvd.torch.ddp_wrappers import Follower, follower_of
 from gossip_hvd.torch.operations import dtensors
 from gossip_hvd.torch.operations.backend import horovod
 from gossip_hvd.torch.recalibration import recalibrate_batch_norm
-from gossip_hvd.torch.torchrun import dist, warn
+from gossip_hvd.torch.resuming import Steps
+from gossip_hvd.torch.torchrun import warn
 from gossip_hvd.torch.training.distributing import distribute, named_of, require_plain
 from gossip_hvd.torch.training.events import trainings
-from gossip_hvd.torch.training.reducers import ReductionOptions
+from gossip_hvd.torch.training.prediction import why_unpredicted
+from gossip_hvd.torch.training.reducers import ReductionOptions, may_overlap
 from gossip_hvd.torch.training.torch_front import TorchGossip
-from gossip_hvd.torch.training.wrapped import is_distributed
 from gossip_hvd.transport.mpi.implementations import OF_MPIRUN
 
 __all__ = [
     "Attached",
+    "DistributedSampler",
     "attach",
     "end_of_iteration",
+    "endless",
     "init",
     "node_mesh",
     "observe",
     "on_terminate",
+    "rank",
     "recalibrate_batch_norm",
     "shutdown",
+    "size",
 ]
 
 Module = torch.nn.Module
@@ -60,7 +68,9 @@ Module = torch.nn.Module
 def init(*, node_size: int | None = None, sites: Sites | None = None) -> None:
     """Connect the ranks of ``torch.distributed`` and find the nodes; ``attach`` calls it.
 
-    Under ``horovodrun`` or ``mpirun`` it is ``hvd.init``, if Horovod is installed.
+    With ``GOSSIP_HVD_MEET`` it waits for the other machines. Without a process group, this process
+    is the only rank of its machine. Under ``horovodrun`` or ``mpirun`` it is ``hvd.init``, if
+    Horovod is installed.
 
     Args:
         node_size: ranks of a node. By default ``GOSSIP_HVD_NODE_SIZE``, else those of a torchrun.
@@ -79,6 +89,34 @@ def init(*, node_size: int | None = None, sites: Sites | None = None) -> None:
 
         with_horovod(node_size=node_size, sites=sites)
         advise_for_attach(True)
+
+
+def rank() -> int:
+    """Return this rank's number among those of all machines; use it to divide the data.
+
+    It stays the same when other machines are lost, and a machine that returns gets vacant numbers.
+    """
+    if not session.is_initialized():
+        init()
+    return session.number("data_rank")
+
+
+def size() -> int:
+    """Return the number of ranks of all machines, with which the job has started."""
+    rank()
+    return session.number("data_size")
+
+
+class DistributedSampler(data.DistributedSampler):  # type: ignore[type-arg]
+    """PyTorch's sampler, which divides the data among the ranks of all machines.
+
+    Args:
+        dataset: the same on all machines.
+        options: ``shuffle``, ``seed`` and ``drop_last``.
+    """
+
+    def __init__(self, dataset: Any, **options: Any) -> None:
+        super().__init__(dataset, num_replicas=size(), rank=rank(), **options)
 
 
 def node_mesh(device_type: str | None = None) -> Any:
@@ -138,14 +176,21 @@ def attach(
     outside = [p for group in optimizer.param_groups for p in group["params"] if p not in known]
     offered += [(f"outside.{i}", p) for i, p in enumerate(outside)]
     named = named_of(optimizer, offered)
-    reducers = [_Reducer.of(one) for one in wrappers]
+    unused = bool(options.pop("find_unused_parameters", False))
+    options = specified(**options)
+    chosen, engine, _ = choose(method, {**options}, partial(why_unpredicted, type(optimizer)))
+    followers = [follower_of(one, overlaps=may_overlap(chosen, engine)) for one in wrappers]
+    unused |= not followers or any(one.finds_unused for one in followers)
+    if current.own_job:
+        unused = any(gather_values(current.world, unused, "attach"))  # Some may have no DDP.
+        _begin_alike(whole, unused and chosen.needs.replicated)
     if isinstance(session.started("torch"), torchrun.Backend):
         # Groups of its own, since ranks may order the operations of two optimizers differently.
         current.process_sets["torch"] = torchrun.own_set(current.cluster.nodes)
-        if current.cluster.machines and any(dtensors.is_dtensor(p) for _, p in named):
+        if len(current.cluster.flat.nodes) > len(current.cluster.nodes) and any(
+            dtensors.is_dtensor(p) for _, p in named
+        ):
             current.shard_set = torchrun.own_set(counterparts(current) or current.cluster.nodes)
-    unused = bool(options.pop("find_unused_parameters", False))
-    unused |= not reducers or any(one.finds_unused for one in reducers)
     reduction = ReductionOptions(
         NoneCompressor,
         backward_passes_per_step,
@@ -153,13 +198,20 @@ def attach(
         as_ddp=True,
         find_unused_parameters=unused,
     )
-    how = reduction, method, segments, weight_copies, specified(**options)
+    how = reduction, method, segments, weight_copies, options
     gossip = distribute(Attached, optimizer, named, offered, *how)
-    gossip._follow(whole, reducers)
-    for wrapper, reducer in zip(wrappers, reducers, strict=True):
-        wrapper.reducer = wrapper.logger = reducer
-        wrapper.find_unused_parameters = wrapper.static_graph = wrapper.broadcast_buffers = False
+    gossip._follow(whole, followers)
+    if current.own_job:
+        gossip._check_data([p for _, p in named], optimizer)
     return gossip
+
+
+def _begin_alike(model: Module, agrees_on_unused: bool) -> None:
+    """Give all machines the weights of the first, as DDP's constructor does inside one."""
+    session.current().require_equal({"find_unused_parameters": agrees_on_unused})
+    trained = [one.parameters.names for one in trainings(running())]
+    if not any(p in names for p in model.parameters() for names in trained):
+        broadcast_differing(model.state_dict(), 0)
 
 
 class Attached(TorchGossip):
@@ -167,11 +219,33 @@ class Attached(TorchGossip):
 
     _has_warned = False
 
-    def _follow(self, module: Module, reducers: Sequence[_Reducer]) -> None:
+    def _follow(self, module: Module, followers: Sequence[Follower]) -> None:
         self._module, self._model.merging = module, "gossip.average_parameters()"
-        for reducer in reducers:
-            reducer.reductions.add(self._training.reduction)
-            reducer.stray = ""  # An optimizer may step to make its state, before it is attached.
+        for follower in followers:
+            follower.add(self._training.reduction)
+
+    def _check_data(self, trained: list[torch.Tensor], optimizer: torch.optim.Optimizer) -> None:
+        if setting("CHECKS") == "on":
+            self._data_check = EqualDataCheck(
+                session.current(), self._model.number, trained, optimizer
+            )
+
+    def steps(self, stop: int, start: int = 0, **state: Any) -> Steps:
+        """Return the steps of the training loop, as ``range(start, stop)`` does; all ranks call.
+
+        With ``GOSSIP_HVD_MEET``, a machine that has been lost and is started again joins between
+        two steps. There this call waits for the others, loads their model, optimizer and ``state``,
+        and begins at their step, which is the result's ``start``. Call it right before the loop.
+
+        Args:
+            stop: the step after the last one.
+            start: the first step of a new job, such as the one after a checkpoint.
+            state: further objects with a ``state_dict``, such as ``schedule=schedule``.
+
+        Raises:
+            ConfigError: if the schedule is missing, or the running job has another model.
+        """
+        return Steps(start, stop, self._saved() | state)
 
     def average_parameters(self, *, buffers: Any = "auto", **options: Any) -> None:
         """Give all ranks the same model; arguments as for ``hvd.average_parameters``. All call."""
@@ -206,118 +280,6 @@ class NoneCompressor:
 
     compress = staticmethod(lambda tensor: (tensor, None))
     decompress = staticmethod(lambda tensor, _: tensor)
-
-
-class _Reducer:
-    """Takes the place of a DDP's reducer and logger, whose operations span all ranks.
-
-    Attributes:
-        reductions: of the optimizers that are attached.
-        finds_unused: whether the DDP allows parameters without a gradient.
-        names: of the DDP's parameters.
-        stray: the name of one that an optimizer has trained which is not attached.
-    """
-
-    @classmethod
-    def of(cls, ddp: Any) -> _Reducer:
-        return ddp.reducer if isinstance(ddp.reducer, cls) else cls(ddp)
-
-    def __init__(self, ddp: Any) -> None:
-        current, data = session.current(), ddp.logger._get_ddp_logging_data()
-        refused = {
-            "a process group of some ranks": ddp.process_group.size() != current.world.size,
-            "delay_all_reduce_named_params": getattr(ddp, "_delay_all_reduce_params", None),
-            "parameters to ignore": any(
-                p.requires_grad and name in ddp.parameters_to_ignore
-                for name, p in ddp.module.named_parameters()
-            ),
-            "mixed_precision": getattr(ddp, "mixed_precision", None),
-            "the Python reducer": getattr(ddp, "_use_python_reducer", None),
-        }
-        for what in filter(refused.get, refused):
-            raise ConfigError(f"attach cannot be used with a DistributedDataParallel with {what}.")
-        if hook := data.strs_map.get("comm_hook"):
-            warn(
-                f"attach replaces DDP's communication hook {hook}. To send fewer bytes, use "
-                'recipe="accurate" or wire_dtype.'
-            )
-        norms = (one for one in ddp.modules() if isinstance(one, torch.nn.SyncBatchNorm))
-        if any(dist.get_world_size(one.process_group) > len(current.node_ranks) for one in norms):
-            warn(
-                "every SyncBatchNorm waits for other nodes, twice in a step. Give "
-                "convert_sync_batchnorm a process_group of this node's ranks."
-            )
-        self.reductions: weakref.WeakSet[Any] = weakref.WeakSet()
-        self.finds_unused = bool(ddp.find_unused_parameters or ddp.static_graph)
-        self._ddp, self._get_ddp_logging_data = weakref.ref(ddp), lambda: data
-        broadcasts = ddp.broadcast_buffers and any(True for _ in ddp.module.buffers())
-        self._node = torchrun.own_set(current.cluster.nodes) if broadcasts else None
-        self._awaited = current.waits_for
-        self.names = {p: name for name, p in ddp.module.named_parameters()}
-        self.stray, self._first = "", True
-        _reducers().add(self)
-
-    def _rebuild_buckets(self) -> bool:
-        """DDP calls this before every forward pass that has gradients."""
-        ddp: Any = self._ddp()
-        self._require_attached()
-        for reduction in self.reductions:
-            reduction.forward(synchronized=ddp.require_backward_grad_sync)
-        if self._node and ddp.require_forward_param_sync:
-            ddp._assign_modules_buffers()
-            # With version counters of their own: an earlier forward pass may await its backward.
-            buffers, (ranks, group) = [one.data for one in ddp.modules_buffers], self._node
-            with waiting(self._awaited(ranks, "broadcast DDP's buffers")):
-                dist._broadcast_coalesced(group, buffers, ddp.broadcast_bucket_size, 0)
-        return False
-
-    def _require_attached(self) -> None:
-        """Name parameters whose gradients nobody averages; raise ConfigError if one is trained."""
-        if self.stray:
-            raise ConfigError(
-                f"{self.stray!r} is trained by an optimizer that is not attached, so its gradient "
-                "is not averaged: call attach(model, optimizer) for every optimizer of the model."
-            )
-        first, self._first = self._first, False
-        if first and (name := self.unattached(p for p in self.names if p.requires_grad)):
-            warn(
-                f"no attached optimizer has {name!r}, so unlike in DDP its gradient is not "
-                "averaged. Attach its optimizer; if it is not trained, set requires_grad=False."
-            )
-
-    def unattached(self, parameters: Iterable[torch.Tensor]) -> str:
-        """The name of one of these that the DDP has, and no attached optimizer; or empty."""
-        trained = [one.parameters.names for one in trainings(running()) if one.optimizer.found()]
-        own = (p for p in parameters if p in self.names)
-        return next((self.names[p] for p in own if not any(p in one for one in trained)), "")
-
-    def prepare_for_forward(self, *_: object) -> None:
-        """The reductions follow backward by their own hooks."""
-
-    prepare_for_backward = set_runtime_stats_and_log = prepare_for_forward
-
-    def _set_static_graph(self) -> None:
-        raise ConfigError("call _set_static_graph before attach, or pass static_graph=True to DDP.")
-
-    def _set_uneven_input_join(self) -> None:
-        raise ConfigError("attach cannot be used with DDP's join: give all ranks equal steps.")
-
-    def _set_comm_hook_name(self, name: str) -> None:
-        raise ConfigError(f"attach takes the place of a communication hook: remove {name}.")
-
-
-@cache
-def _reducers() -> weakref.WeakSet[_Reducer]:
-    """Those that exist; from the first call on they hear of optimizers that are not attached."""
-
-    def stepping(optimizer: torch.optim.Optimizer, *_: object) -> None:
-        for reducer in () if is_distributed(optimizer) else _reducers():
-            own = (p for group in optimizer.param_groups for p in group["params"])
-            if name := reducer.unattached(p for p in own if p.grad is not None):
-                reducer.stray = name
-
-    register_optimizer_step_pre_hook(stepping)
-    return weakref.WeakSet()
 
 
 def _is_ddp(module: Module) -> bool:

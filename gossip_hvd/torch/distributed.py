@@ -85,11 +85,13 @@ def _export(current: Session, values: Mapping[str, object]) -> None:
 
 
 def _start(current: Session) -> None:
-    world, may_lose = current.world, current.arguments["on_node_loss"] == "continue"
-    if may_lose or (route := find_route(world)) is None:
+    # gloo survives no lost node, and crosses neither NAT nor a firewall.
+    world = current.world
+    on_sockets = current.own_job or current.arguments["on_node_loss"] == "continue"
+    if on_sockets or (route := find_route(world)) is None:
         from gossip_hvd.torch.elastic import process_group  # It needs Horovod.
 
-        if not may_lose and not world.rank:
+        if not on_sockets and not world.rank:
             log.warning(
                 "gossip_hvd: not all hosts can connect to rank 0, so torch.distributed runs over "
                 "MPI, with blocking collectives only. Open the firewall, or set GLOO_SOCKET_IFNAME."

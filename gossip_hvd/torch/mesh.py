@@ -10,6 +10,7 @@ import torch
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.environment import variables
+from gossip_hvd.torch import torchrun
 from gossip_hvd.torch.distributed import init_process_group
 from gossip_hvd.torch.operations import compat, dtensors
 
@@ -63,13 +64,16 @@ def node_mesh(device_type: str | None = None) -> Any:
         raise ConfigError(f"{NAME}({device_type!r}): expected 'cpu', or 'cuda' if there is a GPU.")
     if (device_type, dist.group.WORLD) not in _meshes:
         dtensors.require_node_meshes(NAME, ())
-        init_process_group()
+        if not torchrun.group_is_node():
+            init_process_group()
         _name_groups_by_ranks()
-        nodes = [list(ranks) for ranks in current.cluster.flat.nodes]
+        nodes = current.cluster.flat.nodes
         on_one_host = all(len({current.world.hosts[r] for r in node}) == 1 for node in nodes)
         # Otherwise gloo listens on the address of the host's name, which need not have one.
         with variables({"GLOO_SOCKET_IFNAME": "lo"} if on_one_host else {}):
-            group, _ = dist.new_subgroups_by_enumeration(nodes, backend=BACKENDS[device_type])
+            group, _ = dist.new_subgroups_by_enumeration(
+                torchrun.in_default_group(nodes), backend=BACKENDS[device_type]
+            )
         mesh = dist.DeviceMesh.from_group(group, device_type, mesh_dim_names=("node",))
         _meshes[device_type, dist.group.WORLD] = mesh
         current.closers[NAME] = _meshes.clear

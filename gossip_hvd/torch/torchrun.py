@@ -3,6 +3,8 @@
 # ruff: noqa: D102 - the names and the meaning are Horovod's
 from __future__ import annotations
 
+import itertools
+import json
 import logging
 import multiprocessing
 import os
@@ -17,39 +19,59 @@ from typing import Any, NamedTuple
 
 import torch
 
+from gossip_hvd.adapter.start import start_session
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.children import in_child
 from gossip_hvd.job import session
+from gossip_hvd.job.environment import several_ranks
+from gossip_hvd.rendezvous.arrival import configured_tls
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch.operations import compat
 from gossip_hvd.transport import interfaces
-from gossip_hvd.transport.sockets.communicator import Network
-from gossip_hvd.transport.sockets.connect import MAX_BULK_STREAMS, connect_all, listen
+from gossip_hvd.transport.sockets.communicator import POLL, Network
+from gossip_hvd.transport.sockets.connect import bind, connect_all, listen
+from gossip_hvd.transport.sockets.server import Server
 
 dist: Any = torch.distributed  # Its names and signatures differ between versions.
 
 CONNECTING = 120.0
 """Seconds in which ranks that have exchanged their addresses must reach each other."""
 
+NODE_POLL = 0.05
+"""``POLL`` for the sockets inside a node that has other sockets for its rounds."""
+
 LOOPBACK = ("127.", "::1")
+
+_gatherings = itertools.count()
 
 
 def start(node_size: int | None, sites: Sites | None) -> None:
-    """Start the session; all ranks of the default process group must call."""
-    if not dist.is_initialized():
+    """Start the session; all ranks of the default process group must call, if there is one."""
+    if not dist.is_initialized() and several_ranks():
         raise ConfigError(
             "call torch.distributed.init_process_group first, and start the program by torchrun."
         )
-    if setting("ON_NODE_LOSS") != "abort" or setting("SCOPE") != "node":
+    if not setting("MEET") and (setting("ON_NODE_LOSS") != "abort" or setting("SCOPE") != "node"):
         raise ConfigError(
-            "under torchrun, GOSSIP_HVD_ON_NODE_LOSS and GOSSIP_HVD_SCOPE keep their defaults. "
-            "After a failure, resume from a checkpoint with torchrun --max-restarts."
+            "under one torchrun, GOSSIP_HVD_ON_NODE_LOSS and GOSSIP_HVD_SCOPE keep their defaults. "
+            "To survive a lost machine, start a torchrun on each, with GOSSIP_HVD_MEET."
         )
     backend: Any = Backend()
-    session.init("torch", backend, node_size=node_size, sites=sites, network=_connect)
+    start_session("torch", backend, node_size=node_size, sites=sites, network=_connect)
     if multiprocessing.parent_process():
         threading._register_atexit(_end_worker)  # type: ignore[attr-defined]
+    shard, shards = session.current().data_shard
+    if shard >= shards:
+        raise ConfigError(
+            f"the running job divides its data among {shards} ranks, and too few of these are "
+            "missing to make room for this machine's. To add ranks, start all machines again."
+        )
+    if dist.is_initialized():
+        _warn_of_shared_store()
+
+
+def _warn_of_shared_store() -> None:
     store = dist.distributed_c10d._get_default_store()
     for _ in range(2):  # The group's prefixes; older versions have a third, for each attempt.
         store = getattr(store, "underlying_store", None)
@@ -84,44 +106,77 @@ def _end_worker() -> None:
 
 
 def _connect() -> Network:
-    """Tell all ranks where this one listens, and connect with them."""
-    rank, size = dist.get_rank(), dist.get_world_size()
-    # NCCL would need the rank's GPU, which the program need not have chosen.
-    group = None if "gloo" in dist.get_backend() else dist.new_group(backend="gloo")
-
-    def gathered(mine: object) -> list[Any]:
-        every = [None] * size
-        dist.all_gather_object(every, mine, group)
-        return every
-
+    """Tell the ranks of the default process group where this one listens, and connect with them."""
+    if not dist.is_initialized() or dist.get_world_size() == 1:
+        return Network.alone()
+    rank, size, tls = dist.get_rank(), dist.get_world_size(), configured_tls()
     master = os.environ.get("MASTER_ADDR") or socket.gethostname()
-    hosts = gathered((_own_address(master), socket.gethostname(), os.environ.get("GROUP_RANK")))
-    if all(host[0].startswith(LOOPBACK) for host in hosts) or len(set(hosts)) == 1:
-        names = ["127.0.0.1"] * size
-        listener = socket.create_server((names[0], 0), backlog=MAX_BULK_STREAMS)
+    hosts = _gather([_own_address(master), socket.gethostname(), os.environ.get("GROUP_RANK")])
+    if all(host[0].startswith(LOOPBACK) for host in hosts) or hosts.count(hosts[0]) == size:
+        names, listener, tls = ["127.0.0.1"] * size, bind("127.0.0.1", 0), None
     else:  # On the master's machine its name may stand for the loopback interface.
         names = [master if host[0].startswith(LOOPBACK) else host[0] for host in hosts]
         listener = listen(rank, (master, 0))
-    ports, secret = zip(*gathered((listener.getsockname()[1], secrets.randbits(62))), strict=True)
-    links = connect_all(rank, [*zip(names, ports, strict=True)], secret[0], CONNECTING, listener)
-    return Network(links, hosts.index(hosts[rank]))
+    ports, jobs = zip(*_gather([listener.getsockname()[1], secrets.randbits(62)]), strict=True)
+    server = Server(listener, jobs[0], tls=tls)
+    links = connect_all(rank, [*zip(names, ports, strict=True)], jobs[0], CONNECTING, server)
+    return Network(links, hosts.index(hosts[rank]), NODE_POLL if setting("MEET") else POLL)
+
+
+def _gather(mine: object) -> list[Any]:
+    """Return a value of every rank, through the store: unlike gloo, all ranks can reach it."""
+    store, key = dist.distributed_c10d._get_default_store(), f"gossip_hvd/{next(_gatherings)}"
+    ranks = range(dist.get_world_size())
+    store.set(f"{key}/from/{dist.get_rank()}", json.dumps(mine))
+    if not dist.get_rank():
+        every = b"[%s]" % b",".join(_take(store, f"{key}/from/{rank}") for rank in ranks)
+        for rank in ranks:
+            store.set(f"{key}/to/{rank}", every)
+    return list(json.loads(_take(store, f"{key}/to/{dist.get_rank()}")))
+
+
+def _take(store: Any, key: str) -> bytes:
+    """Wait for a value and remove it, since the store may outlive a restart of the ranks."""
+    value = bytes(store.get(key))
+    with suppress(RuntimeError):  # Not every kind of store can.
+        store.delete_key(key)
+    return value
 
 
 def _own_address(master: str) -> str:
     """That of gloo's interface, or else the one from which the master is reached."""
     named = os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")[0]
-    if address := interfaces.addresses().get(named):
-        return f"{address}"
-    with suppress(OSError):
-        for family, kind, _, _, target in socket.getaddrinfo(master, 1, type=socket.SOCK_DGRAM):
-            with suppress(OSError), socket.socket(family, kind) as probe:
-                probe.connect(target)  # It only chooses a route; nothing is sent.
-                return str(probe.getsockname()[0])
-    return "127.0.0.1"
+    address = interfaces.addresses().get(named) if named else None
+    return f"{address or interfaces.address_towards(master) or '127.0.0.1'}"
+
+
+def group_is_node() -> bool:
+    """Return whether the default process group has the ranks of this node only."""
+    current = session.current()
+    fits = dist.is_initialized() and dist.get_world_size() == len(current.node_ranks)
+    return bool(current.own_job) and (fits or isinstance(session.started("torch"), Backend))
+
+
+def in_default_group(sets: Iterable[Sequence[int]]) -> list[list[int]]:
+    """Translate sets of world ranks into the default process group, leaving out foreign ones."""
+    if not group_is_node():
+        return [list(ranks) for ranks in sets]
+    node = session.current().node_ranks
+    return [[*map(node.index, ranks)] for ranks in sets if ranks[0] in node]
+
+
+def _backends() -> str:
+    """Return the default group's backends by device, with gloo for the CPU if it has none."""
+    name = f"{dist.get_backend()}"
+    if name == "undefined":  # The program has named none, and PyTorch has chosen by the devices.
+        chosen = getattr(dist, "get_backend_config", None)
+        name = chosen() if chosen else "nccl" if torch.cuda.is_available() else "gloo"
+    name = "cuda:nccl" if name == "nccl" else name
+    return f"cpu:gloo,{name}" if ":" in name and "cpu:" not in name else name
 
 
 class Ranks(NamedTuple):
-    """A process set: some ranks, and their process group."""
+    """A process set: some ranks of the default process group, and a group of their own."""
 
     ranks: Sequence[int]
     group: Any
@@ -132,8 +187,8 @@ class Ranks(NamedTuple):
 
 def own_set(sets: Iterable[Sequence[int]]) -> Ranks | None:
     """Make a process group of each set; returns this rank's, unless it is alone. All must call."""
-    backend = "cpu:gloo,cuda:nccl" if "nccl" in dist.get_backend() else None
-    made = [Ranks(s, dist.new_group([*s], backend=backend)) for s in sets if len(s) > 1]
+    shared = [ranks for ranks in in_default_group(sets) if len(ranks) > 1]
+    made = [Ranks(ranks, dist.new_group(ranks, backend=_backends())) for ranks in shared]
     return next((one for one in made if dist.get_rank() in one.ranks), None)
 
 
@@ -153,7 +208,7 @@ class Backend:
         """The process groups are the program's to destroy."""
 
     def nccl_built(self) -> bool:
-        return "nccl" in dist.get_backend()
+        return dist.is_initialized() and "nccl" in _backends()
 
     def sums_bfloat16(self, tensor: torch.Tensor) -> bool:
         return compat.GLOO_HAS_BFLOAT16 or (tensor.is_cuda and self.nccl_built())

@@ -139,7 +139,7 @@ def attend(task: dict[str, Any]) -> int:
 
 def _start(task: dict[str, Any]) -> subprocess.Popen[bytes]:
     """Start the program so that it dies with this process, and its orphans become our children."""
-    prctl = ctypes.CDLL(None).prctl
+    prctl = getattr(ctypes.CDLL(None), "prctl", lambda *_: 0)  # Only Linux has it.
     prctl(PR_SET_CHILD_SUBREAPER, 1)
 
     def prepare() -> None:

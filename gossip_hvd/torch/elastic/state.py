@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -12,7 +11,6 @@ from horovod.torch.elastic.sampler import ElasticSampler
 from horovod.torch.elastic.state import StateHandler
 
 from gossip_hvd.adapter.elastic import JoiningState
-from gossip_hvd.adapter.registry import running
 from gossip_hvd.checkpoint.serializer import StateSerializer
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
@@ -21,8 +19,8 @@ from gossip_hvd.torch.functions import (
     broadcast_optimizer_state,
     broadcast_parameters,
 )
+from gossip_hvd.torch.resuming import has_state, missing_from
 from gossip_hvd.torch.saved import FORMAT
-from gossip_hvd.torch.training.events import trainings
 
 __all__ = [
     "ModelStateHandler",
@@ -33,9 +31,6 @@ __all__ = [
     "get_handler_registry",
     "set_handler_registry",
 ]
-
-MARKS = ("_wrapped_by_lr_sched", "_with_counter")
-"""How PyTorch's schedules mark the method whose calls they count; the second up to 2.4."""
 
 
 class ModelStateHandler(horovods.ModelStateHandler):  # type: ignore[misc]
@@ -123,7 +118,7 @@ class TorchState(JoiningState, horovods.TorchState):  # type: ignore[misc]
     ) -> None:
         handlers, others = {}, {}
         for name, value in {**kwargs, "model": model, "optimizer": optimizer}.items():
-            other = StatefulHandler if _has_state(value) else None
+            other = StatefulHandler if has_state(value) else None
             handler = next((h for known, h in _registry if isinstance(value, known)), other)
             if handler is None:
                 others[name] = value
@@ -143,7 +138,11 @@ class TorchState(JoiningState, horovods.TorchState):  # type: ignore[misc]
         return StateSerializer(FORMAT, self._collect, self._load)
 
     def _require_whole(self) -> None:
-        require_whole([getattr(self, name) for name in self._handlers])
+        if missing := missing_from([getattr(self, name) for name in self._handlers]):
+            raise ConfigError(
+                f"TorchState lacks {missing}, and a node that joins this job needs it: "
+                "TorchState(model, optimizer, schedule=schedule, …)."
+            )
 
     def _divide_again(self) -> None:
         for handler in self._handlers.values():
@@ -153,46 +152,12 @@ class TorchState(JoiningState, horovods.TorchState):  # type: ignore[misc]
     def _collect(self) -> dict[str, Any]:
         """All values, as a new node needs them."""
         names = {**self._handlers, **self._saved_state}
-        return {n: v.state_dict() if _has_state(v := getattr(self, n)) else v for n in names}
+        return {n: v.state_dict() if has_state(v := getattr(self, n)) else v for n in names}
 
     def _load(self, values: dict[str, Any]) -> None:
         for name, value in values.items():
             mine = getattr(self, name)
-            if _has_state(mine):
+            if has_state(mine):
                 mine.load_state_dict(value)
             else:
                 setattr(self, name, value)
-
-
-def _has_state(value: Any) -> bool:
-    """Whether a value is loaded in place, as models, optimizers and schedules are."""
-    return hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
-
-
-def require_whole(values: Sequence[Any]) -> None:
-    """Raise an error if a state lacks a part of what this job trains.
-
-    Args:
-        values: models, optimizers, schedules and all others with a state of their own.
-
-    Raises:
-        ConfigError: names what is missing.
-    """
-    modules = [value for value in values if isinstance(value, torch.nn.Module)]
-    held = {id(parameter) for module in modules for parameter in module.parameters()}
-    for training in trainings(running()):
-        if (optimizer := training.optimizer.found()) is None:
-            continue
-        missing = []
-        if not held.issuperset(map(id, training.parameters.names)):
-            missing.append("the model")
-        if not any(value is optimizer for value in values):
-            missing.append("the optimizer")
-        scheduled = any(hasattr(optimizer.step, mark) for mark in MARKS)
-        if scheduled and not any(getattr(v, "optimizer", None) is optimizer for v in values):
-            missing.append("the schedule of its learning rate")
-        if missing:
-            raise ConfigError(
-                f"TorchState lacks {' and '.join(missing)}, and a node that joins this job needs "
-                "it: TorchState(model, optimizer, schedule=schedule, …)."
-            )

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from typing import Any
 
 import torch
 
@@ -38,6 +40,7 @@ class DdpReduction(NodeReduction):
         self._following, self._any_joined = False, any_joined
         self._complete_bundles: set[int] = set()
         self._queue: list[Bundle] | None = None
+        self._beside_ddp, self._left_to_ddp = False, set[int]()
 
     def forward(self, *, synchronized: bool) -> None:
         """A forward pass begins, outside of ``no_sync`` or inside."""
@@ -45,6 +48,29 @@ class DdpReduction(NodeReduction):
         self._expected |= synchronized
         if not self._expected:
             self._pause.enter_context(super().paused())
+
+    def separate(self, ids: Set[int]) -> None:
+        """Prepare for a DDP that averages the gradients of these parameters by itself."""
+        self._ends_last = self._beside_ddp = True
+        parts = (
+            replace(
+                bundle,
+                members=[m for m in bundle.members if (id(m[1]) in ids) == inside],
+                ready=set(),
+                launched=[],
+            )
+            for bundle in self._bundles
+            for inside in (False, True)
+        )
+        self._bundles = [bundle for bundle in parts if bundle.members]
+        self._bundle_of = {id(p): bundle for bundle in self._bundles for _, p in bundle.members}
+
+    def leave_to_ddp(self, ids: Set[int]) -> None:
+        """DDP itself averages the gradients of these parameters in the next backward pass."""
+        self._left_to_ddp |= ids
+
+    def _set_of(self, parameter: torch.Tensor) -> Any:
+        return None if id(parameter) in self._left_to_ddp else super()._set_of(parameter)
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -66,6 +92,8 @@ class DdpReduction(NodeReduction):
         self._complete_bundles, self._queue = set(), None
 
     def _launch_early(self, bundle: Bundle) -> None:
+        if self._beside_ddp:  # Its results are in place only when backward ends.
+            return
         if self._set_of(bundle.members[0][1]) is None:  # No other rank takes part.
             self._launch(bundle)
             return
@@ -85,7 +113,12 @@ class DdpReduction(NodeReduction):
 
     def _at_end_of_backward(self) -> None:
         self._expected = False  # With ``backward_passes_per_step`` not every pass reduces.
-        super()._at_end_of_backward()
+        # Every rank's part of DDP's mean has been weighed, also where this rank had none.
+        self._averaged.weighed |= self._left_to_ddp & self._bundle_of.keys()
+        try:
+            super()._at_end_of_backward()
+        finally:
+            self._left_to_ddp.clear()
 
     def _reduce(self) -> None:
         self._expected = False

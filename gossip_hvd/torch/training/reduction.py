@@ -104,6 +104,7 @@ class NodeReduction:
         self._under_way: deque[Launched] = deque()
         self._begun = False  # whether the listener knows of this reduction
         self._ending: Callable[[], object | None] = lambda: None
+        self._ends_last = reducers.sharded  # whether PyTorch ends a reduction of its own before
         self.hook_new()
         reducers.weight.hooked.add(self)
 
@@ -214,9 +215,9 @@ class NodeReduction:
             self._forget()
             ending = functools.partial(self._at_end_of_backward)
             self._ending = weakref.ref(ending)
-            # FSDP reduces its last gradients in such a function, which may be queued later.
+            # FSDP and DDP end their reductions in such a function, which may be queued later.
             last = functools.partial(at_end_of_backward, ending)
-            at_end_of_backward(last if self._reducers.sharded else ending)
+            at_end_of_backward(last if self._ends_last else ending)
         if is_dtensor(parameter):  # It is weighed as a whole: the factor's mean over nodes is 1.
             self._averaged.weighed.discard(id(parameter))
         if self._done_passes + 1 < self.passes:

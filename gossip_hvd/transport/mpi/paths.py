@@ -155,7 +155,7 @@ def near_sockets(sockets: Iterable[int], limit: float) -> set[int]:
 def _connections(sockets: Iterable[int]) -> Iterator[tuple[int, str, str, float | None]]:
     """Descriptor, the addresses of both ends, and the shortest round trip, if there was one."""
     for descriptor in sockets:
-        with suppress(OSError, struct.error), _borrowed(descriptor) as one:
+        with suppress(OSError, AttributeError, struct.error), _borrowed(descriptor) as one:
             info = one.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, MIN_RTT.size)
             (microseconds,) = MIN_RTT.unpack(info)
             seconds = microseconds / 1e6 if 0 < microseconds < 0xFFFFFFFF else None

@@ -163,7 +163,7 @@ class Channel:
             return self.socket.recv_into(buffer)
         while True:
             try:
-                return self._tls.read(len(buffer), buffer)  # type: ignore[arg-type,return-value]
+                return self._tls.read(len(buffer), buffer)  # type: ignore[return-value]
             except ssl.SSLWantReadError:
                 if not from_socket:
                     raise BlockingIOError from None
@@ -241,7 +241,7 @@ def call(
             raise CallError("Connection refused")
         connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connected.sendall(preamble(endpoint.slot, tls), NO_SIGPIPE)
-        channel = Channel(connected, tls and tls.client)
+        channel = Channel(connected, tls.client if tls else None)
         channel.handshake()
         channel.queue(encode(job, request))
         channel.flush()

@@ -189,7 +189,7 @@ class Server:
                 raise ConnectionResetError
             caller.preamble += more
         if caller.preamble == preamble(0, self.tls):
-            return Channel(connection, self.tls and self.tls.server)
+            return Channel(connection, self.tls.server if self.tls else None)
         if sibling := self._siblings.get(caller.preamble):
             with suppress(BlockingIOError):  # That rank is stuck; the caller tries again.
                 socket.send_fds(sibling, [b"c"], [connection.fileno()])

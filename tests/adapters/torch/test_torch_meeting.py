@@ -1,0 +1,139 @@
+"""Machines that start their own jobs and meet by address; here all are on this host."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+
+import pytest
+from launch import PROGRAMS, launch
+from machines import Machines, torchrun
+
+pytestmark = pytest.mark.slow
+
+JOB = PROGRAMS / "meeting_job.py"
+
+
+def job(**options):
+    return JOB, json.dumps(options)
+
+
+def test_the_first_machine_is_lost_and_returns_and_all_resume_without_a_shared_disk(tmp_path):
+    program = job(recipe="sparse", compression_ratio=20, until_return=True)
+    with Machines(tmp_path) as machines:
+        a = machines.start("a", sys.executable, *program)
+        a.wait_for("waiting for 1 more of 2 machines")
+        other = job(recipe="sparse", compression_ratio=20, until_return=True, seed=1)
+        b = machines.start("b", *torchrun(2), *other)
+        b.wait_for("trains: 3 ranks")
+        begins = a.lines("begins") + b.lines("begins")
+        assert [line.split()[2:5:2] for line in begins] == [[f"{r}", "3"] for r in range(3)]
+        assert len({line.split()[-1] for line in begins}) == 1, "the starting weights differ"
+        a.kill()
+        b.wait_for("trains: 2 ranks")
+        again = machines.start("a", sys.executable, *program).ends()
+        b.ends()
+        (line,) = again.lines("begins: rank 0 of 3 at ")
+        assert f"Resume the data at step {line.split()[6]}," in again.text
+        (end,) = set(again.lines("ends") + b.lines("ends"))
+        assert "equal" not in b.text + a.text
+        saved = int(end.split()[2].rstrip(",")) + 1
+        # Each has saved its own file only, and now they come in another order.
+        program = job(recipe="sparse", compression_ratio=20, steps=saved + 2)
+        b = machines.start("b", sys.executable, *program)
+        a = machines.start("a", sys.executable, *program)
+        assert all(f" at {saved} with " in one.ends().text for one in (a, b))
+
+
+def test_without_fault_tolerance_the_bits_are_those_of_one_torchrun(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    environ = {"GOSSIP_HVD_NODE_SIZE": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    whole = launch(JOB, 2, job()[1], launcher="torchrun", limit=120, environ=environ)
+    assert whole.code == 0, whole.text
+    with Machines(tmp_path, ON_NODE_LOSS="abort") as machines:
+        both = [machines.start(name, sys.executable, *job()) for name in "ab"]
+        (end,) = {line for one in both for line in one.ends().lines("ends")}
+    assert end in whole.out
+
+
+def test_equal_batches_and_another_model_are_named(tmp_path):
+    with Machines(tmp_path) as machines:
+        both = [machines.start(name, *torchrun(1), *job(careless=True)) for name in "ab"]
+        said = "".join(one.ends().text for one in both)
+        assert "machines 0 and 1 have computed equal gradients" in said
+        both = [machines.start(n, sys.executable, *job(width=w)) for n, w in (("c", 5), ("d", 6))]
+        for one in both:
+            assert all(f"({width}" in one.ends(well=False).text for width in (5, 6)), one.text
+
+
+def test_ddp_is_left_alone_where_no_round_overlaps_with_backward(tmp_path):
+    with Machines(tmp_path, ON_NODE_LOSS="abort") as machines:
+        program = PROGRAMS / "kept_ddp_checks.py"
+        both = [machines.start(name, *torchrun(n), program) for name, n in (("a", 2), ("b", 1))]
+        assert all("lacks the private name '_renamed'" in one.ends().text for one in both)
+
+
+HOROVOD = """
+import quick_torch, torch
+import gossip_hvd.torch as hvd
+
+hvd.init()
+weight = torch.nn.Parameter(torch.full((5,), 7.0 + hvd.rank()))
+optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weight], lr=1.0), [("weight", weight)])
+hvd.broadcast_parameters([weight], root_rank=0)
+for _ in range(3):
+    optimizer.zero_grad()
+    (weight.sum() * hvd.rank()).backward()
+    optimizer.step()
+optimizer.gossip.average_parameters()
+total = hvd.allreduce(torch.tensor(hvd.rank()), op=hvd.Sum)
+print(f"ends: {hvd.size()} ranks, {hvd.nodes()} nodes, {total}, {weight[0]:.4f}", flush=True)
+"""
+
+
+@pytest.mark.parametrize("on_loss", ["continue", "abort"])
+def test_a_horovod_script_on_machines_of_different_sizes(tmp_path, on_loss):
+    pytest.importorskip("horovod")
+    mpirun = shutil.which("mpirun"), "--bind-to", "none", "-np", "2"
+    with Machines(tmp_path, ON_NODE_LOSS=on_loss) as machines:
+        environ = {"OMPI_MCA_rmaps_base_oversubscribe": "1"}
+        a = machines.start("a", *mpirun, sys.executable, "-c", HOROVOD, environ=environ)
+        b = machines.start("b", sys.executable, "-c", HOROVOD)
+        # The mean gradient over all three ranks is 1.
+        assert (
+            a.ends().lines("ends") + b.ends().lines("ends")
+            == ["ends: 3 ranks, 2 nodes, 3, 4.0000"] * 3
+        )
+
+
+ALONE = """
+import copy, os, socket, torch
+for module, names in ((socket, "TCP_USER_TIMEOUT TCP_KEEPIDLE TCP_INFO MSG_NOSIGNAL"),
+                      (os, "sched_getaffinity posix_fallocate")):  # as on macOS
+    for name in names.split():
+        delattr(module, name)
+from gossip_hvd.torch import ddp
+
+plain = torch.nn.Linear(40, 40)
+models = [plain, copy.deepcopy(plain)]
+optimizers = [torch.optim.AdamW(model.parameters()) for model in models]
+gossip = ddp.attach(models[1], optimizers[1], recipe="sparse")
+for step in gossip.steps(4):
+    inputs = torch.randn(3, 40)
+    for model, optimizer in zip(models, optimizers):
+        optimizer.zero_grad()
+        model(inputs).square().sum().backward()
+        optimizer.step()
+gossip.save_checkpoint("saved")
+gossip.average_parameters()
+print("ends:", ddp.size(), torch.equal(*(model.weight for model in models)))
+"""
+
+
+def test_alone_attach_changes_nothing_and_linuxs_names_are_not_needed(tmp_path):
+    with Machines(tmp_path) as machines:
+        alone = machines.start("alone", sys.executable, "-c", ALONE, MEET="")
+        both = [machines.start(name, sys.executable, "-c", ALONE) for name in "ab"]
+        assert alone.ends().lines("ends") == ["ends: 1 True"]
+        assert [one.ends().lines("ends") for one in both] == [["ends: 2 False"]] * 2

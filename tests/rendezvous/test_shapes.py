@@ -1,0 +1,95 @@
+"""Machines behind firewalls and NAT meet and train; only with ``GOSSIP_TESTS=links``, as root."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import sys
+import time
+
+import pytest
+from launch import PROGRAMS
+from machines import Machines, torchrun
+
+from benchmarks.testbed import refusal
+from benchmarks.testbed.nat import PORT, Internet
+
+REASON = (
+    refusal() or (None if shutil.which("nft") and shutil.which("tcpdump") else "needs nft, tcpdump")
+    if os.environ.get("GOSSIP_TESTS") == "links"
+    else "these tests take minutes and create virtual hosts; set GOSSIP_TESTS=links to run them"
+)
+pytestmark = pytest.mark.skipif(REASON is not None, reason=str(REASON))
+
+JOB = PROGRAMS / "meeting_job.py"
+
+
+@pytest.mark.parametrize("shape", ["open", "firewall", "nat", "mapped"])
+def test_two_machines_of_different_sizes_train(shape, tmp_path):
+    with Internet(shape) as net:
+        settings = {"MEET": f"a:{PORT}"}
+        if shape == "mapped":
+            settings = {"MEET": f"{net.public('a')}:40001", "LISTEN": f"{PORT}"}
+        with Machines(tmp_path, net, **settings) as machines:
+            b = machines.start("b", *torchrun(1), JOB, "{}")
+            a = machines.start("a", *torchrun(2), JOB, "{}")
+            ends = a.ends().lines("ends") + b.ends().lines("ends")
+            assert ends == ends[:1] * 3
+
+
+def test_the_public_machine_returns_to_one_behind_nat(tmp_path):
+    program = sys.executable, JOB, json.dumps({"recipe": "sparse", "until_return": True})
+    with Internet("nat") as net, Machines(tmp_path, net, MEET=f"a:{PORT}") as machines:
+        a, b = (machines.start(name, *program) for name in "ab")
+        b.wait_for("trains: 2 ranks")
+        a.kill()
+        b.wait_for("trains: 1 ranks")
+        again = machines.start("a", *program)
+        assert again.ends().lines("ends") == b.ends().lines("ends") != []
+        assert again.lines("begins: rank 0 of 2 at ")
+
+
+def test_two_machines_behind_nat_end_the_job_within_30_seconds(tmp_path):
+    settings = {"MEET": f"a:{PORT}", "MACHINES": "3", "LOSS_PATIENCE": "5"}
+    with Internet("three") as net, Machines(tmp_path, net, **settings) as machines:
+        every = [machines.start(name, sys.executable, "-m", "gossip_hvd", "bench") for name in "ab"]
+        every[1].wait_for("waiting for 1 more of 3 machines (present: a, b)")
+        began = time.monotonic()
+        every.append(machines.start("c", sys.executable, "-m", "gossip_hvd", "bench"))
+        for one in every:
+            (line,) = (x for x in one.ends(well=False).lines("gossip") if "cannot connect" in x)
+            assert all(part in line for part in ("(b)", "(c)", "192.168.", "203.0.113.", "forward"))
+        assert time.monotonic() - began < 30
+
+
+def test_no_weight_is_in_a_capture_of_the_link(tmp_path):
+    """The starting weights are sent as they are. Without TLS, the same search finds them."""
+    torch = pytest.importorskip("torch")
+
+    def weights_in_capture(net, folder, prelude=""):
+        capture, weights = folder / "capture", folder / "weights"
+        folder.mkdir()
+        with Machines(folder, net, MEET=f"a:{PORT}") as machines:
+            dump = ["tcpdump", "-i", "to-b", "-Z", "root", "-U", "--immediate-mode", "-B", "65536"]
+            observer = machines.start("core", *dump, "-w", capture)
+            observer.wait_for("listening on")
+            program = [sys.executable, "-c", f"{prelude}\n{RUN}", JOB]
+            a = machines.start("a", *program, '{"width": 512}', environ={"WEIGHTS": f"{weights}"})
+            b = machines.start("b", *program, '{"width": 512, "seed": 1}')
+            assert a.ends().lines("ends") == b.ends().lines("ends") != []
+            observer.process.send_signal(signal.SIGINT)
+            captured = observer.ends() and capture.read_bytes()
+        rows = torch.load(weights).numpy()
+        assert len(captured) > 10 * rows.nbytes
+        assert machines.settings["SECRET"].encode() not in captured
+        return sum(row[:2].tobytes() in captured for row in rows)
+
+    without_tls = "from gossip_hvd.rendezvous import arrival; arrival.tls_of = lambda _: None"
+    with Internet("open") as net:
+        assert weights_in_capture(net, tmp_path / "encrypted") == 0
+        assert weights_in_capture(net, tmp_path / "plain", prelude=without_tls) > 500
+
+
+RUN = "import runpy, sys; del sys.argv[0]; runpy.run_path(sys.argv[0])"
