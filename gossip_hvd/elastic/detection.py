@@ -13,7 +13,7 @@ import numpy as np
 
 from gossip_hvd.elastic.job import LastingJob
 from gossip_hvd.job.agreement import Gatherer, gather_values
-from gossip_hvd.topology.detection import detect
+from gossip_hvd.topology.detection import FAST, detect
 
 log = logging.getLogger("gossip_hvd")
 
@@ -57,5 +57,7 @@ def advice(
         f"the hosts fall into {len(sites)} sites: round trips take up to {found.inside * 1e3:.2f} "
         f"ms in a site, and {found.between * 1e3:.1f} ms or more between sites. Each host sends "
         f'its own copy between them. To send one for each site, use launch --sites "{written}" in '
-        "place of the hosts; to keep this job as it is, set GOSSIP_HVD_SITES=none."
+        f"place of the hosts, but only if the links inside a site carry {FAST / 1e9:.0f} Gbit/s or "
+        "more, since it averages gradients in every step. To keep this job as it is, set "
+        "GOSSIP_HVD_SITES=none."
     )
