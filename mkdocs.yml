@@ -57,6 +57,7 @@ nav:
       - choosing.md
       - pytorch.md
       - from-ddp.md
+      - two-machines.md
       - keras.md
       - integrations.md
       - horovod.md

@@ -16,6 +16,7 @@ UNDER_ATTACH = {
     r" To send only the rows, as Horovod does, use .*?\"allreduce\"\.": "",
     r", with method='none', and with .*?Horovod's own": ", and with method='none'",
     r"compression=hvd\.Compression\.fp16, or ": "",
+    r"; hvd\.rank\(\) now counts them from 0": "",
     r", horovod_scope=\"node\"": "",
     r"horovodrun -np (\d+) python": r"torchrun --nproc-per-node \1",
     # Functions of torch.distributed.

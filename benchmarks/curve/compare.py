@@ -48,6 +48,12 @@ ROWS = {
     "one-peer": Case("awc-one-peer", Point(200, 1.0, 34_000_000, 8), hosts=4, ranks=2),
 }
 
+OVER_SOCKETS = {
+    "launch-long": Case("elastic-backward", ROWS["long"].point),
+    "launch-slow-long": Case("elastic-backward", Point(200, 0.2, 8_500_000, 8, 40), hosts=4),
+}
+"""Further rows, on request: jobs of ``launch``, whose sockets are encrypted."""
+
 TURN_SECONDS = 2.0
 """A turn lasts about so long, or ``--steps`` steps if these take longer."""
 
@@ -72,7 +78,15 @@ def measure(case: Case, folders: Sequence[Path], turns: int, steps: int) -> list
     arguments = "--library", runner.library, "--runs", json.dumps([run])
     bench = Bench(case.hosts, case.ranks, None)
     entries = [
-        (bench, Contender(str(folder), "curve", (*arguments, "--checkout", str(folder))))
+        (
+            bench,
+            Contender(
+                str(folder),
+                "curve",
+                (*arguments, "--checkout", str(folder)),
+                survives=runner.library == "elastic",
+            ),
+        )
         for folder in folders
     ]
     timeout = len(folders) * (300 + 10 * turns * (TURN_SECONDS + steps))
@@ -91,7 +105,7 @@ def main() -> None:
     add = parser.add_argument
     add("before", help="a commit, or the folder of a checkout")
     add("after", nargs="*", default=[str(ROOT)], help="one or more; by default this work tree")
-    add("--rows", nargs="+", choices=list(ROWS), default=list(ROWS))
+    add("--rows", nargs="+", choices=[*ROWS, *OVER_SOCKETS], default=list(ROWS))
     add("--turns", type=int, default=4)
     add("--steps", type=int, default=4, help="of each turn, at least")
     asked = parser.parse_args()
@@ -101,7 +115,9 @@ def main() -> None:
         print("A step in ms (and over the first version's), ± half the range of the turns\n")
         print(f"| row | {' | '.join(versions)} |\n|---{'|--:' * len(versions)}|", flush=True)
         for name in asked.rows:
-            before, *others = measure(ROWS[name], folders, asked.turns, asked.steps)
+            before, *others = measure(
+                (ROWS | OVER_SOCKETS)[name], folders, asked.turns, asked.steps
+            )
             cells = [f"{ms(after)} ({ratio(after, before, 3)})" for after in others]
             print(f"| {name} | {ms(before)} | {' | '.join(cells)} |", flush=True)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import shutil
@@ -105,7 +106,12 @@ def launch(
 def _launcher(bed: Testbed, bench: Bench, contender: Contender) -> list[str]:
     if contender.survives:
         hosts = ("--hosts", ",".join(bed.hosts), "--ranks", str(bench.ranks))
-        return [sys.executable, "-m", "gossip_hvd", "launch", *hosts]
+        words = dict(itertools.pairwise(contender.arguments))
+        # The launcher must be of the ranks' version; they start in this folder all the same.
+        main = (
+            f"import sys; sys.path[0] = {words.get('--checkout', '')!r}; import gossip_hvd.cli as c"
+        )
+        return [sys.executable, "-c", f"{main}; sys.exit(c.main())", "launch", *hosts]
     return bed.mpirun(bench.ranks)
 
 

@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip_hvd import __version__
+from gossip_hvd.advice import for_this_job
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.collectives.named import Handle
 from gossip_hvd.collectives.request import Response
@@ -168,10 +169,8 @@ def _report(previous: View, view: View) -> None:
     lost, joined = sorted(previous.ranks - view.ranks), sorted(view.ranks - previous.ranks)
     nodes, start = len(view.nodes), view.start.rounds
     change = Change(view.number, start, nodes, tuple(lost), tuple(joined), time.time())
-    say(
-        f"gossip_hvd: {change}. Ranks {sorted(view.ranks)} take part; hvd.rank() now counts them "
-        "from 0.\n"
-    )
+    line = f"{change}. Ranks {sorted(view.ranks)} take part; hvd.rank() now counts them from 0."
+    say(f"gossip_hvd: {for_this_job(line)}\n")
     if folder := setting("RECORD_DIR"):
         write_change(Path(folder), min(view.ranks), change)
 

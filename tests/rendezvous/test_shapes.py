@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import sys
 import time
 
 import pytest
-from launch import PROGRAMS
+from launch import PROGRAMS, ROOT
 from machines import Machines, torchrun
 
 from benchmarks.testbed import refusal
@@ -37,6 +38,33 @@ def test_two_machines_of_different_sizes_train(shape, tmp_path):
             a = machines.start("a", *torchrun(2), JOB, "{}")
             ends = a.ends().lines("ends") + b.ends().lines("ends")
             assert ends == ends[:1] * 3
+
+
+def test_the_manuals_page_leads_from_two_containers_to_a_trained_model(tmp_path):
+    page = (ROOT / "docs" / "two-machines.md").read_text(encoding="utf-8")
+    (tmp_path / "train.py").write_text(re.findall(r"(?s)```python\n(.*?)```", page)[0])
+    variables, *commands = re.findall(r"(?s)```sh\n(.*?)```", page)
+    settings = dict(re.findall(r"export GOSSIP_HVD_(\w+)=(\S+)", variables.replace(".example", "")))
+    with Internet("mapped") as net, Machines(tmp_path, net, **settings) as machines:
+        script = "\n".join(["set -e", "cp ../train.py .", *commands])
+        both = [machines.start(name, "sh", "-c", script) for name in "ba"]
+        for name, one in zip("ba", both, strict=True):
+            (line,) = one.ends(limit=120).lines("accuracy")
+            assert float(line.split()[1]) > 0.9
+            assert "A round trip takes" in one.text
+            assert {"link.json", "model.pt", "run1"} < {*os.listdir(tmp_path / name)}
+
+
+def test_launch_ends_a_job_whose_port_is_closed(tmp_path):
+    """Its nodes get these variables. Each must end with an error, and not train alone."""
+    settings = {"MEET": "", "ON_NODE_LOSS": "continue", "NODES": "a:20000,b:20000"}
+    program = sys.executable, "-c", "import gossip_hvd.torch as hvd; hvd.init()"
+    with Internet("firewall") as net, Machines(tmp_path, net, **settings) as machines:
+        both = [
+            machines.start(name, *program, NODE=f"{node}", STALL_TIMEOUT="3")
+            for node, name in enumerate("ab")
+        ]
+        assert all("cannot connect" in one.ends(well=False).text for one in both)
 
 
 def test_the_public_machine_returns_to_one_behind_nat(tmp_path):

@@ -216,7 +216,7 @@ def _kill_all(find: Callable[[], list[int]]) -> None:
 def _children() -> dict[int, list[int]]:
     """The living children of every process."""
     children: dict[int, list[int]] = {}
-    for name in filter(str.isdecimal, os.listdir("/proc")):
+    for name in filter(str.isdecimal, os.listdir("/proc") if os.path.isdir("/proc") else ()):
         with suppress(OSError, ValueError):
             state, parent = Path("/proc", name, "stat").read_bytes().rpartition(b")")[2].split()[:2]
             if state != b"Z":

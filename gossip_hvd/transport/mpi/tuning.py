@@ -35,7 +35,8 @@ DEFAULTS = {
 CONNECTIONS = 9
 """TCP connections between two ranks. One carries about 3 MB in a round trip with Linux's default
 buffers, so these fill 1 Gbit/s at 200 ms. Their number is odd, since Open MPI moves on by two with
-every message."""
+every message. Two ranks use only one if the job began below 2 ms of round trip or started MPI
+before ``init``, and for large all-reduces."""
 
 SOCKETS = 256
 """Connections of one rank to all others on one interface, at most. Open MPI opens as many on every

@@ -40,8 +40,16 @@ def tls_of(secret: str) -> Tls:
     seed = derivation.derive(secret.encode(errors="surrogateescape"))
     key = Ed25519PrivateKey.from_private_bytes(seed)
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "gossip_hvd")])
-    always = datetime(1970, 1, 1), datetime(9999, 1, 1)  # No machine's clock matters.
-    certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, *always).sign(key, None)
+    certificate = (
+        x509.CertificateBuilder()
+        .issuer_name(name)
+        .subject_name(name)
+        .public_key(key.public_key())
+        .serial_number(1)
+        .not_valid_before(datetime(1970, 1, 1))  # No machine's clock matters.
+        .not_valid_after(datetime(9999, 1, 1))
+        .sign(key, None)
+    )
     password, pem = secrets.token_hex(32), serialization.Encoding.PEM
     encryption = serialization.BestAvailableEncryption(password.encode())
     private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, encryption)

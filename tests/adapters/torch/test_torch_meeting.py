@@ -9,6 +9,7 @@ import sys
 import pytest
 from launch import PROGRAMS, launch
 from machines import Machines, torchrun
+from repeats import soak_only
 
 pytestmark = pytest.mark.slow
 
@@ -32,6 +33,9 @@ def test_the_first_machine_is_lost_and_returns_and_all_resume_without_a_shared_d
         assert len({line.split()[-1] for line in begins}) == 1, "the starting weights differ"
         a.kill()
         b.wait_for("trains: 2 ranks")
+        wrong = job(recipe="sparse", compression_ratio=20, until_return=True, width=7)
+        assert "another model" in machines.start("a", sys.executable, *wrong).ends(well=False).text
+        b.wait_for("says: the running job has another model")
         again = machines.start("a", sys.executable, *program).ends()
         b.ends()
         (line,) = again.lines("begins: rank 0 of 3 at ")
@@ -39,7 +43,7 @@ def test_the_first_machine_is_lost_and_returns_and_all_resume_without_a_shared_d
         (end,) = set(again.lines("ends") + b.lines("ends"))
         assert "equal" not in b.text + a.text
         saved = int(end.split()[2].rstrip(",")) + 1
-        # Each has saved its own file only, and now they come in another order.
+        # Each has saved its own file only, and now they have other numbers of ranks.
         program = job(recipe="sparse", compression_ratio=20, steps=saved + 2)
         b = machines.start("b", sys.executable, *program)
         a = machines.start("a", sys.executable, *program)
@@ -57,14 +61,19 @@ def test_without_fault_tolerance_the_bits_are_those_of_one_torchrun(tmp_path, mo
     assert end in whole.out
 
 
-def test_equal_batches_and_another_model_are_named(tmp_path):
+def test_equal_batches_are_named(tmp_path):
     with Machines(tmp_path) as machines:
         both = [machines.start(name, *torchrun(1), *job(careless=True)) for name in "ab"]
         said = "".join(one.ends().text for one in both)
         assert "machines 0 and 1 have computed equal gradients" in said
-        both = [machines.start(n, sys.executable, *job(width=w)) for n, w in (("c", 5), ("d", 6))]
+
+
+@pytest.mark.parametrize("widths", soak_only((5, 6)))
+def test_another_model_at_the_start_is_named_on_both_sides(tmp_path, widths):
+    with Machines(tmp_path) as machines:
+        both = [machines.start(f"{width}", sys.executable, *job(width=width)) for width in widths]
         for one in both:
-            assert all(f"({width}" in one.ends(well=False).text for width in (5, 6)), one.text
+            assert all(f"({width}" in one.ends(well=False).text for width in widths), one.text
 
 
 def test_ddp_is_left_alone_where_no_round_overlaps_with_backward(tmp_path):
@@ -92,7 +101,7 @@ print(f"ends: {hvd.size()} ranks, {hvd.nodes()} nodes, {total}, {weight[0]:.4f}"
 """
 
 
-@pytest.mark.parametrize("on_loss", ["continue", "abort"])
+@pytest.mark.parametrize("on_loss", ["continue", *soak_only("abort")])
 def test_a_horovod_script_on_machines_of_different_sizes(tmp_path, on_loss):
     pytest.importorskip("horovod")
     mpirun = shutil.which("mpirun"), "--bind-to", "none", "-np", "2"
