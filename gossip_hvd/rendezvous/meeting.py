@@ -114,7 +114,7 @@ class Meeting:
         if self._nodes is None:
             return f"waiting for a running job. Is it still running?{replies}"
         return (
-            f"waiting for {max(0, self._nodes - len(present))} more of {self._nodes} machines "
+            f"waiting for {max(1, self._nodes - len(present))} more of {self._nodes} machines "
             f"(present: {', '.join(present)}).{replies} This machine listens on port "
             f"{self._server.address[1]}."
         )
