@@ -27,8 +27,9 @@ def trips(between):
 def test_rank_0_names_the_sites_unless_none_are_wanted(rank, wanted, caplog):
     told = [json.dumps((r, [*trips(0.02).get(r, {}).items()])).encode() for r in HOSTS]
     world = SimpleNamespace(rank=rank, allgather=lambda data, what: told)
+    places = {r: SimpleNamespace(host=h) for r, h in HOSTS.items()}
     job = SimpleNamespace(
-        connector=SimpleNamespace(has_sites=False, addresses={r: (h, 1) for r, h in HOSTS.items()}),
+        connector=SimpleNamespace(has_sites=False, addresses=places),
         membership=SimpleNamespace(joining=False),
         links=SimpleNamespace(far=True, rank=rank, round_trips=dict),
         operations=SimpleNamespace(program_view=View(0, NODES)),
