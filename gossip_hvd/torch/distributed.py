@@ -1,4 +1,9 @@
-"""``torch.distributed`` for an MPI job: torchrun's variables, and a gloo or NCCL group."""
+"""``torch.distributed`` for an MPI job: torchrun's variables, and a gloo or NCCL group.
+
+Other libraries get the real ``torch.distributed``, with a store at an address of rank 0 that all
+hosts reach. gloo and NCCL cannot lose a rank, so ``elastic/process_group.py`` serves jobs that may,
+and hosts that reach no such address.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Starts a job from ``torch.distributed``: sockets between ranks, gloo or NCCL inside a node."""
+"""Starts a job from ``torch.distributed``: sockets between ranks, gloo or NCCL inside a node.
+
+The session is the same as under MPI. gloo or NCCL get the few names of Horovod that a node's
+reduction uses (``operations/backend.py``). Nothing that ``ddp.py`` imports may import Horovod.
+"""
 
 # ruff: noqa: D102 - the names and the meaning are Horovod's
 from __future__ import annotations
