@@ -19,14 +19,18 @@ PACKAGE = Path(gossip_hvd.__file__).parent
 REACHED = (
     *("adapter", "checkpoint", "engine", "failures", "job", "methods", "observe", "topology"),
     *("torch/training", "torch/operations/dtensors.py", "torch/mesh.py", "torch/averaging.py"),
-    *("torch/checkpoint.py", "torch/recalibration.py", "torch/torchrun.py"),
+    *("torch/checkpoint.py", "torch/recalibration.py", "torch/torchrun.py", "elastic/job.py"),
 )
 ONLY_WITH_HOROVOD = (
     *("adapter/elastic.py", "adapter/variables", "job/direct_calls.py", "job/environment.py"),
     *("job/horovod.py", "job/sample_weight.py", "methods/support.py", "torch/training/join.py"),
     "adapter/saved_layout.py",
 )
-AFTER_OPTIONS_OF_HOROVOD = ("op=hvd.Sum", "method='allreduce' in horovod_scope='world'")
+AFTER_OPTIONS_OF_HOROVOD = (
+    "on_node_loss='continue' needs",
+    "op=hvd.Sum",
+    "method='allreduce' in horovod_scope='world'",
+)
 OF_HOROVOD = re.compile(r"(?<!\w)hvd\.|DistributedOptimizer|horovodrun -|horovod_scope=")
 
 
