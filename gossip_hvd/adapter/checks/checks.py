@@ -9,6 +9,7 @@ from types import TracebackType
 from typing import Any
 
 from gossip_hvd.adapter.checks import replicas
+from gossip_hvd.adapter.checks.data_skew import DataSkew
 from gossip_hvd.adapter.checks.hyperparameters import Hyperparameters, Reading
 from gossip_hvd.adapter.checks.overlap import Overlap
 from gossip_hvd.adapter.checks.rare_rows import RareRows
@@ -62,6 +63,7 @@ class Checks:
             self._send_hyperparameters, self._hyperparameters_differ
         )
         self._updates = SharedUpdates(method.name, self.warn)
+        self._skew = DataSkew(method.name, self.warn)
         watches_rows = self._on and exchanges and current.world.rank == 0
         self.rows = RareRows(method.name, self.warn, enabled=watches_rows, gossips=self._gossips)
         self.overlap = Overlap(self.warn)
@@ -185,7 +187,9 @@ class Checks:
             return
         elif message["kind"] == "probe":
             cluster = self._session.cluster
-            self._updates.hear(cluster.node_of(sender), cluster.node_sizes, message)
+            gradients = self._updates.hear(cluster.node_of(sender), cluster.node_sizes, message)
+            if gradients is not None:
+                self._skew.add_sample(message["count"], gradients)
         elif message["kind"] == "weights":
             self._replicas.hear(sender, message)
         else:

@@ -100,16 +100,21 @@ class SharedUpdates:
         self._samples: dict[int, dict[int, Floats]] = {}
         self._suspected = False
 
-    def hear(self, node: int, sizes: Sequence[int], message: Mapping[str, Any]) -> None:
-        """One of the nodes, which have so many ranks each, has sent the sample of a step."""
+    def hear(self, node: int, sizes: Sequence[int], message: Mapping[str, Any]) -> Floats | None:
+        """One of the nodes, which have so many ranks each, has sent the sample of a step.
+
+        Returns:
+            The step's gradients by node and parameter, once all nodes have sent theirs.
+        """
         step = self._samples.setdefault(message["count"], {})
         step[node] = _decoded(message["values"])
         if len(step) < len(sizes):
             if len(self._samples) > INCOMPLETE:  # A straggler still has to send the oldest.
                 del self._samples[sorted(self._samples)[INCOMPLETE // 2]]
-            return
+            return None
         del self._samples[message["count"]]
-        sign = self._sign(np.stack([step[i] for i in range(len(sizes))]), sizes)
+        samples = np.stack([step[i] for i in range(len(sizes))])
+        sign = self._sign(samples, sizes)
         if sign and self._suspected:
             self._warn(
                 "shared updates",
@@ -121,6 +126,7 @@ class SharedUpdates:
                 "DistributedOptimizer: then all ranks have the same gradient.",
             )
         self._suspected = bool(sign)
+        return samples[:, :, GRADIENT]
 
     def _sign(self, samples: Floats, sizes: Sequence[int]) -> str:
         if (place := shared(samples, sizes)) is not None:
