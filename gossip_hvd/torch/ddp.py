@@ -247,6 +247,14 @@ class Attached(TorchGossip):
         """
         return Steps(start, stop, self._saved() | state)
 
+    def broadcast_parameters(self, root_rank: int = 0) -> None:
+        """Give all ranks the weights and buffers of one; all ranks must call.
+
+        Only tensors whose hashes differ are sent. So after ``DistributedDataParallel(model,
+        init_sync=False)``, a pretrained model that every machine has loaded does not travel.
+        """
+        broadcast_differing(self._module.state_dict(), root_rank)
+
     def average_parameters(self, *, buffers: Any = "auto", **options: Any) -> None:
         """Give all ranks the same model; arguments as for ``hvd.average_parameters``. All call."""
         if not {*self._module.parameters()}.issuperset(self._training.parameters.names):

@@ -129,8 +129,7 @@ class GossipCallback(transformers.TrainerCallback):  # type: ignore[misc]
             self._bare = wrapper is None and args.world_size > 1
             ddp.attach(model if wrapper is None else wrapper, optimizer, **self._options)
         if self._bare:  # After ``evaluate``, Accelerate takes the model for wrapped already.
-            for tensor in model.state_dict().values():
-                torch.distributed.broadcast(tensor, 0)
+            optimizer.gossip.broadcast_parameters()
             model.no_sync = optimizer.gossip.no_sync
         if state.global_step:
             optimizer.gossip.begin_at(state.global_step)

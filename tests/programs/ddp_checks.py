@@ -14,12 +14,14 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from gossip_hvd import ConfigError
+from gossip_hvd.job import session
 from gossip_hvd.job.ranks import node, node_size, nodes
 from gossip_hvd.methods.registry import METHODS
 from gossip_hvd.torch import ddp
@@ -259,6 +261,18 @@ def sharded() -> None:
         train(*ours)
         gossip.average_parameters()
         assert_close(ours[0], theirs[0])
+
+
+@check
+def broadcast_of_what_differs() -> None:
+    model, optimizer = made()
+    gossip, world = ddp.attach(model, optimizer), session.current().world
+    with torch.no_grad():
+        model.module.first.bias.fill_(dist.get_rank())
+    with mock.patch.object(world, "broadcast", wraps=world.broadcast) as send:
+        gossip.broadcast_parameters(1)
+    assert [call.args[0].size for call in send.call_args_list] == [16 * 4]
+    assert model.module.first.bias.tolist() == [1] * 16
 
 
 @check

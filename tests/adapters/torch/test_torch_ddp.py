@@ -35,7 +35,7 @@ def checked(
 
 def test_nodes_of_one_rank_have_the_bits_of_horovod(tmp_path: Path) -> None:
     names = ("bits", *HABITS, "compiled", "mistakes", "advice", "skipped_step_of_a_trial")
-    names += ("observed", "imports")
+    names += ("broadcast_of_what_differs", "observed", "imports")
     ours = checked(tmp_path / "torchrun", "torchrun", 2, *names, NODE_SIZE="1")
     theirs = checked(
         tmp_path / "mpirun", "mpirun", 2, "bits", *HABITS, "skipped_steps", NODE_SIZE="1"
