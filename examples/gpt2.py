@@ -5,7 +5,8 @@
     horovodrun -np 2 -H a:1,b:1 python examples/gpt2.py book.txt --recipe sparse --steps 200
 
 Only the import of Trainer and TrainingArguments, and ``gossip=``, belong to gossip. The trainer
-merges the replicas before it evaluates or saves them. The last tenth of the text is the test.
+merges the replicas before it evaluates or saves them, so ``--eval-steps 10`` shows the merged model
+as it learns. The last tenth of the text is the test.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ def options() -> argparse.ArgumentParser:
     parser.add_argument("--method", default="crossover", help="allreduce, to compare (crossover)")
     parser.add_argument("--recipe", help="in place of --method, such as sparse for a slow link")
     parser.add_argument("--steps", type=int, default=20, help="each of two batches a rank (20)")
+    parser.add_argument("--eval-steps", type=int, default=0, help="between evaluations (none)")
     parser.add_argument("--batch", type=int, default=2, help="samples in a batch (2)")
     parser.add_argument("--context", type=int, default=128, help="tokens in a sample (128)")
     parser.add_argument("--output", default="runs/gpt2", help="the model's folder (runs/gpt2)")
@@ -43,6 +45,8 @@ def main() -> None:
         per_device_train_batch_size=args.batch,
         gradient_accumulation_steps=2,
         logging_steps=5,
+        eval_strategy="steps" if args.eval_steps else "no",
+        eval_steps=args.eval_steps or None,
         save_strategy="no",
         disable_tqdm=True,  # a launcher prints lines; it cannot redraw a bar
         use_cpu=not torch.cuda.is_available(),
@@ -71,7 +75,7 @@ def main() -> None:
     trainer.save_model()
     if trainer.is_world_process_zero():
         tokenizer.save_pretrained(args.output)
-        print(f"Perplexity {before:.1f} before, {after:.1f} after. The model is in {args.output}.")
+        print(f"Perplexity {before:.2f} before, {after:.2f} after. The model is in {args.output}.")
 
 
 if __name__ == "__main__":

@@ -256,8 +256,11 @@ class Model:
                 self._keep_weights()
             self.run(steps)
 
-    def before_step(self) -> None:
-        """The optimizer is about to step: rounds since its last step change the weights now."""
+    def before_step(self, *, closure: bool = False) -> None:
+        """The optimizer is about to step: rounds since its last step change the weights now.
+
+        If the step first computes gradients in a ``closure``, ``Engine.before_update`` must follow.
+        """
         if self.delegated:
             return
         self.skipped = 0
@@ -267,7 +270,7 @@ class Model:
             with self.first_meeting.mixing(self.engine, of_step=True):
                 self.engine.commit()
         if not self.engine.alone:
-            self.engine.before_step()
+            self.engine.before_step(closure=closure)
 
     def after_step(self) -> None:
         """The optimizer has stepped: the rounds that are due run now."""

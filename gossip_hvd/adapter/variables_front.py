@@ -6,6 +6,7 @@ import weakref
 from collections.abc import Mapping
 from typing import Any
 
+from gossip_hvd.adapter.checks.merged_model import checking_merge
 from gossip_hvd.adapter.front import Gossip
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.variables import VariablesTraining
@@ -59,8 +60,9 @@ class VariablesGossip(Gossip):
             >>> optimizer.apply([keras.ops.ones(2)], [weights])
             >>> optimizer.gossip.average_parameters()
         """
-        super().average_parameters(exact=exact)
-        self._training.averaged()
+        with checking_merge(self._model, exact=exact):
+            super().average_parameters(exact=exact)
+            self._training.averaged()
 
     def drain(self) -> None:  # noqa: D102 - inherits its text
         self._training.drain()

@@ -213,7 +213,8 @@ def _study(given: argparse.Namespace) -> SimulatedTraining:
     if given.betas and given.optimizer == "sgd":
         raise ConfigError("--betas would change nothing for sgd: say --optimizer adam or adamw.")
     optimizer = OPTIMIZERS[given.optimizer](*given.betas or ())
-    method = _method(given.method, dict(map(_option, given.option))).fitted(optimizer.name)
+    method = _method(given.method, dict(map(_option, given.option)))
+    method = method.fitted(optimizer.name).with_momentum(optimizer.momentum)
     segments = given.segments
     if segments.isdecimal():
         segments = int(segments[:100])

@@ -17,11 +17,11 @@ which is 9 bits a value at k / n = 3 %. ``sparse.c`` has the same loops for a co
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import numpy as np
 
@@ -49,6 +49,7 @@ class TopK(Codec):
 
     Attributes:
         kept: values of a whole block.
+        least_factor: to which ``summed`` may scale a block in which the messages agree.
 
     Example:
         >>> import numpy as np
@@ -62,6 +63,7 @@ class TopK(Codec):
 
     kept: int
     bits: int = 2
+    least_factor: float = 1.0
 
     def nbytes(self, size: int) -> int:
         """Those of all blocks."""
@@ -91,6 +93,40 @@ class TopK(Codec):
                 _add(rows, packed, k, low, np.float32(weight))
             else:
                 library.gossip_scatter(*_arguments(rows, packed, k, low), ctypes.c_float(weight))
+
+    def summed(self, messages: Mapping[int, Bytes], shares: Sequence[float], size: int) -> Array:
+        """Σ πⱼ cⱼ, after ``clip_agreement``."""
+        if self.least_factor == 1 or len(messages) < 2:
+            return super().summed(messages, shares, size)
+        total, term, votes, sent = np.zeros((4, size), np.float32)
+        for node in sorted(messages):
+            self.decode(messages[node], Side(out=term))
+            total += term * np.float32(shares[node] if shares else 1 / len(messages))
+            votes += np.sign(term, out=term)
+            sent += np.abs(term, out=term)
+        self.clip_agreement(total, votes, sent, [size])
+        values: Array = total
+        return values
+
+    def clip_agreement(self, total: Any, votes: Any, sent: Any, sizes: Iterable[int]) -> None:
+        """Multiply each block of a sum by Σ sent / Σ votes², kept from ``least_factor`` to 1.
+
+        This is about 1 for independent messages, and 1 / n for n equal ones: where the nodes agree,
+        a gain that suits independent messages would overshoot. Both sums are whole numbers, so two
+        nodes get the same bits on any CPU or GPU.
+
+        Args:
+            total: the sum of the messages; like the next two, a flat array or tensor of float32.
+            votes: the sum of their signs; it is overwritten.
+            sent: how many of them are not zero, at each place.
+            sizes: of the parts that lie end to end in the arrays; each begins with a new block.
+        """
+        votes *= votes
+        for count, n in (blocks for size in sizes for blocks in blocks_of(size)):
+            rows, squares, counts = (x[: count * n].reshape(-1, n) for x in (total, votes, sent))
+            factors = counts.sum(1) / squares.sum(1).clip(min=0.5)
+            rows *= factors.clip(self.least_factor, 1)[:, None]
+            total, votes, sent = total[count * n :], votes[count * n :], sent[count * n :]
 
     def _rows(self, x: Array, message: Bytes) -> Iterator[tuple[Array, Bytes, int, int]]:
         """Blocks of one size as rows, their messages as rows, k and l."""

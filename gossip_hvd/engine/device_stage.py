@@ -244,10 +244,11 @@ class DeviceStage(Merging):
 
         def work(slots: Slots) -> None:
             sent, codec = self._codec(0, batch).decode(own), self._codec(last, batch)
-            total = sent.new_zeros(len(sent))
-            for i, messages in enumerate(terms):
-                term = sent if i == node and not last else codec.decode(messages)
-                total += term * (shares[i] if shares else 1 / len(terms))
+            decoded = (
+                sent if i == node and not last else codec.decode(messages)
+                for i, messages in enumerate(terms)
+            )
+            total = codec.summed(decoded, shares or [1 / len(terms)] * len(terms))
             arrival = replace(self._arrival(batch[0], sent, ()), unit=-1, received=[total])
             spec.method.apply(spec.state, arrival, slots)
 

@@ -145,6 +145,15 @@ class Edits:
             self._history = dict(kept[: len(now)] + kept[len(kept) // 2 :])
         return found
 
+    def undid_average(self, now: Array) -> Array:
+        """For each node, whether the program has put back the weights from before an average."""
+        if len(self._seen) < 2:
+            return np.zeros(len(now), bool)
+        with np.errstate(over="ignore", invalid="ignore"):
+            before, after = (np.nansum(np.square(now - then), axis=1) for then in self._seen)
+        found: Array = before < after
+        return found
+
     def stepped(self, now: Array) -> None:
         """The optimizer has changed the weights."""
         if self._seen:

@@ -27,6 +27,7 @@ from gossip_hvd.engine.choice import Choice
 from gossip_hvd.engine.control import EngineControl
 from gossip_hvd.engine.deferred import Deferred
 from gossip_hvd.engine.edits import Edits
+from gossip_hvd.engine.lead import Lead
 from gossip_hvd.engine.membership import FixedNodes
 from gossip_hvd.engine.notices import Notices, Warn
 from gossip_hvd.engine.progress import Progress, Steps
@@ -126,11 +127,21 @@ class Engine:
             self.membership.guard(self._run_actions(actions), self._after_step) if actions else None
         )
 
-    def before_step(self) -> None:
-        """Let the method prepare the weights; call it just before the optimizer steps."""
+    def before_step(self, *, closure: bool = False) -> None:
+        """Let the method prepare the weights; call it just before the optimizer steps.
+
+        If the step first computes gradients in a ``closure``, call ``before_update`` after that.
+        """
         self._changes.before_step()
         for action in self.scheduler.actions("before_step"):
             self._apply_action(action)
+        if not closure:
+            self.before_update()
+
+    def before_update(self) -> None:
+        """Take the lead out of the weights, which the optimizer is about to change."""
+        if factors := self._changes.step_factors:
+            self._changes.lead.remove(factors)
 
     def after_step(self) -> Steps:
         """Run the rounds that are due, after the optimizer has stepped or skipped its step."""
@@ -147,6 +158,7 @@ class Engine:
     def step_failed(self) -> bool:
         """End a step that has raised; return whether the method had changed the weights for it."""
         stepping, self.rounds.scheduler = self.scheduler.stepping, self.scheduler.between_steps()
+        self._changes.lead.cancel()
         return stepping is not None and bool({*self.method.hooks} - {"begin"}) and not self.alone
 
     def replaced(self) -> None:
@@ -252,18 +264,28 @@ class Engine:
     def average(self, slot: str = WEIGHTS, *, exact: bool = False) -> Steps:
         """Replace a slot by its exact mean over nodes, the same bits on every rank.
 
-        The weights become the method's shared model instead if it has one, unless ``exact``.
+        The weights become the method's shared model instead if it has one, unless ``exact``. If
+        the method has a lead, the next step goes on from the replica.
         """
-        shared = slot == WEIGHTS and bool(self.method.needs.shared) and not (exact or self.alone)
-        yield from self.together(lambda: self._average(slot, shared=shared))
+        yield from self.together(lambda: self._average(slot, exact=exact))
+        self._changes.lead.end_merge()  # Only now is it sure that the average is not repeated.
 
-    def _average(self, slot: str, *, shared: bool) -> Steps:
+    def _average(self, slot: str, *, exact: bool) -> Steps:
         self._changes.notice_edit(self.replaced)
         self.ctx.values.memory.load([slot])
         # The method knows how much each node counts in the mean of the weights.
-        method = self.method if slot == WEIGHTS else Method()
-        if not (shared and (yield from self.rounds.take_shared())):
-            yield from self.rounds.mean_of(self.ctx, slot, method)
+        method, lead = self.method if slot == WEIGHTS else Method(), self._changes.lead
+        keeps_replica = method.step_factors(self.state, self.number) is not None
+        shared = bool(method.needs.shared) and (keeps_replica or not exact) and not self.alone
+        shared = shared and (yield from self.rounds.all_have_shared_model())
+        if shared and keeps_replica:
+            lead.begin_merge()
+        elif slot == WEIGHTS:
+            lead.clear()
+        if shared and not exact:
+            yield from self.rounds.take_shared()
+        else:
+            yield from self.rounds.mean_of(self.ctx, slot, Method() if shared else method)
         self.state = method.levelled(self.state)
         self.ctx.values.memory.save([slot])
         self._changes.made_equal(or_back=True)
@@ -474,6 +496,11 @@ class Engine:
     def scheduler(self) -> Scheduler:
         """The scheduler, which says which rounds have run and what follows from an event."""
         return self.rounds.scheduler
+
+    @property
+    def lead(self) -> Lead:
+        """The lead of the weights over the replica."""
+        return self._changes.lead
 
     @property
     def deferred(self) -> Deferred | None:

@@ -386,12 +386,15 @@ class Rounds:
         while not flight.poll():
             yield flight
 
-    def take_shared(self) -> Generator[Subject, None, bool]:
-        """Let the weights be the method's shared model, if all nodes have one; drain first."""
-        ctx, values = self.ctx, self.ctx.values
+    def all_have_shared_model(self) -> Generator[Subject, None, bool]:
+        """Return whether all nodes are known to have the same shared model; drain first."""
         unsure = self.origin or not (self.scheduler.begun and self.plan(self.number).sparse)
-        if (yield from largest_everywhere(ctx, self.sequence, [unsure], "merge their models"))[0]:
-            return False
+        purpose = "merge their models"
+        return not (yield from largest_everywhere(self.ctx, self.sequence, [unsure], purpose))[0]
+
+    def take_shared(self) -> Steps:
+        """Let the weights be the method's shared model, if ``all_have_shared_model``."""
+        ctx, values = self.ctx, self.ctx.values
         for chunk in values.shard_chunks():
             with values.opened(chunk, [WEIGHTS]) as slots:
                 slots[WEIGHTS][...] = slots[self.method.needs.shared]
@@ -402,7 +405,6 @@ class Rounds:
         while not gather.done:
             yield Facts(f"rank {ctx.rank} waits for the shards of its node", tuple(ctx.siblings))
             gather.poll()
-        return True
 
     def _start_mean(self, ctx: RankContext, method: Method, plan: Round) -> Flight:
         flight = self._start(plan, BLOCKING, on=(ctx, method))

@@ -40,6 +40,7 @@ from gossip_hvd.engine.state_v1 import completed, is_first, posted_of
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.methods.contract import Context, State, restored
 from gossip_hvd.methods.plan import Round
+from gossip_hvd.methods.sparse import Sparse
 
 VERSION = 2
 
@@ -96,6 +97,7 @@ def plain_state(engine: Engine) -> dict[str, Any]:
     Call it where no round is pending.
     """
     assert not engine.pending, "run the pending rounds first: peers wait for a round"
+    engine.lead.cancel()
     ctx, values, posted = engine.ctx, engine.ctx.values, engine.rounds.posted
     return {
         "version": VERSION,
@@ -150,6 +152,8 @@ def set_state(engine: Engine, saved: Saved) -> None:
     for mine, theirs in ((values.arrays, saved.arrays), (values.replicas, saved.replicas)):
         for name, array in theirs.items():
             np.copyto(mine[name], array)
+    if engine.method.needs.lead:
+        engine.lead.restored()
     # With another wire or other chunks the distances are unknown again, as in the first round.
     rows, known = engine.ctx.distances.rows, saved.distances
     rows[...] = known.view(np.float32) if known.nbytes == rows.nbytes else np.inf
@@ -227,6 +231,7 @@ def checked(plain: Any, engine: Engine) -> Saved:
     if engine.tuner:  # Check it against a copy of the engine that has the saved choice.
         engine = engine.with_choice(engine.tuner.saved_in(plain))
     ctx, method = engine.ctx, engine.method
+    plain = _with_sparse_version(plain, engine)
     nodes = [list(ranks) for ranks in ctx.cluster.nodes]
     expected = {
         "method": method.name,
@@ -264,6 +269,24 @@ def checked(plain: Any, engine: Engine) -> Saved:
         _split(plain, engine, own=own),
         _edits(plain if own else {}, engine),
     )
+
+
+def _with_sparse_version(plain: Mapping[str, Any], engine: Engine) -> Mapping[str, Any]:
+    """Let a state of the sparse recipe of release 0.3.0 say so, since the run keeps that rule."""
+    method, options, state = engine.method, plain.get("options"), plain.get("state")
+    saved = isinstance(options, Mapping) and isinstance(state, Mapping)
+    if not (isinstance(method, Sparse) and saved and "version" not in plain["state"]):
+        return plain
+    options = {**method.options(), **plain["options"]}
+    if method.gain is None and method.optimizer == "SGD" and options["gain"] == 1:
+        options["gain"] = None  # That release saved SGD's default as a number.
+    lead = {name: np.zeros_like(array) for name, array in engine.ctx.values.replicas.items()}
+    return {
+        **plain,
+        "options": options,
+        "state": {**plain["state"], "version": 1},
+        "replicas": lead,
+    }
 
 
 def _own(plain: Mapping[str, Any], rank: int) -> bool:

@@ -11,16 +11,22 @@ from collections.abc import Callable
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.edits import Edits, clears_pruned, sample_of
+from gossip_hvd.engine.lead import Lead
 from gossip_hvd.engine.notices import Notices
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import Rounds
+from gossip_hvd.methods.contract import StepFactors
 from gossip_hvd.methods.plan import WEIGHTS
 
 log = logging.getLogger("gossip_hvd")
 
 
 class WeightChanges:
-    """Is told whenever the optimizer or the library changes the weights, and notices all else."""
+    """Is told whenever the optimizer or the library changes the weights, and notices all else.
+
+    Attributes:
+        lead: of the weights over the replica; it does nothing for a method without one.
+    """
 
     def __init__(self, rounds: Rounds, notices: Notices) -> None:
         self._rounds, self._notices = rounds, notices
@@ -32,6 +38,15 @@ class WeightChanges:
         self._vectors = rounds.vectors
         self._edits = Edits.of(rounds.method, rounds.ctx.layout, reducer=rounds.vectors is not None)
         self._overwritten: list[tuple[Chunk, Array]] = []
+        self.lead = Lead(rounds.ctx.values, rounds.method.needs.lead)
+
+    @property
+    def step_factors(self) -> StepFactors | None:
+        """Those of the step that is under way; None if the method uses no lead now."""
+        rounds = self._rounds
+        if rounds.alone or not rounds.scheduler.begun:
+            return None
+        return rounds.method.step_factors(rounds.state, max(0, rounds.scheduler.reductions - 1))
 
     @property
     def edits(self) -> Edits | None:
@@ -52,7 +67,12 @@ class WeightChanges:
 
     def notice_edit(self, replaced: Callable[[], None]) -> None:
         """Call ``replaced`` if the program has edited the weights: the method must start again."""
-        if not (self.edits and (now := self._sample()) is not None and self.edits.notice(now)[0]):
+        self.lead.cancel()
+        if not (self.edits and (now := self._sample()) is not None):
+            return
+        if self.edits.undid_average(now)[0]:
+            self.lead.clear()
+        if not self.edits.notice(now)[0]:
             return
         rounds = self._rounds
         log.info(
@@ -65,6 +85,7 @@ class WeightChanges:
 
     def begun(self) -> None:
         """The method's state has begun with the present weights."""
+        self.lead.clear()
         if self.edits and (now := self._sample()) is not None:
             self.edits.begins(now)
         if self._rounds.method.needs.shared and not self._rounds.alone:
@@ -78,6 +99,9 @@ class WeightChanges:
         """The optimizer has changed the weights; run the rounds of its step."""
         # Rounds on a copy change nothing: the next reduction looks for an edit.
         changes = self._rounds.ctx.values.deferred is None
+        if self._rounds.scheduler.stepping is not None and (factors := self.step_factors):
+            self.lead.add(factors)
+        self.lead.cancel()
         if changes and self.edits and (now := self._sample()) is not None:
             self.edits.stepped(now)
         yield from rounds
@@ -110,6 +134,7 @@ class WeightChanges:
     def after_broadcast(self) -> None:
         """Show the method old and new weights, as an average does."""
         rounds, old, self._overwritten = self._rounds, self._overwritten, []
+        self.lead.clear()
         if old:
             rounds.ctx.values.memory.load([WEIGHTS])
             rounds.ctx.values.overwritten(old, rounds.method, rounds.state, rounds.number)

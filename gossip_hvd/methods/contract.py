@@ -195,6 +195,18 @@ class Arrival:
         return [len(shares) * shares[node] for node in (me, *self.peers)]
 
 
+class StepFactors(NamedTuple):
+    """How the engine changes the optimizer's move Δ in a step; see ``engine/lead.py``.
+
+    Attributes:
+        scale: s; the replica moves by s Δ.
+        lead: c; the weights are c such moves ahead of the replica until the next step.
+    """
+
+    scale: float = 1.0
+    lead: float = 0.0
+
+
 class Vector(NamedTuple):
     """Flat float32 values that are averaged over the nodes.
 
@@ -376,6 +388,10 @@ class Method:
             )
         return self
 
+    def with_momentum(self, momentum: float) -> Method:
+        """This method for an optimizer whose steps have this momentum, or β₁."""
+        return self
+
     def as_part_of(self, other: Method) -> Method:
         """This method as a base or a phase of another.
 
@@ -415,6 +431,10 @@ class Method:
 
     def after_step(self, state: State, number: int, parts: Sequence[Slots]) -> None:
         """Called directly after the local step, with whole slots and replicas."""
+
+    def step_factors(self, state: State, number: int) -> StepFactors | None:
+        """With ``Needs.lead``: the factors of this round's step; None if the lead is not used."""
+        return None
 
     def end_step(self, state: State, number: int, parts: Sequence[Slots]) -> None:
         """Called after the local step and all rounds that were run or merged with it."""

@@ -36,6 +36,8 @@ class Needs:
         shared: the array that holds a model which is equal on all nodes, if there is one. An
             average takes it in place of the mean, and a mask makes the method start again.
             ``message`` and ``apply`` of its sparse sums get tensors if the model is on a GPU.
+        lead: the one of ``replicas`` by which the weights run ahead of the replica, if there is
+            one; see ``Method.step_factors``. An average then does not change the replica.
         gossips: the slots that rounds with the rule ``"mix"`` send, which ``wire_dtype`` rounds;
             None for all of ``writes``.
         averages: the slots that some rounds all-reduce in full precision.
@@ -43,7 +45,8 @@ class Needs:
         late: whether some exchange travels during the next step under ``"awc"``.
         segmented: whether segments have different peers or turns.
 
-    The last five say which options have an effect; a program that gives another one is warned.
+    ``gossips`` and the four after it say which options have an effect; a program that gives
+    another one is warned.
     """
 
     timings: tuple[str, ...] = ("atc", "awc")
@@ -65,6 +68,7 @@ class Needs:
     quantized: bool = False
     late: bool = True
     segmented: bool = True
+    lead: str = ""
 
     @property
     def gossiped(self) -> tuple[str, ...]:

@@ -1,26 +1,39 @@
 """Sparse updates of one shared model: hundreds of times fewer bytes than all-reduce.
 
-All nodes hold the same θ. Node i trains its replica x_i with the user's optimizer. In each round
-one of H parts of the model has its turn:
+All nodes hold the same θ. Node i trains its replica x_i with the user's optimizer, whose move in a
+step is Δ. In each round one of H parts of the model has its turn:
 
+    step      x_i ← x_i + s Δ + s c (Δ − Δ_before)           ``engine/lead.py``
     send      c_i = top_k(d_i) ,   d_i = x_i − θ + e_i       its largest unsent progress
-    sum       c̄ = top_k(Σ_j π_j c_j)                         by each chunk's owner, for all
-    merge     d_i ← d_i − c_i [c̄ ≠ 0]                        one step later if delayed
+    sum       c̄ = top_k(clip(Σ_j π_j c_j))                   by each chunk's owner, for all
+    merge     d_i ← d_i − c_i + δ (c̄ − c_i)  where c̄ ≠ 0     one step later if delayed
               θ ← θ + g c̄ ;   x_i ← θ + κ d_i ;   e_i ← β (1 − κ) d_i
 
 | symbol | here |
 |---|---|
 | θ, e | arrays ``"shared"``, ``"residual"`` |
-| top_k | ``compression/sparse.py`` |
+| top_k, clip | ``compression/sparse.py`` |
+| s, c, δ | ``local_rate``, ``lead``, ``drift`` |
 | H, g, κ, β | ``turns``, ``gain``, ``kept``, ``decay`` |
 | k | follows from H and ``compression_ratio`` |
 
-Two nodes send c_i to each other, and both take the sum as it is.
+Two nodes send c_i to each other, and both take the clipped sum without a second top_k.
+
+- The gain lets machines add speed. Adam divides by the noise of one node, and a mean of n nodes has
+  √n times less, so all-reduce moves √n times as far as the mean of the replicas. SGD does not
+  divide, so its local steps are shortened instead, which also keeps them stable.
+- Such a gain overshoots where the nodes agree. Clipping measures that in every block, and lowers
+  the gain there as far as 0.95.
+- It also oscillates, since momentum lags and the residual lags again. The lead cancels most of the
+  first lag. Optimizers whose momentum is not known get no lead, and a lower gain.
+- If the nodes' data differ, c_i − c̄ points the same way in every turn. δ moves the replica against
+  it, as SCAFFOLD's control variate does, but without an array for it.
 
 θ only moves by sums, so it must begin equal. Nodes that begin, or begin again after the program
 has changed the weights, compare a checksum. If it differs, the next round is an exact mean.
 
-Cost: the bytes of a float32 all-reduce over ``compression_ratio``; two more shards of memory.
+Cost: the bytes of a float32 all-reduce over ``compression_ratio``; in memory two more shards and
+one copy of the model.
 
 References: the combination is ours. κ = 0 is close to Sarfi et al., "SparseLoCo", 2025
 (arXiv 2508.15706), κ = 1 to Wang et al., "CocktailSGD", ICML 2023. Parts take turns as in Douillard
@@ -30,9 +43,10 @@ et al., "Streaming DiLoCo", 2025 (arXiv 2501.18512).
 from __future__ import annotations
 
 import math
+import re
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache
 from numbers import Real
 from typing import Any, ClassVar
@@ -43,14 +57,33 @@ from gossip_hvd.buffer.mixing import Array, accumulator
 from gossip_hvd.buffer.turns import BLOCK
 from gossip_hvd.compression.sparse import TopK
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.methods.contract import Arrival, Context, Method, Slots, State
+from gossip_hvd.methods.contract import Arrival, Context, Method, Slots, State, StepFactors
 from gossip_hvd.methods.needs import Needs
 from gossip_hvd.methods.plan import WEIGHTS, Round, exact_mean, sparse_sum
 
-SHARED, RESIDUAL = "shared", "residual"
+SHARED, RESIDUAL, LEAD = "shared", "residual", "lead"
 
 MILDEST, USUAL, STRONGEST = 20, 250, 1000
 """Values of ``compression_ratio``."""
+
+ADAM = re.compile(r"(Fused|Paged)?AdamW?(\d+bit)?")
+"""The names of optimizers whose step is Adam's."""
+
+DRIFT, DRIFT_OF_MANY = 0.7, 0.55
+"""The largest default δ, and δ (1 − 1/n); from about 0.7 on, the nodes' residuals oscillate."""
+
+GAIN, CLIPPED_GAIN = 1.65, 0.95
+"""The default g over √n; and what clipping leaves of g where all nodes agree."""
+
+RATE_OF_SGD = 0.8
+"""The default s of SGD, times ∛n."""
+
+CANCELLED_LAG, LONGEST_LEAD = 0.9, 20
+"""Which part of the momentum's lag the default lead cancels, and the largest default c."""
+
+SGD_AMPLIFICATION = 3
+"""The lead multiplies an oscillation from step to step by s (1 + 2c). Adam's steps are bounded,
+but SGD diverges where all-reduce does not if this factor is much larger."""
 
 
 @cache
@@ -84,11 +117,13 @@ class SparseState(State):
         ratio: how many times fewer bytes it sends.
         trials: how often the link is still to be measured, for ``"auto"``.
         apart: whether the nodes have begun with different θ.
+        version: of the rule that this run follows; a resumed run keeps the one that it has had.
     """
 
     ratio: float
     trials: int = 0
     apart: bool = False
+    version: int = 2
 
 
 @dataclass(frozen=True)
@@ -98,12 +133,19 @@ class Sparse(Method):
     Attributes:
         compression_ratio: how many times fewer bytes than a float32 all-reduce, from 20 to 1,000.
             With ``"auto"`` it is the lowest that the link hides behind a step.
-        gain: g; None for ∛n, or 1 with SGD. Adam divides by the noise of one node, of which a mean
-            has less. Below a ratio of 200 less progress decays unsent, and g falls towards 1.
+        gain: g; None for 1.65 √n (1.9 for two nodes) with Adam, AdamW and SGD, and ∛n with other
+            optimizers. Below a ratio of 200 less progress decays unsent, and g is lower.
         kept: κ, the part of the unsent progress that stays in the replica.
         decay: β, what is left of the rest after a turn.
         turns: H; None for 5, or down to 2 at ratios below 180.
         relayed: how many times as many values the owner of a chunk sends as each node; n at most.
+        lead: c; None for 0.9 of the lag β₁ / (1 − β₁) with Adam, at most (3 / s − 1) / 2 with
+            SGD, and 0 with other optimizers. It grows to this value as the momentum builds up.
+        local_rate: s; None for 0.8 / ∛n with SGD unless ``gain`` is given, and otherwise 1.
+        drift: δ; None for 0.7, falling to 0.55 with many nodes, and less below a ratio of 200.
+        version: 1 for the rule of release 0.3.0. It has no lead, clipping or δ, a gain of ∛n (1
+            with SGD), and a merge drops x − θ. It needs one copy of the model less.
+        optimizer, momentum: the optimizer's name and its momentum; the adapters set them.
 
     Example:
         >>> from gossip_hvd.methods import Sparse
@@ -119,6 +161,12 @@ class Sparse(Method):
     decay: float = 0.95
     turns: int | None = None
     relayed: float = 4
+    lead: float | None = None
+    local_rate: float | None = None
+    drift: float | None = None
+    version: int = 2
+    optimizer: str = ""
+    momentum: float = field(default=0.0, repr=False)
 
     def __post_init__(self) -> None:
         turns, gain = (1 if one is None else one for one in (self.turns, self.gain))
@@ -127,6 +175,17 @@ class Sparse(Method):
             raise ConfigError(
                 f"{self}: expected gain > 0, kept and decay from 0 to 1, turns from 1 to 100, and "
                 "relayed ≥ 1."
+            )
+        lead, rate = self.lead or 0, 1 if self.local_rate is None else self.local_rate
+        if not (0 <= lead <= 100 and 0 < rate <= 1 and 0 <= (self.drift or 0) <= 1):
+            raise ConfigError(
+                f"{self}: expected lead from 0 to 100, local_rate above 0 and at most 1, and drift "
+                "from 0 to 1."
+            )
+        newer = (self.lead, self.local_rate, self.drift) != (None, None, None)
+        if self.version not in (1, 2) or (self.version == 1 and newer):
+            raise ConfigError(
+                f"{self}: expected version 2, or 1 without lead, local_rate or drift."
             )
         ratio: object = self.compression_ratio
         if ratio == "auto":
@@ -140,17 +199,60 @@ class Sparse(Method):
 
     @property
     def needs(self) -> Needs:
-        return Needs(
+        needs = Needs(
             arrays=(SHARED, RESIDUAL), hooks=("begin",), shared=SHARED, gossips=(), segmented=False
         )
+        return needs if self.version == 1 else replace(needs, replicas=(LEAD,), lead=LEAD)
 
     def fitted(self, optimizer: str) -> Method:
-        return replace(self, gain=1.0) if optimizer == "SGD" and self.gain is None else self
+        return replace(self, optimizer=optimizer)
+
+    def with_momentum(self, momentum: float) -> Method:
+        return replace(self, momentum=momentum)
+
+    def options(self) -> dict[str, Any]:
+        """Those that the user chooses."""
+        return {k: v for k, v in super().options().items() if k not in ("optimizer", "momentum")}
 
     def budget(self, ratio: float, nodes: int) -> tuple[int, tuple[TopK, ...]]:
         """H, and the codec of each stage."""
         turns = int(self.turns or min(5, max(min(3, ratio // 8), round(ratio / 40))))
         return turns, _codecs(ratio, turns, (1,) if nodes < 3 else (1, min(nodes, self.relayed)))
+
+    def gain_in(self, state: SparseState) -> float:
+        """g for the nodes and the compression ratio of a run."""
+        if self.gain:
+            return self.gain
+        strength = min(1, state.ratio / 200)
+        if state.version > 1 and (self.optimizer == "SGD" or ADAM.fullmatch(self.optimizer)):
+            full = min(GAIN * math.sqrt(state.nodes), CLIPPED_GAIN * state.nodes)
+            return full * (1 + (GAIN - 1) * strength) / GAIN
+        return 1.0 if self.optimizer == "SGD" else float(state.nodes ** (strength / 3))
+
+    def drift_in(self, state: SparseState) -> float:
+        """δ for the nodes and the compression ratio of a run."""
+        if self.drift is not None:
+            return self.drift
+        full = min(DRIFT, DRIFT_OF_MANY * state.nodes / (state.nodes - 1))
+        return full * (1 + min(1, state.ratio / 200)) / 2
+
+    def step_factors(self, state: State, number: int) -> StepFactors | None:
+        """s and c."""
+        assert isinstance(state, SparseState)
+        if state.version == 1:
+            return None
+        sgd, beta, steps = self.optimizer == "SGD", self.momentum, number + 1
+        usual = RATE_OF_SGD / state.nodes ** (1 / 3) if sgd and not self.gain else 1.0
+        scale = self.local_rate or usual
+        if not 0 < beta < 1:
+            return StepFactors(scale, self.lead or 0.0)
+        lag = beta / (1 - beta)
+        longest: float = LONGEST_LEAD if ADAM.fullmatch(self.optimizer) else 0
+        longest = min(LONGEST_LEAD, (SGD_AMPLIFICATION / scale - 1) / 2) if sgd else longest
+        lead = min(longest, CANCELLED_LAG * lag) if self.lead is None else self.lead
+        # The mean age of the gradients in the momentum, which is 0 in the first step.
+        age = lag - steps * beta**steps / (1 - beta**steps)
+        return StepFactors(scale, lead * max(0.0, age) / lag)
 
     @property
     def surviving(self) -> tuple[str, ...]:
@@ -159,8 +261,8 @@ class Sparse(Method):
 
     def start(self, nodes: int, segments: int, seed: int) -> State:
         if isinstance(self.compression_ratio, str):
-            return SparseState(nodes, segments, seed, USUAL, trials=2)
-        return SparseState(nodes, segments, seed, self.compression_ratio)
+            return SparseState(nodes, segments, seed, USUAL, trials=2, version=self.version)
+        return SparseState(nodes, segments, seed, self.compression_ratio, version=self.version)
 
     def regrouped(self, state: State, nodes: int) -> State:
         """A last node is apart from nobody."""
@@ -189,7 +291,10 @@ class Sparse(Method):
         assert isinstance(state, SparseState)
         if state.apart or state.nodes == 1:
             return exact_mean(number, me, state.nodes)
-        return sparse_sum(number, me, state.nodes, *self.budget(state.ratio, state.nodes))
+        turns, (first, *relay) = self.budget(state.ratio, state.nodes)
+        if state.version > 1:
+            first = replace(first, least_factor=min(1.0, CLIPPED_GAIN / self.gain_in(state)))
+        return sparse_sum(number, me, state.nodes, turns, (first, *relay))
 
     def overlaps(self, plan: Round) -> bool:
         """Both stages of a sum of messages may."""
@@ -216,7 +321,11 @@ class Sparse(Method):
         d = self.message(state, arrival.number, WEIGHTS, arrival.unit, slots)
         own *= mean != 0  # What the owner has left out stays unsent.
         d -= own
-        mean *= self.gain or state.nodes ** (min(1, state.ratio / 200) / 3)
+        if state.version > 1:
+            own -= mean
+            own *= self.drift_in(state)
+            d -= own
+        mean *= self.gain_in(state)
         theta += mean
         e[...] = self.decay * (1 - self.kept) * d
         d *= self.kept

@@ -11,6 +11,7 @@ from typing import Literal
 import torch
 
 from gossip_hvd.adapter.checks.checks import drifted_in_one_node
+from gossip_hvd.adapter.checks.merged_model import checking_merge
 from gossip_hvd.adapter.local_parameters import listed, warn_of_local
 from gossip_hvd.adapter.registry import everywhere
 from gossip_hvd.collectives.named import Handle
@@ -94,7 +95,8 @@ def average_parameters(
     if check_masks:
         require_equal_masks({**rest, **dict(model.named_buffers())}, {p.shape for p in parameters})
     for training in trainers:
-        with training.projections.averaging(training.parameters.names):
+        kept_rows = training.projections.averaging(training.parameters.names)
+        with checking_merge(training.model, exact=exact), kept_rows:
             training.model.run(training.model.engine.average(exact=exact))
     untrained = {t: n for n, t in rest.items() if trainers and t.dim() > 1}
     if isinstance(buffers, str):

@@ -59,3 +59,16 @@ def test_zeros_stay_zero_and_what_is_not_finite_shows() -> None:
 
 def test_a_value_with_its_index_takes_nine_bits_at_three_percent() -> None:
     assert TopK(128).nbytes(4096) == 4 + 128 * 9 // 8
+
+
+@pytest.mark.parametrize("nodes", [2, 5])
+def test_a_clipped_sum_shortens_only_the_blocks_in_which_messages_agree(nodes: int) -> None:
+    size, plain, messages = 2 * 4096 + 1000, TopK(128), {}
+    for node in range(nodes):
+        values = values_of("normal", size)
+        values[4096:8192] = np.arange(4096) % 32 == node  # In this block no two nodes meet.
+        plain.encode(values, message := np.empty(plain.nbytes(size), np.uint8), Side())
+        messages[node] = message
+    factors = np.repeat([1 / nodes, 1, 1 / nodes], [4096, 4096, 1000]).clip(0.25)
+    found = TopK(128, least_factor=0.25).summed(messages, (), size)
+    np.testing.assert_allclose(found, factors * plain.summed(messages, (), size), rtol=1e-6)

@@ -12,6 +12,7 @@ import pytest
 from rows import cluster_of
 
 from gossip_hvd.adapter.options import choose
+from gossip_hvd.analysis.simulation.optimizers import SGD
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.engine.choice import Choice
@@ -31,7 +32,8 @@ def simulation(
     itemsize = dtype_of(dtype).itemsize
     fields = [Field("first", dtype, 64, itemsize), Field("second", dtype, size - 64, itemsize)]
     options = {"timing": "delayed", **options}
-    made = Simulation(cluster_of(sizes), Sparse(ratio), Layout.blocks(fields), **options)
+    method = options.pop("method", None) or Sparse(ratio).fitted("SGD").with_momentum(0.5)
+    made = Simulation(cluster_of(sizes), method, Layout.blocks(fields), **options)
     made.fill([np.linspace(1, 2, made.values(0).size)] * len(sizes))
     return made
 
@@ -66,7 +68,45 @@ def sent(run: Simulation) -> int:
 @pytest.mark.parametrize("timing", ["delayed", "blocking"])
 @pytest.mark.parametrize("nodes", [2, 5])
 def test_it_follows_its_equations(nodes: int, timing: str) -> None:
-    run = simulation([1] * nodes, timing=timing)
+    """With s = ½, c = 2, δ = ½ and g = 2, and the engine's order of operations."""
+    method = Sparse(gain=2, local_rate=0.5, lead=2, drift=0.5)
+    run = simulation([1] * nodes, timing=timing, method=method)
+    turns, codecs = method.budget(250, nodes)
+    x = run.nodes()
+    theta, e, lead, flying = x[0].copy(), np.zeros_like(x), np.zeros_like(x), []
+
+    def merge(due: Array, c: Array) -> None:
+        terms = (np.float32(1 / nodes) * c).reshape(nodes, -1, 4096)
+        allowed = np.abs(np.sign(terms)).sum(axis=(0, 2))
+        factors = (allowed / np.square(np.sign(terms).sum(axis=0)).sum(axis=1)).clip(0.95 / 2, 1)
+        mean = (sum(terms) * factors[:, None]).ravel()
+        mean = codecs[1].quantized(mean, 0) if nodes > 2 else mean
+        c = c * (mean != 0)
+        d = (x - theta + e)[:, due] - c + 0.5 * (mean - c)
+        theta[due] += 2 * mean
+        x[:, due] = theta[due] + 0.5 * d
+        e[:, due] = 0.95 * 0.5 * d
+
+    for step in range(12):
+        replica = x - lead
+        stepped = replica - (x + [noise(step, node, SIZE) for node in range(nodes)]) / 64
+        lead = 0.5 * 2 * (stepped - replica)
+        x = stepped - 0.5 * (stepped - replica) + lead
+        if flying:
+            merge(*flying.pop())
+        due = np.arange(SIZE) // 4096 % turns == step % turns
+        flying.append((due, np.array([codecs[0].quantized(d, 0) for d in (x - theta + e)[:, due]])))
+        if timing == "blocking":
+            merge(*flying.pop())
+    train(run, range(12))
+    assert np.array_equal(run.nodes(), x)
+    assert np.array_equal(shared(run), theta)
+
+
+@pytest.mark.parametrize("timing", ["delayed", "blocking"])
+@pytest.mark.parametrize("nodes", [2, 5])
+def test_version_1_follows_the_equations_of_its_release(nodes: int, timing: str) -> None:
+    run = simulation([1] * nodes, timing=timing, method=Sparse(version=1))
     turns, codecs = Sparse().budget(250, nodes)
     x = run.nodes()
     theta, e, flying = x[0].copy(), np.zeros_like(x), []
@@ -105,18 +145,19 @@ def test_it_sends_so_many_times_fewer_bytes_evenly(nodes: int, ratio: int) -> No
     assert ratio * (each - notes) <= 2 * (nodes - 1) / nodes * 4 * size <= 1.05 * ratio * each
 
 
-def test_it_keeps_two_shards_and_little_else() -> None:
+@pytest.mark.parametrize(("version", "copies"), [(1, 2), (2, 3)])
+def test_it_keeps_its_arrays_and_little_else(version: int, copies: int) -> None:
     size = 1 << 21
     tracemalloc.start()
     try:
-        run = simulation([1] * 3, size=size, slots=())
+        run = simulation([1] * 3, size=size, slots=(), method=Sparse(version=version))
         tracemalloc.reset_peak()
         for _ in range(6):
             run.step()
         shards = tracemalloc.get_traced_memory()[1] / (3 * 4 * size)
     finally:
         tracemalloc.stop()
-    assert 2 < shards - 1 < 2.2
+    assert copies < shards - 1 < copies + 0.2
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float64"])
@@ -124,7 +165,7 @@ def test_it_keeps_two_shards_and_little_else() -> None:
 def test_nodes_of_any_sizes_learn_one_model(sizes: Sequence[int], dtype: str) -> None:
     runs = [simulation(sizes, 20, 9001, dtype, order=order) for order in (0, 1)]
     for run in runs:
-        train(run, range(30))
+        train(run, range(45))
     assert np.array_equal(shared(runs[0]), shared(runs[1]))
     assert np.abs(shared(run).astype(float)).mean() < 1.1
     for node, ranks in enumerate(run.cluster.nodes):
@@ -143,8 +184,9 @@ def test_a_resume_is_exact(sizes: Sequence[int]) -> None:
     assert np.array_equal(run.nodes(), resumed.nodes())
 
 
-def test_the_merge_takes_the_shared_model_unless_the_exact_mean_is_asked_for() -> None:
-    run = simulation((1, 2, 1))
+@pytest.mark.parametrize("version", [1, 2])
+def test_the_merge_takes_the_shared_model_unless_the_exact_mean_is_asked_for(version: int) -> None:
+    run = simulation((1, 2, 1), method=Sparse(version=version))
     train(run, range(7))
     run.drain()
     theta, before = shared(run), sent(run)
@@ -153,10 +195,100 @@ def test_the_merge_takes_the_shared_model_unless_the_exact_mean_is_asked_for() -
     assert all(np.array_equal(run.values(rank), theta) for rank in range(4))
     train(run, range(7, 9))
     run.drain()
-    mean = run.nodes().mean(axis=0)
+    mean, theta = run.nodes().mean(axis=0), shared(run)
     run.run([engine.average(exact=True) for engine in run.engines])
-    np.testing.assert_allclose(shared(run), mean, rtol=1e-6)
-    assert np.array_equal(run.nodes()[2], shared(run))
+    np.testing.assert_allclose(run.nodes()[0], mean, rtol=1e-6)
+    assert np.array_equal(run.nodes()[2], run.nodes()[0])
+    assert np.array_equal(run.nodes()[2] if version == 1 else theta, shared(run))
+
+
+def drift(run: Simulation, steps: range) -> None:
+    """Steps whose gradients do not depend on the weights, so that a merge can change nothing."""
+    for step in steps:
+        run.train(lambda node, x, step=step: 1 + noise(step, node, x.size), sgd)
+
+
+@pytest.mark.parametrize("exact", [False, True])
+@pytest.mark.parametrize("method", [None, Sparse()], ids=["with lead", "without"])
+def test_training_goes_on_from_the_replica_after_merges_and_a_resume(
+    method: Any, exact: bool
+) -> None:
+    plain, merged, resumed = (
+        simulation((1, 2, 1), timing="blocking", method=method, dtype="float64") for _ in range(3)
+    )
+    drift(plain, range(12))
+    for step in range(11):
+        drift(merged, range(step, step + 1))
+        for _ in range(step % 3):
+            merged.run([engine.average(exact=exact) for engine in merged.engines])
+            assert np.array_equal(merged.nodes()[0], merged.nodes()[1])
+    resumed.fill(merged.nodes())
+    for old, new in zip(merged.engines, resumed.engines, strict=True):
+        set_state(new, checked(plain_state(old), new))
+    drift(resumed, range(11, 12))
+    np.testing.assert_allclose(resumed.nodes(), plain.nodes(), atol=1e-9)
+    np.testing.assert_allclose(shared(resumed), shared(plain), atol=1e-9)
+
+
+@pytest.mark.parametrize("change", ["small edit", "load", "replica put back", "broadcast"])
+def test_weights_that_are_set_after_a_merge_count(change: str) -> None:
+    run = simulation((1, 1), timing="blocking", method=Sparse())
+    drift(run, range(8))
+    replicas = run.nodes()
+    run.average()
+    wanted = {
+        "small edit": replicas + 0.01,
+        "load": 3 * run.nodes(),
+        "replica put back": replicas,
+        "broadcast": run.nodes(),
+    }[change]
+    if change == "broadcast":
+        run.broadcast(0)
+    else:
+        run.fill(run.nodes() + 0.01 if change == "small edit" else wanted)
+    seen = []
+    run.train(lambda _, x: 0 * x, lambda arrays: seen.append(arrays["weights"].copy()))
+    np.testing.assert_allclose(seen, wanted, atol=1e-6)
+
+
+@pytest.mark.parametrize(("rate", "momentum"), [(1, 0), (0.1, 0.9), (1, 0.9)])
+@pytest.mark.parametrize("nodes", [2, 5])
+def test_the_gain_backs_off_where_every_node_solves_the_problem_alone(
+    nodes: int, rate: float, momentum: float
+) -> None:
+    """All-reduce converges on ‖x‖² / 2 with these rates, and a fixed gain does not."""
+
+    def error(method: Any) -> float:
+        run = VectorSimulation.of_vector(nodes, method, 2048, timing="delayed")
+        run.values()[...], optimizer = noise(0, 0, 2048), SGD(momentum)
+        with np.errstate(all="ignore"):
+            for step in range(600):
+                noises = 0.01 * noise(step, 1, nodes * 2048).reshape(nodes, -1)
+                run.train(lambda x, n=noises: x + n, lambda a: optimizer.step(a, rate))
+        return float(run.values("shared")[0].std())
+
+    assert error(Sparse().fitted("SGD").with_momentum(momentum)) < 0.3
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "momentum", "gain", "factors"),
+    [
+        ("AdamW", 0.9, 6.6, (1, 8.1)),
+        ("PagedAdamW8bit", 0.99, 6.6, (1, 20)),
+        ("Adam", 0, 6.6, (1, 0)),
+        ("SGD", 0.9, 6.6, (0.8 / 16 ** (1 / 3), 4.225)),
+        ("Lion", 0.9, 2.52, (1, 0)),
+        ("AdamWScheduleFree", 0.9, 2.52, (1, 0)),
+    ],
+)
+def test_the_defaults_on_16_nodes_follow_the_optimizer(
+    optimizer: str, momentum: float, gain: float, factors: tuple[float, float]
+) -> None:
+    method = Sparse().fitted(optimizer).with_momentum(momentum)
+    state = method.start(16, 1, 0)
+    assert method.gain_in(state) == pytest.approx(gain, abs=1e-3)
+    assert method.step_factors(state, 0) == pytest.approx((factors[0], 0))
+    assert method.step_factors(state, 5000) == pytest.approx(factors, abs=1e-3)
 
 
 @pytest.mark.parametrize("change", ["start", "one node", "all nodes", "twice", "mask"])
@@ -196,7 +328,7 @@ def test_the_vectorised_simulation_has_the_same_bits(sites: Any, timing: str) ->
     cluster = cluster.in_sites(sites) if sites else cluster
     layout, found = Layout.blocks([Field("all", "float32", 30_000, 4)]), []
     for kind in (Simulation, VectorSimulation):
-        run = kind(cluster, Sparse(), layout, timing=timing)
+        run = kind(cluster, Sparse().fitted("SGD").with_momentum(0.9), layout, timing=timing)
         for step in range(12):
             if step == 4:
                 for x in (
@@ -259,6 +391,11 @@ def test_the_recipe_is_delayed_and_has_one_option() -> None:
         {"wire_dtype": "int4"},
         {"nan_policy": "skip"},
         {"gain": 0},
+        {"lead": -1},
+        {"local_rate": 0},
+        {"drift": 2},
+        {"version": 3},
+        {"lead": 4, "version": 1},
         {"timing": "blocking", "compression_ratio": "auto"},
         {"compression_ratio": 100, "recipe": "accurate"},
     ],

@@ -198,7 +198,68 @@ def with_accelerate() -> None:
     torch.testing.assert_close(trained(attached=True, resume=True), control)
 
 
+def evaluations_leave_the_sparse_recipe_alone() -> None:
+    """The gradients do not depend on the weights, so both runs must end with the same model."""
+    rows = torch.randn(24, 512, generator=torch.Generator().manual_seed(1), dtype=torch.float64)
+    options = {"recipe": "sparse", "timing": "blocking", "turns": 2}
+
+    class Linear(pl.LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.weight = torch.nn.Parameter(torch.zeros(512, dtype=torch.float64))
+
+        def forward(self, labels):
+            return {"loss": (labels * self.weight).sum()}
+
+        def training_step(self, batch, index):
+            return self(batch)["loss"]
+
+        validation_step = training_step
+
+        def configure_optimizers(self):
+            return torch.optim.Adam(self.parameters(), 0.01)
+
+    def by_trainer(every: int) -> torch.Tensor:
+        args = transformers.TrainingArguments(
+            f"{FOLDER / 'sparse'}",
+            max_steps=12,
+            per_device_train_batch_size=1,
+            learning_rate=0.01,
+            eval_strategy="steps",
+            eval_steps=every,
+            save_steps=every,
+            use_cpu=True,
+            disable_tqdm=True,
+            report_to="none",
+        )
+        samples, model = [{"labels": row} for row in rows], Linear()
+        callbacks = [GossipCallback(**options)]
+        transformers.Trainer(model, args, None, samples, samples[:2], callbacks=callbacks).train()
+        return weights(model)
+
+    def by_lightning(every: int) -> torch.Tensor:
+        model, quiet = Linear(), {"enable_progress_bar": False, "enable_model_summary": False}
+        pl.Trainer(
+            accelerator="cpu",
+            devices=2,
+            strategy="ddp",
+            max_epochs=1,
+            val_check_interval=every,
+            callbacks=[lightning.GossipCallback(**options)],
+            logger=False,
+            enable_checkpointing=False,
+            **quiet,
+        ).fit(model, DataLoader(rows), DataLoader(rows[:2]))
+        return weights(model)
+
+    for trained in (by_trainer, by_lightning):
+        once = trained(12)
+        assert once.any()
+        torch.testing.assert_close(trained(2), once, rtol=0, atol=1e-12)
+
+
 hugging_face()
+evaluations_leave_the_sparse_recipe_alone()
 with_accelerate()
 with_lightning()
 print("all passed")

@@ -20,10 +20,12 @@ class Optimizer:
     Attributes:
         name: that by which methods know it.
         slots: the arrays that it needs beside the weights.
+        momentum: μ or β₁.
     """
 
     name = ""
     slots: tuple[str, ...] = ()
+    momentum = 0.0
 
     def step(self, arrays: Mapping[str, Array], rate: float) -> None:
         """Change the weights in place.
@@ -46,7 +48,7 @@ class SGD(Optimizer):
     slots = (GRADIENTS, MOMENTUM)
 
     def __init__(self, momentum: float = 0.9) -> None:
-        self._momentum = np.float32(momentum)
+        self.momentum, self._momentum = momentum, np.float32(momentum)
 
     def step(self, arrays: Mapping[str, Array], rate: float) -> None:
         """See ``Optimizer.step``."""
@@ -71,6 +73,7 @@ class Adam(Optimizer):
 
     def __init__(self, beta1: float = 0.9, beta2: float = 0.999, epsilon: float = 1e-8) -> None:
         self._betas, self._epsilon, self._steps = (beta1, beta2), np.float32(epsilon), 0
+        self.momentum = beta1
 
     def step(self, arrays: Mapping[str, Array], rate: float) -> None:
         """See ``Optimizer.step``."""

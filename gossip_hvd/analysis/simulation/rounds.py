@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import cache, partial
+from itertools import compress
 from typing import TypeVar
 
 import numpy as np
@@ -23,9 +24,10 @@ from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.turns import turn_grid
 from gossip_hvd.engine.backward import gossips_early, interleaves, pipelined_chunk, why_it_blocks
 from gossip_hvd.engine.edits import Edits, clears_pruned
+from gossip_hvd.engine.lead import Lead
 from gossip_hvd.engine.scheduler import Action, Event, Scheduler
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.methods.contract import Context, Method, State
+from gossip_hvd.methods.contract import Context, Method, State, StepFactors
 from gossip_hvd.methods.plan import (
     BACKWARD,
     LONGEST,
@@ -105,6 +107,8 @@ class VectorRounds:
         self._ignored: dict[Flying, Array] = {}
         self._turns = cache(partial(turn_grid, layout, nodes=nodes, ranges=ranges))
         self._origins = np.zeros(nodes)
+        name = method.needs.lead
+        self._leads = [Lead(table.node(node), name) for node in range(nodes if name else 0)]
         if method.tunes(self.states[0]):
             raise ConfigError(f"{method}: 'auto' needs a real link; give a simulation a number.")
 
@@ -118,17 +122,34 @@ class VectorRounds:
             if self._restarts.any():
                 self._begin(self.scheduler.reductions, self._restarts)
         elif event == "before_step":
-            self._unpruned[...] = clears_pruned(self.method)
+            self._before_step(actions[0].number)
         elif event == "replaced":
             self._replace(np.ones_like(self._restarts))
             return
         elif self._edits:
             if actions and actions[0].kind == "after_step":
                 self._carry_out([actions.pop(0)])
+            for lead, factors in self._step_factors(self.scheduler.stepping or 0):
+                lead.add(factors)
             self._edits.stepped(self._sample())
         self._carry_out(actions)
         if event == "after_step" and WEIGHTS in self.method.writes:
             self._note_mixing()
+
+    def _before_step(self, number: int) -> None:
+        self._unpruned[...] = clears_pruned(self.method)
+        for lead, factors in self._step_factors(number):
+            lead.remove(factors)
+
+    def _step_factors(self, number: int) -> list[tuple[Lead, StepFactors]]:
+        """The lead of each node that uses one, and the factors of this round's step."""
+        leads = self._leads if len(self.states) > 1 and self.scheduler.begun else []
+        found = (self.method.step_factors(state, number) for state in self.states)
+        return [(lead, factors) for lead, factors in zip(leads, found, strict=False) if factors]
+
+    def _clear_leads(self, nodes: Array) -> None:
+        for lead in compress(self._leads, nodes):
+            lead.clear()
 
     def _carry_out(self, actions: Iterable[Action]) -> None:
         for action in actions:
@@ -167,8 +188,13 @@ class VectorRounds:
         )
         begun = self.scheduler.begun and not (self._restarts.any() or self._origins.any())
         if method.needs.shared and begun and self._plan(0).sparse:
+            for lead, _ in self._step_factors(self.scheduler.posted):
+                lead.begin_merge()
             self.table[WEIGHTS][...] = self.table[method.needs.shared]
+            for lead in self._leads:
+                lead.end_merge()
         elif plan.stages:
+            self._clear_leads(np.full(len(self.states), slot == WEIGHTS))
             self._mean(method, plan, self._contexts())
         self.states = shared(map(method.levelled, self.states))
         self._note_mixing(or_back=True)
@@ -187,6 +213,7 @@ class VectorRounds:
         self._drain()
         old = table[WEIGHTS].copy()
         table[WEIGHTS][...] = old[root]
+        self._clear_leads(everybody)
         for node in np.flatnonzero(~self._restarts).tolist() if self.method.arrays else ():
             cells, state = [(table.everything, old[node])], self.states[node]
             table.node(node).overwritten(cells, self.method, state, self.scheduler.posted)
@@ -215,8 +242,10 @@ class VectorRounds:
             return self.table[WEIGHTS][:, columns].astype(np.float32)
 
     def _notice_edit(self) -> None:
-        if self._edits and (found := self._edits.notice(self._sample())).any():
-            self._replace(found)
+        if self._edits:
+            self._clear_leads(self._edits.undid_average(now := self._sample()))
+            if (found := self._edits.notice(now)).any():
+                self._replace(found)
 
     def _note_mixing(self, *, or_back: bool = False) -> None:
         if self._edits:
@@ -361,6 +390,7 @@ class VectorRounds:
             values.begin(self.method, self.states[node], number, alone=len(self.states) == 1)
             if self.method.needs.shared:
                 self._origins[node] = values.checksum()
+        self._clear_leads(nodes)
         if self._edits:
             self._edits.begins(self._sample(), nodes)
         self._restarts = self._restarts & ~nodes

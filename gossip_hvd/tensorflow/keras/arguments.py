@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from importlib import import_module
-from typing import Any
+from typing import Any, cast
 
 import keras
 
@@ -178,7 +179,7 @@ def fitted(method: Method, optimizer: Any) -> Method:
             have in the same form.
     """
     inner = unscaled(optimizer)
-    made = method.fitted(type(inner).__name__)
+    made = method.fitted(type(inner).__name__).with_momentum(_momentum_of(inner))
     if is_optimizer(inner, "SGD") and (reason := why_no_keras_sgd(made)):
         raise ConfigError(reason)
     if made.needs_rate and isinstance(inner, MULTI):
@@ -191,3 +192,12 @@ def fitted(method: Method, optimizer: Any) -> Method:
             "none, or several. Use a method that does not, such as 'crossover' or 'allreduce'."
         )
     return made
+
+
+def _momentum_of(optimizer: Any) -> float:
+    """The optimizer's momentum or β₁; 0 if it has none, Nesterov's, or one that is no number."""
+    found = getattr(optimizer, "beta_1", None)
+    found = getattr(optimizer, "momentum", None) if found is None else found
+    with suppress(Exception):  # It may be a function, or a variable inside a graph.
+        return 0.0 if getattr(optimizer, "nesterov", False) else float(cast(float, found))
+    return 0.0

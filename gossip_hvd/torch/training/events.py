@@ -159,7 +159,7 @@ class Training:
             if self._early:
                 self._early.before_step()
             self.projections.before_step()
-            model.before_step()
+            model.before_step(closure=closure is not None)
             self.parameters.share()
             self._observers.tell("prepared")
         return None if closure is None else self._synchronizing(closure)
@@ -230,6 +230,9 @@ class Training:
                 self._synchronize()
             if self._early:
                 self._early.before_step()
+            if self.model.method.needs.lead and not self.parameters.resting:
+                self.model.engine.before_update()
+                self.parameters.share()
             return loss
 
         return both

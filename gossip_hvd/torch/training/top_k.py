@@ -7,7 +7,8 @@ gives the host's bits, so that nodes with and without a GPU keep one shared mode
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -68,6 +69,21 @@ class DeviceTopK:
             if left
         ]
         return torch.cat([*parts, self._upload(rest)]) if rest else parts[0]
+
+    def summed(self, terms: Iterable[torch.Tensor], shares: Sequence[float]) -> torch.Tensor:
+        """Return what ``TopK.summed`` does, for messages that ``decode`` has decoded."""
+        clips = self._codec.least_factor < 1 and len(shares) > 1
+        total: Any = 0.0
+        votes = sent = total
+        for term, share in zip(terms, shares, strict=True):
+            total += term * share
+            if clips:
+                votes += (signs := term.sign())
+                sent += signs.abs_()
+        if clips:
+            sizes = self._whole, *(left for _, left in self._parts)
+            self._codec.clip_agreement(total, votes, sent, sizes)
+        return cast(torch.Tensor, total)
 
 
 def _bits(numbers: torch.Tensor, width: int) -> torch.Tensor:

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from gossip_hvd.adapter.checks.merged_model import checking_merge
 from gossip_hvd.adapter.effects import Arguments
 from gossip_hvd.adapter.front import Gossip
 from gossip_hvd.adapter.model import Model
@@ -81,7 +82,7 @@ class TorchGossip(Trained):
         wrapped = WrappedOptimizer(optimizer)
         kind = wrapped.kind.__name__
         copies = WeightCopies(wrapped, method, weight_copies)
-        method = method.fitted(kind)
+        method = method.fitted(kind).with_momentum(0.0 if copies.keys else wrapped.momentum)
         # All ranks agree on it.
         facts = {
             "method": method,
@@ -191,7 +192,8 @@ class TorchGossip(Trained):
         ):
             shapes = {p.shape for p in self._training.parameters.exchanged}
             require_equal_masks(untrained_beside(self._training.parameters.names), shapes)
-        with self._training.projections.averaging(self._training.parameters.names):
+        kept_rows = self._training.projections.averaging(self._training.parameters.names)
+        with checking_merge(self._model, exact=exact), kept_rows:
             super().average_parameters(exact=exact)
 
     def drain(self) -> None:  # noqa: D102 - inherits its text

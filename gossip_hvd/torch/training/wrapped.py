@@ -11,7 +11,7 @@ import functools
 import inspect
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import torch
 
@@ -58,6 +58,18 @@ class WrappedOptimizer:
     def groups(self) -> list[dict[str, Any]]:
         """Its ``param_groups``."""
         return self.itself.param_groups
+
+    @property
+    def momentum(self) -> float:
+        """The lowest momentum or β₁ of its groups; 0 if one has none, or Nesterov's."""
+
+        def of_group(group: Mapping[str, Any]) -> float:
+            betas = group.get("betas")
+            found = betas[0] if isinstance(betas, Sequence) and betas else group.get("momentum")
+            known = isinstance(found, float | torch.Tensor) and not group.get("nesterov")
+            return float(cast(float, found)) if known else 0.0
+
+        return min(map(of_group, self.groups), default=0.0)
 
     def state_of(self, parameter: torch.Tensor) -> Mapping[str, Any]:
         """What it keeps for a parameter."""

@@ -11,7 +11,10 @@ from rank import Rank
 from ranks import Job, on_ranks
 
 import gossip_hvd.keras as hvd
+from gossip_hvd.analysis.simulation.optimizers import Adam
 from gossip_hvd.job import session
+from gossip_hvd.methods import Sparse
+from gossip_hvd.simulate import VectorSimulation
 
 
 @on_ranks(on(BOTH, [Job(2), Job(3)]))
@@ -28,6 +31,26 @@ def test_fit_learns_one_shared_model(me: Rank) -> None:
     losses = model.history.history["loss"]
     assert np.mean(me.gather(losses[-1] - losses[0])) < 0
     assert optimizer.gossip.state_dict()["state"]["ratio"] == 20
+
+
+@on_ranks(on(BOTH, [Job(2)]))
+def test_fit_has_the_lead_of_the_simulation_also_with_merges(me: Rank) -> None:
+    """The loss is linear in the weights, so the gradients are the inputs."""
+    inputs = np.random.default_rng(0).standard_normal((2, 8, 256), np.float32)
+    layer = keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")
+    model = keras.Sequential([keras.Input((256,)), layer])
+    adam = keras.optimizers.Adam(0.01, epsilon=1e-12)
+    optimizer = hvd.DistributedOptimizer(adam, recipe="sparse", timing="blocking", turns=1)
+    model.compile(optimizer, lambda _, predicted: predicted)
+    merge = keras.callbacks.LambdaCallback(
+        on_train_batch_end=lambda step, logs: step % 3 or hvd.average_variables(model.weights)
+    )
+    model.fit(inputs[me.rank], np.zeros((8, 1)), 1, shuffle=False, verbose=0, callbacks=[merge])
+    method, plain = Sparse(turns=1).fitted("Adam").with_momentum(0.9), Adam(epsilon=1e-12)
+    expected = VectorSimulation.of_vector(2, method, 256, slots=Adam.slots)
+    for step in range(8):
+        expected.train(lambda _, step=step: inputs[:, step], lambda a: plain.step(a, 0.01))
+    np.testing.assert_allclose(layer.get_weights()[0][:, 0], expected.values()[me.rank], atol=1e-3)
 
 
 @on_ranks(on(BOTH[:1], [Job(2)]))

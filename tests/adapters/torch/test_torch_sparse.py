@@ -5,11 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
 import torch
 from rank import Rank
 from ranks import Job, on_ranks
 from test_torch_sharded import NODES, a_folder, fsdp2, fully
 from test_torch_sharded import Run as Sharded
+from warned import warned
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.analysis.report.report import Report
@@ -115,6 +117,105 @@ def test_skipped_steps_and_different_starts_leave_one_shared_model(me: Rank) -> 
             run.train(range(step, step + 1))
     hvd.average_parameters(run.model)
     assert all(torch.equal(run.weights(), other) for other in me.gather(run.weights()))
+
+
+class Noisy:
+    """One matrix, whose gradient is noise of this node and does not depend on the weights."""
+
+    def __init__(self, me: Rank, **adamw: Any) -> None:
+        torch.manual_seed(0)
+        self.me, self.model = me, torch.nn.Linear(128, 160, bias=False, dtype=torch.float64)
+        self.weight, self.used = self.model.weight, torch.ones(160, 1)
+        plain = torch.optim.AdamW([self.weight], **{"lr": 1e-3, "weight_decay": 0, **adamw})
+        self.optimizer = hvd.DistributedOptimizer(plain, recipe="sparse", timing="blocking")
+
+    def backward(self, step: int) -> None:
+        self.optimizer.zero_grad()
+        draws = torch.Generator().manual_seed(100 * step + self.me.node)
+        (self.weight * self.used * torch.randn(160, 128, generator=draws)).sum().backward()
+
+    def train(self, steps: range, after_step: Any = lambda run: None) -> Noisy:
+        for step in steps:
+            self.backward(step)
+            self.optimizer.step()
+            with torch.no_grad():
+                after_step(self)
+        return self
+
+    def merge(self) -> None:
+        hvd.average_parameters(self.model)
+
+
+@on_ranks(JOBS[:3])
+def test_merges_and_closures_do_not_change_training(me: Rank) -> None:
+    with warned(me):
+        plain, merged, closed = Noisy(me).train(range(12)), Noisy(me), Noisy(me)
+        merged.train(range(11), Noisy.merge).train(range(11, 12))
+    assert plain.optimizer.gossip.method.momentum == 0.9
+    torch.testing.assert_close(merged.weight, plain.weight, rtol=0, atol=1e-12)
+    for step in range(12):
+        before, seen = closed.weight.detach().clone(), []
+
+        def closure(step: int = step, seen: list[Any] = seen) -> None:
+            seen.append(closed.weight.detach().clone())
+            closed.backward(step)
+
+        closed.optimizer.step(closure)
+        assert torch.equal(seen[0], before), "the gradient is taken with the lead"
+    assert torch.equal(closed.weight, plain.weight)
+
+
+@on_ranks(JOBS[:1])
+def test_weights_that_are_loaded_after_a_failed_step_are_no_move_of_the_optimizer(me: Rank) -> None:
+    run = Noisy(me).train(range(8))
+    run.backward(8)
+    hook = run.optimizer.register_step_pre_hook(lambda *_: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        run.optimizer.step()
+    hook.remove()
+    torch.nn.init.constant_(run.weight, 5)
+    run.train(range(9, 12)).merge()
+    assert (run.weight - 5).abs().max() < 0.1
+
+
+@on_ranks(JOBS[:1] + JOBS[2:3])
+def test_a_merged_model_that_breaks_what_the_replicas_keep_is_named(me: Rank) -> None:
+    def clamp(run: Noisy) -> None:
+        run.weight.clamp_(-0.03, 0.03)
+
+    def write_back(run: Noisy) -> None:
+        run.weight[:80] = torch.linspace(-0.1, 0.1, 80 * 128).view(80, 128)
+
+    for keep, words in ((clamp, "beyond"), (write_back, "writes back")):
+        with warned(me, words, "after_mixing"), torch.no_grad():
+            keep(run := Noisy(me))
+            with torch.enable_grad():
+                run.train(range(40), keep).merge()
+        with warned(me):
+            run = Noisy(me)
+            run.optimizer.gossip.after_mixing(lambda run=run, keep=keep: keep(run))
+            with torch.no_grad():
+                keep(run)
+            run.train(range(40)).merge()
+    run = Noisy(me, lr=1e-2, weight_decay=0.1)
+    run.used[::2] = 0
+    with warned(me, "weight decay"):
+        run.train(range(30)).merge()
+
+
+@on_ranks(JOBS[:1])
+def test_nodes_with_data_of_their_own_are_named(me: Rank) -> None:
+    torch.manual_seed(0)
+    model = torch.nn.ParameterList(torch.randn(8, 8) for _ in range(4))
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.01), recipe="sparse")
+    torch.manual_seed(1 + me.rank)
+    own = torch.randn(4, 8, 8)
+    with warned(me, "non-IID", 'recipe="accurate"'):
+        for _ in range(130):
+            optimizer.zero_grad()
+            (torch.stack([*model]) * (own + torch.randn(4, 8, 8))).sum().backward()
+            optimizer.step()
+        optimizer.gossip.drain()
 
 
 @on_ranks(JOBS[2:3])

@@ -1,0 +1,103 @@
+"""Keeps the difference between the weights that the program sees and the replica that it trains.
+
+The model's weights are x = y + a, where y is the replica and a is the *lead*, an array of the
+method (``Needs.lead``). The optimizer steps from y, and then the weights run ahead again:
+
+    before the update    x ← y = x − a
+    after it             a ← s c Δ ;   x ← y + s Δ + a           Δ is the optimizer's move
+
+With momentum, a step lags behind its gradients, and c Δ makes up for that, as in Nesterov's method.
+A merge uses the same array. It shows the merged model θ as x ← θ and a ← θ − y, so the next update
+goes on from the replica, and evaluating or saving does not change training.
+
+From ``remove`` to ``add``, and from ``begin_merge`` to ``end_merge``, the array holds y instead.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from gossip_hvd.engine.values import Values
+from gossip_hvd.methods.contract import Slots, StepFactors
+from gossip_hvd.methods.plan import WEIGHTS
+
+
+class Lead:
+    """The lead of one model on one rank. Every rank of a node computes the same.
+
+    Args:
+        values: the model's weights, and the method's arrays.
+        name: of the array that holds the lead.
+    """
+
+    def __init__(self, values: Values, name: str) -> None:
+        self._values, self._name = values, name
+        self._holds_replica = False
+        self._is_zero = True
+
+    def remove(self, factors: StepFactors) -> None:
+        """Set the weights to the replica, just before the optimizer changes them."""
+        self.cancel()
+        if not (self._is_zero and factors == StepFactors()):
+            self._holds_replica = True
+            self._values.compute_whole(self._remove)
+
+    def add(self, factors: StepFactors) -> None:
+        """Scale the optimizer's move and add the new lead, if ``remove`` came before."""
+        if self._holds_replica:
+            self._values.compute_whole(partial(self._add, factors))
+            self._holds_replica, self._is_zero = False, not factors.lead
+
+    def begin_merge(self) -> None:
+        """Remember the replica, before the weights become the merged model."""
+        self.cancel()
+        self._holds_replica = True
+        self._values.compute_whole(self._swap)
+
+    def end_merge(self) -> None:
+        """Let the lead be the way from the replica to the merged model."""
+        if self._holds_replica:
+            self._values.compute_whole(self._swap)
+            self._holds_replica = self._is_zero = False
+
+    def cancel(self) -> None:
+        """Give up a step or a merge that was not completed; the present weights are the replica."""
+        if self._holds_replica:
+            self.clear()
+
+    def clear(self) -> None:
+        """Let the present weights be the replica, such as after a broadcast."""
+        if self._holds_replica or not self._is_zero:
+            self._values.replicas[self._name][...] = 0
+        self._holds_replica, self._is_zero = False, True
+
+    def restored(self) -> None:
+        """Note that the array has been loaded from a checkpoint."""
+        self._holds_replica = self._is_zero = False
+
+    def _remove(self, slots: Slots) -> None:
+        x, a = slots[WEIGHTS], slots[self._name]
+        x -= a
+        a[...] = x
+
+    def _add(self, factors: StepFactors, slots: Slots) -> None:
+        x, a = slots[WEIGHTS], slots[self._name]
+        move = _difference(x, a)
+        a[...] = move * (factors.scale * factors.lead)
+        if factors.scale != 1:
+            move *= factors.scale - 1
+            x += move
+        x += a
+
+    def _swap(self, slots: Slots) -> None:
+        """Turn the lead into the replica, or the replica into the lead."""
+        a = slots[self._name]
+        a[...] = _difference(slots[WEIGHTS], a)
+
+
+def _difference(x: Any, y: Any) -> Any:
+    """x − y for arrays or tensors; equal infinities do not differ."""
+    difference = x - y
+    difference[x == y] = 0
+    return difference
