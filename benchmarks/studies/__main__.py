@@ -35,7 +35,9 @@ from benchmarks.studies.recipe import RECIPE
 from benchmarks.studies.results import FOLDER, Results, complete
 from benchmarks.studies.scaling import SCALING
 from benchmarks.studies.sites import SITES
+from benchmarks.studies.skew import SKEW
 from benchmarks.studies.sparse import SPARSE_IMAGES, SPARSE_PRETRAINED, SPARSE_TEXT
+from benchmarks.studies.sparse_scaling import SCALING_IMAGES, SCALING_PRETRAINED, SCALING_TEXT
 from benchmarks.studies.text import TEXT
 from benchmarks.studies.timings import TIMINGS
 from benchmarks.studies.transient import TRANSIENT
@@ -53,6 +55,10 @@ STUDIES: Mapping[str, Study] = {
     "outer": OUTER,
     "outer_tuned": OUTER_TUNED,
     "outer_long": OUTER_LONG,
+    "machines_text": SCALING_TEXT,
+    "machines_images": SCALING_IMAGES,
+    "machines_pretrained": SCALING_PRETRAINED,
+    "skew": SKEW,
     "sparse_text": SPARSE_TEXT,
     "sparse_images": SPARSE_IMAGES,
     "sparse_pretrained": SPARSE_PRETRAINED,

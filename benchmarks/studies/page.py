@@ -24,7 +24,11 @@ QUESTIONS = {
         "accurate_text accurate_adamw accurate_adamw_4 overlap_adamw rotated_adamw pretrained"
     ),
     "Is a hundredth of the bytes enough?": "outer outer_tuned outer_long",
-    "What do 250 times fewer bytes cost?": "sparse_text sparse_images sparse_pretrained",
+    "Do more machines pay with 250 times fewer bytes?": (
+        "machines_text machines_images machines_pretrained"
+    ),
+    "What do skewed data and frequent merges cost?": "skew",
+    "Does another rule do better with these bytes?": "sparse_text sparse_images sparse_pretrained",
     "What do lost nodes cost?": "losses",
 }
 """The studies that answer each question."""

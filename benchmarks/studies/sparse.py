@@ -1,4 +1,4 @@
-"""What does ``recipe="sparse"`` cost in steps, and does another rule do better with its bytes?"""
+"""Does another rule learn more than ``recipe="sparse"`` with its bytes and steps?"""
 
 from __future__ import annotations
 
@@ -18,11 +18,7 @@ SEEDS, TUNING = (0, 1), 100
 RATIO, RATIOS, PLOTTED = 250, (50, 250, 1000), 4
 """Times fewer bytes than all-reduce: of the claims, and of the plot; and the nodes of the plot."""
 
-GOALS = {4: 1.25, 2: 1.25, 16: 1.6}
-"""For each number of nodes, the multiple of all-reduce's steps that should give its loss."""
-
-LENGTHS = (1, 1.25, 1.6, 2.5)
-"""The multiples that are tried. Each is a run of its own, since the rate falls to zero."""
+NODES = (2, 4, 16)
 
 ALLREDUCE, ALONE, SPARSE = "all-reduce", "one node alone", "sparse"
 RIVALS: Mapping[str, Mapping[str, tuple[Sequence[Any], Any]]] = {
@@ -68,25 +64,20 @@ class SparseStudy:
         return trained(json.loads(key))
 
     def wanted(self, found: Found) -> list[str]:
-        """The missing runs: the recipe's steps, seed by seed; the plot; the other rivals."""
-        rows = [(ALLREDUCE, 1, 1.0, RATIO)]
-        rows += [(SPARSE, nodes, goal, RATIO) for nodes, goal in GOALS.items()]
-        rows += [(SPARSE, nodes, 1, RATIO) for nodes in GOALS]
-        keys = [self._next(found, *row, seed) for seed in SEEDS for row in rows]
-        rows = [(SPARSE, nodes, self._steps_needed(found, nodes)[1], RATIO) for nodes in GOALS]
-        rows += [(rule, nodes, 1, RATIO) for nodes in GOALS for rule in (ALONE, *RIVALS)]
-        rows += [(rule, PLOTTED, 1, ratio) for rule in (SPARSE, *RIVALS) for ratio in RATIOS]
-        rows.sort(key=lambda row: row[1] != PLOTTED)
-        keys += [self._next(found, *row, seed) for row in rows for seed in SEEDS]
+        """The missing runs: the recipe and all-reduce; the plot; the other rivals."""
+        rows = [(ALLREDUCE, 1, RATIO)]
+        rows += [(rule, nodes, RATIO) for rule in (SPARSE, ALONE, *RIVALS) for nodes in NODES]
+        rows += [(rule, PLOTTED, ratio) for rule in (SPARSE, *RIVALS) for ratio in RATIOS]
+        keys = [self._next(found, *row, seed) for row in rows for seed in SEEDS]
         return [key for key in dict.fromkeys(keys) if key not in found]
 
-    def _key(self, rule: str, nodes: int, length: float, ratio: int, seed: int, **own: Any) -> str:
+    def _key(self, rule: str, nodes: int, ratio: int, seed: int, **own: Any) -> str:
         """All-reduce is one node with the whole batch, and the control one node with its share."""
         run = {"task": self.task, "rule": rule, "nodes": nodes, "batch": self.batch, "ratio": ratio}
         if rule in (ALLREDUCE, ALONE):
             run |= {"nodes": 1, "batch": self.batch // nodes if rule == ALONE else self.batch}
             del run["ratio"]
-        return json.dumps({**run, "steps": round(length * self.steps), **own, "seed": seed})
+        return json.dumps({**run, "steps": self.steps, **own, "seed": seed})
 
     def _tuned(self, found: Found, rule: str, nodes: int) -> dict[str, Any] | str:
         """The options that no change of one to its next value improves, or the run to make next."""
@@ -102,7 +93,7 @@ class SparseStudy:
         while True:
             losses = []
             for options in (best, *_neighbours(best, ladders)):
-                if (key := self._key(rule, nodes, 1, RATIO, TUNING, **options)) not in found:
+                if (key := self._key(rule, nodes, RATIO, TUNING, **options)) not in found:
                     return key
                 losses.append(found[key]["loss"])
                 if losses[-1] < losses[0]:
@@ -111,59 +102,31 @@ class SparseStudy:
             else:
                 return best
 
-    def _next(
-        self, found: Found, rule: str, nodes: int, length: float, ratio: int, seed: int
-    ) -> str:
+    def _next(self, found: Found, rule: str, nodes: int, ratio: int, seed: int) -> str:
         """The key of a run that counts; or, until its options are known, of one that tunes them."""
         options = self._tuned(found, rule, nodes)
         if isinstance(options, str):
             return options
-        return self._key(rule, nodes, length, ratio, seed, **options)
+        return self._key(rule, nodes, ratio, seed, **options)
 
     def _values(
-        self,
-        found: Found,
-        rule: str,
-        nodes: int,
-        length: float = 1,
-        ratio: int = RATIO,
-        of: str = "loss",
+        self, found: Found, rule: str, nodes: int, ratio: int = RATIO, of: str = "loss"
     ) -> dict[int, float]:
         """One result of each seed that has run."""
-        keys = {seed: self._next(found, rule, nodes, length, ratio, seed) for seed in SEEDS}
+        keys = {seed: self._next(found, rule, nodes, ratio, seed) for seed in SEEDS}
         return {seed: found[key][of] for seed, key in keys.items() if key in found}
 
-    def _excess(self, found: Found, nodes: int, length: float, rule: str) -> Interval | None:
+    def _excess(self, found: Found, nodes: int, rule: str) -> Interval | None:
         """How much the recipe's loss is above that of a rule, seed by seed."""
-        own, other = self._values(found, SPARSE, nodes, length), self._values(found, rule, nodes)
+        own, other = self._values(found, SPARSE, nodes), self._values(found, rule, nodes)
         pairs = [own[seed] - other[seed] for seed in own if seed in other]
         return Interval.of(pairs) if pairs else None
 
-    def _steps_needed(self, found: Found, nodes: int) -> tuple[str, float]:
-        """The multiple of steps that gives all-reduce's loss, as text; and the last one to run."""
-        excess = {one: self._excess(found, nodes, one, ALLREDUCE) for one in LENGTHS}
-        known = [(one, interval.mean) for one, interval in excess.items() if interval]
-        if not known:
-            return "not run", 1
-        if known[0][1] <= 0:
-            return f"at most {known[0][0]:g}", known[0][0]
-        for (short, above), (long, below) in itertools.pairwise(known):
-            if below <= 0:
-                return f"{short + (long - short) * above / (above - below):.2f}", long
-        longest = known[-1][0]
-        following = min((one for one in LENGTHS if one > longest), default=longest)
-        complete = len(self._values(found, SPARSE, nodes, longest)) == len(SEEDS)
-        return f"more than {longest:g}", following if complete else longest
-
     def findings(self, found: Found) -> list[Finding]:
-        """For each number of nodes: the steps, and the loss against that of the best rival."""
+        """For each number of nodes, the loss against that of the best rival."""
         findings = []
-        for nodes, goal in sorted(GOALS.items()):
-            claim = f"On {nodes} nodes {goal:g} times the steps give all-reduce's loss."
-            steps = f" Multiple of steps needed: {self._steps_needed(found, nodes)[0]}."
-            excess = self._excess(found, nodes, goal, ALLREDUCE)
-            findings.append(_finding(claim, ALLREDUCE, excess, steps))
-            rivals = {rule: one for rule in RIVALS if (one := self._excess(found, nodes, 1, rule))}
+        for nodes in NODES:
+            rivals = {rule: one for rule in RIVALS if (one := self._excess(found, nodes, rule))}
             best = max(rivals, key=lambda rule: rivals[rule].mean, default="")
             claim = f"On {nodes} nodes it has the lowest loss at equal bytes and steps."
             findings.append(_finding(claim, best, rivals[best] if len(rivals) == 3 else None))
@@ -172,14 +135,14 @@ class SparseStudy:
     def table(self, found: Found) -> list[Sequence[str]]:
         """The loss of every seed, the bytes and the tuned options."""
         rows: list[Sequence[str]] = [
-            ("rule", "nodes", "steps", "times fewer bytes", "test loss of each seed", "options")
+            ("rule", "nodes", "times fewer bytes", "test loss of each seed", "options")
         ]
-        runs = [(ALLREDUCE, 1), *itertools.product((SPARSE, *RIVALS, ALONE), sorted(GOALS))]
-        for (rule, nodes), ratio, length in itertools.product(runs, RATIOS, LENGTHS):
-            losses = self._values(found, rule, nodes, length, ratio)
+        runs = [(ALLREDUCE, 1), *itertools.product((SPARSE, *RIVALS, ALONE), NODES)]
+        for (rule, nodes), ratio in itertools.product(runs, RATIOS):
+            losses = self._values(found, rule, nodes, ratio)
             if losses and (ratio == RATIO or rule not in (ALLREDUCE, ALONE)):
-                sent, *_ = self._values(found, rule, nodes, length, ratio, "ratio").values()
-                sizes = nodes if nodes > 1 else "any", round(length * self.steps), sent or "–"
+                sent, *_ = self._values(found, rule, nodes, ratio, "ratio").values()
+                sizes = nodes if nodes > 1 else "any", sent or "–"
                 each = ", ".join(f"{loss:.3f}" for loss in losses.values())
                 rows.append((rule, *map(str, sizes), each, f"{self._tuned(found, rule, nodes)}"))
         return rows
@@ -191,8 +154,8 @@ class SparseStudy:
                 points = [
                     [statistics.fmean(one.values()) for one in (sent, losses)]
                     for ratio in RATIOS
-                    if (losses := self._values(found, rule, PLOTTED, 1, ratio))
-                    and (sent := self._values(found, rule, PLOTTED, 1, ratio, "ratio"))
+                    if (losses := self._values(found, rule, PLOTTED, ratio))
+                    and (sent := self._values(found, rule, PLOTTED, ratio, "ratio"))
                 ]
                 if points:
                     axes.plot(*zip(*points, strict=True), color=colour, marker=marker, label=rule)
@@ -216,15 +179,15 @@ def _neighbours(
                 yield {**options, name: values[other]}
 
 
-def _finding(claim: str, rule: str, excess: Interval | None, more: str = "") -> Finding:
+def _finding(claim: str, rule: str, excess: Interval | None) -> Finding:
     if excess is None:
         return Finding(claim, "not run", "")
     if abs(excess.mean) > 10:
-        return Finding(claim, "refuted" if excess.mean > 0 else "held", f"A run diverged.{more}")
+        return Finding(claim, "refuted" if excess.mean > 0 else "held", "A run diverged.")
     value = f"{excess.text(3)}; {excess.count} seeds"
     if excess.count == 1:
         value = f"{excess.mean:+.3f}; one seed"
-    return Finding(claim, (-excess).verdict(), f"Loss of sparse − {rule}: {value}.{more}")
+    return Finding(claim, (-excess).verdict(), f"Loss of sparse − {rule}: {value}.")
 
 
 SPARSE_TEXT = SparseStudy(
@@ -236,10 +199,8 @@ SPARSE_TEXT = SparseStudy(
     "as many; their rates and options are tuned on 4 nodes with one other seed, and kept for 2 and "
     "16 nodes and the other ratios of the plot. PowerSGD accumulates gradients to get there, since "
     "matrices so small compress little. The counted bytes of `gossip_diloco` exceed its share by "
-    "about one float32 model in a run, and those of the recipe by 16 for each peer and step. The "
-    "multiple of steps is interpolated between whole runs. Two seeds were fixed beforehand, "
-    "and so were the defaults at this ratio. Turns and gain at the plot's ratio of 50 were changed "
-    "after a first run, and chosen with the other seed.",
+    "about one float32 model in a run, and those of the recipe by 16 for each peer and step. Two "
+    "seeds were fixed beforehand.",
     task="text",
     steps=600,
     batch=16,

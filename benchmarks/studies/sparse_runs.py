@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import itertools
+import math
 import platform
 import time
 import warnings
@@ -12,10 +12,14 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch import nn
 from torch.func import functional_call, vmap
 from torch.nn.functional import cross_entropy
 
 from benchmarks.studies.sparse_rivals import PowerSGD, SparseLoCo
+from gossip_hvd.adapter.checks.data_skew import DataSkew
+from gossip_hvd.adapter.checks.sampling import is_sampled
+from gossip_hvd.adapter.checks.shared_updates import sampled
 from gossip_hvd.analysis.simulation.optimizers import SGD, Optimizer
 from gossip_hvd.analysis.simulation.problems.fashion import fashion_samples
 from gossip_hvd.analysis.simulation.problems.library import CHARACTERS, library_samples
@@ -26,6 +30,7 @@ from gossip_hvd.analysis.simulation.vector import VectorSimulation
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.methods import Sparse, method_of
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
+from gossip_hvd.methods.recipes import take_recipe
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.torch.problems.convolutional import convolutional
 from gossip_hvd.torch.problems.modules import ModuleProblem
@@ -76,6 +81,7 @@ class ClippedAdamW(Optimizer):
 
     name = "AdamW"
     slots = (GRADIENTS,)
+    momentum = 0.9
     _inner: torch.optim.AdamW | None = None
 
     def step(self, arrays: Mapping[str, Array], rate: float) -> None:
@@ -83,30 +89,74 @@ class ClippedAdamW(Optimizer):
         if self._inner is None:
             x = torch.from_numpy(arrays[WEIGHTS])
             x.grad = torch.from_numpy(arrays[GRADIENTS])
-            self._inner = torch.optim.AdamW([x], betas=(0.9, 0.99), fused=True)
+            self._inner = torch.optim.AdamW([x], betas=(self.momentum, 0.99), fused=True)
         for row in arrays[GRADIENTS]:
             row /= max(1, np.sqrt(row @ row))
         self._inner.param_groups[0]["lr"] = rate
         self._inner.step()
 
 
+class SkewProbe:
+    """Gives the job's check for skewed data the values that a real job would send to rank 0.
+
+    Attributes:
+        warned: the step of its first warning; 0 if there was none.
+    """
+
+    def __init__(self, problem: ModuleProblem) -> None:
+        self._check, self._places = DataSkew("", self._warn), sampled(problem.shapes)
+        self._step = self.warned = 0
+
+    def read(self, step: int, gradients: Weights) -> None:
+        """Take the gradients of all nodes in this step, counted from 1."""
+        if is_sampled(step):
+            rows = {name: one.reshape(len(one), -1) for name, one in gradients.items()}
+            values = [rows[name][:, places] for name, places in self._places.items()]
+            self._step = step
+            self._check.add_sample(step, np.stack(values, axis=1).astype(np.float64))
+
+    def _warn(self, topic: str, text: str) -> None:
+        self.warned = self.warned or self._step
+
+
+def _dense() -> nn.Module:
+    layers = nn.Linear(784, 128), nn.ReLU(), nn.Linear(128, 128), nn.ReLU(), nn.Linear(128, 10)
+    return nn.Sequential(nn.Flatten(), *layers)
+
+
 @cache
 def _task(name: str) -> tuple[Any, Samples]:
     """What makes the model, and its samples."""
-    if name == "text":
-        return partial(Transformer, CHARACTERS, 64), library_samples(64)
-    if name == "images":
-        return convolutional, fashion_samples(None)
-    from benchmarks.studies.bert import Guesser, reference
+    if context := {"text": 64, "short text": 32}.get(name):
+        return partial(Transformer, CHARACTERS, context), library_samples(context)
+    if name in ("images", "dense"):
+        return convolutional if name == "images" else _dense, fashion_samples(None)
+    from benchmarks.studies.bert import Guesser, docstrings, reference
 
-    samples, vocabulary = reference()
+    samples, vocabulary = docstrings() if name == "docstrings" else reference()
     return partial(Guesser, vocabulary), samples
 
 
-def _exchange(run: Mapping[str, Any], optimizer: str) -> dict[str, Any]:
+def _shards(run: Mapping[str, Any], samples: Samples) -> Shards:
+    """Which samples each node trains with."""
+    nodes, batch, seed, skew = run["nodes"], run["batch"], run["seed"], run.get("skew")
+    if skew is None:
+        return Divided(samples, nodes, batch, seed)
+    alpha = 1.0 if skew == "moderate" else math.inf
+    shards = Shards(samples, nodes, batch // nodes, alpha=alpha, seed=seed)
+    if skew == "extreme":
+        shards.of_node = np.argsort(samples.labels, kind="stable").reshape(nodes, -1)
+    return shards
+
+
+def _exchange(run: Mapping[str, Any]) -> dict[str, Any]:
     """The arguments of the simulation that say how the nodes exchange."""
+    if run["rule"] == "options":
+        options = dict(run["options"])
+        method = method_of(take_recipe(None, options) or "crossover")
+        return {"method": method, **{name: one for name, one in options.items() if one}}
     if run["rule"] == "sparse":
-        return {"method": Sparse(run["ratio"]).fitted(optimizer), "timing": "delayed"}
+        return {"method": Sparse(run["ratio"], version=run.get("version", 2)), "timing": "delayed"}
     if run["rule"] != "gossip_diloco":
         return {"method": method_of("none")}
     nodes = run["nodes"]
@@ -117,24 +167,17 @@ def _exchange(run: Mapping[str, Any], optimizer: str) -> dict[str, Any]:
 
 
 def trained(run: Mapping[str, Any]) -> dict[str, Any]:
-    """Train once; returns the test loss, and how many times fewer bytes than all-reduce it took."""
-    (make, samples), nodes, steps, seed = (
-        _task(run["task"]),
-        run["nodes"],
-        run["steps"],
-        run["seed"],
-    )
-    began = time.process_time()
-    kind = Stacked if nodes > 4 else ModuleProblem
-    problem = kind(make, samples, Divided(samples, nodes, run["batch"], seed), seed=seed)
+    """Train once; returns the scores, and how many times fewer bytes than all-reduce it took."""
+    make, samples = _task(run["task"])
+    nodes, steps, seed, began = run["nodes"], run["steps"], run["seed"], time.process_time()
+    kind = Stacked if nodes > 4 and run["batch"] < 8 * nodes else ModuleProblem
+    problem = kind(make, samples, _shards(run, samples), seed=seed)
     layout = layout_for(problem, "blocks")
-    inner = SGD(0.9) if run["task"] == "images" else ClippedAdamW()
+    by_sgd = run["task"] == "images" or run.get("optimizer") == "SGD"
+    inner, exchange = SGD(0.9) if by_sgd else ClippedAdamW(), _exchange(run)
+    method = exchange.pop("method").fitted(inner.name).with_momentum(inner.momentum)
     simulation = VectorSimulation(
-        Cluster.grouped(nodes, 1),
-        layout=layout,
-        seed=seed,
-        slots=inner.slots,
-        **_exchange(run, inner.name),
+        Cluster.grouped(nodes, 1), method, layout, seed=seed, slots=inner.slots, **exchange
     )
     weights, split = simulation.values(), partial(tensors, problem, layout)
     dense = 64 * (nodes - 1) / nodes  # bits of a ring all-reduce, for each weight and step
@@ -146,20 +189,26 @@ def trained(run: Mapping[str, Any]) -> dict[str, Any]:
         optimizer = SparseLoCo(inner, weights, dense / run["ratio"], *options)
 
     def rate(step: int) -> float:
-        rising = 1 if isinstance(inner, SGD) else (step + 1) / (WARMUP * steps)
+        rising = 1 if by_sgd else (step + 1) / (WARMUP * steps)
         return float(run["rate"] * min(rising, 1 - step / steps))
 
-    training = SimulatedTraining(simulation, problem, optimizer, rate)
+    training, probe = SimulatedTraining(simulation, problem, optimizer, rate), SkewProbe(problem)
     with np.errstate(all="ignore"):
-        for _ in itertools.islice(training.run(steps + 1, steps + 1), steps):  # It tests nothing.
-            pass
+        # It tests nothing, since it stops before its last step.
+        for step, _ in zip(range(1, steps + 1), training.run(steps + 1, steps + 1), strict=False):
+            if method.needs.drifts:
+                probe.read(step, split(simulation.values(GRADIENTS)))
+            if step % run.get("merge_every", math.inf) == 0:
+                simulation.average()
         simulation.drain()
-        shared = simulation.values("shared")[0] if run["rule"] == "sparse" else simulation.mean()
-        loss = float(problem.score(split(shared[None])).losses[0])
-    sent = getattr(optimizer, "sent", float(simulation.sent.mean()))
+        merged = simulation.values("shared")[0] if method.needs.shared else simulation.mean()
+        score = problem.score(split(merged[None]))
+    loss, sent = float(score.losses[0]), getattr(optimizer, "sent", float(simulation.sent.mean()))
     return {
         "loss": round(loss, 4) if loss < DIVERGED else DIVERGED,
+        "accuracy": round(100 * float(score.accuracies[0]), 2),
         "ratio": round(dense / 8 * weights.shape[1] * steps / sent, 1) if sent else None,
+        "warned": probe.warned,
         "seconds": round(time.process_time() - began),
         "python": [platform.python_version()],
     }

@@ -18,6 +18,7 @@ from benchmarks.studies.late import LATE, Directions
 from benchmarks.studies.results import FOLDER, Results
 from benchmarks.studies.sparse import SPARSE_IMAGES
 from benchmarks.studies.sparse_rivals import PowerSGD, SparseLoCo
+from benchmarks.studies.sparse_scaling import SCALING_TEXT
 from gossip_hvd.analysis.simulation.optimizers import SGD
 from gossip_hvd.cli import main
 
@@ -119,21 +120,32 @@ def test_a_late_mean_with_all_directions_in_time_is_allreduce() -> None:
     assert LATE.run(f"{task} --timely 0 --exact 0")["loss"] != wanted
 
 
-def test_the_sparse_study_tunes_the_rivals_and_interpolates_the_steps() -> None:
+def test_the_sparse_study_tunes_the_rivals() -> None:
     found: dict[str, Any] = {}
     while keys := SPARSE_IMAGES.wanted(found):
         run = json.loads(keys[0])
-        loss = abs(np.log2(run["rate"] / 0.025)) + run["seed"] + 1 - run["steps"] / 600
+        loss = abs(np.log2(run["rate"] / 0.025)) + run["seed"]
         loss += {"all-reduce": 0, "sparse": 0.1 * run["nodes"], "SparseLoCo": 0.3}.get(
             run["rule"], 9
         )
         loss += run["rule"] == "SparseLoCo" and run["period"] != 20
         found[keys[0]] = {"loss": loss, "ratio": run.get("ratio")}
     findings = SPARSE_IMAGES.findings(found)
-    assert [one.verdict for one in findings] == ["held"] * 2 + ["refuted"] * 4
-    needed = [one.reason.partition("needed: ")[2] for one in findings[::2]]
-    assert needed == ["1.20.", "1.40.", "more than 2.5."]
-    assert "SparseLoCo: -0.100" in findings[1].reason
+    assert [one.verdict for one in findings] == ["held", "refuted", "refuted"]
+    assert "SparseLoCo: -0.100" in findings[0].reason
+
+
+def test_the_study_of_machines_interpolates_the_steps() -> None:
+    """The loss is −log of the samples, of which the recipe uses only a part."""
+    study, found, wasted = SCALING_TEXT, {}, {1: 1, 2: 0.9, 4: 1.1, 8: 1.6, 16: 3}
+    while keys := study.wanted(found):
+        run = json.loads(keys[0])
+        found[keys[0]] = {"loss": 20 - np.log(run["steps"] * run["batch"] / wasted[run["nodes"]])}
+    needed = [study.steps_needed(found, nodes) for nodes in (2, 4, 8, 16)]
+    assert needed == ["at most 1", "1.10", "1.60", "more than 2.55"]
+    assert study.speed_up(found, "sparse", 8) == "5.00"
+    verdicts = [one.verdict for one in study.findings(found)]
+    assert verdicts == ["held"] * 2 + ["refuted"] * 2 + ["held"] * 4
 
 
 @pytest.mark.parametrize("rival", ["PowerSGD", "SparseLoCo"])
