@@ -88,7 +88,9 @@ class FirstStep(Observer):
                 continue
             name = next((names[p] for p in wrapper.parameters() if p in names), None)
             attached = hasattr(getattr(wrapper, "reducer", None), "reductions")  # by ``attach``
-            if name is not None and not attached and (ranks := wrapper.process_group.size()) > 1:
+            current, ranks = self.seen.model.session, wrapper.process_group.size()
+            is_node = current.own_job and ranks == len(current.node_ranks)
+            if name is not None and ranks > 1 and not (attached or is_node):
                 self.seen.checks.warn(
                     "DDP",
                     f"two libraries average at once: {name!r} lies in a DistributedDataParallel, "

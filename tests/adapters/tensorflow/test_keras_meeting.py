@@ -19,7 +19,7 @@ model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.1)), "mse")
 inputs = np.random.randn(256, 4)
 broadcast = hvd.callbacks.BroadcastGlobalVariablesCallback(0)
 model.fit(inputs, inputs[:, :1] * 2 * hvd.rank(), 8, epochs=2, verbose=0, callbacks=[broadcast])
-hvd.average_parameters(model)
+hvd.average_variables(model.variables)
 print("ends:", hvd.nodes(), model.get_weights()[0][0, 0], flush=True)
 """
 

@@ -81,6 +81,7 @@ def test_ddp_is_left_alone_where_no_round_overlaps_with_backward(tmp_path):
         program = PROGRAMS / "kept_ddp_checks.py"
         both = [machines.start(name, *torchrun(n), program) for name, n in (("a", 2), ("b", 1))]
         assert all("lacks the private name '_renamed'" in one.ends().text for one in both)
+        assert not any("two libraries" in one.text for one in both)
 
 
 HOROVOD = """
