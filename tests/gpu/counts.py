@@ -2,9 +2,12 @@
 
     counts.py SHRINK CASE...      a case is NODE_SIZE:LAYERS:OPTION, as in 2:12:sparse
 
+After OPTION, "+bf16" gives the weights that dtype. With "+skip" node 0 skips a step, and all ranks
+all-reduce their loss after every step.
+
 GPT-2 is made SHRINK² times smaller, and with it every limit in bytes. So it has about as many
 tensors, chunks and batches as the real one, which SHRINK = 1 counts. Each rank prints the most that
-any of five steps has needed; the occasional checks of the script are off.
+any of three steps has needed; the occasional checks of the script are off.
 
     kernels      operations of PyTorch that are neither views nor allocations, copies included
     waits        calls that block the host until the GPU has caught up; a poll is none
@@ -19,6 +22,7 @@ import json
 import os
 import sys
 import threading
+import zlib
 from collections import Counter
 from contextlib import ExitStack, contextmanager
 from unittest import mock
@@ -36,15 +40,7 @@ from gossip_hvd.torch.training import reduction
 from gossip_hvd.transport.exchange import Exchange
 from gpu.gpt2 import Gpt2
 from gpu.stand_in import LazyStream, a_card
-
-OPTIONS = {
-    "sparse": {"recipe": "sparse"},
-    "default": {},
-    "accurate": {"recipe": "accurate"},
-    "int8": {"timing": "delayed", "wire_dtype": "int8"},
-    "int4": {"timing": "delayed", "wire_dtype": "int4"},
-}
-"""What README recommends."""
+from gpu.values import OPTIONS
 
 LIMITS = [
     (device, "BATCH"),
@@ -130,8 +126,7 @@ def patches(siblings):
         synchronize = function(self, work)
 
         def wait():
-            background = threading.current_thread().name.startswith("gossip-")
-            count(waits=1, background_waits=background)
+            count(waits=1)
             synchronize()
 
         return wait
@@ -153,10 +148,11 @@ def patches(siblings):
 
 def measure(shrink, node_size, layers, option):
     torch.manual_seed(0)
-    dtype = torch.bfloat16 if option.endswith("+bf16") else torch.float32
+    option, _, variant = option.partition("+")
+    dtype = torch.bfloat16 if variant == "bf16" else torch.float32
     model = torch.nn.parallel.DistributedDataParallel(Gpt2(shrink, layers).to(dtype))
     optimizer = torch.optim.AdamW(model.parameters(), 1e-4, foreach=True)
-    how = OPTIONS[option.removesuffix("+bf16")]
+    how = OPTIONS[option]
     if "recipe" not in how and shrink > 1:
         how = {**how, "chunk_bytes": (1 << 22) // shrink**2}
     with a_card():
@@ -165,17 +161,23 @@ def measure(shrink, node_size, layers, option):
     with ExitStack() as stack:
         for patch in patches(gossip.engine.ctx.siblings):
             stack.enter_context(patch)
-        for step in range(8):
+        for step in range(6):
             counts.clear()
             optimizer.zero_grad()
             loss = model(torch.randint(8, (1, 3), generator=data))
             with modes():
                 # Within ``loss.backward()`` PyTorch would turn ``Copies`` off.
                 ENGINE.run_backward((loss,), (torch.ones_like(loss),), False, False, (), True, True)
-                optimizer.step()
+                if (variant, step, gossip.engine.ctx.node) != ("skip", 3, 0):
+                    optimizer.step()
+            if variant == "skip":
+                dist.all_reduce(loss.detach())
             most |= counts if step > 2 else Counter()
+    gossip.drain()
+    weights = torch.cat([p.detach().flatten() for p in model.parameters()]).view(torch.uint8)
+    facts = {"model": len(weights), "checksum": zlib.crc32(weights.numpy())}
     gossip.average_parameters()
-    return {**most, "model": sum(p.nbytes for p in model.parameters())}
+    return {**most, **facts}
 
 
 def main():

@@ -1,49 +1,65 @@
-"""What every rank does, part by part."""
+"""What every rank of a job does; its arguments are the launcher, the folder and the parts."""
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 import torch
+import torch.distributed as dist
 
-import gossip_hvd.torch as hvd
-from gossip_hvd.info.launch import gpus
-from gpu import refusals, times, values
+from gossip_hvd.torch import ddp
+from gpu import times, values
 from gpu.table import Table
 
+GPUS = torch.cuda.device_count() * torch.cuda.is_available()
 
-def run(parts: Sequence[str], out: Path) -> bool:
-    """Returns whether all values were right; a time that misses its goal is only printed."""
+
+def under_torchrun(parts: Sequence[str], out: Path) -> None:
+    if GPUS:
+        torch.cuda.set_device(int(os.environ["LOCAL_RANK"]) % GPUS)
+    backend = "nccl" if int(os.environ["WORLD_SIZE"]) <= GPUS else "gloo"  # NCCL shares no GPU.
+    dist.init_process_group(backend)
+    ddp.init(node_size=2 if "nodes" in parts else 1)
+    table, api = Table(None if dist.get_rank() else out), values.Attach()
+    if "attach" in parts:
+        values.compare(table, f"attach, {backend}", values.RECOMMENDED, api)
+    if "nodes" in parts:
+        values.compare(table, f"attach, {backend}, nodes of two", values.RECOMMENDED, api)
+    if "times" in parts:
+        times.measure(table, out, api)
+    ddp.shutdown()
+    dist.destroy_process_group()
+
+
+def under_horovod(parts: Sequence[str], out: Path) -> None:
+    import gossip_hvd.torch as hvd
+    from gpu import refusals
+
     hvd.init(node_size=1)
-    table = Table(None if hvd.rank() else out / "results.txt")
-    card = "No GPU: a stand-in on the CPU takes the path of one"
-    if cards := torch.cuda.device_count() * torch.cuda.is_available():
-        torch.cuda.set_device(hvd.local_rank() % cards)
-        card = f"{cards} x {torch.cuda.get_device_name()}"
-    elif unused := gpus():
-        table.say(f"This PyTorch cannot use {unused[0]}: a build for the CPU, or an old driver?")
-    torch.backends.cudnn.allow_tf32 = False  # It rounds convolutions to 11 bits.
-    nccl = "with" if hvd.nccl_built() else "without"
-    table.say(f"{card}. PyTorch {torch.__version__}, Horovod {nccl} NCCL, {hvd.size()} ranks.")
+    if GPUS:
+        torch.cuda.set_device(hvd.local_rank() % GPUS)
+    table, api = Table(None if hvd.rank() else out), values.Horovod(hvd)
     if "values" in parts:
-        values.compare(table, "nodes of one rank", values.CASES)
+        values.compare(table, "Horovod", values.CASES, api)
         refusals.graph(table)
-    if "nodes" in parts and hvd.size() > 1:
-        in_nodes_of(2)
-        if cards != 1 or not hvd.nccl_built():
-            values.compare(table, "nodes of two ranks", values.IN_NODES)
+    if "nodes" in parts:
+        hvd.shutdown()
+        hvd.init(node_size=2)
+        if GPUS != 1 or not hvd.nccl_built():
+            title = f"Horovod, {'NCCL' if hvd.nccl_built() else 'MPI'}, nodes of two"
+            values.compare(table, title, values.IN_NODES, api)
         refusals.shared_card(table)
-        in_nodes_of(1)
-    if "times" in parts and hvd.size() > 1:
-        times.measure(table, out)
+        hvd.shutdown()
+        hvd.init(node_size=1)
     if "compiler" in parts:  # last, since it takes longest and needs most of the machine
-        values.compare(table, "torch.compile", values.COMPILED)
-    table.say(f"\nResults are in {out}.\n{table.passed} passed, {table.failed} failed")
+        values.compare(table, "Horovod, torch.compile", values.COMPILED, api)
     hvd.shutdown()
-    return not table.failed
 
 
-def in_nodes_of(ranks: int) -> None:
-    hvd.shutdown()
-    hvd.init(node_size=ranks)
+if __name__ == "__main__":
+    torch.backends.cudnn.allow_tf32 = False  # It rounds convolutions to 11 bits.
+    run = under_torchrun if sys.argv[1] == "torchrun" else under_horovod
+    run(sys.argv[3:], Path(sys.argv[2]))

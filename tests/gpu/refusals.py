@@ -28,13 +28,11 @@ def shared_card(table: Table) -> None:
         except ConfigError as error:
             said = f"{error}"
     named = "ranks 0 and 1" in said and "NCCL" in said
-    table.check(named, "NCCL with two ranks on one card is refused", "", "", "")
+    table.check(named, "NCCL with two ranks on one GPU is refused")
 
 
 def graph(table: Table) -> None:
     """What the hooks of backward and the rounds ask, while a CUDA graph is captured."""
-    if hvd.size() == 1:
-        return
     device, said = "cpu", ""
     capture = mock.patch.object(torch.cuda, "is_current_stream_capturing", return_value=True)
     if torch.cuda.is_available():
@@ -46,4 +44,4 @@ def graph(table: Table) -> None:
             cuda.order_gradient(gradient.add_(1).device)
         except ConfigError as error:
             said = f"{error}"
-    table.check("CUDA graph" in said, "a gradient in a CUDA graph is refused", "", "", "")
+    table.check("CUDA graph" in said, "a gradient in a CUDA graph is refused")

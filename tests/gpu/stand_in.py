@@ -19,23 +19,26 @@ from gossip_hvd.torch.training import cuda
 
 
 class LazyStream:
-    """Queued work; while ``running`` is clear it stands still, as behind an open collective."""
+    """Queued work. No background thread may add to the ``program``'s stream, or wait for it.
 
-    def __init__(self) -> None:
+    A collective of the program may block that stream until such a thread has served the peers.
+    """
+
+    def __init__(self, *, program: bool) -> None:
+        self._program = program
         self._work = deque()
         self._done = self._seen = 0  # The host learns of work only by a wait or by polls.
         self._lock = threading.RLock()
-        self.running = threading.Event()
-        self.running.set()
 
     def __call__(self, work):
         """Queues work, and returns the function that blocks until it is done."""
+        self._require_thread()
         with self._lock:
             self._work.append(work)
             count = self._done + len(self._work)
 
         def synchronize() -> None:
-            self.running.wait()
+            self._require_thread()
             self._run(count, seen=True)
 
         return synchronize
@@ -47,7 +50,7 @@ class LazyStream:
             count = self._done + len(self._work)
 
         def query() -> bool:
-            if polls and self.running.is_set():
+            if polls:
                 self._run(count, seen=True)
             polls.append(None)
             return self._seen >= count
@@ -58,6 +61,10 @@ class LazyStream:
         """Does all work now, since the program's own work on a CPU is not queued."""
         with self._lock:
             self._run(self._done + len(self._work), seen=False)
+
+    def _require_thread(self) -> None:
+        name = threading.current_thread().name
+        assert not (self._program and name.startswith("gossip-")), f"{name} uses the compute stream"
 
     def _run(self, count: int, *, seen: bool) -> None:
         with self._lock:
@@ -73,7 +80,8 @@ class LazyStreams:
     """See ``cuda.Streams``."""
 
     def __init__(self, device: torch.device) -> None:
-        self.device, self.compute, self.side = device, LazyStream(), LazyStream()
+        self.device = device
+        self.compute, self.side = LazyStream(program=True), LazyStream(program=False)
         self.here, self.aside = self.compute.event, self.side.event
 
     def follow(self) -> None:
@@ -92,7 +100,7 @@ class LazyStreams:
 
 @contextmanager
 def a_card() -> Iterator[torch.device]:
-    """This process's card; without one, the CPU, where models then take the path of a card."""
+    """This process's GPU; without one, the CPU, where models then take the path of a GPU."""
     if torch.cuda.is_available():
         yield torch.device("cuda", torch.cuda.current_device())
         return

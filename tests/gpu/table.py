@@ -1,33 +1,44 @@
-"""Prints rows as they come, so that an error loses none, and keeps them in a file."""
+"""The one table of all jobs. Rows are printed and saved as they come, so an error loses none."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
+COLUMNS = ("from CPU", "allowed", "ms a step", "× DDP", "result")
+
 
 class Table:
-    """The results; ``file`` is None on all ranks but the first."""
+    """Appends to the table in a folder, which is None on all ranks but the first."""
 
-    def __init__(self, file: Path | None) -> None:
-        self._file, self.passed, self.failed = file, 0, 0
-        if file is not None:
-            file.parent.mkdir(parents=True, exist_ok=True)
-            file.write_text("")
+    def __init__(self, folder: Path | None) -> None:
+        self._file = folder and folder / "results.txt"
 
-    def say(self, line: str = "") -> None:
+    @classmethod
+    def begin(cls, folder: Path, title: str) -> Table:
+        folder.mkdir(parents=True, exist_ok=True)
+        table = cls(folder)
+        table._file.write_text("")
+        table._say(title)
+        table.row("", *COLUMNS)
+        return table
+
+    def end(self) -> int:
+        """Prints the table again without the jobs' own output; returns the exit code."""
+        text = self._file.read_text(encoding="utf-8")
+        passed, failed = (text.count(f" {word}\n") for word in ("ok", "WRONG"))
+        print(f"\n{text}", end="")
+        self._say(f"{passed} passed, {failed} failed. Results are in {self._file.parent}.")
+        return int(bool(failed))
+
+    def row(self, name: str, *cells: str) -> None:
+        self._say((f"{name:<68}" + "".join(f"{cell:>10}" for cell in cells)).rstrip())
+
+    def check(self, right: bool, name: str, *cells: str) -> None:
+        blank = [""] * (len(COLUMNS) - 1 - len(cells))
+        self.row(name, *cells, *blank, "ok" if right else "WRONG")
+
+    def _say(self, line: str) -> None:
         if self._file is not None:
             print(line, flush=True)
             with self._file.open("a", encoding="utf-8") as file:
                 print(line, file=file)
-
-    def head(self, *titles: str) -> None:
-        self.say()
-        self.row(*titles)
-
-    def row(self, name: str, *cells: str) -> None:
-        self.say(f"{name:<46}" + "".join(f"{cell:>12}" for cell in cells))
-
-    def check(self, right: bool, name: str, *cells: str) -> None:
-        self.passed += right
-        self.failed += not right
-        self.row(name, *cells, "ok" if right else "WRONG")

@@ -1,20 +1,74 @@
-"""Each case trains a small model on the card and on the CPU, and compares the weights."""
+"""Each case trains a small model on the GPU and on the CPU, and compares the weights."""
 
 from __future__ import annotations
 
 import tempfile
+import zlib
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from contextlib import nullcontext
+from dataclasses import dataclass, field, replace
+from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import nn
 
-import gossip_hvd.torch as hvd
+from gossip_hvd.job import ranks
+from gossip_hvd.torch import ddp
 from gpu.stand_in import a_card
 from gpu.table import Table
 
 CPU = torch.device("cpu")
 STEPS, MIDDLE = 4, 2
+
+OPTIONS = {
+    "sparse": {"recipe": "sparse"},
+    "default": {},
+    "accurate": {"recipe": "accurate"},
+    "int8": {"timing": "delayed", "wire_dtype": "int8"},
+    "int4": {"timing": "delayed", "wire_dtype": "int4"},
+}
+"""What README recommends."""
+
+
+class Attach:
+    """README's lines for DDP. Models on the CPU need a group of gloo."""
+
+    def __init__(self) -> None:
+        self._gloo = dist.new_group(backend="gloo")
+
+    def parallel(self, model: nn.Module) -> nn.Module:
+        group = None if next(model.parameters()).is_cuda else self._gloo
+        return nn.parallel.DistributedDataParallel(model, process_group=group)
+
+    def distribute(self, model: nn.Module, optimizer: Any, options: Mapping[str, Any]) -> None:
+        ddp.attach(model, optimizer, **options)
+
+    def average(self, model: nn.Module, optimizer: Any) -> None:
+        optimizer.gossip.average_parameters()
+
+    def largest(self, value: float) -> float:
+        dist.all_reduce(found := torch.tensor(value).double(), dist.ReduceOp.MAX, self._gloo)
+        return float(found)
+
+
+@dataclass
+class Horovod:
+    """README's lines for Horovod."""
+
+    hvd: Any
+
+    def parallel(self, model: nn.Module) -> nn.Module:
+        return model
+
+    def distribute(self, model: nn.Module, optimizer: Any, options: Mapping[str, Any]) -> None:
+        self.hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
+
+    def average(self, model: nn.Module, optimizer: Any) -> None:
+        self.hvd.average_parameters(model)
+
+    def largest(self, value: float) -> float:
+        return float(self.hvd.allgather(torch.tensor([value]).double()).max())
 
 
 @dataclass(frozen=True)
@@ -22,124 +76,139 @@ class Case:
     """One way to train.
 
     Attributes:
+        options: of ``attach`` or ``DistributedOptimizer``.
         amp: float16 with a loss scaler, which skips the step in the middle on node 0.
-        restarts: on the card, a new model goes on from a checkpoint in the middle.
+        restarts: on the GPU, a new model goes on from a checkpoint in the middle.
         averages: calls ``average_parameters`` in the middle.
-        progress: who moves an overlapped exchange.
-        side_stream: on the card, the whole program runs on a stream of its own.
+        side_stream: on the GPU, the whole program runs on a stream of its own.
+        mixed: the last node stays on the CPU.
     """
 
-    method: str = "crossover"
-    timing: str = "atc"
-    wire: str | None = None
+    options: Mapping[str, Any] = field(default_factory=dict)
     amp: bool = False
     channels_last: bool = False
     compiled: bool = False
     restarts: bool = False
     averages: bool = False
-    progress: str = "auto"
     side_stream: bool = False
+    mixed: bool = False
 
     @property
     def allowed(self) -> float:
         """The relative distance that rounding explains: a last bit may tip a coarser rounding."""
-        return 1e-3 if self.amp or self.wire else 1e-5
+        return 1e-3 if self.amp or self.options.keys() & {"wire_dtype", "recipe"} else 1e-5
 
 
 def both_timings(name: str, case: Case) -> dict[str, Case]:
-    return {f"{name}, {timing.upper()}": replace(case, timing=timing) for timing in ("atc", "awc")}
+    return {
+        f"{name}, {timing}": replace(case, options={**case.options, "timing": timing})
+        for timing in ("blocking", "delayed")
+    }
 
 
-IN_NODES = {**both_timings("crossover", Case()), "allreduce": Case("allreduce")}
+RECOMMENDED = {
+    **{name: Case(options) for name, options in OPTIONS.items()},
+    "sparse, AMP with a skipped step": Case(OPTIONS["sparse"], amp=True),
+    "default, AMP with a skipped step": Case(amp=True),
+}
+IN_NODES = {
+    **RECOMMENDED,
+    **both_timings("crossover", Case()),
+    "allreduce": Case({"method": "allreduce"}),
+}
 CASES = {
     **IN_NODES,
-    **both_timings("gossip", Case("gossip")),
-    "sgp, which mixes on the host": Case("sgp"),
-    **both_timings("wire of bfloat16", Case(wire="bfloat16")),
-    **both_timings("wire of float16", Case("gossip", wire="float16")),
-    **both_timings("wire of int8", Case(wire="int8")),
+    "sparse, the last node on the CPU": Case(OPTIONS["sparse"], mixed=True),
+    "sparse, checkpoint": Case(OPTIONS["sparse"], restarts=True),
+    "sgp, which mixes on the host": Case({"method": "sgp"}),
+    "progress by hooks, delayed": Case({"timing": "delayed", "progress": "hooks"}),
+    "a side stream": Case(side_stream=True),
+    **both_timings("wire of bfloat16", Case({"wire_dtype": "bfloat16"})),
+    **both_timings("gossip, wire of float16", Case({"method": "gossip", "wire_dtype": "float16"})),
     **both_timings("AMP with a skipped step", Case(amp=True)),
     **both_timings("channels_last", Case(channels_last=True)),
     **both_timings("a side stream", Case(side_stream=True)),
     **both_timings("checkpoint", Case(restarts=True)),
     **both_timings("average_parameters", Case(averages=True)),
-    "progress by hooks, AWC": Case(timing="awc", progress="hooks"),
 }
 COMPILED = both_timings("crossover", Case(compiled=True))
 
 
-def compare(table: Table, title: str, cases: Mapping[str, Case]) -> None:
+def compare(table: Table, title: str, cases: Mapping[str, Case], api: Any) -> None:
     """A row for each case. Training alone must differ by far more, or the row would say nothing."""
-    table.head(title, "from CPU", "allowed", "from alone")
-    alone = trained(Case("none"), CPU)
+    alone, _ = trained(Case({"method": "none"}), CPU, api)
     for name, case in cases.items():
-        expected = trained(replace(case, compiled=False, restarts=False), CPU)
-        with a_card() as device:
+        expected, _ = trained(replace(case, compiled=False, restarts=False), CPU, api)
+        stays = case.mixed and ranks.node() == ranks.nodes() - 1
+        with nullcontext(CPU) if stays else a_card() as device:
             aside = case.side_stream and device.type == "cuda"
-            with torch.get_device_module(device).stream(torch.cuda.Stream() if aside else None):
-                found = trained(case, device)
-        error, effect = distance(found, expected), distance(found, alone)
-        right = error <= case.allowed and (effect > 10 * case.allowed or hvd.nodes() == 1)
-        table.check(right, name, *(f"{one:.1e}" for one in (error, case.allowed, effect)))
+            with torch.cuda.stream(torch.cuda.Stream()) if aside else nullcontext():
+                found, merged = trained(case, device, api)
+        error, effect = (
+            api.largest(float(((found - other).norm() / other.norm()).nan_to_num(torch.inf)))
+            for other in (expected, alone)
+        )
+        equal = api.largest(merged) == -api.largest(-merged)
+        right = (
+            equal and error <= case.allowed and (effect > 10 * case.allowed or ranks.nodes() < 2)
+        )
+        table.check(right, f"{title}: {name}", f"{error:.0e}", f"{case.allowed:.0e}")
 
 
-def distance(found: torch.Tensor, expected: torch.Tensor) -> float:
-    """The relative distance, on the rank where it is largest."""
-    return float(hvd.allgather(((found - expected).norm() / expected.norm()).reshape(1)).max())
-
-
-def trained(case: Case, device: torch.device) -> torch.Tensor:
-    """This rank's weights after a few steps."""
-    model, optimizer = made(case, device)
+def trained(case: Case, device: torch.device, api: Any) -> tuple[torch.Tensor, int]:
+    """This rank's weights after a few steps, and a checksum of the merged model."""
+    model, optimizer = made(case, device, api)
     scaler = torch.amp.GradScaler(device.type, init_scale=256.0, enabled=case.amp)
-    data = torch.Generator().manual_seed(hvd.rank())
+    data = torch.Generator().manual_seed(ranks.rank())
     for step in range(STEPS):
         if step == MIDDLE and case.restarts:
-            model, optimizer = restarted(case, device, model, optimizer)
+            model, optimizer = restarted(case, device, api, model, optimizer)
         if step == MIDDLE and case.averages:
-            hvd.average_parameters(model)
+            api.average(model, optimizer)
         images = torch.randn(8, 3, 8, 8, generator=data).to(device)
         labels = torch.randint(10, (8,), generator=data).to(device)
         optimizer.zero_grad()
         with torch.autocast(device.type, torch.float16, enabled=case.amp):
             loss = nn.functional.cross_entropy(model(images), labels)
-        overflows = case.amp and step == MIDDLE and hvd.node() == 0
+        overflows = case.amp and step == MIDDLE and ranks.node() == 0
         scaler.scale(loss * torch.inf if overflows else loss).backward()
         scaler.step(optimizer)
         scaler.update()
+
+    def weights() -> torch.Tensor:
+        return torch.cat([p.detach().cpu().flatten() for p in model.parameters()])
+
     optimizer.gossip.drain()
-    weights = torch.cat([p.detach().cpu().flatten() for p in model.parameters()])
-    hvd.average_parameters(model)  # as every program ends
-    return weights
+    own = weights()
+    api.average(model, optimizer)  # as every program ends
+    merged = weights()
+    # After a few sparse rounds a replica is still close to one that has trained alone.
+    return merged if "recipe" in case.options else own, zlib.crc32(merged.numpy()) >> 8
 
 
-def made(case: Case, device: torch.device) -> tuple[nn.Module, torch.optim.Optimizer]:
-    """A model with small tensors that share a cell, and a large one of several cells."""
+def made(case: Case, device: torch.device, api: Any) -> tuple[nn.Module, torch.optim.Optimizer]:
+    """A model with small tensors that share a chunk, and a large one of several chunks."""
     torch.manual_seed(0)
     layers = nn.Conv2d(3, 7, 3), nn.Tanh(), nn.Flatten(), nn.Linear(252, 131), nn.Tanh()
     form = torch.channels_last if case.channels_last else torch.contiguous_format
-    model = nn.Sequential(*layers, nn.Linear(131, 10)).to(device, memory_format=form)
+    model = api.parallel(nn.Sequential(*layers, nn.Linear(131, 10)).to(device, memory_format=form))
     if case.compiled:
         model.compile(backend="inductor" if device.type == "cuda" else "eager")
-    return model, hvd.DistributedOptimizer(
-        torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9),
-        model.named_parameters(),
-        method=case.method,
-        timing=case.timing,
-        wire_dtype=case.wire,
-        progress=case.progress,
-        chunk_bytes=1 << 16,
-    )
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    gossips = "recipe" not in case.options and case.options.get("method") != "none"
+    chunks = {"chunk_bytes": 1 << 16} if gossips else {}
+    api.distribute(model, optimizer, {**case.options, **chunks})
+    return model, optimizer
 
 
 def restarted(
-    case: Case, device: torch.device, model: nn.Module, optimizer: torch.optim.Optimizer
+    case: Case, device: torch.device, api: Horovod, model: nn.Module, optimizer: Any
 ) -> tuple[nn.Module, torch.optim.Optimizer]:
     with tempfile.TemporaryDirectory() as mine:
-        folder = hvd.broadcast_object(mine)
-        hvd.save_checkpoint(folder, model=model, optimizer=optimizer)
+        folder = api.hvd.broadcast_object(mine)
+        api.hvd.save_checkpoint(folder, model=model, optimizer=optimizer)
         optimizer.gossip.drain()
-        model, optimizer = made(case, device)
-        hvd.restore(folder, model=model, optimizer=optimizer)
-        hvd.barrier()
+        model, optimizer = made(case, device, api)
+        api.hvd.restore(folder, model=model, optimizer=optimizer)
+        api.hvd.barrier()
     return model, optimizer

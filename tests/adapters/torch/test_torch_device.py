@@ -354,14 +354,12 @@ def test_a_gpu_has_a_name_before_it_has_a_uuid(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.slow
-@needs("torch", "2.4", "torch.get_device_module")
+@needs("torch", "2.4", "torch.amp.GradScaler on the CPU, and Module.compile")
 def test_the_program_of_make_test_gpu(tmp_path: Path) -> None:
     given = "--ranks", "2", "--out", f"{tmp_path}"
     outcome = launch("import gpu.__main__", 1, *given, launcher="python", limit=300)
     assert outcome.code == 0, outcome.text
-    assert "30 passed, 0 failed" in outcome.out or torch.cuda.is_available()
-    for timing in ("atc", "awc"):
-        events = json.loads((tmp_path / f"trace-{timing}.json").read_text())["traceEvents"]
-        assert "aten::linalg_vector_norm" in {event["name"] for event in events}, (
-            "not a card's path"
-        )
+    assert "56 passed, 0 failed" in outcome.out or torch.cuda.is_available()
+    assert ": sparse " in (tmp_path / "results.txt").read_text().splitlines()[2]
+    events = json.loads((tmp_path / "trace-sparse.json").read_text())["traceEvents"]
+    assert "aten::topk" in {event["name"] for event in events}, "not a GPU's path"
