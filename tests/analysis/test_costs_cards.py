@@ -17,10 +17,10 @@ INSTANT = Speeds(1e15, latency=0.0, mixing=1e15, message=0.0)
 @pytest.mark.parametrize(
     ("method", "timing", "ranks", "copies", "memory"),
     [
-        ("crossover", "atc", 1, 1.0, 2 * 2**29),
+        ("crossover", "atc", 1, 2.0, 2 * 2**29),
         ("crossover", "awc", 1, 0.0, 2 * 2**29),
-        ("crossover", "atc", 4, 1.25, 2 * 2**27),
-        ("crossover", "awc", 4, 1.0, 2 * 2**27),
+        ("crossover", "atc", 4, 0.5, 2 * 2**27),
+        ("crossover", "awc", 4, 0.0, 2 * 2**27),
         ("sgp", "atc", 1, 6.0, NBYTES + 2**29),
     ],
 )
@@ -36,4 +36,4 @@ def test_a_step_waits_for_copies(
 def test_plan_takes_the_rate_of_pcie(capsys: pytest.CaptureFixture[str]) -> None:
     given = "--model-mb 10 --compute-ms 1 --method crossover --pcie 80mbit --json"
     assert main(["plan", *given.split()]) == 0
-    assert json.loads(capsys.readouterr().out)["predictions"][0]["waiting"] == pytest.approx(1.0)
+    assert json.loads(capsys.readouterr().out)["predictions"][0]["waiting"] == pytest.approx(2.0)

@@ -1,13 +1,14 @@
 """Counts what this library asks of a GPU in a step, on the stand-in; start it by torchrun.
 
-    counts.py SHRINK CASE...      a case is NODE_SIZE:LAYERS:OPTION, as in 2:12:sparse
+    counts.py SHRINK CASE...      a case is NODE_SIZE:TIMES:OPTION, as in 2:1:sparse
 
 After OPTION, "+bf16" gives the weights that dtype. With "+skip" node 0 skips a step, and all ranks
 all-reduce their loss after every step.
 
 GPT-2 is made SHRINK² times smaller, and with it every limit in bytes. So it has about as many
-tensors, chunks and batches as the real one, which SHRINK = 1 counts. Each rank prints the most that
-any of three steps has needed; the occasional checks of the script are off.
+tensors, chunks and batches as the real one, which SHRINK = 1 counts. The limits are TIMES times
+smaller again, as for a model that is so much larger. Each rank prints what its fourth step has
+needed; the occasional checks of the script are off.
 
     kernels      operations of PyTorch that are neither views nor allocations, copies included
     waits        calls that block the host until the GPU has caught up; a poll is none
@@ -22,9 +23,10 @@ import json
 import os
 import sys
 import threading
+import time
 import zlib
 from collections import Counter
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from unittest import mock
 
 import torch
@@ -56,7 +58,7 @@ READS = {"item", "tolist", "cpu", "numpy", "equal", "nonzero", "__bool__", "__fl
 ENGINE = torch.autograd.Variable._execution_engine
 
 counts = Counter()
-counting = threading.Lock()
+counting, counting_now = threading.Lock(), threading.Event()
 
 
 def count(**more):
@@ -119,7 +121,7 @@ def counted(owner, name, around):
 
 def patches(siblings):
     def poll(function, self):
-        with modes():
+        with modes() if counting_now.is_set() else nullcontext():
             function(self)
 
     def queue(function, self, work):
@@ -146,33 +148,52 @@ def patches(siblings):
     yield from (counted(dist, name, collective) for name in ("all_reduce", "broadcast"))
 
 
-def measure(shrink, node_size, layers, option):
+def smaller_limits(factor):
+    for module, name in LIMITS:
+        yield mock.patch.object(module, name, getattr(module, name) // factor)
+    least = (1 << 20) // factor
+    yield mock.patch.object(rounds, "pipelined_chunk", lambda of: max(least, of.nbytes // 64))
+
+
+def await_flights(gossip):
+    while not all(map(gossip.engine.rounds.progress.arrived, gossip.engine.rounds.flying)):
+        time.sleep(0.005)
+
+
+def measure(shrink, node_size, times, option):
     torch.manual_seed(0)
     option, _, variant = option.partition("+")
     dtype = torch.bfloat16 if variant == "bf16" else torch.float32
-    model = torch.nn.parallel.DistributedDataParallel(Gpt2(shrink, layers).to(dtype))
+    net = Gpt2(shrink, 1 if variant == "skip" else 12).to(dtype)
+    model = torch.nn.parallel.DistributedDataParallel(net)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-4, foreach=True)
     how = OPTIONS[option]
     if "recipe" not in how and shrink > 1:
-        how = {**how, "chunk_bytes": (1 << 22) // shrink**2}
+        how = {**how, "chunk_bytes": (1 << 22) // shrink**2 // times}
     with a_card():
         gossip = ddp.attach(model, optimizer, node_size=node_size, **how)
-    most, data = Counter(), torch.Generator().manual_seed(dist.get_rank())
+    data = torch.Generator().manual_seed(dist.get_rank())
     with ExitStack() as stack:
         for patch in patches(gossip.engine.ctx.siblings):
             stack.enter_context(patch)
-        for step in range(6):
-            counts.clear()
+        for step in range(4):
             optimizer.zero_grad()
             loss = model(torch.randint(8, (1, 3), generator=data))
-            with modes():
+            if step == 3 and variant != "skip":
+                # The last round's thread is done, so none of its work counts for this step.
+                await_flights(gossip)
+                counts.clear()
+                counting_now.set()
+            with modes() if counting_now.is_set() else nullcontext():
                 # Within ``loss.backward()`` PyTorch would turn ``Copies`` off.
                 ENGINE.run_backward((loss,), (torch.ones_like(loss),), False, False, (), True, True)
-                if (variant, step, gossip.engine.ctx.node) != ("skip", 3, 0):
+                if (variant, step, gossip.engine.ctx.node) != ("skip", 2, 0):
                     optimizer.step()
             if variant == "skip":
                 dist.all_reduce(loss.detach())
-            most |= counts if step > 2 else Counter()
+        await_flights(gossip)
+        counting_now.clear()
+        most = dict(counts)
     gossip.drain()
     weights = torch.cat([p.detach().flatten() for p in model.parameters()]).view(torch.uint8)
     facts = {"model": len(weights), "checksum": zlib.crc32(weights.numpy())}
@@ -183,16 +204,16 @@ def measure(shrink, node_size, layers, option):
 def main():
     shrink, nodes = int(sys.argv[1]), None
     os.environ["GOSSIP_HVD_CHECKS"] = "0"
-    for module, name in LIMITS:
-        setattr(module, name, getattr(module, name) // shrink**2)
-    rounds.pipelined_chunk = lambda of: max((1 << 20) // shrink**2, of.nbytes // 64)
     dist.init_process_group("gloo")
     for case in sys.argv[2:]:
-        node_size, layers, option = case.split(":")
+        node_size, times, option = case.split(":")
         if nodes not in (None, node_size):
             ddp.shutdown()
         nodes = node_size
-        found = measure(shrink, int(node_size), int(layers), option)
+        with ExitStack() as stack:
+            for patch in smaller_limits(shrink**2 * int(times)):
+                stack.enter_context(patch)
+            found = measure(shrink, int(node_size), int(times), option)
         sys.stdout.write(json.dumps({"case": case, "rank": dist.get_rank(), **found}) + "\n")
     ddp.shutdown()
     dist.destroy_process_group()

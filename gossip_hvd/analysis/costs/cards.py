@@ -45,9 +45,9 @@ def with_copies(
     """A round with its copies between card and host; arguments as for ``beat_of``."""
     assert job.pcie is not None
     if on_card(method, job):
-        # A rank's share is copied while the link works; what its siblings have mixed, in the step.
+        # A rank's shard is copied while the link works; its siblings get it from GPU to GPU.
         beside = sum(_copied(load, job, wire_dtype, late=beat.hidden) for load in loads) / job.ranks
-        waited = float(loads[-1].touched if loads and job.ranks > 1 else 0)
+        waited = 0.0
     else:
         # Whole slots are copied out and back for the round, and for each hook.
         passes = 1 + len({*method.hooks} - {"begin"})
@@ -60,13 +60,13 @@ def with_copies(
 
 
 def _copied(load: Load, job: Job, wire_dtype: str | None, *, late: bool) -> float:
-    """A node's bytes on the stream that has most: under ATC each way has its own."""
+    """Return a node's bytes in both directions, which share a stream."""
     if load.sparse:
         return load.on_wire(load.touched, job, None)
     if load.exact:
-        return max(load.sent, load.received)
+        return load.sent + load.received
     wire = None if is_encoded(wire_dtype) else wire_dtype  # the host encodes
     down, up = (load.on_wire(nbytes, job, wire) for nbytes in (load.touched, load.received))
     if late or wire_dtype is not None:
         up += down  # what was sent comes back, to be subtracted
-    return down + up if late else max(down, up)
+    return down + up

@@ -18,21 +18,20 @@ pytestmark = [
 SHRINK = 16
 BUDGETED = ("sparse", "default", "accurate")
 CASES = [
-    *(f"1:12:{option}" for option in OPTIONS),
-    *(f"1:{layers}" for layers in ("96:sparse", "96:default", "96:accurate", "1:sparse+skip")),
-    *(f"2:12:{option}" for option in (*BUDGETED, "int8", "sparse+bf16")),
-    *(f"2:1:{option}+skip" for option in ("sparse", "default")),
+    *(f"1:1:{option}" for option in (*OPTIONS, "sparse+skip")),
+    *(f"1:8:{option}" for option in BUDGETED),
+    *(f"2:1:{option}" for option in (*BUDGETED, "sparse+bf16", "sparse+skip", "default+skip")),
 ]
 
-COPIED = {"default": (1, 2), "accurate": (1, 1), "int8": (2, 3), "int4": (2, 3)}
-"""Shards that go to the host and come back; a delayed step may see parts of two rounds."""
+COPIED = {"default": (1, 2), "accurate": (1, 1), "int8": (1, 2), "int4": (1, 2)}
+"""Shards that go to the host, and that come back."""
 
 
 @pytest.fixture(scope="module")
 def counts() -> dict[str, list[Counter]]:
     """By case, the counts of each of four ranks."""
     program, environ = ROOT / "tests" / "gpu" / "counts.py", {"GLOO_SOCKET_IFNAME": "lo"}
-    done = launch(program, 4, f"{SHRINK}", *CASES, launcher="torchrun", limit=200, environ=environ)
+    done = launch(program, 4, f"{SHRINK}", *CASES, launcher="torchrun", limit=100, environ=environ)
     assert done.code == 0, done.text
     rows = [json.loads(line) for line in done.out.splitlines() if line.startswith("{")]
     rows.sort(key=lambda row: row["rank"])
@@ -44,22 +43,22 @@ def counts() -> dict[str, list[Counter]]:
 def test_the_budgets_of_a_step(counts: dict[str, list[Counter]]) -> None:
     """One test, so that one worker launches the job."""
     for case, ranks in counts.items():
-        size, layers, option = case.split(":")
-        node_size, times, (option, _, variant) = int(size), int(layers) // 12, option.partition("+")
+        size, larger, option = case.split(":")
+        node_size, times, (option, _, variant) = int(size), int(larger), option.partition("+")
         # The ranks of a node have equal weights, also after a round on a copy.
         assert len({rank["checksum"] for rank in ranks[:node_size]}) == 1, case
         for rank in ranks if variant != "skip" else ():
             assert 0 < rank["kernels"] <= times * (600 if option in BUDGETED else 1000), rank
             assert rank["waits"] <= 10, rank
-            check_copies(rank, option, rank["model"] / node_size, times)
+            check_copies(rank, option, rank["model"] / node_size)
             if node_size > 1:
                 check_node(rank, option)
 
 
-def check_copies(rank: Counter, option: str, shard: float, times: int) -> None:
+def check_copies(rank: Counter, option: str, shard: float) -> None:
     if option == "sparse":
         # Three samples of 256 values of each tensor do not shrink with the model.
-        samples = 3 * 4 * 256 * 148 * times
+        samples = 3 * 4 * 256 * 148
         assert 0 < rank["down"] <= samples + 0.02 * shard, rank
         assert 0 < rank["up"] <= 0.1 * shard, rank
         return
