@@ -182,6 +182,8 @@ def measure(shrink, node_size, times, option):
             if step == 3 and variant != "skip":
                 # The last round's thread is done, so none of its work counts for this step.
                 await_flights(gossip)
+                with modes():  # The first sample copies its indices to the GPU.
+                    gossip.engine.edited  # noqa: B018
                 counts.clear()
                 counting_now.set()
             with modes() if counting_now.is_set() else nullcontext():

@@ -137,7 +137,8 @@ class DeviceMemory(TorchMemory, Device):
 
     def pinned(self, nbytes: int) -> Bytes:
         """See ``Device.pinned``."""
-        array: Bytes = self.streams.pinned(nbytes).numpy()
+        with torch.inference_mode(False):  # It is also written outside of that mode.
+            array: Bytes = self.streams.pinned(nbytes).numpy()
         self._pinned[id(array)] = array
         return array
 
@@ -196,7 +197,8 @@ class DeviceMemory(TorchMemory, Device):
 
     def upload(self, values: Bytes) -> Any:
         """See ``Device.upload``."""
-        return self._queue(lambda: torch.from_numpy(values).to(self._device, copy=True)).wait()
+        with torch.inference_mode(False):
+            return self._queue(lambda: torch.from_numpy(values).to(self._device, copy=True)).wait()
 
     def download(self, uploaded: torch.Tensor, out: Bytes) -> None:
         """See ``Device.download``."""

@@ -343,6 +343,16 @@ def test_whole_replicas_are_computed_as_on_the_cpu(monkeypatch: pytest.MonkeyPat
     assert np.frombuffer(expected[0], np.float32).sum() == 3 * sum(SIZES)
 
 
+@pytest.mark.parametrize("method", [Crossover(), Sparse(100)], ids=["crossover", "sparse"])
+def test_training_goes_on_after_rounds_in_inference_mode(method: Method) -> None:
+    with a_card() as device:
+        nodes, plain = (Nodes(device, method, "awc", node_size=1) for _ in range(2))
+    with torch.inference_mode():
+        nodes.train(1)
+    plain.train(1)
+    assert torch.equal(nodes.train(1), plain.train(1))
+
+
 def test_a_gpu_has_a_name_before_it_has_a_uuid(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(name="A"))
 
