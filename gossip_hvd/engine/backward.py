@@ -36,7 +36,7 @@ SHARDED = 2 / 3
 
 
 def why_it_blocks(method: Method) -> str:
-    """Why a method's rounds cannot start during backward; empty if they can."""
+    """Return why a method's rounds cannot start during backward; empty if they can."""
     needs = method.needs
     stateless = not (needs.hooks or needs.arrays or needs.loss or needs.rate)
     if stateless and needs.replicated and method.standard_mixing:
@@ -49,38 +49,43 @@ def why_it_blocks(method: Method) -> str:
 
 
 def rounded_scale(scale: float) -> float:
-    """A clipping factor in 9 bits, so that 1 and a loss scale are exact in spite of rounding."""
+    """Round a clipping factor to 9 bits, so that 1 and a loss scale come out exact."""
     fraction, exponent = math.frexp(scale)
     return math.ldexp(round(512 * fraction), exponent - 9)
 
 
 def gossips_early(method: Method, plan: Round) -> bool:
-    """Whether this round of a method that does not block can send predictions."""
+    """Return whether this round can send predictions, given that its method does not block."""
     return method.overlaps(plan) and [stage.rule for stage in plan.stages] == ["mix"]
 
 
 def interleaves(method: Method) -> bool:
-    """Whether the parts of its means are interleaved; under every timing, to have the same bits."""
+    """Return whether the parts of a method's means are interleaved in stripes.
+
+    Backward finishes the model from its end, so a contiguous part would load one node's link while
+    the others are idle. All timings use the stripes, to have the same bits. A quantized sum depends
+    on its parts, so a state of an earlier release goes on with contiguous ones.
+    """
     return method.needs.replicated and method.standard_mixing
 
 
 def pipelined_chunk(layout: Layout) -> int:
-    """Bytes of an all-reduce's largest chunk: its second stage lags behind the first by one."""
+    """Return the bytes of an all-reduce's largest chunk; its second stage lags by one chunk."""
     return max(1 << 20, layout.nbytes // 64)
 
 
 class Source(Protocol):
-    """What an adapter knows during backward; its methods run on any thread."""
+    """Gives the engine what an adapter knows during backward; any thread may call it."""
 
     @property
     def intact(self) -> bool:
-        """After backward: whether the gradients are still those that were ready."""
+        """Whether, after backward, the gradients are still those that were reported as ready."""
 
     def is_averaged(self, field: int) -> bool:
-        """Whether the node's all-reduce of a field that is ready has ended."""
+        """Return whether the node's all-reduce of a field that is ready has ended."""
 
     def accepts(self, field: int) -> bool:
-        """Whether a field that is averaged may be sent now."""
+        """Return whether a field that is averaged may be sent now."""
 
     def read(self, chunk: Chunk, out: Bytes) -> None:
         """Write the predicted weights of a chunk, or its gradients; padding is zero."""
@@ -123,7 +128,7 @@ class ReadyChunks:
                 self._chunks_of[field].append(chunk)
 
     def batches(self, nbytes: float) -> Iterator[list[Chunk]]:
-        """The chunks that have become complete, about ``nbytes`` at a time."""
+        """Yield the chunks that have become complete, about ``nbytes`` at a time."""
         batch: list[Chunk] = []
         room = nbytes
         while self.fields and self.source.is_averaged(self.fields[0]):

@@ -305,7 +305,7 @@ class Engine:
         elif whole:
             self.rounds.forget()
         for flight in self.rounds.unmerged:
-            flight.spec.apart = flight.spec.ignored
+            flight.spec.keeps_own_values = flight.spec.ignored
         yield from self._drain()
         self._changes.before_broadcast(goes_on=whole and not edited and self.scheduler.begun)
 

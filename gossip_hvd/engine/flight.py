@@ -1,38 +1,38 @@
-"""One round on one rank: it starts, its chunks are admitted, it lands, and is polled to its end.
+"""Runs one round on one rank: its chunks are admitted, travel, are merged, and reach the node.
 
     admit ─► stage 0 ─► stage 1 ─► (copy back) ─► gather in the node
 
-Each chunk goes this way by itself. Timings differ only in when the two calls are made:
+Each chunk goes this way by itself. ``Rounds`` makes two calls, ``admit_remaining`` and then
+``start_merging``, and polls; ``flight_state.py`` has the states through which these lead, and
+``timing.py`` says when each timing makes the calls.
 
-    timing      admit                         land                  what travels
-    blocking    after the step                at once               the values, where they lie
-    backward    as gradients become ready     after the step        a prediction
-      a mean    the same                      after backward        a copy, summed as it arrives
-    delayed     as the last round is merged   after the next step   a snapshot
+The two stages of a mean of gradients run at the same time, and exact results are received in place.
+The stages of other rounds follow each other and share their buffers, which saves a shard of memory.
 
-Before it lands, a flight changes nothing of the model.
+A flight never gives up. If a peer is gone, the wire raises an error, the caller's wait times out,
+or a fault-tolerant job drops the flight (``elastic/engine.py``).
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import cast
 
-from gossip_hvd.buffer.device import Collector, Event, chunk_batches
+from gossip_hvd.buffer.device import Event
 from gossip_hvd.buffer.layout import Chunk, Span
 from gossip_hvd.buffer.memory import PlainMemory
-from gossip_hvd.buffer.mixing import Array, dtype_of
+from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.backward import BATCH, SHARDED, DeviceSource, ReadyChunks, Source
 from gossip_hvd.engine.chunks import Buffers, Posted, RangeCopy, pageable
+from gossip_hvd.engine.flight_state import FlightState
 from gossip_hvd.engine.gather import DeviceGather, Gather, gather_for
+from gossip_hvd.engine.gradient_copy import GradientCopy
 from gossip_hvd.engine.spec import RoundSpec
 from gossip_hvd.engine.stage import Final, StageRun
 from gossip_hvd.failures.waits import Facts
-from gossip_hvd.methods.plan import BACKWARD, DELAYED, GRADIENTS
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.exchange import Message
 
@@ -45,180 +45,149 @@ VERBS = {
     "request": "waits for the request of",
 }
 
-_unfinished: dict[int, Wire] = {}
-"""The wires of early rounds. One whose optimizer is deleted before the step keeps receives posted,
-so it must stay alive, or the next optimizer would be given its communicator."""
+_pinned_wires: dict[int, Wire] = {}
+"""Keeps alive the wires of rounds that have started during backward. If an optimizer is deleted
+before its step, receives stay posted, so the next optimizer must not get that communicator."""
 
 
 class Flight:
     """A round in progress.
 
     Args:
-        spec: of the round.
+        spec: describes the round.
         buffers: its staging memory, which flights that follow each other share.
-        source: of its chunks during backward; None if there is none.
+        source: gives the values of its chunks during backward; None if there is none.
 
     Attributes:
+        state: how far it is. A round without stages begins in ``GATHERING``.
         stages: those that have begun.
-        ready: the chunks of the source, which ``poll`` admits.
-        copy: the gradients that it averages in place of the model's; None for all other rounds.
-        done: whether nothing is left to do.
-        reported: whether the method has had its notes.
+        ready: finds the chunks whose gradients are ready, which ``poll`` admits.
     """
 
     def __init__(self, spec: RoundSpec, buffers: Buffers, source: Source | None = None) -> None:
-        self.spec = self._work = spec
-        self.buffers, ctx = buffers, spec.ctx
+        ctx, plan, rules = spec.ctx, spec.plan, spec.rules
+        self.spec, self.buffers = spec, buffers
+        self._rules, self._values, self._record = rules, ctx.values, ctx.record
+        self.state = FlightState.ADMITTING if plan.stages else FlightState.GATHERING
         self.stages: list[StageRun] = []
-        self.copy: RangeCopy | None = None
-        self.done = self.reported = self._landed = False
         self._final: deque[tuple[str, Chunk]] = deque()
         self._gather: Gather | DeviceGather | None = None
-        self._device = device = ctx.values.device
-        ctx.record.mark("round", spec.sequence, spec.plan.number, spec.plan)
+        self._device = ctx.values.device
+        self._record.mark("round", spec.sequence, plan.number, plan)
         # The host averages gradients, so those on a GPU are copied under every timing.
-        on_host = device is not None and spec.pipelined and not spec.plan.sparse
-        if on_host or (spec.timing == BACKWARD and not spec.predicted):
-            # Over a network the gather is worth a copy of all shards, so that it overlaps too.
-            own = Span(ctx.shard[0].start, ctx.shard[-1].stop)
-            span = Span(0, ctx.layout.nbytes) if ctx.spread else own
-            self.copy = buffers.copy_of(span, device.pinned if device else pageable)
-            self._work = replace(spec, ctx=ctx.on(self.copy))
-            if ctx.spread:
-                self._gather = Gather(self._work.ctx, spec.plan, spec.sequence)
-        if spec.plan.stages:
+        on_host = self._device is not None and spec.pipelined and not plan.sparse
+        self._copies = on_host or rules.copies_gradients
+        memory = self._allocate_copy() if self._copies else None
+        self._stage_spec = spec if memory is None else replace(spec, ctx=ctx.on(memory))
+        self._gathers_copy = self._copies and ctx.spread
+        if self._gathers_copy:
+            self._gather = Gather(self._stage_spec.ctx, plan, spec.sequence)
+        if plan.stages:
             self._begin_stage(buffers)
         if spec.pipelined:
             self._begin_stage(buffers.second)
-        if spec.predicted and ctx.wire.fragment and ctx.wire_dtype is None:
+        if rules.sends_prediction and ctx.wire.fragment and ctx.wire_dtype is None:
             # With latency a later request would queue behind bulk data, and the link pause.
             self.stages[0].request(sorted(self.stages[0].waiting, reverse=True))
-        self._unstored: Collector[Chunk] | None = None
-        if on_host:
-            copied = ctx.grid(spec.plan.stages[0].grid).cells if ctx.spread else self.held
-            self._unstored = Collector(chunk_batches(sorted(copied, key=lambda c: c.start)))
-        budget = SHARDED * ctx.layout.nbytes if ctx.sharded and spec.predicted else math.inf
-        self.ready = ReadyChunks(ctx.layout, self.held, source, budget) if source else None
-        if spec.timing == BACKWARD:
-            _unfinished[id(self)], ctx.record.early = ctx.wire, spec.sequence
+        self._copy: GradientCopy | None = None
+        if memory is not None:
+            copied = ctx.grid(plan.stages[0].grid).cells if ctx.spread else self.unadmitted
+            self._copy = GradientCopy(memory, ctx.values, copied)
+        budget = SHARDED * ctx.layout.nbytes if ctx.sharded and rules.sends_prediction else math.inf
+        self.ready = ReadyChunks(ctx.layout, self.unadmitted, source, budget) if source else None
+        if rules.starts_in_backward:
+            _pinned_wires[id(self)], self._record.early = ctx.wire, spec.sequence
 
-    @property
-    def held(self) -> list[Chunk]:
-        """The chunks that have not been admitted."""
-        waiting = self.stages[0].waiting.values() if self.stages else ()
-        return [states[0].format.place for states in waiting]
+    def _allocate_copy(self) -> RangeCopy:
+        # Over a network the gather is worth a copy of all shards, so that it overlaps too.
+        ctx = self.spec.ctx
+        own = Span(ctx.shard[0].start, ctx.shard[-1].stop)
+        span = Span(0, ctx.layout.nbytes) if ctx.spread else own
+        return self.buffers.copy_of(span, self._device.pinned if self._device else pageable)
 
-    def admit(self) -> None:
-        """The round is due: exchange all chunks that are held, as they are in memory now."""
-        self._admit_ready()
-        self.spec.ctx.record.early = None
-        if held := self.held:
-            self._enter(held)
+    # The calls of its owner --------------------------------------------------------------------
+
+    def admit_remaining(self) -> None:
+        """Admit all chunks that are left, as they are in memory now; the round is due."""
+        self._admit_ready_chunks()
+        self._record.early = None
+        if chunks := self.unadmitted:
+            self._admit_chunks(chunks)
+        self._update_state()
+
+    def admit_chunks_merged_by(self, previous: Flight) -> None:
+        """Admit the chunks that a flight with the same buffers has merged, since these are final.
+
+        So the link is not idle between two rounds, and a late chunk does not delay others. If the
+        two rounds use the buffers in different ways, nothing is admitted until all are merged.
+        """
+        if self.stages and previous.stages:
+            first = self.stages[0]
+            if free := first.freed_by(previous.stages[0]):
+                self._admit_to_stage(first, free)
+        if previous.state >= FlightState.GATHERING:
+            self.admit_remaining()
 
     def await_gradients(self) -> None:
-        """Backward has returned; wait until a GPU has computed it too."""
+        """Wait until a GPU has computed the backward pass that has returned on the host."""
         if self.ready and self._device:
             cast(DeviceSource, self.ready.source).wait()
 
-    def _admit_ready(self) -> None:
+    def start_merging(self) -> None:
+        """Merge what has arrived into the model now, and let ``poll`` merge the rest."""
+        if not self.stages:
+            return
+        spec, self.state = self.spec, self.state.to(FlightState.MERGING)
+        if spec.ctx.siblings and not self._gather and self.touches_model:
+            discards = spec.keeps_own_values
+            self._gather = gather_for(spec.ctx, spec.plan, spec.sequence, discards=discards)
+        self._deliver_final_chunks()
+        for stage in self.stages:
+            self._forward_chunks(stage, stage.start_merging())
+        self._update_state()
+
+    def poll(self) -> bool:
+        """Move the messages, and pass on complete chunks; return whether the flight is done."""
+        if self.state is not FlightState.DONE:
+            self._admit_ready_chunks()
+            self._advance()
+        return self.state is FlightState.DONE
+
+    def unpin_wire(self) -> None:
+        """Let its wire be freed; call it when its messages are complete, or the wire is closed."""
+        if _pinned_wires.pop(id(self), None) is not None:
+            self._record.early = None
+
+    def detach_from_engine(self) -> bool:
+        """Let go of a deleted engine's tensors; return whether polls can still complete it.
+
+        Peers wait for its messages. But nobody will admit the rest of a round from backward.
+        """
+        if self._rules.ends_in_next_step:  # It sends copies, so the tensors may be freed.
+            self._values.memory = PlainMemory()
+        return not self._rules.starts_in_backward
+
+    # The way of a chunk ------------------------------------------------------------------------
+
+    def _admit_ready_chunks(self) -> None:
         if self.ready and self.ready.fields:
             for batch in self.ready.batches(math.inf if self._device else BATCH):
-                self._enter(batch, self.ready.source)
-                self._move()
+                self._admit_chunks(batch, self.ready.source)
+                self._advance()
 
-    def _enter(self, chunks: Sequence[Chunk], source: Source | None = None) -> None:
-        """Give chunks to the first stage; ``source`` has their values, if not memory."""
+    def _admit_chunks(self, chunks: Sequence[Chunk], source: Source | None = None) -> None:
+        """Give chunks to the first stage; ``source`` has their values, if memory does not."""
         parts: Iterable[tuple[Sequence[Chunk], Event | None]] = [(chunks, None)]
-        if self.copy is not None:
-            parts = parts if self.spec.ignored else self._fill(self.copy, chunks, source)
+        if self._copy is not None:
+            parts = parts if self.spec.ignored else self._copy.fill(chunks, source)
             source = None
         for part, copied in parts:
             indices = [chunk.index for chunk in part]
             if self.spec.pipelined:  # Later a request for a mean would queue behind bulk data.
                 self.stages[1].request(indices)
-            self._admit(self.stages[0], indices, source, copied)
+            self._admit_to_stage(self.stages[0], indices, source, copied)
 
-    def _fill(
-        self, copy: RangeCopy, chunks: Sequence[Chunk], source: Source | None
-    ) -> Iterator[tuple[Sequence[Chunk], Event | None]]:
-        """Copy gradients; yields them in batches, each with the end of its copy from a GPU."""
-        if (device := self._device) is None:
-            for chunk in chunks:
-                if source:
-                    source.read(chunk, copy.of(chunk))
-                else:
-                    memory = self.spec.ctx.values.memory
-                    memory.read(GRADIENTS, chunk.start, chunk.stop, copy.of(chunk))
-            yield chunks, None
-            return
-        for batch in chunk_batches(chunks if source else sorted(chunks, key=lambda c: c.start)):
-            outs = [copy.of(chunk).view(dtype_of(chunk.dtype)) for chunk in batch]
-            if source:
-                values = partial(cast(DeviceSource, source).packed, batch)
-                yield batch, device.fetch_early(values, outs)
-            else:
-                yield batch, device.fetch(GRADIENTS, batch, outs, late=False)
-
-    def follow(self, ahead: Flight) -> None:
-        """Admit the chunks that a flight with the same buffers has merged, since these are final.
-
-        So the link is not idle between two rounds, and a late chunk does not delay others. If the
-        two rounds use the buffers in different ways, this waits until all chunks are merged.
-        """
-        if self.stages and ahead.stages and (free := self.stages[0].freed_by(ahead.stages[0])):
-            self._admit(self.stages[0], free)
-        if ahead.merged:
-            self.admit()
-
-    def land(self) -> None:
-        """Merge into the model: what has arrived now, the rest as it arrives."""
-        spec, self._landed = self.spec, True
-        if self.stages and spec.ctx.siblings and not self._gather and self.touches_model:
-            self._gather = gather_for(spec.ctx, spec.plan, spec.sequence, discards=spec.apart)
-        self._deliver()
-        for stage in self.stages:
-            self._pass_on(stage, stage.land())
-
-    def poll(self) -> bool:
-        """Move the messages, and pass on the chunks that are complete; True once it is done."""
-        if not self.done:
-            self._admit_ready()
-            self._move()
-        return self.done
-
-    def close(self) -> None:
-        """Its messages are complete, or its wire is closed."""
-        if _unfinished.pop(id(self), None) is not None:
-            self.spec.ctx.record.early = None
-
-    def _move(self) -> None:
-        for stage in self.stages:
-            if not stage.done:
-                self._pass_on(stage, stage.poll())
-        if len(self.stages) < len(self.spec.plan.stages) and self.stages[-1].done:
-            stage = self._begin_stage(self.buffers)
-            self._admit(stage, list(stage.waiting))
-        merged = self.merged
-        if self._gather is not None:
-            if merged:  # Some chunks take no part in the last stage.
-                self._gather.release_all()
-            gathered = self._gather.poll()
-            if self.copy is not None and self.spec.ctx.spread:
-                self._final += gathered
-                self._deliver()
-        if merged and (self._gather is None or self._gather.done):
-            self.done = True
-            self.spec.ctx.record("done", self.spec.sequence, len(self.stages))
-            self.close()
-
-    def _begin_stage(self, buffers: Buffers) -> StageRun:
-        stage = StageRun(self._work, len(self.stages), buffers, self.notes)
-        self.stages.append(stage)
-        if self._landed or self.copy is not None:
-            self._pass_on(stage, stage.land())
-        return stage
-
-    def _admit(
+    def _admit_to_stage(
         self,
         stage: StageRun,
         indices: Sequence[int],
@@ -226,96 +195,116 @@ class Flight:
         copied: Event | None = None,
     ) -> None:
         # Observers count a chunk's time from now on; until then the link may be idle.
-        for index in indices if self.spec.timing == BACKWARD else ():
-            self.spec.ctx.record("ready", self.spec.sequence, stage.index, index)
-        self._pass_on(stage, stage.admit(indices, source, copied))
+        for index in indices if self._rules.starts_in_backward else ():
+            self._record("ready", self.spec.sequence, stage.index, index)
+        self._forward_chunks(stage, stage.admit(indices, source, copied))
 
-    def _pass_on(self, stage: StageRun, final: Final) -> None:
+    def _begin_stage(self, buffers: Buffers) -> StageRun:
+        stage = StageRun(self._stage_spec, len(self.stages), buffers, self.notes)
+        self.stages.append(stage)
+        if self._copies or self.state >= FlightState.MERGING:  # A copy may change at any time.
+            self._forward_chunks(stage, stage.start_merging())
+        return stage
+
+    def _advance(self) -> None:
+        """Poll the stages and the gather once, and begin the next stage if it is due."""
+        for stage in self.stages:
+            if not stage.done:
+                self._forward_chunks(stage, stage.poll())
+        if len(self.stages) < len(self.spec.plan.stages) and self.stages[-1].done:
+            stage = self._begin_stage(self.buffers)
+            self._admit_to_stage(stage, list(stage.waiting))
+        self._update_state()
+        if self._gather is not None:
+            if self.state is FlightState.GATHERING:  # Some chunks take no part in the last stage.
+                self._gather.release_all()
+            gathered = self._gather.poll()
+            if self._gathers_copy:
+                self._final += gathered
+                self._deliver_final_chunks()
+            self._update_state()
+        if self.state is FlightState.GATHERING and (self._gather is None or self._gather.done):
+            self.state = self.state.to(FlightState.DONE)
+            self._record("done", self.spec.sequence, len(self.stages))
+            self.unpin_wire()
+
+    def _forward_chunks(self, stage: StageRun, final: Final) -> None:
         """Give the chunks that leave a stage to the next one, or to the model and the node."""
         if stage.index < len(self.spec.plan.stages) - 1:
             if (indices := [state.key[1] for state in final]) and self.spec.pipelined:
-                self._admit(self.stages[1], indices)
+                self._admit_to_stage(self.stages[1], indices)
             return
         grid = self.spec.plan.stages[-1].grid
         for state in final:
             self._final.append((state.slot, state.format.place))
-            if self._gather is not None and not self._landed:
+            if self._gather is not None and self.state < FlightState.MERGING:
                 self._gather.release(grid, *state.key)
-            self._deliver()
+            self._deliver_final_chunks()
 
-    def _deliver(self) -> None:
-        while self._landed and self._final:
+    def _deliver_final_chunks(self) -> None:
+        """Once the model may change, copy final chunks into it, and send them to the node."""
+        while self._final and self.state >= FlightState.MERGING:
             slot, chunk = self._final.popleft()
-            final = [chunk]
-            if self.copy is not None and self.touches_model:
-                final = self._copy_back(self.copy, chunk)
+            written = self._copy.write_back(chunk) if self._copy and self.touches_model else [chunk]
             if self._gather is not None:
-                for one in final:
+                for one in written:
                     self._gather.release(self.spec.plan.stages[-1].grid, slot, one.index)
-
-    def _copy_back(self, copy: RangeCopy, chunk: Chunk) -> list[Chunk]:
-        """Write a mean to the model; returns the chunks written, which on a GPU are a batch."""
-        if self._device is None or self._unstored is None:
-            self.spec.ctx.values.memory.write(GRADIENTS, chunk.start, chunk.stop, copy.of(chunk))
-            return [chunk]
-        if batch := self._unstored.add(chunk):
-            kind = dtype_of(chunk.dtype)
-            self._device.store(GRADIENTS, batch, [copy.of(one).view(kind) for one in batch])
-        return batch
 
     # How far it is -----------------------------------------------------------------------------
 
-    @property
-    def touches_model(self) -> bool:
-        """Whether it reads or writes the model's memory from now on."""
-        return self.copy is None or not self.spec.ignored
-
-    @property
-    def merged(self) -> bool:
-        """True once this rank's shard is mixed; the gather in the node may still run."""
-        if not self.spec.plan.stages:
-            return True
-        begun = self._landed and len(self.stages) == len(self.spec.plan.stages)
-        return begun and all(stage.done for stage in self.stages)
+    def _update_state(self) -> None:
+        """Make the transitions that follow from the progress of the stages."""
+        stages = self.stages
+        if self.state is FlightState.ADMITTING and not stages[0].waiting:
+            self.state = self.state.to(FlightState.IN_TRANSIT)
+        if self.state is FlightState.IN_TRANSIT:
+            gathered = self._gather is None or self._gather.done
+            if gathered and all(stage.exchange.done and not stage.fetching for stage in stages):
+                self.state = self.state.to(FlightState.ARRIVED)
+        all_begun = len(stages) == len(self.spec.plan.stages)
+        if self.state is FlightState.MERGING and all_begun and all(stage.done for stage in stages):
+            self.state = self.state.to(FlightState.GATHERING)
 
     @property
     def arrived(self) -> bool:
-        """True once it is done, or all its messages are complete and it waits to land."""
-        if self._landed or not self.stages:
-            return self.done
-        gathered = self._gather is None or self._gather.done
-        return gathered and all(s.exchange.done and not s.fetching for s in self.stages)
+        """Whether polls have nothing left to do: it waits for ``start_merging``, or is done."""
+        return self.state in (FlightState.ARRIVED, FlightState.DONE)
 
     @property
     def idle(self) -> bool:
-        """Whether nothing will happen until more chunks are admitted."""
-        waits = self.spec.timing == BACKWARD and self._gather is None
+        """Whether nothing will happen until backward makes more chunks ready."""
+        waits = self._rules.starts_in_backward and self._gather is None
         waits = waits and not (self.ready and self.ready.fields)
         return waits and all(stage.exchange.idle and not stage.fetching for stage in self.stages)
 
     @property
+    def unadmitted(self) -> list[Chunk]:
+        """The chunks that have not been admitted."""
+        waiting = self.stages[0].waiting.values() if self.stages else ()
+        return [states[0].format.place for states in waiting]
+
+    @property
+    def touches_model(self) -> bool:
+        """Whether it reads or writes the model's memory from now on."""
+        return not (self._copies and self.spec.ignored)
+
+    @property
     def notes(self) -> dict[int, Array]:
-        """Of the peers, by node."""
+        """The notes that peers have sent, by node."""
         return self.stages[-1].notes if self.stages else {}
 
     @property
-    def posted(self) -> Posted:
-        """What a late flight has sent."""
-        return self.stages[0].posted if self.stages else Posted.of(self.spec.note, [])
-
-    def retire(self) -> bool:
-        """Its engine has been deleted; returns whether to poll it to its end, since peers wait."""
-        if self.spec.timing == DELAYED:  # It sends copies, so the tensors may be freed.
-            self.spec.ctx.values.memory = PlainMemory()
-        return self.spec.timing != BACKWARD  # Nobody will admit the rest.
+    def sent_snapshot(self) -> Posted:
+        """What a delayed flight has sent; a checkpoint saves it."""
+        return self.stages[0].sent_snapshot if self.stages else Posted.of(self.spec.note, [])
 
     def moved(self) -> int:
-        """A number that changes with every event."""
-        return self.spec.ctx.record.count
+        """Return a number that changes with every event; a wait for it watches this."""
+        return self._record.count
 
     def facts(self) -> Facts:
-        """Who waits for whom."""
-        spec, ctx, record = self.spec, self.spec.ctx, self.spec.ctx.record
+        """Describe which message of which peer it waits for; a timeout reports this."""
+        spec, ctx, record = self.spec, self.spec.ctx, self._record
         current = next((stage for stage in self.stages if not stage.exchange.done), None)
         waiting: list[tuple[str, Message]] = [
             *(current.exchange.outstanding() if current else ()),

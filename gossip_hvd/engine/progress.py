@@ -46,8 +46,8 @@ class Polled(Protocol):
     def poll(self) -> bool:
         """Move its messages."""
 
-    def retire(self) -> bool:
-        """Its engine has been deleted; returns whether to go on polling it."""
+    def detach_from_engine(self) -> bool:
+        """Let go of a deleted engine's tensors; return whether polls can still complete it."""
 
 
 class Progress(Protocol):
@@ -165,7 +165,9 @@ class ThreadProgress:
                 self._poll()
                 idle = bool(self._flights) and all(flight.idle for flight in self._flights)
                 if self._retired:
-                    self._flights = [flight for flight in self._flights if flight.retire()]
+                    self._flights = [
+                        flight for flight in self._flights if flight.detach_from_engine()
+                    ]
                     if not self._flights:
                         return
             # It always sleeps, so that the program gets the lock.

@@ -1,7 +1,15 @@
-"""The rounds of one model on one rank: starts each, admits its chunks, and finishes it.
+"""Runs the rounds of one model on one rank: starts each, admits its chunks, and finishes it.
 
 ``Rounds.run`` does so for every timing and method. A round may have been started during backward,
 and a delayed one is finished by a later call.
+
+Delayed rounds follow each other chunk by chunk. A merged chunk is final, so it is sent for the next
+round at once, while other chunks are still awaited. So the link never pauses between two rounds,
+and a late peer delays its own chunks only. The values are those of rounds that wait for each other.
+
+With ``staleness`` a node whose peer is late starts its next round in buffers of its own, and merges
+each round when it has arrived or is too old. The ranks of a node vote on what has arrived, since
+their weights would differ otherwise.
 """
 
 from __future__ import annotations
@@ -21,6 +29,7 @@ from gossip_hvd.engine.backward import (
 )
 from gossip_hvd.engine.chunks import Buffers, Posted
 from gossip_hvd.engine.flight import Flight
+from gossip_hvd.engine.flight_state import FlightState
 from gossip_hvd.engine.gather import gather_for
 from gossip_hvd.engine.progress import CallerProgress, Progress, Steps
 from gossip_hvd.engine.rank_context import RankContext
@@ -81,7 +90,7 @@ class Rounds:
         """Set this rank's context and reset the method's state; flights are dropped."""
         for flight in self._in_flight:
             self.progress.release(flight)
-            flight.close()
+            flight.unpin_wire()
         method = self.method
         if method.needs.replicated:
             large = LARGE_IF_ROUNDED if method.needs.quantized else ctx.large
@@ -91,11 +100,12 @@ class Rounds:
         ctx.buffers += [Buffers() for _ in range(self.scheduler.beside + 1 - len(ctx.buffers))]
         self.ctx, self.flying, self.early, self.sequence, self.unpruned = ctx, [], None, 0, False
         self.origin = 0.0
+        self._unreported: set[int] = set()  # the flights whose notes the method has yet to get
         self.state = method.start(len(ctx.cluster.nodes), len(ctx.layout.segments), self._seed)
         self.vectors = Vectors.of(ctx, method, self.timing, self.staleness)
 
     def recut(self, saved_chunk: int | None, *, interleaved: bool) -> None:
-        """Go on with the chunks of a saved state; see ``RankContext``."""
+        """Use the chunk sizes of a saved state from now on; see ``RankContext``."""
         before, self.ctx = (
             self.ctx,
             self.ctx.recut(saved_chunk=saved_chunk, interleaved=interleaved),
@@ -104,7 +114,7 @@ class Rounds:
             self.vectors = Vectors.of(self.ctx, self.method, self.timing, self.staleness)
 
     def retime(self, method: Method, timing: str, wire_dtype: str | None) -> None:
-        """Go on with another timing and wire; all ranks must call, with nothing in flight."""
+        """Change the timing and the codec; all ranks must call, with nothing in flight."""
         reduced_late = self.method.reduces_late(self.timing)
         self.method, self._timing, self.scheduler = method, timing, self.scheduler.timed(timing)
         self.ctx = self.ctx.recut(wire_dtype=wire_dtype)
@@ -113,7 +123,7 @@ class Rounds:
 
     @property
     def timing(self) -> str:
-        """By the name that methods and stored states use."""
+        """The timing, by the name that methods and stored states use."""
         return of_method(self._timing)
 
     @property
@@ -132,7 +142,7 @@ class Rounds:
         return len(self.ctx.cluster.nodes) == 1 and self.scheduler.level
 
     def plan(self, number: int, state: State | None = None) -> Round:
-        """What this node sends and receives in a round; by default from the present state."""
+        """Return what this node sends and receives in a round, by default in the present state."""
         plan = self.method.plan(state or self.state, number, self.ctx.node)
         plan = self.scheduler.adjusted(plan, self.ctx.cluster.shares, self.ctx.node)
         return halved(plan) if self.ctx.fp16 else plan
@@ -148,26 +158,26 @@ class Rounds:
         if not self.early and self.backward and self.method.needs.replicated:
             self.start_early(context, None)
         early = self._take_early()
-        plan, ahead = yield from self._prepare(context, early.spec if early else None)
+        plan, previous = yield from self._prepare_round(context, early.spec if early else None)
         timing = DELAYED if self.scheduler.flies_late(plan) else BLOCKING
         flight, self.origin = early or self._start(plan, timing, context), 0.0
         # Admit the chunks that are left; behind a delayed round, each when that has merged it.
-        if ahead:
-            yield from self._merge(ahead, flight)
-        flight.admit()
-        if flight.copy is not None and early and not (yield from intact_everywhere(flight)):
-            yield from self._abandon(flight)
+        if previous:
+            yield from self._wait_until_merged(previous, flight)
+        flight.admit_remaining()
+        if flight.spec.rules.copies_gradients and not (yield from intact_everywhere(flight)):
+            yield from self._finish_without_merging(flight)
             flight = self._start(plan, timing, context)
-            flight.admit()
+            flight.admit_remaining()
         # Finish it, or else the delayed round before it.
-        if timing == DELAYED:
-            self._leave(flight)
-            yield from self._finish(ahead) if ahead else ()
+        if flight.spec.rules.ends_in_next_step:
+            self._poll_in_background(flight)
+            yield from self._wait_until_done(previous) if previous else ()
         else:
-            flight.land()
-            yield from self._finish(flight)
+            flight.start_merging()
+            yield from self._wait_until_done(flight)
 
-    def _prepare(
+    def _prepare_round(
         self, context: Context, started: RoundSpec | None
     ) -> Generator[Subject, None, tuple[Round, Flight | None]]:
         """Merge older rounds, plan and count the next one, and load its values.
@@ -176,17 +186,17 @@ class Rounds:
             The plan, and the delayed flight that is still being merged; None if there is none.
         """
         method, number = self.method, self.number
-        ahead = yield from self._land_older()
+        previous = yield from self._merge_older_flights()
         self.state = started.state if started else method.observe(self.state, number, context)
         plan = started.plan if started else self.plan(number)
         self.scheduler = self.scheduler.done(Action("post", number))
         if not self.scheduler.flies_late(plan):  # It needs all older rounds in the weights.
-            yield from self._bring_in(self.flying)
-            yield from self._finish(ahead) if ahead else ()
-            ahead = None
-        self.ctx.values.memory.load((*(() if ahead else method.writes), *method.reads))
-        self._prune(plan)
-        return plan, ahead
+            yield from self._finish_flights(self.flying)
+            yield from self._wait_until_done(previous) if previous else ()
+            previous = None
+        self.ctx.values.memory.load((*(() if previous else method.writes), *method.reads))
+        self._clear_pruned_entries(plan)
+        return plan, previous
 
     def _start(
         self,
@@ -202,60 +212,64 @@ class Rounds:
         (ctx, method), state = on or (self.ctx, self.method), state or self.state
         note = np.asarray(method.note(state, plan.number, context or Context()), np.float64)
         self.sequence += 1
+        if on is None:  # Other means are no rounds of the method.
+            self._unreported.add(self.sequence)
         taken = [flight.buffers for flight in self.flying]
         free = next(buffers for buffers in ctx.buffers if buffers not in taken)
         return Flight(
             RoundSpec(ctx, method, state, plan, self.sequence, timing, note), free, source
         )
 
-    def _leave(self, flight: Flight) -> None:
+    def _poll_in_background(self, flight: Flight) -> None:
         """Let a flight travel while the program computes."""
         self.flying.append(flight)
         self.progress.take(flight)
 
-    def _land(self, flight: Flight) -> Flight:
-        """Take over a flight that has travelled meanwhile, and start to merge its chunks."""
+    def _take_over(self, flight: Flight) -> Flight:
+        """Take a flight back from the background, and start to merge it unless it already does."""
         self.progress.release(flight)
         self.flying.remove(flight)
         if flight.spec.late:
             self.ctx.values.memory.load(self.method.writes)
-            self._prune(flight.spec.plan)
-            flight.land()
+            self._clear_pruned_entries(flight.spec.plan)
+            flight.start_merging()
         return flight
 
-    def _merge(self, flight: Flight, following: Flight | None = None) -> Steps:
-        """Wait until this rank's shard is merged; the next flight follows chunk by chunk."""
+    def _wait_until_merged(self, flight: Flight, following: Flight | None = None) -> Steps:
+        """Wait until this rank's shard is merged, and admit each merged chunk to ``following``."""
         if following:
-            following.follow(flight)
-        while not (flight.poll() or flight.merged):
+            following.admit_chunks_merged_by(flight)
+        while not flight.poll() and flight.state < FlightState.GATHERING:
             self.poll()
             if following:
-                following.follow(flight)
+                following.admit_chunks_merged_by(flight)
                 following.poll()
             yield flight
         if following:
-            following.follow(flight)
-        self._report(flight)
+            following.admit_chunks_merged_by(flight)
+        self._report_notes(flight)
 
-    def _finish(self, flight: Flight) -> Steps:
+    def _wait_until_done(self, flight: Flight) -> Steps:
         """Wait until a flight is merged, and the ranks of the node have each other's shards."""
         while not flight.poll():
             self.poll()
             yield flight
-        self._report(flight)
+        self._report_notes(flight)
         if flight.touches_model:
             flight.spec.ctx.values.memory.save(flight.spec.plan.slots)
 
-    def _report(self, flight: Flight) -> None:
-        """Pass the notes to the method, once."""
+    def _report_notes(self, flight: Flight) -> None:
+        """Pass the notes of a flight's peers to the method, unless it has had them."""
         spec = flight.spec
+        if spec.sequence not in self._unreported:
+            return
+        self._unreported.remove(spec.sequence)
         # Nodes with a shared model must agree on the next plan.
-        if not flight.reported and (self.method.needs.shared or not spec.ignored):
-            flight.reported = True
+        if self.method.needs.shared or not spec.ignored:
             self.state = self.method.finish(self.state, spec.plan, spec.note, flight.notes)
 
-    def _prune(self, plan: Round) -> None:
-        """Before the first exchange or merge of a step; the weights are loaded."""
+    def _clear_pruned_entries(self, plan: Round) -> None:
+        """Clear the method's arrays where the loaded weights are zero, once in a step."""
         if self.unpruned and plan.stages and self.scheduler.stepping is not None:
             self.unpruned = False
             self.ctx.values.prune()
@@ -272,7 +286,7 @@ class Rounds:
             self.progress.take(self.early)
 
     def admit_ready(self, fields: Iterable[int]) -> None:
-        """The gradients of these fields are final."""
+        """Let the round from backward send these fields, whose gradients are final."""
         if self.early and self.early.ready:
             self.early.ready.fields.extend(fields)
             self.progress.wake()
@@ -287,18 +301,18 @@ class Rounds:
             self.progress.take(self.early)
 
     def _take_early(self) -> Flight | None:
-        """The round that has started during backward, which the caller polls from now on."""
+        """Return the round that has started during backward; the caller polls it from now on."""
         early, self.early = self.early, None
         if early:
             self.progress.release(early)
         return early
 
-    def _abandon(self, flight: Flight) -> Steps:
+    def _finish_without_merging(self, flight: Flight) -> Steps:
         """Complete a flight's messages, and change nothing."""
-        flight.spec.ignored = flight.spec.apart = True
-        flight.admit()
-        flight.land()
-        yield from self._finish(flight)
+        flight.spec.ignored = flight.spec.keeps_own_values = True
+        flight.admit_remaining()
+        flight.start_merging()
+        yield from self._wait_until_done(flight)
 
     # Flights that travel while the program computes --------------------------------------------
 
@@ -307,61 +321,61 @@ class Rounds:
         return [*self.flying, self.early] if self.early else self.flying
 
     def poll(self) -> None:
-        """Poll them once, unless a thread does it."""
+        """Poll all flights once, unless a thread does it."""
         if isinstance(self.progress, CallerProgress):
             for flight in self._in_flight:
                 self.progress.arrived(flight)
 
     @property
     def unmerged(self) -> list[Flight]:
-        """Those that will change the weights."""
+        """The flights in the background that will change the weights."""
         return [flight for flight in self._in_flight if flight.spec.late]
 
     def forget(self) -> None:
-        """Merge nothing of them, nor what has been merged into a copy: the weights are replaced."""
+        """Ignore the results of all unmerged flights and of deferred rounds; for new weights."""
         self.ctx.values.undefer(commit=False)
         for flight in self.unmerged:
             flight.spec.ignored = True
         self.state = self.method.levelled(self.state)
 
     def arrived(self) -> Generator[Subject, None, list[Flight]]:
-        """Those that have arrived on all ranks of the node."""
+        """Return the flights in the background that have arrived on all ranks of the node."""
         found = [self.progress.arrived(flight) for flight in self.flying]
         if self.ctx.siblings and self.flying:
             found = yield from unanimous_in_node(self.ctx, self.sequence + 1, found, self.poll)
         return [flight for flight, yes in zip(self.flying, found, strict=True) if yes]
 
-    def _land_older(self) -> Generator[Subject, None, Flight | None]:
-        """Merge all that may not stay in flight; returns one that the next round can follow."""
+    def _merge_older_flights(self) -> Generator[Subject, None, Flight | None]:
+        """Merge the flights that may not stay; return one that the next round can follow."""
         if self.scheduler.beside:
             arrived, must_merge = (yield from self.arrived()), self.scheduler.must_merge
             due = [f for f in self.flying if f in arrived or must_merge(f.spec.plan.number)]
-            yield from self._bring_in(due)
+            yield from self._finish_flights(due)
         if self.scheduler.beside or not self.flying:
             return None
-        ahead = self._land(self.flying[0])
-        if ahead.spec.note.size:  # The next plan may depend on notes.
-            yield from self._merge(ahead)
-        self._report(ahead)
-        return ahead
+        previous = self._take_over(self.flying[0])
+        if previous.spec.note.size:  # The next plan may depend on notes.
+            yield from self._wait_until_merged(previous)
+        self._report_notes(previous)
+        return previous
 
-    def _bring_in(self, flights: Sequence[Flight]) -> Steps:
+    def _finish_flights(self, flights: Sequence[Flight]) -> Steps:
         for flight in tuple(flights):
-            yield from self._finish(self._land(flight))
+            yield from self._wait_until_done(self._take_over(flight))
 
     def merge_all(self) -> Steps:
         """Complete all that is in flight; all ranks must call."""
         if early := self._take_early():  # It is not due, so its backward has raised.
             if early.spec.predicted:
                 self.ctx.values.memory.load(self.method.writes)
-            yield from self._abandon(early)
-        yield from self._bring_in(self.flying)
+            yield from self._finish_without_merging(early)
+        yield from self._finish_flights(self.flying)
 
     @property
     def posted(self) -> Posted | None:
         """What the newest delayed round has sent; None if none is in flight."""
         spec = self.flying[-1].spec if self.flying else None
-        return self.flying[-1].posted if spec and spec.late and not spec.ignored else None
+        return self.flying[-1].sent_snapshot if spec and spec.late and not spec.ignored else None
 
     def post_again(self, posted: Posted) -> None:
         """Send again what the last round of a stopped job had sent; all ranks must call."""
@@ -372,10 +386,11 @@ class Rounds:
             self.ctx, self.method, self.state, plan, self.sequence, DELAYED, posted.note
         )
         flight = Flight(spec, self.ctx.buffers[0])
+        self._unreported.add(self.sequence)
         for stage in flight.stages[:1]:
-            stage.repeat(posted)
-        flight.admit()
-        self._leave(flight)
+            stage.resend(posted)
+        flight.admit_remaining()
+        self._poll_in_background(flight)
 
     # Means of other values than the model's ----------------------------------------------------
 
@@ -408,9 +423,8 @@ class Rounds:
 
     def _start_mean(self, ctx: RankContext, method: Method, plan: Round) -> Flight:
         flight = self._start(plan, BLOCKING, on=(ctx, method))
-        flight.reported = True  # It is no round of the method.
-        flight.admit()
-        flight.land()
+        flight.admit_remaining()
+        flight.start_merging()
         return flight
 
     def _start_vector(self, vectors: Vectors, key: str, number: int) -> None:
@@ -418,7 +432,7 @@ class Rounds:
         self.flying.append(self._start_mean(ctx, method, method.plan(self.state, number, ctx.node)))
 
     def _average_vectors(self, vectors: Vectors) -> Steps:
-        """A round in which the method computes the gradient from the means of its vectors."""
+        """Run a round in which the method computes the gradient from the means of its vectors."""
         memory, number = self.ctx.values.memory, self.number
         self.scheduler = self.scheduler.done(Action("post", number))
         memory.load([GRADIENTS])
@@ -426,7 +440,7 @@ class Rounds:
             if key is not WAIT:
                 self._start_vector(vectors, key, number)
                 continue
-            flights = [self._land(flight) for flight in tuple(self.flying)]
+            flights = [self._take_over(flight) for flight in tuple(self.flying)]
             while waiting := [flight for flight in flights if not flight.poll()]:
                 yield waiting[0]
         memory.save([GRADIENTS])

@@ -9,8 +9,9 @@ from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.chunks import Key
 from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.engine.timing import rules_for
 from gossip_hvd.methods.contract import Method, State
-from gossip_hvd.methods.plan import BACKWARD, DELAYED, GRADIENTS, Round
+from gossip_hvd.methods.plan import GRADIENTS, Round
 
 
 @dataclass(eq=False)
@@ -27,8 +28,9 @@ class RoundSpec:
         note: this node's.
         ignored: whether the weights were replaced meanwhile. Then the messages still arrive, since
             peers need theirs, but nothing is mixed.
-        apart: whether the ranks of the node may have different weights, as before a broadcast of
-            what one has loaded. Then none takes the others' shards.
+        keeps_own_values: whether the ranks of the node may have different weights, as before a
+            broadcast of what one has loaded. Then none takes the others' shards.
+        rules: what follows from its timing.
         predicted: whether it sends predictions of the values that it is merged into.
         late: whether it sends a snapshot, and is merged in difference form after a local step.
         standard: whether the method's ``message`` and ``apply`` are those of ``Method``.
@@ -45,11 +47,11 @@ class RoundSpec:
     timing: str
     note: Array
     ignored: bool = False
-    apart: bool = False
+    keeps_own_values: bool = False
 
     def __post_init__(self) -> None:
-        self.predicted = self.timing == BACKWARD and not self.plan.is_mean
-        self.late = self.predicted or self.timing == DELAYED
+        self.rules = rules_for(self.timing, self.plan)
+        self.predicted, self.late = self.rules.sends_prediction, self.rules.merges_difference
         self.standard = self.predicted or self.method.standard_mixing
         self.pipelined = self.standard and self.plan.is_mean and self.plan.slots == (GRADIENTS,)
         self.pipelined |= self.plan.sparse and len(self.plan.stages) == 2

@@ -1,4 +1,14 @@
-"""One stage of a round on one rank: requests, sends and mixes its chunks, each when it can."""
+"""Runs one stage of a round on one rank: requests, sends and mixes its chunks, each when it can.
+
+A chunk is mixed when it has arrived and, if it was sent in place, its own send is complete: a
+buffer in flight must not change. So a blocking round with one peer in float32 needs one shard of
+extra memory to receive into, and a copy of the small chunks. Other timings, quantization and
+several peers add a snapshot, a quantized copy or more shards.
+
+A sparse sum touches messages only. Its first stage sends each node's encoded ``message`` to the
+chunk's owner, and its second the encoded sum to all. Neither changes the model, so both can travel
+during the next step; ``apply`` runs when merging starts.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +30,7 @@ from gossip_hvd.engine.device_stage import DeviceStage
 from gossip_hvd.engine.merging import Merging, too_large
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.spec import RoundSpec
-from gossip_hvd.methods.plan import BACKWARD, DELAYED, SHARED_SLOTS, Stage, Transfer
+from gossip_hvd.methods.plan import SHARED_SLOTS, Stage, Transfer
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 
 Final = Iterator[ChunkState]
@@ -28,7 +38,7 @@ Final = Iterator[ChunkState]
 
 
 def chunks_of(ctx: RankContext, stage: Stage) -> dict[int, list[ChunkState]]:
-    """This rank's part of a stage: by index, the slots of each chunk with the ranks they visit."""
+    """Return this rank's chunks of a stage by index: each slot, with the ranks it visits."""
     found: dict[int, list[ChunkState]] = {}
     known: dict[Key, ChunkState] = {}
 
@@ -48,7 +58,7 @@ def chunks_of(ctx: RankContext, stage: Stage) -> dict[int, list[ChunkState]]:
 
 
 class StageRun:
-    """The messages of one stage, and how far each chunk is.
+    """Moves the messages of one stage, and tracks how far each chunk is.
 
     Args:
         spec: of the round.
@@ -76,11 +86,13 @@ class StageRun:
         self.waiting = dict(self.chunks)
         self.fetching: deque[tuple[list[ChunkState], Event]] = deque()
         self.open: dict[Key, ChunkState] = {}
-        # A chunk's change is computed on arrival, unless the merge needs ŷ and r apart, or the
-        # changes would take one more shard of a sharded model.
-        apart = spec.predicted if ctx.wire_dtype is None else ctx.sharded
-        self._precomputes = spec.late and spec.method.linear and stage.rule == "mix" and not apart
-        self._sizes, self._laid = self._needed(), False
+        # A chunk's change is computed on arrival, unless the merge needs ŷ and r separately, or
+        # the changes would take one more shard of a sharded model.
+        needs_parts = spec.predicted if ctx.wire_dtype is None else ctx.sharded
+        self._precomputes = (
+            spec.late and spec.method.linear and stage.rule == "mix" and not needs_parts
+        )
+        self._sizes, self._buffers_laid = self._buffer_sizes(), False
         # Notes travel first: the merge of a chunk needs those of its senders.
         rooms, tag = rooms_for_notes(stage, spec.note), tag_of("note", spec.sequence, index)
         self.notes, self._missing_notes = {**notes, **rooms}, set(rooms)
@@ -93,7 +105,7 @@ class StageRun:
             purpose=(spec.plan.number, stage.rule),
             ordered=spec.predicted,
             # Backward finishes the shards one after the other, so the ranks take turns.
-            sharers=1 if spec.timing == BACKWARD else ctx.uplink_ranks,
+            sharers=1 if spec.rules.starts_in_backward else ctx.uplink_ranks,
             asking=ctx.asking,
             sending=ctx.sending,
             record=ctx.record,
@@ -117,7 +129,7 @@ class StageRun:
 
     @property
     def done(self) -> bool:
-        """Whether all is sent and mixed."""
+        """Whether all chunks are sent and mixed."""
         return self._outbox.merging and self.exchange.done and not (self.open or self.fetching)
 
     def request(self, indices: Iterable[int]) -> None:
@@ -140,26 +152,26 @@ class StageRun:
         self._lay_buffers()
         # What backward has not predicted is admitted after the step, and needs no snapshot.
         self._outbox.read = source.read if source else None
-        self._outbox.late = self._spec.timing == DELAYED or source is not None
+        self._outbox.late = self._spec.rules.ends_in_next_step or source is not None
         batches: Iterable[tuple[list[ChunkState], Event | None]] = [(states, copied)]
         if self._device:
             sent = self._device.fetch([*filter(self._is_sent, states)], cast(DeviceSource, source))
             batches = [([state for state in states if not self._is_sent(state)], None), *sent]
         for batch, event in batches:
             if event is None:
-                yield from self._exchange(batch)
+                yield from self._request_and_send(batch)
                 continue
             self.fetching.append((batch, event))
             for state in batch:  # They are neither merged nor free until they have been sent.
                 state.missing, state.pending = state.missing + 1, state.pending + 1
 
-    def land(self) -> Final:
+    def start_merging(self) -> Final:
         """Mix what has arrived now, and the rest as it arrives."""
         self._outbox.merging = True
         for coder in self._coders.values():
             coder.land()
         for state in [state for state in self.open.values() if not state.missing]:
-            yield from self._mix(state)
+            yield from self._merge_chunk(state)
 
     def poll(self) -> Final:
         """Move the messages, and mix the chunks that are complete."""
@@ -167,43 +179,43 @@ class StageRun:
             batch, _ = self.fetching.popleft()
             for state in batch:
                 state.missing, state.pending = state.missing - 1, state.pending - 1
-            yield from self._exchange(batch)
+            yield from self._request_and_send(batch)
         for what, message in self.exchange.poll():
-            for state in self._waiting_for(what, message):
+            for state in self._count_completed(what, message):
                 state.missing -= 1
                 if state.missing:
                     continue
                 if self._outbox.merging:
-                    yield from self._mix(state)
+                    yield from self._merge_chunk(state)
                 else:
                     self._merging.prepare(state)
         yield from map(self._mixed, self._device.merged() if self._device else ())
 
-    def freed_by(self, ahead: StageRun) -> list[int]:
-        """The waiting chunks that a stage with the same buffers has sent and merged."""
-        grids = {one._spec.plan.stages[one.index].grid for one in (self, ahead)}
-        if len(grids) > 1 or self._sizes != ahead._sizes:
+    def freed_by(self, previous: StageRun) -> list[int]:
+        """Return the waiting chunks that a stage with the same buffers has sent and merged."""
+        grids = {one._spec.plan.stages[one.index].grid for one in (self, previous)}
+        if len(grids) > 1 or self._sizes != previous._sizes:
             return []
-        free = [i for i in self.waiting if not any(s.pending for s in ahead.chunks[i])]
+        free = [i for i in self.waiting if not any(s.pending for s in previous.chunks[i])]
         if self._device and free:
             free = self._device.in_whole_batches(free)
-        copied = {state.key for i in free for state in ahead.chunks[i] if state.renewed}
+        copied = {state.key for i in free for state in previous.chunks[i] if state.renewed}
         self._outbox.copied |= copied
         return free
 
     @property
-    def posted(self) -> Posted:
-        """What it has sent of a snapshot."""
+    def sent_snapshot(self) -> Posted:
+        """The snapshot that a delayed stage has sent."""
         for state in self.states:
             self._coders[state.format.kind].finish(state)
         return Posted.of(self._spec.note, self.states)
 
-    def repeat(self, posted: Posted) -> None:
+    def resend(self, posted: Posted) -> None:
         """Let ``admit`` send what a stopped job had sent."""
         self._outbox.before = posted.by_chunk(self.states)
 
-    def _needed(self) -> tuple[dict[Key, int], dict[Key, int]]:
-        """Bytes to receive into, and for a copy of each chunk that cannot be sent in place."""
+    def _buffer_sizes(self) -> tuple[dict[Key, int], dict[Key, int]]:
+        """Return each chunk's bytes to receive into, and to copy to if it is not sent in place."""
         incoming, outgoing, spec = {}, {}, self._spec
         means_arrive = self.index > 0 and spec.pipelined
         for state in self.states:
@@ -217,33 +229,37 @@ class StageRun:
         return incoming, outgoing
 
     def _lay_buffers(self) -> None:
-        if not self._laid:  # Until now the buffers may have been another flight's.
+        if not self._buffers_laid:  # Until now the buffers may have been another flight's.
             self._buffers.lay(*self._sizes)
-            self._laid = True
+            self._buffers_laid = True
 
     def _request(self, states: Iterable[ChunkState]) -> None:
         if states := [state for state in states if state.key not in self.open]:
             self._lay_buffers()
-        if messages := [message for state in states for message in self._receives(state)]:
+        if messages := [
+            message for state in states for message in self._messages_to_receive(state)
+        ]:
             self.exchange.receive(messages)
 
-    def _exchange(self, states: Sequence[ChunkState]) -> Final:
+    def _request_and_send(self, states: Sequence[ChunkState]) -> Final:
         """Request and send chunks whose values the host can read."""
         # Peers learn that they may send before this rank copies what it sends itself.
         self._request(states)
-        self.exchange.send([message for state in states for message in self._sends(state)])
+        self.exchange.send(
+            [message for state in states for message in self._messages_to_send(state)]
+        )
         for state in states:
             if state.key not in self.open:
                 yield state
             elif self._outbox.merging and not state.missing:
-                yield from self._mix(state)
+                yield from self._merge_chunk(state)
 
     def _is_sent(self, state: ChunkState) -> bool:
         """Return whether the chunk needs a message, if only for this rank's own use."""
         needed = self._spec.late or self._coders[state.format.kind].needs_copy
         return needed or bool(state.destinations)
 
-    def _receives(self, state: ChunkState) -> list[Message]:
+    def _messages_to_receive(self, state: ChunkState) -> list[Message]:
         if not state.sources:
             return []
         self.open[state.key] = state
@@ -264,10 +280,10 @@ class StageRun:
             state.room = room[: form.size * form.wide.itemsize].view(form.wide)
         return messages
 
-    def _sends(self, state: ChunkState) -> list[Message]:
+    def _messages_to_send(self, state: ChunkState) -> list[Message]:
         messages, coder = [], self._coders[state.format.kind]
         if self._is_sent(state):
-            data, tag = self._put_out(state), self._tag(state)
+            data, tag = self._outgoing_bytes(state), self._tag(state)
             messages = [coder.message(state, peer, tag, data) for peer in state.destinations]
             if state.copy is not None:
                 self.open[state.key] = state
@@ -276,8 +292,8 @@ class StageRun:
         state.pending += len(messages) + (state.key in self.open)
         return messages
 
-    def _put_out(self, state: ChunkState) -> Bytes:
-        """The message to send: in place if nothing changes it meanwhile, otherwise a copy."""
+    def _outgoing_bytes(self, state: ChunkState) -> Bytes:
+        """Return the bytes to send: in place if nothing changes them meanwhile, else a copy."""
         if self._device and state.fetching:
             return self._device.messages.pop(state.key)
         try:
@@ -289,7 +305,7 @@ class StageRun:
         slot, index = state.key
         return tag_of("data", self._spec.sequence, self.index, index, SHARED_SLOTS.index(slot))
 
-    def _waiting_for(self, what: str, message: Message) -> list[ChunkState]:
+    def _count_completed(self, what: str, message: Message) -> list[ChunkState]:
         """Count a complete message; returns the chunks whose merge has waited for it."""
         if isinstance(message, NoteMessage):
             node = message.node
@@ -303,7 +319,7 @@ class StageRun:
         state.pending -= what == "send"
         return [state] if what != "send" or state.in_place else []
 
-    def _mix(self, state: ChunkState) -> Final:
+    def _merge_chunk(self, state: ChunkState) -> Final:
         """Merge a chunk whose messages are complete; a GPU does so once its batch is."""
         if state.format.kind == "sparse":  # Peers need the sum, even if this node ignores it.
             self._coders["sparse"].read(state)
@@ -329,13 +345,13 @@ class NoteMessage(Message):
 
 
 def rooms_for_notes(stage: Stage, like: Array) -> dict[int, Array]:
-    """A buffer for the note of each node that sends, by node; none if notes are empty."""
+    """Return a buffer for the note of each node that sends; none if notes are empty."""
     nodes = dict.fromkeys(t.peer for t in stage.receives) if like.size else ()
     return {node: np.empty_like(like) for node in nodes}
 
 
 def notes_to_receive(ctx: RankContext, notes: dict[int, Array], tag: int) -> list[NoteMessage]:
-    """A message from one rank of each of these nodes."""
+    """Return a message from one rank of each of these nodes, to receive its note."""
     nodes = ctx.cluster.nodes
     return [
         NoteMessage(nodes[node][ctx.index % len(nodes[node])], tag, note.view(np.uint8), node=node)
@@ -344,7 +360,7 @@ def notes_to_receive(ctx: RankContext, notes: dict[int, Array], tag: int) -> lis
 
 
 def notes_to_send(ctx: RankContext, stage: Stage, note: Array, tag: int) -> list[Message]:
-    """This node's note, unless it is empty, to the ranks that are paired with this one."""
+    """Return the messages with this node's note for the ranks that are paired with this one."""
     if not note.size:
         return []
     return [

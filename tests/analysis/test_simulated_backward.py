@@ -26,11 +26,11 @@ def early(monkeypatch):
     """Counts the chunks that have left during backward, by the kind of their round."""
     counts = Counter()
 
-    def enter(self, chunks, read=None, itself=Flight._enter):
+    def enter(self, chunks, read=None, itself=Flight._admit_chunks):
         counts["mean" if self.spec.plan.is_mean else "gossip"] += len(chunks) if read else 0
         itself(self, chunks, read)
 
-    monkeypatch.setattr(Flight, "_enter", enter)
+    monkeypatch.setattr(Flight, "_admit_chunks", enter)
     return counts
 
 

@@ -55,7 +55,7 @@ class Run:
             self.optimizer.zero_grad()
             (backward or (lambda run: run.loss().backward()))(self)
             early = self.optimizer.gossip.engine.rounds.early
-            self.early.append(early is not None and not early.held)
+            self.early.append(early is not None and not early.unadmitted)
             if between:
                 between(self)
             (step or (lambda run: run.optimizer.step()))(self)
@@ -323,7 +323,7 @@ def test_a_step_with_a_closure_is_predicted(rank: Rank) -> None:
         def closure():
             run.loss().backward()
             early = run.optimizer.gossip.engine.rounds.early
-            sent.append(early is not None and not early.held)
+            sent.append(early is not None and not early.unadmitted)
 
         run.optimizer.step(closure)
 
