@@ -283,7 +283,7 @@ class ElasticNodes(FixedNodes):
         if action.kind == "post":
             yield from round_()
             return
-        if action.kind == "level":
+        if action.kind == "resynchronize":
             yield from self.resynchronize()
         self._control.apply_action(action)
 

@@ -50,17 +50,17 @@ class EngineControl:
 
     def regroup(self, start: int, *, together: bool = False) -> None:
         """Count rounds among other nodes, whose first common round is ``start``."""
-        self._rounds.scheduler = self._rounds.scheduler.among(start, together=together)
+        self._rounds.scheduler = self._rounds.scheduler.regrouped(start, together=together)
 
     @property
     def synchronized(self) -> bool:
         """Whether the present nodes have begun from equal weights."""
-        return self._rounds.scheduler.level
+        return self._rounds.scheduler.synchronized
 
     def mark_synchronized(self) -> None:
         """Record that all nodes have taken the mean of their weights, and begin the method."""
         rounds = self._rounds
-        rounds.scheduler = rounds.scheduler.levelled()
+        rounds.scheduler = rounds.scheduler.resynchronized()
         if not rounds.alone:
             self.apply_action(Action("begin", rounds.number))
 
@@ -80,7 +80,7 @@ class EngineControl:
 
     def is_delayed(self, plan: Round) -> bool:
         """Return whether this round would travel during the next step."""
-        return self._rounds.scheduler.flies_late(plan)
+        return self._rounds.scheduler.is_delayed(plan)
 
     @property
     def plan_in_flight(self) -> Round | None:

@@ -99,7 +99,7 @@ class Engine:
         if not (self.rounds.early or self._backward_blocks):
             if self.tuner:
                 self.tuner.backward_begins()
-            idle = not (self.pending or self.defers or self.alone) and self.scheduler.level
+            idle = not (self.pending or self.defers or self.alone) and self.scheduler.synchronized
             if self.backward and idle and self.membership.may_start(self.number):
                 self.rounds.start_early(self._method_context(), source)
             self._backward_blocks = not self.rounds.early
@@ -148,7 +148,7 @@ class Engine:
         return self.membership.guard(self._after_step(), self._after_step)
 
     def _after_step(self) -> Steps:
-        if self.rounds.vectors and self.scheduler.stepping is not None:
+        if self.rounds.vectors and self.in_step:
             self.rounds.vectors.reducer.stepped()
         actions = list(self.scheduler.actions("after_step"))
         if actions and actions[0].kind == "after_step":  # The method's hook completes the step.
@@ -157,9 +157,9 @@ class Engine:
 
     def step_failed(self) -> bool:
         """End a step that has raised; return whether the method had changed the weights for it."""
-        stepping, self.rounds.scheduler = self.scheduler.stepping, self.scheduler.between_steps()
+        was_in_step, self.rounds.scheduler = self.in_step, self.scheduler.between_steps()
         self._changes.lead.cancel()
-        return stepping is not None and bool({*self.method.hooks} - {"begin"}) and not self.alone
+        return was_in_step and bool({*self.method.hooks} - {"begin"}) and not self.alone
 
     def replaced(self) -> None:
         """Forget what belongs to the old weights, after the program has replaced them."""
@@ -173,11 +173,11 @@ class Engine:
     def _run_actions(self, actions: Iterable[Action]) -> Steps:
         late = False
         for action in actions:
-            if action.patient and self.rounds.flying:
+            if action.may_wait and self.rounds.flying:
                 late = late or not (yield from self.rounds.arrived())
             if action.kind not in ROUNDS:
                 self._apply_action(action)
-            elif not (late and action.patient):
+            elif not (late and action.may_wait):
                 yield from self.membership.run(action, self._run_round)
 
     def _run_round(self) -> Steps:
@@ -189,7 +189,7 @@ class Engine:
 
     def _apply_action(self, action: Action) -> None:
         """Carry out an action of the scheduler that needs no other rank."""
-        self.rounds.scheduler, values = self.scheduler.done(action), self.ctx.values
+        self.rounds.scheduler, values = self.scheduler.after(action), self.ctx.values
         if action.kind == "begin":
             alone = len(self.ctx.cluster.nodes) == 1
             values.begin(self.method, self.state, action.number, alone=alone)
@@ -228,7 +228,7 @@ class Engine:
         )
 
     def _run_due_rounds(self) -> Steps:
-        yield from self._run_actions(self.scheduler.due(awaited=True))
+        yield from self._run_actions(self.scheduler.due_rounds(awaited=True))
 
     def drain(self) -> Steps:
         """Run every pending round, and merge those in flight."""
@@ -255,7 +255,7 @@ class Engine:
 
         def drained_first() -> Steps:
             yield from self.drain()
-            if not self.scheduler.level:
+            if not self.scheduler.synchronized:
                 yield from self.membership.resynchronize()
             yield from operation()
 
@@ -328,7 +328,7 @@ class Engine:
 
     def continue_at(self, number: int, *, pending: int = 0, begun: bool = False) -> None:
         """Set the number of the next round; nothing may be in flight."""
-        self.rounds.scheduler = self.scheduler.at(number, pending=pending, begun=begun)
+        self.rounds.scheduler = self.scheduler.continued_at(number, pending=pending, begun=begun)
 
     def resume(self, before: Engine) -> None:
         """Continue the count of a drained engine for the same ranks and wire.
@@ -441,7 +441,7 @@ class Engine:
     @property
     def in_step(self) -> bool:
         """Whether ``before_step`` has been called, and its ``after_step`` has not ended."""
-        return self.scheduler.stepping is not None
+        return self.scheduler.current_step is not None
 
     @property
     def warming_up(self) -> bool:
@@ -464,7 +464,7 @@ class Engine:
         """Whether a round that is pending or under way changes more than gradients."""
         pending = range(self.number, self.scheduler.reductions)
         return (
-            not self.scheduler.level
+            not self.scheduler.synchronized
             or self.membership.catching_up
             or any({*flight.spec.plan.slots} - {GRADIENTS} for flight in self.rounds.flying)
             or any(self.method.when(number) == "step" for number in pending)

@@ -97,7 +97,9 @@ class Rounds:
             largest = pipelined_chunk(ctx.layout)
             ctx = ctx.recut(large=large, largest_in_mean=largest, interleaved=interleaves(method))
         ctx.values.allocate(method)
-        ctx.buffers += [Buffers() for _ in range(self.scheduler.beside + 1 - len(ctx.buffers))]
+        ctx.buffers += [
+            Buffers() for _ in range(self.scheduler.max_in_flight + 1 - len(ctx.buffers))
+        ]
         self.ctx, self.flying, self.early, self.sequence, self.unpruned = ctx, [], None, 0, False
         self.origin = 0.0
         self._unreported: set[int] = set()  # the flights whose notes the method has yet to get
@@ -116,7 +118,11 @@ class Rounds:
     def retime(self, method: Method, timing: str, wire_dtype: str | None) -> None:
         """Change the timing and the codec; all ranks must call, with nothing in flight."""
         reduced_late = self.method.reduces_late(self.timing)
-        self.method, self._timing, self.scheduler = method, timing, self.scheduler.timed(timing)
+        self.method, self._timing, self.scheduler = (
+            method,
+            timing,
+            self.scheduler.with_timing(timing),
+        )
         self.ctx = self.ctx.recut(wire_dtype=wire_dtype)
         if method.reduces_late(self.timing) != reduced_late:
             self.vectors = Vectors.of(self.ctx, method, self.timing, self.staleness)
@@ -134,17 +140,17 @@ class Rounds:
     @property
     def number(self) -> int:
         """Rounds posted so far; the next one has this number."""
-        return self.scheduler.posted
+        return self.scheduler.next_round
 
     @property
     def alone(self) -> bool:
         """True with one node whose ranks have equal weights: nothing is exchanged."""
-        return len(self.ctx.cluster.nodes) == 1 and self.scheduler.level
+        return len(self.ctx.cluster.nodes) == 1 and self.scheduler.synchronized
 
     def plan(self, number: int, state: State | None = None) -> Round:
         """Return what this node sends and receives in a round, by default in the present state."""
         plan = self.method.plan(state or self.state, number, self.ctx.node)
-        plan = self.scheduler.adjusted(plan, self.ctx.cluster.shares, self.ctx.node)
+        plan = self.scheduler.adjust_plan(plan, self.ctx.cluster.shares, self.ctx.node)
         return halved(plan) if self.ctx.fp16 else plan
 
     # One round -------------------------------------------------------------------------------
@@ -159,7 +165,7 @@ class Rounds:
             self.start_early(context, None)
         early = self._take_early()
         plan, previous = yield from self._prepare_round(context, early.spec if early else None)
-        timing = DELAYED if self.scheduler.flies_late(plan) else BLOCKING
+        timing = DELAYED if self.scheduler.is_delayed(plan) else BLOCKING
         flight, self.origin = early or self._start(plan, timing, context), 0.0
         # Admit the chunks that are left; behind a delayed round, each when that has merged it.
         if previous:
@@ -189,8 +195,8 @@ class Rounds:
         previous = yield from self._merge_older_flights()
         self.state = started.state if started else method.observe(self.state, number, context)
         plan = started.plan if started else self.plan(number)
-        self.scheduler = self.scheduler.done(Action("post", number))
-        if not self.scheduler.flies_late(plan):  # It needs all older rounds in the weights.
+        self.scheduler = self.scheduler.after(Action("post", number))
+        if not self.scheduler.is_delayed(plan):  # It needs all older rounds in the weights.
             yield from self._finish_flights(self.flying)
             yield from self._wait_until_done(previous) if previous else ()
             previous = None
@@ -270,7 +276,7 @@ class Rounds:
 
     def _clear_pruned_entries(self, plan: Round) -> None:
         """Clear the method's arrays where the loaded weights are zero, once in a step."""
-        if self.unpruned and plan.stages and self.scheduler.stepping is not None:
+        if self.unpruned and plan.stages and self.scheduler.current_step is not None:
             self.unpruned = False
             self.ctx.values.prune()
 
@@ -347,11 +353,11 @@ class Rounds:
 
     def _merge_older_flights(self) -> Generator[Subject, None, Flight | None]:
         """Merge the flights that may not stay; return one that the next round can follow."""
-        if self.scheduler.beside:
+        if self.scheduler.max_in_flight:
             arrived, must_merge = (yield from self.arrived()), self.scheduler.must_merge
             due = [f for f in self.flying if f in arrived or must_merge(f.spec.plan.number)]
             yield from self._finish_flights(due)
-        if self.scheduler.beside or not self.flying:
+        if self.scheduler.max_in_flight or not self.flying:
             return None
         previous = self._take_over(self.flying[0])
         if previous.spec.note.size:  # The next plan may depend on notes.
@@ -372,12 +378,12 @@ class Rounds:
         yield from self._finish_flights(self.flying)
 
     @property
-    def posted(self) -> Posted | None:
+    def sent_snapshot(self) -> Posted | None:
         """What the newest delayed round has sent; None if none is in flight."""
         spec = self.flying[-1].spec if self.flying else None
         return self.flying[-1].sent_snapshot if spec and spec.late and not spec.ignored else None
 
-    def post_again(self, posted: Posted) -> None:
+    def resend_snapshot(self, posted: Posted) -> None:
         """Send again what the last round of a stopped job had sent; all ranks must call."""
         assert not self.flying, "drain first"
         self.ctx.values.memory.load((*self.method.writes, *self.method.reads))
@@ -434,7 +440,7 @@ class Rounds:
     def _average_vectors(self, vectors: Vectors) -> Steps:
         """Run a round in which the method computes the gradient from the means of its vectors."""
         memory, number = self.ctx.values.memory, self.number
-        self.scheduler = self.scheduler.done(Action("post", number))
+        self.scheduler = self.scheduler.after(Action("post", number))
         memory.load([GRADIENTS])
         for key in vectors.reducer.round(number, [memory], vectors.values):
             if key is not WAIT:

@@ -98,7 +98,7 @@ def plain_state(engine: Engine) -> dict[str, Any]:
     """
     assert not engine.pending, "run the pending rounds first: peers wait for a round"
     engine.lead.cancel()
-    ctx, values, posted = engine.ctx, engine.ctx.values, engine.rounds.posted
+    ctx, values, posted = engine.ctx, engine.ctx.values, engine.rounds.sent_snapshot
     return {
         "version": VERSION,
         "method": engine.method.name,
@@ -167,7 +167,7 @@ def set_state(engine: Engine, saved: Saved) -> None:
             np.copyto(deferred.then[slot], then)
             np.copyto(deferred.now[slot], now)
     if saved.posted is not None:
-        engine.rounds.post_again(saved.posted)
+        engine.rounds.resend_snapshot(saved.posted)
     engine.rounds.restore_vectors(saved.split)
 
 
@@ -406,7 +406,7 @@ def _posted(
     plan = method.plan(after, max(0, number - 1), engine.ctx.node)
     numbers = len(note) == len(method.note(after, plan.number, Context()))
     numbers = numbers and all(map(is_number, note))
-    if number < 1 or not engine.scheduler.flies_late(plan) or not numbers:
+    if number < 1 or not engine.scheduler.is_delayed(plan) or not numbers:
         raise CheckpointError(f"the saved in_flight does not fit round {number - 1}.")
     sent = np.asarray(note, np.float64)
     if plain["version"] == 1:

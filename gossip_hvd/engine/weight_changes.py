@@ -99,7 +99,7 @@ class WeightChanges:
         """The optimizer has changed the weights; run the rounds of its step."""
         # Rounds on a copy change nothing: the next reduction looks for an edit.
         changes = self._rounds.ctx.values.deferred is None
-        if self._rounds.scheduler.stepping is not None and (factors := self.step_factors):
+        if self._rounds.scheduler.current_step is not None and (factors := self.step_factors):
             self.lead.add(factors)
         self.lead.cancel()
         if changes and self.edits and (now := self._sample()) is not None:

@@ -235,7 +235,7 @@ def test_the_check_fails_without_the_exact_means(monkeypatch: pytest.MonkeyPatch
     """Tests the check itself: without these means, the weights of the ranks differ."""
 
     def skip_the_mean(nodes: losses_training.ElasticNodes) -> losses_training.Steps:
-        nodes.engine.rounds.scheduler = nodes.engine.scheduler.levelled()
+        nodes.engine.rounds.scheduler = nodes.engine.scheduler.resynchronized()
         yield from ()
 
     monkeypatch.setattr(losses_training.RecordingNodes, "resynchronize", skip_the_mean)

@@ -148,12 +148,12 @@ def follow(scheduler: Scheduler, *events: Event) -> tuple[Scheduler, list[str]]:
     """The actions of each event, where no exchange arrives before it must."""
     lines = []
     for event in events:
-        under_way = scheduler.posted > 0
+        under_way = scheduler.next_round > 0
         actions = [
-            action for action in scheduler.actions(event) if not (action.patient and under_way)
+            action for action in scheduler.actions(event) if not (action.may_wait and under_way)
         ]
         for action in actions:
-            scheduler = scheduler.done(action)
+            scheduler = scheduler.after(action)
         lines.append(", ".join(f"{action.kind} {action.number}" for action in actions))
     return scheduler, lines
 
@@ -209,22 +209,22 @@ def test_orders(method: Method, staleness: int, events: Any, actions: list[str])
 def test_what_is_merged_before_round_3_and_whether_it_flies_late(
     method: Method, timing: str, staleness: int, late: bool, merged: list[int]
 ) -> None:
-    scheduler = Scheduler.of(method, timing, staleness).at(3)
-    assert scheduler.flies_late(method.plan(method.start(2, 1, 0), 3, 0)) == late
+    scheduler = Scheduler.of(method, timing, staleness).continued_at(3)
+    assert scheduler.is_delayed(method.plan(method.start(2, 1, 0), 3, 0)) == late
     assert list(filter(scheduler.must_merge, range(3))) == merged
 
 
 def test_a_node_that_is_behind_skips_rounds_up_to_the_mean_of_new_nodes() -> None:
     behind, _ = follow(Scheduler.of(Crossover(), "atc", 0), *STEP, "reduced")
-    now, actions = follow(behind.among(3, together=False), "after_step", *STEP, *STEP, *STEP)
+    now, actions = follow(behind.regrouped(3, together=False), "after_step", *STEP, *STEP, *STEP)
     assert actions == [
         "skip 1",
         *("begin 2, count 2", "before_step 2", "after_step 2, skip 2, end_step 2"),
-        *("count 3", "before_step 3", "after_step 3, level 3"),
+        *("count 3", "before_step 3", "after_step 3, resynchronize 3"),
         *("count 4", "before_step 4", "after_step 4, post 4, end_step 4"),
     ]
-    assert (now.posted, now.pending, now.level) == (5, 0, True)
-    assert behind.among(3, together=True).reductions == behind.reductions
+    assert (now.next_round, now.pending, now.synchronized) == (5, 0, True)
+    assert behind.regrouped(3, together=True).reductions == behind.reductions
 
 
 if __name__ == "__main__":

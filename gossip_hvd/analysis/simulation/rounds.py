@@ -114,7 +114,7 @@ class VectorRounds:
 
     def follow(self, event: Event) -> None:
         """Carry out what follows from an event; see ``Scheduler.actions``."""
-        if self._means and event == "after_step" and self.scheduler.stepping is not None:
+        if self._means and event == "after_step" and self.scheduler.current_step is not None:
             self._means.reducer.stepped()
         actions = list(self.scheduler.actions(event))
         if event == "reduced":
@@ -129,7 +129,7 @@ class VectorRounds:
         elif self._edits:
             if actions and actions[0].kind == "after_step":
                 self._carry_out([actions.pop(0)])
-            for lead, factors in self._step_factors(self.scheduler.stepping or 0):
+            for lead, factors in self._step_factors(self.scheduler.current_step or 0):
                 lead.add(factors)
             self._edits.stepped(self._sample())
         self._carry_out(actions)
@@ -153,12 +153,12 @@ class VectorRounds:
 
     def _carry_out(self, actions: Iterable[Action]) -> None:
         for action in actions:
-            if action.patient and self._flying:
+            if action.may_wait and self._flying:
                 continue
             if action.kind == "post":
                 self._post(action)
                 continue
-            self.scheduler = self.scheduler.done(action)
+            self.scheduler = self.scheduler.after(action)
             if action.kind == "begin":
                 self._begin(action.number, np.ones_like(self._restarts))
             elif action.kind in self.method.hooks:
@@ -174,7 +174,7 @@ class VectorRounds:
             self._note_mixing()
 
     def _drain(self) -> None:
-        self._carry_out(self.scheduler.due(awaited=True))
+        self._carry_out(self.scheduler.due_rounds(awaited=True))
         self._bring_in(self._flying)
 
     def average(self, slot: str) -> None:
@@ -184,11 +184,11 @@ class VectorRounds:
         # The method knows how much each node counts in the mean of the weights.
         method = self.method if slot == WEIGHTS else Method()
         plan = weighted(
-            exact_mean(self.scheduler.posted, 0, len(self.states), slot), self.shares, 0
+            exact_mean(self.scheduler.next_round, 0, len(self.states), slot), self.shares, 0
         )
         begun = self.scheduler.begun and not (self._restarts.any() or self._origins.any())
         if method.needs.shared and begun and self._plan(0).sparse:
-            for lead, _ in self._step_factors(self.scheduler.posted):
+            for lead, _ in self._step_factors(self.scheduler.next_round):
                 lead.begin_merge()
             self.table[WEIGHTS][...] = self.table[method.needs.shared]
             for lead in self._leads:
@@ -216,7 +216,7 @@ class VectorRounds:
         self._clear_leads(everybody)
         for node in np.flatnonzero(~self._restarts).tolist() if self.method.arrays else ():
             cells, state = [(table.everything, old[node])], self.states[node]
-            table.node(node).overwritten(cells, self.method, state, self.scheduler.posted)
+            table.node(node).overwritten(cells, self.method, state, self.scheduler.next_round)
         self._note_mixing()
 
     def _replace(self, nodes: Array) -> None:
@@ -226,7 +226,7 @@ class VectorRounds:
         if self._means:
             self._means.reducer.replaced()
         if self.scheduler.pending:
-            self._begin(self.scheduler.posted, nodes)
+            self._begin(self.scheduler.next_round, nodes)
 
     def _leave_out(self, nodes: Array) -> None:
         for flight in self._flying:
@@ -253,7 +253,7 @@ class VectorRounds:
 
     def _prune(self, plans: Sequence[Round]) -> None:
         """Clear the method's arrays where a weight is zero; see ``Values.prune``."""
-        if self.scheduler.stepping is None or not self._unpruned.any():
+        if self.scheduler.current_step is None or not self._unpruned.any():
             return
         nodes = self._unpruned & [bool(plan.stages) for plan in plans]
         self._unpruned &= ~nodes
@@ -275,7 +275,7 @@ class VectorRounds:
             self._origins[...] = 0
         self.states = shared(once(lambda s, c: method.observe(s, number, c), self.states, contexts))
         first = self._plan(0)
-        late = self.scheduler.flies_late(first)
+        late = self.scheduler.is_delayed(first)
         if not late:
             self._bring_in(self._flying)
         if self._means:
@@ -297,7 +297,7 @@ class VectorRounds:
             flight = VectorFlight(turn, plans, self._segments, late=late)
             self._sent(flight, late=late, early=predicted)
             self._flying.append(flight) if late else self._finish(flight)
-        self.scheduler = self.scheduler.done(action)
+        self.scheduler = self.scheduler.after(action)
 
     def _with_predictions(self, turn: Turn, plans: Sequence[Round]) -> tuple[Turn, Array | bool]:
         """The round with ŷ, and which nodes send all of it during backward."""
@@ -316,8 +316,8 @@ class VectorRounds:
         return turn, early & predictor.accepted.all(axis=1)
 
     def _plan(self, node: int) -> Round:
-        plan = self.method.plan(self.states[node], self.scheduler.posted, node)
-        return self.scheduler.adjusted(plan, self.shares, node)
+        plan = self.method.plan(self.states[node], self.scheduler.next_round, node)
+        return self.scheduler.adjust_plan(plan, self.shares, node)
 
     def _mean(
         self, method: Method, plan: Round, contexts: Sequence[Context], *, early: bool = False
@@ -365,7 +365,7 @@ class VectorRounds:
         )
 
     def _new_turn(self, method: Method, contexts: Sequence[Context]) -> Turn:
-        number = self.scheduler.posted
+        number = self.scheduler.next_round
         notes = once(
             lambda s, c: np.asarray(method.note(s, number, c), np.float64),
             self.states,

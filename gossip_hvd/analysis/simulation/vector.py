@@ -223,7 +223,7 @@ class VectorSimulation:
             >>> float(simulation.mean()[0])
             4.5
         """
-        weights, number = self._table[WEIGHTS], self.rounds.scheduler.posted
+        weights, number = self._table[WEIGHTS], self.rounds.scheduler.next_round
         masses = [self.method.mass(state, number) for state in self.rounds.states]
         if shares := self.rounds.shares:
             masses = [mass * share for mass, share in zip(masses, shares, strict=True)]
