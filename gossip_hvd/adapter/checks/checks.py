@@ -201,7 +201,7 @@ class Checks:
         That is the first of the node, and for that rank the first of another node in a binary tree.
         """
         self._replicas.record(count, sketch)
-        cluster = model.engine.ctx.cluster if model.sharded else self._session.cluster
+        cluster = model.engine.cluster if model.sharded else self._session.cluster
         rank = self._session.world.rank
         node = cluster.node_of(rank)
         parent = cluster.nodes[node][0]

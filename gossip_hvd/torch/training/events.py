@@ -112,7 +112,7 @@ class Training:
     def reducing(self) -> None:
         """This rank's gradients are on their way to the node; before any wait."""
         model = self.model
-        model.engine.ctx.record.mark("reduce")
+        model.engine.record.mark("reduce")
         self.shadows.skip(UNUSED)
         if not self.shadows.following and (others := _undecided()):
             others[min(others)].shadows.word(LATER)
@@ -261,7 +261,7 @@ class Training:
 
     def _find_leader(self) -> None:
         if not self.model.delegated:
-            overdue = not self._steps.in_step() and self.model.engine.scheduler.overdue
+            overdue = not self._steps.in_step() and self.model.engine.overdue
             self.shadows.find_leader(self._number, overdue)
 
     def _inform_engine(self) -> None:

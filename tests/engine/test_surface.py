@@ -1,0 +1,80 @@
+"""Other folders use the engine's public surface, and none of its parts."""
+
+from __future__ import annotations
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+import gossip_hvd
+from gossip_hvd.engine.engine import Engine
+
+PACKAGE = Path(gossip_hvd.__file__).parent
+
+SURFACE = {
+    # The events of a step.
+    *("learn", "loss", "ready", "end_of_backward", "reduced", "before_step", "after_step"),
+    *("before_update", "step_failed", "replaced"),
+    # Operations between steps.
+    *("poll", "defer", "commit", "run_pending", "drain", "discard", "together", "average"),
+    *("before_broadcast", "after_broadcast", "continue_at", "resume", "close"),
+    # What it was given.
+    *("method", "timing", "backward", "staleness", "membership", "layout", "memory", "record"),
+    *("cluster", "rank", "node_ranks", "siblings"),
+    # How far it is.
+    *("state", "plan", "number", "pending", "reductions", "overdue", "in_step", "in_flight"),
+    *("alone", "defers", "weights_pending", "warming_up", "edits", "edited"),
+}
+
+EXCEPTIONS = {"observe/": {"ctx", "scheduler"}}
+"""Observers read everything, and change nothing."""
+
+PARTS = {
+    *("flight", "stage", "rounds", "spec", "timing", "coders", "gather", "vote", "vectors"),
+    *("deferred", "weight_changes"),
+}
+"""The modules that no other folder imports."""
+
+ENGINE = re.compile(r"(^|\.)_?engine$|(^|\.)engines\[.*\]$")
+
+
+def trespasses(source: str, allowed: set[str] = SURFACE) -> list[str]:
+    found = []
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Attribute) and node.attr not in allowed:
+            if ENGINE.search(ast.unparse(node.value)):
+                found.append(ast.unparse(node))
+        elif isinstance(node, ast.ImportFrom):
+            names = {node.module, *(f"{node.module}.{alias.name}" for alias in node.names)}
+            found += names & {f"gossip_hvd.engine.{part}" for part in PARTS}
+    return found
+
+
+def test_other_folders_keep_to_the_surface():
+    found = {}
+    for path in PACKAGE.rglob("*.py"):
+        name, source = path.relative_to(PACKAGE).as_posix(), path.read_text()
+        more = [names for folder, names in EXCEPTIONS.items() if name.startswith(folder)]
+        if not name.startswith("engine/") and "engine" in source:
+            found[name] = trespasses(source, SURFACE.union(*more))
+    assert not {name: uses for name, uses in found.items() if uses}, "give Engine a property"
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "self._model.engine.ctx.values",
+        "self._engine.rounds",
+        "engines[0].scheduler",
+        "from gossip_hvd.engine.flight import Flight",
+        "from gossip_hvd.engine import rounds",
+    ],
+)
+def test_a_use_of_a_part_is_found(source):
+    assert len(trespasses(source)) == 1
+
+
+def test_the_surface_exists():
+    assert SURFACE - set(vars(Engine)) == {"loss", "staleness", "membership"}  # of the instance
