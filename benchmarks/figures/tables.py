@@ -38,7 +38,8 @@ def headline() -> str:
         f"long as computing a step, `{ours.name}` reaches all-reduce's loss in "
         f"**{ours.over}{ours.seconds:,.0f} s, against {best.over}{best.seconds:,.0f} s** for the "
         f"best rival tried ({best.name}) and {rows['Horovod, fp16'].seconds:,.0f} s for Horovod in "
-        "fp16. Seconds are simulated steps × measured step time. On faster links "
+        "fp16. Seconds are simulated steps × measured step time, with the recipe's `version=1`. "
+        "On faster links "
         "[the gain is small or none](docs/results.md#time-to-the-same-loss).\n"
     )
 
@@ -170,7 +171,7 @@ def further() -> str:
     )
     (tolerant,) = settings("tolerant")
     rows = {
-        "What does the sparse recipe add, with 100 MB on four hosts?": (
+        "What does version 1 of the sparse recipe add, with 100 MB on four hosts?": (
             f"{sparse['ns a weight and step']:.1f} ns of processor time for each weight and step, "
             f"for {sparse['times fewer bytes']:.0f} times fewer bytes by the links' counters; with "
             f"1 GB, {sparse['shards of memory']:.1f} shards of memory"

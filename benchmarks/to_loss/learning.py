@@ -178,7 +178,7 @@ def trained(rule: Rule, steps: int, rate: float, seed: int) -> list[list[float]]
     layout, inner = layout_for(problem, "blocks"), AdamW(*BETAS)
     exchange: Mapping[str, Any] = {"timing": rule.timing, "wire_dtype": rule.wire_dtype}
     cluster = Cluster.grouped(rule.nodes, 1)
-    method = rule.method.fitted(inner.name).with_momentum(inner.momentum)
+    method = rule.method.with_momentum(inner.momentum)
     nodes = VectorSimulation(cluster, method, layout, seed=seed, slots=inner.slots, **exchange)
     split = partial(tensors, problem, layout)
     optimizer: Optimizer = inner

@@ -55,7 +55,8 @@ ENTRANTS = {
     DELAYED: Entrant("gossip", {"timing": "delayed", "wire_dtype": "int8"}),
     DELAYED_4: Entrant("gossip", {"timing": "delayed", "wire_dtype": "int4"}),
     FOUR_BITS: Entrant("gossip", {"recipe": "accurate", "bits": 4}),
-    SPARSE: Entrant("gossip", {"recipe": "sparse"}, 5),
+    # The saved figures are of this version of the rule; Results and README say so.
+    SPARSE: Entrant("gossip", {"recipe": "sparse", "version": 1}, 5),
 }
 
 
