@@ -48,7 +48,8 @@ KEEP = "nothing: keep Horovod or DDP"
 LEGEND = (
     "*Transfer* is the time in which your link carries one float32 copy of the model (100 MB at "
     "1 Gbit/s: 0.8 s), and *compute* that of a step on one machine. With more than "
-    f"{FEW} machines or sites, or if your script needs equal gradients on all, stay with "
+    f"{FEW} machines or sites, if each has classes or sources of its own (non-IID data), or "
+    "if your script needs equal gradients on all, stay with "
     '`recipe="accurate"`, and add `bits=4` on slower links. `plan` '
     "[decides for your numbers](docs/choosing.md), latency and stragglers included:\n\n```sh\n"
     "python -m gossip_hvd plan --nodes 4 --model-mb 100 --compute-ms 250 --bandwidth 1gbit\n```"
