@@ -1,8 +1,7 @@
 """A node's reduction with the habits of ``DistributedDataParallel``.
 
-``attach`` replaces DDP's reducer, since a communication hook is not enough: DDP would still
-all-reduce its map of unused parameters over all ranks, and overwrite gradients that a round has
-read. Operations start in the same order on all ranks.
+Operations start in the same order on all ranks. ``ddp_wrappers.py`` says when DDP's own reducer is
+replaced by this.
 """
 
 from __future__ import annotations
