@@ -55,7 +55,7 @@ class EqualDataCheck:
         self,
         current: Session,
         number: int,
-        parameters: Sequence[torch.Tensor],
+        parameters: Sequence[Any],
         optimizer: torch.optim.Optimizer,
     ) -> None:
         assert current.reports is not None

@@ -84,6 +84,35 @@ def test_ddp_is_left_alone_where_no_round_overlaps_with_backward(tmp_path):
         assert not any("two libraries" in one.text for one in both)
 
 
+SHARDED = """
+import os, torch, torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+from gossip_hvd.torch import ddp
+
+dist.init_process_group("gloo")
+torch.manual_seed(ddp.rank() // 2)
+model = fully_shard(torch.nn.Linear(4, 4, bias=False), mesh=ddp.node_mesh())
+optimizer = torch.optim.SGD(model.parameters(), 1.0)
+gossip = ddp.attach(model, optimizer)
+before = model.weight.full_tensor().detach()
+model(torch.full((1, 4), float(ddp.rank()))).sum().backward()
+optimizer.step()
+gossip.average_parameters()
+torch.testing.assert_close(model.weight.full_tensor(), before - 1.5)
+os.write(1, f"ends: {before.sum()}\\n".encode())
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.parametrize("ranks", soak_only(2))
+def test_a_sharded_model_without_fault_tolerance(tmp_path, ranks):
+    (tmp_path / "sharded.py").write_text(SHARDED)
+    with Machines(tmp_path, ON_NODE_LOSS="abort") as machines:
+        both = [machines.start(name, *torchrun(ranks), "../sharded.py") for name in "ab"]
+        ends = [line for one in both for line in one.ends().lines("ends")]
+    assert ends == ends[:1] * 4
+
+
 HOROVOD = """
 import quick_torch, torch
 import gossip_hvd.torch as hvd
