@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import runpy
 import sys
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
+import gossip_hvd
 from gossip_hvd import floors
 from gossip_hvd.buffer.numpy_compat import cast_into, reshaped_view
 from gossip_hvd.cli import main
@@ -85,3 +87,9 @@ def test_a_reshaped_view_is_never_a_copy():
     assert rows.sum() == 12
     with pytest.raises(ValueError, match="no view"):
         reshaped_view(rows[:, :4], -1)
+
+
+def test_windows_is_refused_at_import(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch, pytest.raises(ImportError, match="inside WSL"):
+        patch.setattr("sys.platform", "win32")
+        runpy.run_path(gossip_hvd.__file__)
