@@ -258,13 +258,13 @@ class ElasticNodes(FixedNodes):
             raise NodeLostError(membership.failure)
         if membership.view is self._view:
             return False
-        before, view = self._control.ctx.values, membership.view
+        before, view = self._control.values, membership.view
         joined, self._view = view.joined != self._view.joined, view
         together = joined or self._begins_at_commit(self._view)
         if together:
             self._rounds_begun = self.reductions
         self._regroup(self._context_in(view, before.memory), together=together)
-        self._control.ctx.values.rates = before.rates
+        self._control.values.rates = before.rates
         return True
 
     def _regroup(self, ctx: RankContext, *, together: bool) -> None:
@@ -296,10 +296,8 @@ class ElasticNodes(FixedNodes):
         """Run a round of gradients until all nodes of one view have its result."""
         engine, pending = self.engine, self.engine.pending
         nbytes = self.engine.layout.nbytes
-        self._control.ctx.values.memory.load([GRADIENTS])
-        self._control.ctx.values.memory.read(
-            GRADIENTS, 0, nbytes, own := np.empty(nbytes, np.uint8)
-        )
+        self._control.values.memory.load([GRADIENTS])
+        self._control.values.memory.read(GRADIENTS, 0, nbytes, own := np.empty(nbytes, np.uint8))
 
         def attempt() -> Steps:
             yield from self._wait_for_agreement()
@@ -309,8 +307,8 @@ class ElasticNodes(FixedNodes):
 
         self._uncommitted = number
         while not (yield from self._run_with_commit(attempt())):
-            self._control.ctx.values.memory.write(GRADIENTS, 0, nbytes, own)
-            self._control.ctx.values.memory.save([GRADIENTS])
+            self._control.values.memory.write(GRADIENTS, 0, nbytes, own)
+            self._control.values.memory.save([GRADIENTS])
             engine.continue_at(number, pending=pending)
         self._uncommitted = None
 
@@ -340,7 +338,7 @@ class ElasticNodes(FixedNodes):
 
         Beside the weights this may be the optimizer's momentum.
         """
-        memory, ctx = self._control.ctx.values.memory, self._context_for_mean()
+        memory, ctx = self._control.values.memory, self._context_for_mean()
         slots = tuple(dict.fromkeys((WEIGHTS, *self.engine.method.writes)))
         slots = tuple(slot for slot in slots if slot != GRADIENTS)
         memory.load(slots)

@@ -55,7 +55,7 @@ class Undo:
 
     def __init__(self, engine: Engine, control: EngineControl, plan: Round) -> None:
         self._engine, self._control = engine, control
-        ctx, values = control.ctx, control.ctx.values
+        ctx, values = control.ctx, control.values
         self._state, self._origin = engine.state, control.origin
         self._weights: list[tuple[Chunk, Bytes]] = []
         self._arrays: list[tuple[str, slice, Bytes]] = []
@@ -71,14 +71,14 @@ class Undo:
 
     def apply(self) -> None:
         """Put them back, also in a later view."""
-        engine, memory = self._engine, self._control.ctx.values.memory
+        engine, memory = self._engine, self._control.values.memory
         memory.load([WEIGHTS])
         for chunk, copy in self._weights:
             memory.write(WEIGHTS, chunk.start, chunk.stop, copy)
         memory.save([WEIGHTS])
         for name, place, before in self._arrays:
-            self._control.ctx.values.arrays[name][place] = before
-        engine.state = engine.method.regrouped(self._state, len(self._control.ctx.cluster.nodes))
+            self._control.values.arrays[name][place] = before
+        engine.state = engine.method.regrouped(self._state, len(engine.cluster.nodes))
         self._control.origin = self._origin or self._control.origin
 
 

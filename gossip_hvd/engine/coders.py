@@ -24,11 +24,19 @@ from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.numpy_compat import cast_into
 from gossip_hvd.compression.codec import Codec, Side, key_of
-from gossip_hvd.compression.relative import RelativeCodec, completed, raise_to, rows_of, values_of
+from gossip_hvd.compression.relative import (
+    Distances,
+    RelativeCodec,
+    completed,
+    raise_to,
+    rows_of,
+    values_of,
+)
 from gossip_hvd.engine.chunks import Arena, ChunkMessage, ChunkState, Key, Kind
-from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.spec import RoundSpec
+from gossip_hvd.engine.values import Values
 from gossip_hvd.errors import NotFiniteError
+from gossip_hvd.failures.events import Recorder
 from gossip_hvd.methods.contract import Slots
 from gossip_hvd.methods.plan import SHARED_SLOTS, VARIANCE
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
@@ -42,7 +50,8 @@ class Outbox:
     """What the coders of one stage share.
 
     Attributes:
-        ctx: this rank's.
+        values: the model's, from which messages are read.
+        node: this rank's.
         spec: of the round.
         exchange: carries the messages.
         arena: memory for copies.
@@ -50,6 +59,10 @@ class Outbox:
         number: of the round.
         instead: the method's ``message`` for a slot and unit; None if it always sends the values.
         final: whether the stage is the round's last, in which a mean sends its results.
+        nan_policy: whether values that are not finite are looked for.
+        distances: of the peers' values from this node's, for a relative codec.
+        sharded: whether each rank of a node holds another part of the model.
+        record: is told of messages that had to be sent again.
         late: whether the program changes the next chunks before they are merged.
         read: gives their values; None for those in memory.
         before: what a stopped job had sent of each chunk, and its message if that is known.
@@ -57,7 +70,8 @@ class Outbox:
         merging: whether chunks are merged as they arrive.
     """
 
-    ctx: RankContext
+    values: Values
+    node: int
     spec: RoundSpec
     exchange: Exchange
     arena: Arena
@@ -65,6 +79,10 @@ class Outbox:
     number: int
     instead: Callable[[str, int, Slots], Array | None] | None
     final: bool
+    nan_policy: str
+    distances: Distances
+    sharded: bool
+    record: Recorder
     late: bool = False
     read: Callable[[Chunk, Bytes], None] | None = None
     before: Mapping[Key, tuple[Bytes, Bytes | None]] = field(default_factory=dict)
@@ -74,7 +92,7 @@ class Outbox:
     @cached_property
     def key(self) -> int:
         """Of the random numbers with which this node quantizes."""
-        return key_of(self.seed, self.number, self.ctx.node)
+        return key_of(self.seed, self.number, self.node)
 
 
 class Coder:
@@ -93,7 +111,7 @@ class Coder:
             FloatingPointError: if the wire would round a finite value to infinity.
         """
         box, form, place = self._outbox, state.format, state.format.place
-        memory, other, copied = box.ctx.values.memory, self._other(state), state.key in box.copied
+        memory, other, copied = box.values.memory, self._other(state), state.key in box.copied
         lying = None if copied or box.late else memory.stretch(state.slot, place.start, place.stop)
         # From where the values lie; then their merge must wait until they are sent.
         unchanged = other is None and not box.late and not form.rounded
@@ -111,7 +129,7 @@ class Coder:
         if other is not None:
             cast_into(other, out=copy)
         elif form.dtype != form.own:
-            cast_into(box.ctx.values.of(state.slot, place), out=copy)
+            cast_into(box.values.of(state.slot, place), out=copy)
         elif form.encoded and lying is not None and box.instead is None:
             source = lying.view(form.own)  # They stay until they have been encoded.
         elif not copied:
@@ -152,7 +170,7 @@ class Coder:
         """From now on chunks are merged as they arrive."""
 
     def _read(self, slot: str, place: Chunk, out: Bytes) -> None:
-        self._outbox.ctx.values.memory.read(slot, place.start, place.stop, out)
+        self._outbox.values.memory.read(slot, place.start, place.stop, out)
 
     def _other(self, state: ChunkState) -> Array | None:
         box, form = self._outbox, state.format
@@ -161,7 +179,7 @@ class Coder:
             return values.view(form.own)
         if box.instead is None or box.before or box.read:
             return None
-        with box.ctx.values.opened(form.place) as views:
+        with box.values.opened(form.place) as views:
             return box.instead(state.slot, form.place.unit, views)
 
     def _as_before(self, state: ChunkState, copy: Array, message: Bytes) -> Bytes:
@@ -181,7 +199,7 @@ class MeanCoder(Coder):
     def put(self, state: ChunkState) -> Bytes:
         """See ``Coder``."""
         box, form, place = self._outbox, state.format, state.format.place
-        message, values = box.arena[state.key][: form.nbytes], box.ctx.values
+        message, values = box.arena[state.key][: form.nbytes], box.values
         form.codec.encode(values.of(state.slot, place), message, Side(box.key, place.start))
         if box.final:
             result = self._decoded(state, message).view(np.uint8)
@@ -194,7 +212,7 @@ class MeanCoder(Coder):
 
     def _decoded(self, state: ChunkState, message: Bytes) -> Array:
         """A result goes straight to its place if possible; NumPy copies no array onto itself."""
-        form, memory = state.format, self._outbox.ctx.values.memory
+        form, memory = state.format, self._outbox.values.memory
         direct = self._outbox.final and form.own == np.float32
         lying = memory.stretch(state.slot, form.place.start, form.place.stop) if direct else None
         side = Side(out=None if lying is None else lying.view(np.float32))
@@ -220,7 +238,7 @@ class SparseCoder(Coder):
             total = self._codec(0).summed(box.spec.messages[0, state.key], first.shares, form.size)
             form.codec.encode(total, message, Side())
         else:
-            with box.ctx.values.opened(form.place) as slots, np.errstate(invalid="ignore"):
+            with box.values.opened(form.place) as slots, np.errstate(invalid="ignore"):
                 self._select(state, message, slots)
         return message
 
@@ -228,7 +246,7 @@ class SparseCoder(Coder):
         """Return the memory for this node's message, which the round keeps."""
         box, nbytes = self._outbox, state.format.nbytes
         state.copy = state.outgoing = message = box.arena.place(state.key, nbytes)[:nbytes]
-        box.spec.messages[box.exchange.stage, state.key][box.ctx.node] = message
+        box.spec.messages[box.exchange.stage, state.key][box.node] = message
         return message
 
     def read(self, state: ChunkState) -> None:
@@ -239,7 +257,7 @@ class SparseCoder(Coder):
     def decoded(self, state: ChunkState) -> tuple[Array, Array]:
         """What this node has sent, and the sum that all nodes have."""
         box, size, last = self._outbox, state.format.size, self._outbox.exchange.stage
-        messages, node = box.spec.messages, box.ctx.node
+        messages, node = box.spec.messages, box.node
         sent = self._codec(0).summed({node: messages[0, state.key][node]}, (), size)
         shares = () if last else box.spec.plan.stages[0].shares
         return sent, self._codec(last).summed(messages[last, state.key], shares, size)
@@ -251,7 +269,7 @@ class SparseCoder(Coder):
         box, place = self._outbox, state.format.place
         values = box.instead(state.slot, place.unit, slots) if box.instead else None
         assert values is not None
-        if box.ctx.nan_policy != "ignore" and not max(values.max(), -values.min()) < DIVERGED:
+        if box.nan_policy != "ignore" and not max(values.max(), -values.min()) < DIVERGED:
             first = int((abs(values) < DIVERGED).argmin())
             raise diverged(box.spec, place.start + first * state.format.own.itemsize)
         state.format.codec.encode(values, message, Side())
@@ -345,7 +363,7 @@ class RelativeCoder(EncodingCoder):
 
     def __init__(self, outbox: Outbox) -> None:
         super().__init__(outbox)
-        self._distances, self._exchange = outbox.ctx.distances, outbox.exchange
+        self._distances, self._exchange = outbox.distances, outbox.exchange
         self._turn = outbox.exchange.flight, outbox.exchange.stage
         self._again: dict[tuple[ChunkState, int], Again] = {}
         self._last: dict[tuple[ChunkState, int], tuple[Array, Array]] = {}
@@ -438,7 +456,7 @@ class RelativeCoder(EncodingCoder):
         values, distances = self._decoded(state, data)
         self._last = {(state, peer): (values, distances)}  # Usually it is mixed next.
         unread = np.isinf(distances)
-        if unread.all() and self._outbox.ctx.sharded and not self._outbox.merging:
+        if unread.all() and self._outbox.sharded and not self._outbox.merging:
             # In the first round this is every chunk: until the merge it would take another shard.
             self._unanswered.append((state, peer, unread))
         else:
@@ -464,7 +482,7 @@ class RelativeCoder(EncodingCoder):
         """Send the rows in full whose bits are 1."""
         unread = np.unpackbits(bits, count=rows_of(state.format.size)).view(np.bool_)
         if unread.any():
-            self._outbox.ctx.record("fallback", *self._turn, state.key[1], peer)
+            self._outbox.record("fallback", *self._turn, state.key[1], peer)
             where = _where(unread, state.format.size)
             about = self._about("again", state, self._own(state)[where].view(np.uint8))
             state.pending += 1  # All rows are sent from where they lie.

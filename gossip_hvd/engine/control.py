@@ -8,6 +8,7 @@ from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.rounds import Rounds
 from gossip_hvd.engine.scheduler import Action
+from gossip_hvd.engine.values import Values
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import Round
 
@@ -36,6 +37,11 @@ class EngineControl:
     def ctx(self) -> RankContext:
         """The context that the membership has given the engine last."""
         return self._rounds.ctx
+
+    @property
+    def values(self) -> Values:
+        """The model's tensors and the method's arrays, as rounds see them."""
+        return self._rounds.ctx.values
 
     def set_context(self, ctx: RankContext, *, keep_state: bool = False) -> None:
         """Move to other nodes. Flights are dropped, and the method restarts unless it is kept."""

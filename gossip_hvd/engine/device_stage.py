@@ -60,7 +60,7 @@ class DeviceStage(Merging):
         states: Sequence[ChunkState],
     ) -> None:
         super().__init__(spec := outbox.spec, stage, coders, notes)
-        self._outbox, self._device = outbox, cast(Device, spec.ctx.values.device)
+        self._outbox, self._device = outbox, cast(Device, self._values.device)
         self.messages: dict[Key, Bytes] = {}
         linear = self.plain or (spec.method.linear and stage.rule == "mix")
         # A second stage would take the first one's buffers while the GPU still reads them.
@@ -137,7 +137,7 @@ class DeviceStage(Merging):
         """Merge one chunk on the host; a mean replaces the values, so these are not read."""
         if self._stage.rule == "copy" and self._spec.standard:
             place, ((_, mean),) = chunk.format.place, self._read(chunk)
-            self._ctx.values.memory.write(chunk.slot, place.start, place.stop, mean.view(np.uint8))
+            self._values.memory.write(chunk.slot, place.start, place.stop, mean.view(np.uint8))
         else:
             super().merge(chunk)
 
@@ -156,7 +156,7 @@ class DeviceStage(Merging):
         """Return whether the GPU merges this chunk. A variance must not fall below zero."""
         if self._stage.sparse:
             return self._stage is self._spec.plan.stages[-1]
-        simple = chunk.slot != VARIANCE and policy_of(self._ctx.nan_policy, chunk.slot) != "skip"
+        simple = chunk.slot != VARIANCE and policy_of(self._nan_policy, chunk.slot) != "skip"
         return self._linear and simple and bool(chunk.sources)
 
     def _merge_batch(self, batch: Batch) -> bool:
@@ -199,20 +199,20 @@ class DeviceStage(Merging):
         return [chunk.copy for chunk in batch if chunk.copy is not None], terms
 
     def _require_finite(self, batch: Batch, peak: Any) -> None:
-        if math.isfinite(float(peak)) or policy_of(self._ctx.nan_policy, batch[0].slot) != "raise":
+        if math.isfinite(float(peak)) or policy_of(self._nan_policy, batch[0].slot) != "raise":
             return
 
         def is_finite(chunk: ChunkState) -> bool:
-            own = self._ctx.values.of(chunk.slot, chunk.format.place)
+            own = self._values.of(chunk.slot, chunk.format.place)
             return all(map(finite, (own, *(values for _, values in chunk.received))))
 
         chunk = next((chunk for chunk in batch if not is_finite(chunk)), batch[0])
-        raise refusal(self.about(chunk), self._ctx.node, np.empty(0), chunk.received)
+        raise refusal(self.about(chunk), self._node, np.empty(0), chunk.received)
 
     @property
     def _deferred(self) -> bool:
         """Whether rounds change a copy on the host at present."""
-        return self._ctx.values.deferred is not None
+        return self._values.deferred is not None
 
     # Sparse sums -------------------------------------------------------------------------------
 
@@ -228,14 +228,14 @@ class DeviceStage(Merging):
 
         def finish(encoded: Any) -> None:
             peak, index = codec.write(encoded, messages)
-            if self._ctx.nan_policy != "ignore" and not peak < DIVERGED:
+            if self._nan_policy != "ignore" and not peak < DIVERGED:
                 raise diverged(spec, _address(parts, index))
 
-        return self._ctx.values.compute(slot, parts, work, writes=False).then(finish)
+        return self._values.compute(slot, parts, work, writes=False).then(finish)
 
     def _apply_sums(self, batch: Batch) -> None:
         """Decode what this node has sent and the sum of all nodes, and call the method."""
-        spec, node, last = self._spec, self._ctx.node, len(self._spec.plan.stages) - 1
+        spec, node, last = self._spec, self._node, len(self._spec.plan.stages) - 1
         shares = () if last else spec.plan.stages[0].shares
         own = [spec.messages[0, state.key][node] for state in batch]
         # The sum is added up in the order of the nodes; a second stage has brought it as a whole.
@@ -252,7 +252,7 @@ class DeviceStage(Merging):
             arrival = replace(self._arrival(batch[0], sent, ()), unit=-1, received=[total])
             spec.method.apply(spec.state, arrival, slots)
 
-        self._ctx.values.compute(batch[0].slot, _whole_blocks_first(batch), work, writes=True)
+        self._values.compute(batch[0].slot, _whole_blocks_first(batch), work, writes=True)
 
     def _codec(self, stage: int, batch: Batch) -> Any:
         sizes = [state.format.size for state in batch]

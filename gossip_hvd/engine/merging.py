@@ -78,7 +78,8 @@ class Merging:
         coders: Mapping[Kind, Coder],
         notes: Mapping[int, Array],
     ) -> None:
-        self._spec, self._ctx, self._stage = spec, spec.ctx, stage
+        self._spec, self._stage, ctx = spec, stage, spec.ctx
+        self._values, self._node, self._nan_policy = ctx.values, ctx.node, ctx.nan_policy
         self._coders, self._notes = coders, notes
         self.plain = stage.rule == "mix" and spec.standard
 
@@ -89,7 +90,7 @@ class Merging:
         arrived = self._arrived(chunk, chunk.copy)
         values = [found for _, found in arrived]
         # If a value is not finite, the merge must still see which node has sent it.
-        raises = policy_of(self._ctx.nan_policy, chunk.slot) == "raise"
+        raises = policy_of(self._nan_policy, chunk.slot) == "raise"
         if values and not (raises and not all(map(finite, values))):
             with np.errstate(invalid="ignore", over="ignore"):
                 difference(chunk.copy, values, [t.weight for t, _ in arrived], out=chunk.room)
@@ -97,7 +98,7 @@ class Merging:
 
     def merge(self, chunk: ChunkState) -> None:
         """Mix a chunk whose messages are complete into the present values."""
-        place, values = chunk.format.place, self._ctx.values
+        place, values = chunk.format.place, self._values
         if isinstance(coder := self._coders[chunk.format.kind], SparseCoder):
             if self._stage is self._spec.plan.stages[-1]:
                 with values.opened(place, [chunk.slot]) as slots, np.errstate(invalid="ignore"):
@@ -136,7 +137,7 @@ class Merging:
             passes = (_mix_predicted if corrects else _mix_plainly)(now, sent, arrived)
         elif self._stage.rule == "mean" and (first := self._first_term(chunk)) is not None:
             arrived, passes = self._arrived(chunk, sent), False
-            terms = {self._ctx.node: now} | {t.peer: values for t, values in arrived}
+            terms = {self._node: now} | {t.peer: values for t, values in arrived}
             with np.errstate(invalid="ignore"):
                 mixing.mean([terms[n] for n in sorted(terms, key=lambda n: (n != first, n))], now)
         else:
@@ -145,9 +146,9 @@ class Merging:
                 self._spec.method.apply(
                     self._spec.state, self._arrival(chunk, sent, arrived), slots
                 )
-        raises = policy_of(self._ctx.nan_policy, chunk.slot) == "raise"
+        raises = policy_of(self._nan_policy, chunk.slot) == "raise"
         if raises and not (passes or finite(now)):
-            raise refusal(self.about(chunk), self._ctx.node, sent, arrived)
+            raise refusal(self.about(chunk), self._node, sent, arrived)
         self._coders[chunk.format.kind].mixed(chunk, now)
 
     def _first_term(self, chunk: ChunkState) -> int | None:
@@ -157,7 +158,7 @@ class Merging:
 
     def about(self, chunk: ChunkState) -> str:
         """Rank, node, round and segment, for errors."""
-        unit = self._ctx.grid(self._stage.grid).units[chunk.format.place.unit]
+        unit = self._spec.ctx.grid(self._stage.grid).units[chunk.format.place.unit]
         return f"{self._spec.where}, segment {unit!r}"
 
     @cached_property
@@ -172,7 +173,7 @@ class Merging:
     def _arrived(self, chunk: ChunkState, sent: Array) -> Arrived:
         """The values that may be mixed."""
         arrived = self._read(chunk)
-        if policy_of(self._ctx.nan_policy, chunk.slot) == "skip":
+        if policy_of(self._nan_policy, chunk.slot) == "skip":
             return healthy(self._spec.where, self._stage, sent, arrived)
         return arrived
 

@@ -81,6 +81,7 @@ class StageRun:
     ) -> None:
         ctx, stage = spec.ctx, spec.plan.stages[index]
         self.index, self._spec, self._buffers = index, spec, buffers
+        self._values, self._record = ctx.values, ctx.record
         self.chunks = chunks_of(ctx, stage)
         self.states = [state for states in self.chunks.values() for state in states]
         self.waiting = dict(self.chunks)
@@ -114,7 +115,13 @@ class StageRun:
         self.exchange.send(notes_out)
         own = stage.rule in ("mix", "sum") and not spec.standard
         self._outbox = Outbox(
-            *(ctx, spec, self.exchange, buffers.outgoing, spec.state.seed, spec.plan.number),
+            *(ctx.values, ctx.node, spec, self.exchange, buffers.outgoing),
+            seed=spec.state.seed,
+            number=spec.plan.number,
+            nan_policy=ctx.nan_policy,
+            distances=ctx.distances,
+            sharded=bool(ctx.sharded),
+            record=ctx.record,
             instead=partial(spec.method.message, spec.state, spec.plan.number) if own else None,
             final=index == len(spec.plan.stages) - 1,
             merging=stage.sparse and spec.pipelined and not index,  # It does not touch the model.
@@ -220,7 +227,7 @@ class StageRun:
         means_arrive = self.index > 0 and spec.pipelined
         for state in self.states:
             form = state.format
-            in_place = partial(spec.ctx.values.lies_in_place, state.slot, form.place)
+            in_place = partial(self._values.lies_in_place, state.slot, form.place)
             if state.sources and not (means_arrive and not form.rounded and in_place()):
                 change = form.change if self._precomputes else 0
                 incoming[state.key] = len(state.sources) * form.room + change
@@ -267,7 +274,7 @@ class StageRun:
         if state.key in self._sizes[0]:
             memory = self._buffers.incoming[state.key]
         else:  # No mean can arrive before this rank's values of the chunk have left.
-            memory = self._spec.ctx.values.of(state.slot, form.place).view(np.uint8)
+            memory = self._values.of(state.slot, form.place).view(np.uint8)
         messages: list[Message] = []
         for i, (transfer, peer) in enumerate(state.sources):
             data = memory[i * form.room :][: form.nbytes]
@@ -333,7 +340,7 @@ class StageRun:
     def _mixed(self, state: ChunkState) -> ChunkState:
         del self.open[state.key]
         state.pending -= 1
-        self._spec.ctx.record("mixed", self._spec.sequence, self.index, state.key[1])
+        self._record("mixed", self._spec.sequence, self.index, state.key[1])
         return state
 
 

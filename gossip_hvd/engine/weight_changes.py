@@ -35,10 +35,10 @@ class WeightChanges:
     def reset(self) -> None:
         """Forget all weights that have been seen."""
         rounds = self._rounds
-        self._vectors = rounds.vectors
+        self._values, self._vectors = rounds.ctx.values, rounds.vectors
         self._edits = Edits.of(rounds.method, rounds.ctx.layout, reducer=rounds.vectors is not None)
         self._overwritten: list[tuple[Chunk, Array]] = []
-        self.lead = Lead(rounds.ctx.values, rounds.method.needs.lead)
+        self.lead = Lead(self._values, rounds.method.needs.lead)
 
     @property
     def step_factors(self) -> StepFactors | None:
@@ -89,7 +89,7 @@ class WeightChanges:
         if self.edits and (now := self._sample()) is not None:
             self.edits.begins(now)
         if self._rounds.method.needs.shared and not self._rounds.alone:
-            self._rounds.origin = self._rounds.ctx.values.checksum()
+            self._rounds.origin = self._values.checksum()
 
     def before_step(self) -> None:
         """The step's first exchange is to clear the method's arrays where weights are zero."""
@@ -98,7 +98,7 @@ class WeightChanges:
     def after_step(self, rounds: Steps) -> Steps:
         """The optimizer has changed the weights; run the rounds of its step."""
         # Rounds on a copy change nothing: the next reduction looks for an edit.
-        changes = self._rounds.ctx.values.deferred is None
+        changes = self._values.deferred is None
         if self._rounds.scheduler.current_step is not None and (factors := self.step_factors):
             self.lead.add(factors)
         self.lead.cancel()
@@ -126,7 +126,7 @@ class WeightChanges:
 
     def before_broadcast(self, *, goes_on: bool) -> None:
         """Keep the old weights for a method whose arrays go on."""
-        values, self._overwritten = self._rounds.ctx.values, []
+        values, self._overwritten = self._values, []
         if goes_on and self._rounds.method.arrays:
             values.memory.load([WEIGHTS])
             self._overwritten = [(c, values.of(WEIGHTS, c).copy()) for c in values.shard_chunks()]
@@ -136,8 +136,8 @@ class WeightChanges:
         rounds, old, self._overwritten = self._rounds, self._overwritten, []
         self.lead.clear()
         if old:
-            rounds.ctx.values.memory.load([WEIGHTS])
-            rounds.ctx.values.overwritten(old, rounds.method, rounds.state, rounds.number)
+            self._values.memory.load([WEIGHTS])
+            self._values.overwritten(old, rounds.method, rounds.state, rounds.number)
         self.made_equal()
 
     def _sample(self) -> Array | None:
