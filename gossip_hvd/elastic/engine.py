@@ -14,7 +14,8 @@ weights,
 and the method starts again from there, as at the start of a job: its masses are 1, and its own
 arrays have their first values. So every method continues correctly, whichever messages of older
 rounds have arrived at which node. A chunk of these rounds was either mixed completely or not at
-all, and is a weighted mean of nodes' values in both cases.
+all, and is a weighted mean of nodes' values in both cases. Methods that name ``surviving`` arrays
+take no mean and keep their state instead; see ``kept_state.py``.
 
 The weights of a new node, which has not trained yet, do not count in this mean:
 

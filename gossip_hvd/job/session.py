@@ -131,7 +131,7 @@ def init(
             physical machines.
         sites: the hosts or ranks of each site; by default ``GOSSIP_HVD_SITES``, else ``"auto"``.
         on_node_loss: ``"abort"`` or ``"continue"``; by default ``GOSSIP_HVD_ON_NODE_LOSS``, else
-            ``"abort"``.
+            ``"continue"`` for machines that meet by address, and otherwise ``"abort"``.
         packages: further packages that must have the same version on all ranks.
         facts: settings of these packages that must be equal too, by their names in errors.
         network: connects the ranks of a job without MPI, and returns what replaces MPI's module.

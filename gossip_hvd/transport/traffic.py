@@ -11,9 +11,11 @@ queue with nothing ahead of it may always have one piece in flight. So no order 
 value of the model depends on any of this. Without the window the next round's bytes would take half
 of the link from the current round, and steps would be short and long in turn.
 
-A rank has one ``Traffic`` for its requests and one for its sends. Only the first paces the link: a
-small send is complete as soon as a socket has it. ``tests/transport/test_virtual_time.py`` holds
-steps to the link's bound.
+Each model on a rank has one ``Traffic`` for its requests and one for its sends, made anew when the
+nodes change. The receiver chooses the size of the pieces, and its window paces the link, since a
+small send is complete as soon as a socket has it. But every send also passes ``try_reserve``, so a
+limit on sending belongs there. ``tests/transport/test_virtual_time.py`` holds steps to the link's
+bound.
 """
 
 from __future__ import annotations

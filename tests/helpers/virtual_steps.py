@@ -53,6 +53,7 @@ class TimedJob:
         jitter: the part by which each rank's computation varies.
         warm_up, steps: how many steps are not timed, and how many are.
         options: of ``Simulation``.
+        traffic: makes each ``Traffic`` of a rank.
     """
 
     nodes: int = 2
@@ -70,6 +71,7 @@ class TimedJob:
     warm_up: int = 3
     steps: int = 4
     options: dict[str, Any] = field(default_factory=dict)
+    traffic: Any = field(default_factory=lambda: EngineOptions().traffic)
 
     @property
     def bound(self) -> float:
@@ -109,7 +111,7 @@ class TimedJob:
         """Run one rank; yields after each poll, and notes when each step has ended."""
         ctx, network, source = engine.ctx, board.network, UnchangedValues(engine)
         ctx.wire = board.wire(ctx.rank)
-        ctx.asking, ctx.sending = EngineOptions().traffic(), EngineOptions().traffic()
+        ctx.asking, ctx.sending = self.traffic(), self.traffic()
         ctx.asking.clock = ctx.sending.clock = network.clock
         ctx.sending.use_estimator_of(ctx.asking)
 
