@@ -154,9 +154,18 @@ class Edits:
         found: Array = before < after
         return found
 
-    def stepped(self, now: Array) -> None:
-        """The optimizer has changed the weights."""
-        if self._seen:
+    def changed_suddenly(self, now: Array) -> Array:
+        """For each node, whether the program has edited its weights, unlike after other steps.
+
+        The edit may be too small for ``found``.
+        """
+        step, edit = self._numbers[:2]
+        found: Array = (step > 0) & (self._edit(now) > STEPS * edit if self._seen else False)
+        return found
+
+    def stepped(self, now: Array, *, measures: bool = True) -> None:
+        """The optimizer has changed the weights; unless this ``measures`` a step, so has more."""
+        if self._seen and measures:
             step = _largest(now, self._seen[-1])
             self._numbers[0] = np.maximum(step, np.float32(DECAY) * self._numbers[0])
         self._numbers[2], self._seen = 0, [now]

@@ -143,6 +143,10 @@ class Engine:
         if factors := self._changes.step_factors:
             self._changes.lead.remove(factors)
 
+    def after_update(self) -> None:
+        """Add the lead now, before the program's hooks; otherwise ``after_step`` does it."""
+        self._changes.after_update()
+
     def after_step(self) -> Steps:
         """Run the rounds that are due, after the optimizer has stepped or skipped its step."""
         return self.membership.guard(self._after_step(), self._after_step)
@@ -264,28 +268,31 @@ class Engine:
     def average(self, slot: str = WEIGHTS, *, exact: bool = False) -> Steps:
         """Replace a slot by its exact mean over nodes, the same bits on every rank.
 
-        The weights become the method's shared model instead if it has one, unless ``exact``. If
-        the method has a lead, the next step goes on from the replica.
+        The weights become the method's shared model instead if it has one, unless ``exact``, or the
+        program has just edited them. With a lead, the next step goes on from the replica.
         """
-        yield from self.together(lambda: self._average(slot, exact=exact))
+        edited = self._changes.changed_suddenly()  # The drain takes an edit for seen.
+        yield from self.together(lambda: self._average(slot, exact=exact, edited=edited))
         self._changes.lead.end_merge()  # Only now is it sure that the average is not repeated.
 
-    def _average(self, slot: str, *, exact: bool) -> Steps:
+    def _average(self, slot: str, *, exact: bool, edited: bool) -> Steps:
         self._changes.notice_edit(self.replaced)
         self.ctx.values.memory.load([slot])
         # The method knows how much each node counts in the mean of the weights.
         method, lead = self.method if slot == WEIGHTS else Method(), self._changes.lead
-        keeps_replica = method.step_factors(self.state, self.number) is not None
-        shared = bool(method.needs.shared) and (keeps_replica or not exact) and not self.alone
-        shared = shared and (yield from self.rounds.all_have_shared_model())
-        if shared and keeps_replica:
+        keeps_replica, how = method.step_factors(self.state, self.number) is not None, "unshared"
+        if method.needs.shared and (keeps_replica or not exact) and not self.alone:
+            compares = (edited or lead.shows_merge) and not exact
+            checksum = self.ctx.values.checksum() if compares else 0.0
+            how = yield from self.rounds.choose_merge(edited=edited or exact, checksum=checksum)
+        if how != "unshared" and keeps_replica:
             lead.begin_merge()
         elif slot == WEIGHTS:
             lead.clear()
-        if shared and not exact:
+        if how == "shared":
             yield from self.rounds.take_shared()
-        else:
-            yield from self.rounds.mean_of(self.ctx, slot, Method() if shared else method)
+        elif how != "equal":
+            yield from self.rounds.mean_of(self.ctx, slot, Method() if how == "edited" else method)
         self.state = method.levelled(self.state)
         self.ctx.values.memory.save([slot])
         self._changes.made_equal(or_back=True)

@@ -29,11 +29,14 @@ class Lead:
     Args:
         values: the model's weights, and the method's arrays.
         name: of the array that holds the lead.
+
+    Attributes:
+        shows_merge: whether a merge has set the weights, and no step has ended since.
     """
 
     def __init__(self, values: Values, name: str) -> None:
         self._values, self._name = values, name
-        self._holds_replica = False
+        self._holds_replica = self._is_in_weights = self.shows_merge = False
         self._is_zero = True
 
     def remove(self, factors: StepFactors) -> None:
@@ -48,6 +51,7 @@ class Lead:
         if self._holds_replica:
             self._values.compute_whole(partial(self._add, factors))
             self._holds_replica, self._is_zero = False, not factors.lead
+            self._is_in_weights = False
 
     def begin_merge(self) -> None:
         """Remember the replica, before the weights become the merged model."""
@@ -60,6 +64,16 @@ class Lead:
         if self._holds_replica:
             self._values.compute_whole(self._swap)
             self._holds_replica = self._is_zero = False
+            self.shows_merge = True
+
+    def merge_undone(self) -> None:
+        """Go on from weights of before a merge, which the program has put back.
+
+        They contain a lead that is known no more. The next step takes its own lead for that one,
+        and does not add it; otherwise every evaluation would move the replica ahead.
+        """
+        self.clear()
+        self._is_in_weights = True
 
     def cancel(self) -> None:
         """Give up a step or a merge that was not completed; the present weights are the replica."""
@@ -71,6 +85,7 @@ class Lead:
         if self._holds_replica or not self._is_zero:
             self._values.replicas[self._name][...] = 0
         self._holds_replica, self._is_zero = False, True
+        self._is_in_weights = self.shows_merge = False
 
     def restored(self) -> None:
         """Note that the array has been loaded from a checkpoint."""
@@ -88,7 +103,8 @@ class Lead:
         if factors.scale != 1:
             move *= factors.scale - 1
             x += move
-        x += a
+        if not self._is_in_weights:
+            x += a
 
     def _swap(self, slots: Slots) -> None:
         """Turn the lead into the replica, or the replica into the lead."""

@@ -15,6 +15,7 @@ their weights would differ otherwise.
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Sequence
+from typing import Literal
 
 import numpy as np
 
@@ -407,14 +408,29 @@ class Rounds:
         while not flight.poll():
             yield flight
 
-    def all_have_shared_model(self) -> Generator[Subject, None, bool]:
-        """Return whether all nodes are known to have the same shared model; drain first."""
+    def choose_merge(
+        self, *, edited: bool, checksum: float
+    ) -> Generator[Subject, None, Literal["unshared", "equal", "edited", "shared"]]:
+        """Agree on how nodes with a shared model are merged; drain first.
+
+        Args:
+            edited: whether the program has just edited this rank's weights.
+            checksum: of these weights; 0 if they are sure to differ from those of other nodes.
+
+        Returns:
+            ``"unshared"`` if the nodes are not known to have the same shared model; ``"equal"`` if
+            all have the same weights already; ``"edited"`` if some have weights that the shared
+            model knows nothing of; otherwise ``"shared"``.
+        """
         unsure = self.origin or not (self.scheduler.begun and self.plan(self.number).sparse)
-        purpose = "merge their models"
-        return not (yield from largest_everywhere(self.ctx, self.sequence, [unsure], purpose))[0]
+        mine = unsure, edited, checksum, -checksum
+        found = yield from largest_everywhere(self.ctx, self.sequence, mine, "merge their models")
+        if found[0]:
+            return "unshared"
+        return "equal" if 0 < found[2] == -found[3] else "edited" if found[1] else "shared"
 
     def take_shared(self) -> Steps:
-        """Let the weights be the method's shared model, if ``all_have_shared_model``."""
+        """Let the weights be the method's shared model, if all nodes have the same one."""
         ctx, values = self.ctx, self.ctx.values
         for chunk in values.shard_chunks():
             with values.opened(chunk, [WEIGHTS]) as slots:

@@ -65,13 +65,18 @@ class WeightChanges:
             return self._rounds.method.anchored
         return bool(self.edits.found(now, surely=False)[0])
 
+    def changed_suddenly(self) -> bool:
+        """Return whether the program has just edited the weights, however little."""
+        now = self._sample() if self.step_factors else None
+        return bool(self.edits and now is not None and self.edits.changed_suddenly(now)[0])
+
     def notice_edit(self, replaced: Callable[[], None]) -> None:
         """Call ``replaced`` if the program has edited the weights: the method must start again."""
         self.lead.cancel()
         if not (self.edits and (now := self._sample()) is not None):
             return
-        if self.edits.undid_average(now)[0]:
-            self.lead.clear()
+        if self.edits.undid_average(now)[0] and self.step_factors:
+            self.lead.merge_undone()
         if not self.edits.notice(now)[0]:
             return
         rounds = self._rounds
@@ -95,15 +100,20 @@ class WeightChanges:
         """The step's first exchange is to clear the method's arrays where weights are zero."""
         self._rounds.unpruned = clears_pruned(self._rounds.method)
 
+    def after_update(self) -> None:
+        """Add the lead to the weights that the optimizer has changed, unless that is done."""
+        if self._rounds.scheduler.current_step is not None and (factors := self.step_factors):
+            self.lead.add(factors)
+
     def after_step(self, rounds: Steps) -> Steps:
         """The optimizer has changed the weights; run the rounds of its step."""
         # Rounds on a copy change nothing: the next reduction looks for an edit.
         changes = self._values.deferred is None
-        if self._rounds.scheduler.current_step is not None and (factors := self.step_factors):
-            self.lead.add(factors)
+        self.after_update()
         self.lead.cancel()
         if changes and self.edits and (now := self._sample()) is not None:
-            self.edits.stepped(now)
+            self.edits.stepped(now, measures=not self.lead.shows_merge)
+        self.lead.shows_merge &= self._rounds.scheduler.current_step is None
         yield from rounds
         if changes and WEIGHTS in self._rounds.method.writes:
             self.mixed()

@@ -16,7 +16,7 @@ PACKAGE = Path(gossip_hvd.__file__).parent
 SURFACE = {
     # The events of a step.
     *("learn", "loss", "ready", "end_of_backward", "reduced", "before_step", "after_step"),
-    *("before_update", "step_failed", "replaced"),
+    *("before_update", "after_update", "step_failed", "replaced"),
     # Operations between steps.
     *("poll", "defer", "commit", "run_pending", "drain", "discard", "together", "average"),
     *("before_broadcast", "after_broadcast", "continue_at", "resume", "close"),

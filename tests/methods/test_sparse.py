@@ -251,6 +251,42 @@ def test_weights_that_are_set_after_a_merge_count(change: str) -> None:
     np.testing.assert_allclose(seen, wanted, atol=1e-6)
 
 
+@pytest.mark.parametrize("kind", [Simulation, VectorSimulation])
+@pytest.mark.parametrize("merged_before", [False, True])
+@pytest.mark.parametrize("equal", [False, True])
+def test_a_merge_keeps_a_small_edit_that_no_step_has_followed(
+    kind: Any, merged_before: bool, equal: bool
+) -> None:
+    """Such as averaged weights of the last steps, which differ between the nodes."""
+    layout, by_node = Layout.blocks([Field("all", "float32", 8192, 4)]), kind is Simulation
+    run = kind(cluster_of((1, 1)), Sparse(lead=4), layout, timing="blocking")
+    values = run.nodes if by_node else run.values
+    for step in range(8):
+        noises = np.array([noise(step, node, 8192) for node in range(2)])
+        run.train((lambda node, _, n=noises: n[node]) if by_node else lambda _, n=noises: n, sgd)
+    if merged_before:
+        run.average()
+    edited = values()[[0, 1 - equal]] + np.float32([[0.01], [0.01 if equal else 0.03]])
+    run.fill(edited) if by_node else np.copyto(run.values(), edited)
+    for _ in range(2):
+        run.average()
+        np.testing.assert_allclose(values(), [edited.mean(axis=0)] * 2, atol=1e-6)
+    assert not (equal and by_node and merged_before) or sent(run) < 8192
+
+
+def test_putting_the_replica_back_after_each_merge_adds_no_lead() -> None:
+    """With a constant gradient, each lead that stayed would be four more steps."""
+    runs = [simulation((1, 1), timing="blocking", method=Sparse(lead=4)) for _ in range(2)]
+    for step in range(12):
+        for run in runs:
+            run.train(lambda _, x: np.ones_like(x), sgd)
+        if step % 3 == 1:
+            replicas = run.nodes()
+            run.average()
+            run.fill(replicas)
+    assert runs[1].nodes().mean() == pytest.approx(runs[0].nodes().mean(), abs=0.2 / 64)
+
+
 @pytest.mark.parametrize(("rate", "momentum"), [(1, 0), (0.1, 0.9), (1, 0.9)])
 @pytest.mark.parametrize("nodes", [2, 5])
 def test_the_gain_backs_off_where_every_node_solves_the_problem_alone(

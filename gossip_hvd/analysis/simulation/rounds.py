@@ -129,9 +129,7 @@ class VectorRounds:
         elif self._edits:
             if actions and actions[0].kind == "after_step":
                 self._carry_out([actions.pop(0)])
-            for lead, factors in self._step_factors(self.scheduler.current_step or 0):
-                lead.add(factors)
-            self._edits.stepped(self._sample())
+            self._after_update(self._edits)
         self._carry_out(actions)
         if event == "after_step" and WEIGHTS in self.method.writes:
             self._note_mixing()
@@ -140,6 +138,13 @@ class VectorRounds:
         self._unpruned[...] = clears_pruned(self.method)
         for lead, factors in self._step_factors(number):
             lead.remove(factors)
+
+    def _after_update(self, edits: Edits) -> None:
+        for lead, factors in self._step_factors(self.scheduler.current_step or 0):
+            lead.add(factors)
+        edits.stepped(self._sample(), measures=not any(one.shows_merge for one in self._leads))
+        for lead in self._leads:
+            lead.shows_merge &= self.scheduler.current_step is None
 
     def _step_factors(self, number: int) -> list[tuple[Lead, StepFactors]]:
         """The lead of each node that uses one, and the factors of this round's step."""
@@ -179,6 +184,8 @@ class VectorRounds:
 
     def average(self, slot: str) -> None:
         """Replace a slot by its exact mean over nodes."""
+        edits = self._edits if self._leads else None
+        edited = bool(edits and edits.changed_suddenly(self._sample()).any())
         self.drain()
         self._notice_edit()
         # The method knows how much each node counts in the mean of the weights.
@@ -190,7 +197,7 @@ class VectorRounds:
         if method.needs.shared and begun and self._plan(0).sparse:
             for lead, _ in self._step_factors(self.scheduler.next_round):
                 lead.begin_merge()
-            self.table[WEIGHTS][...] = self.table[method.needs.shared]
+            self._take_shared(plan, edited=edited)
             for lead in self._leads:
                 lead.end_merge()
         elif plan.stages:
@@ -198,6 +205,16 @@ class VectorRounds:
             self._mean(method, plan, self._contexts())
         self.states = shared(map(method.levelled, self.states))
         self._note_mixing(or_back=True)
+
+    def _take_shared(self, mean: Round, *, edited: bool) -> None:
+        """Merge as ``Rounds.choose_merge`` says."""
+        weights, compares = self.table[WEIGHTS], any(one.shows_merge for one in self._leads)
+        if (edited or compares) and (weights == weights[0]).all():
+            return
+        if edited:
+            self._mean(Method(), mean, self._contexts())
+        else:
+            weights[...] = self.table[self.method.needs.shared]
 
     # Weights that change from outside, as in ``Engine`` ----------------------------------------
 
@@ -243,7 +260,9 @@ class VectorRounds:
 
     def _notice_edit(self) -> None:
         if self._edits:
-            self._clear_leads(self._edits.undid_average(now := self._sample()))
+            undone = self._edits.undid_average(now := self._sample())
+            for lead in compress(self._leads, undone):
+                lead.merge_undone()
             if (found := self._edits.notice(now)).any():
                 self._replace(found)
 

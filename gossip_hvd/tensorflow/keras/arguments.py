@@ -196,6 +196,8 @@ def fitted(method: Method, optimizer: Any) -> Method:
 
 def _momentum_of(optimizer: Any) -> float:
     """The optimizer's momentum or β₁; 0 if it has none, Nesterov's, or one that is no number."""
+    if getattr(optimizer, "use_ema", False) and getattr(optimizer, "ema_overwrite_frequency", None):
+        return 0.0  # Some of its steps are jumps, which no lead may multiply.
     found = getattr(optimizer, "beta_1", None)
     found = getattr(optimizer, "momentum", None) if found is None else found
     with suppress(Exception):  # It may be a function, or a variable inside a graph.

@@ -164,6 +164,11 @@ class Training:
             self._observers.tell("prepared")
         return None if closure is None else self._synchronizing(closure)
 
+    def _after_update(self) -> None:
+        """Add the lead before the program's hooks, whose edits are no move of the optimizer."""
+        if not self.shadows.pending:  # Ranks that have joined must first get the plain move.
+            self.model.engine.after_update()
+
     def after_step(self) -> None:
         """The optimizer has stepped."""
         self._observers.tell("after_step")
@@ -332,6 +337,8 @@ class Training:
         optimizer.attach(
             self._steps, self._after_load, attributes, self.model.number, on_parameters
         )
+        if self.model.method.needs.lead:
+            optimizer.after_update(self._after_update)
 
     @contextlib.contextmanager
     def _skip_synchronize(self) -> Iterator[None]:

@@ -66,6 +66,7 @@ class WrappedOptimizer:
         def of_group(group: Mapping[str, Any]) -> float:
             betas = group.get("betas")
             found = betas[0] if isinstance(betas, Sequence) and betas else group.get("momentum")
+            found = group.get("base_momentum", found)  # A scheduler cycles it down to this.
             known = isinstance(found, float | torch.Tensor) and not group.get("nesterov")
             return float(cast(float, found)) if known else 0.0
 
@@ -126,6 +127,13 @@ class WrappedOptimizer:
         self._end.atexit = False
         _attached.add(self)
         session.current().closers.setdefault("optimizers", _detach_all)
+
+    def after_update(self, hook: Callable[[], None]) -> None:
+        """Call a method directly after each step, before the hooks that the program has added."""
+        optimizer: Any = self.itself
+        weak = weakly(hook)
+        self._hooks.append(handle := optimizer.register_step_post_hook(lambda *_: weak()))
+        optimizer._optimizer_step_post_hooks.move_to_end(handle.id, last=False)
 
     def detach(self, why: str = TAKEN_OVER) -> None:
         """Make the optimizer a plain one again, whose steps are refused until it is wrapped."""

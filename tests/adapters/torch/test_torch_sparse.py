@@ -166,6 +166,23 @@ def test_merges_and_closures_do_not_change_training(me: Rank) -> None:
 
 
 @on_ranks(JOBS[:1])
+def test_the_lead_multiplies_no_edit_of_a_step_hook_and_heeds_cycled_momentum(me: Rank) -> None:
+    weight, steps = torch.nn.Parameter(torch.ones(2, 4096)), []
+    optimizer = torch.optim.AdamW([weight])
+    optimizer.register_step_post_hook(lambda *_: weight.data[0].mul_(len(steps) < 20))
+    torch.optim.lr_scheduler.OneCycleLR(optimizer, 1e-3, 100)
+    hvd.DistributedOptimizer(optimizer, recipe="sparse")
+    assert optimizer.gossip.method.momentum == 0.85
+    for step in range(24):
+        optimizer.zero_grad()
+        weight.sum().backward()
+        optimizer.step()
+        steps.append(step)
+        assert weight.abs().max() < 1.01
+    optimizer.gossip.drain()
+
+
+@on_ranks(JOBS[:1])
 def test_weights_that_are_loaded_after_a_failed_step_are_no_move_of_the_optimizer(me: Rank) -> None:
     run = Noisy(me).train(range(8))
     run.backward(8)
