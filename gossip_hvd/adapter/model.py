@@ -255,6 +255,8 @@ class Model:
             if self.engine.weights_pending:
                 self._keep_weights()
             self.run(steps)
+        if (device := self.engine.ctx.values.device) is not None:
+            device.reduced()
 
     def before_step(self, *, closure: bool = False) -> None:
         """The optimizer is about to step: rounds since its last step change the weights now.
@@ -310,9 +312,10 @@ class Model:
             self.run(iter(()))
         if not ((surely_skipped or self.adapter.step_is_over()) and self.engine.overdue):
             return False
-        self._keep_weights()
-        self.skipped += 1
-        self.run(self.engine.after_step())
+        with self._skipped_step():
+            self._keep_weights()
+            self.skipped += 1
+            self.run(self.engine.after_step())
         if self.skipped == WITHOUT_STEP and self.engine.defers:
             log.warning(
                 "gossip_hvd: rank %d: %d gradient reductions and no optimizer.step(): what other "
@@ -345,8 +348,9 @@ class Model:
     def run_pending(self) -> None:
         """Run all due rounds before this rank waits for all ranks, since some may wait for them."""
         if not self.broken and self.engine.pending:
-            self._keep_weights()
-            self.run(self.engine.run_pending())
+            with self._skipped_step():
+                self._keep_weights()
+                self.run(self.engine.run_pending())
 
     def drain(self) -> None:
         """Run all rounds that are pending, and merge those in flight; all ranks must call."""
@@ -362,6 +366,13 @@ class Model:
         """Raise BrokenOffError now and in every later round: the weights fit no other node's."""
         self._fail(BrokenOffError(why))
         self.run(iter(()))
+
+    def _skipped_step(self) -> AbstractContextManager[None]:
+        """Return ``Device.skipped_step`` if a GPU has to run the round of one."""
+        device = self.engine.ctx.values.device
+        if device is not None and self.engine.overdue and self.adapter.keeps_weights():
+            return device.skipped_step()
+        return nullcontext()
 
     def _keep_weights(self) -> None:
         if self.adapter.keeps_weights():

@@ -10,6 +10,7 @@ from __future__ import annotations
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any, Generic, TypeVar
 
@@ -175,6 +176,17 @@ class Device(ABC):
     @abstractmethod
     def synchronize(self) -> None:
         """Wait until the program's work on the GPU is complete."""
+
+    @abstractmethod
+    def reduced(self) -> None:
+        """Note that the program's stream holds all work up to the end of a gradient reduction."""
+
+    @abstractmethod
+    def skipped_step(self) -> AbstractContextManager[None]:
+        """Return a context whose work does not wait for what was queued after ``reduced``.
+
+        That may be a collective of the program, which waits for peers that wait for this round.
+        """
 
 
 def size_of(chunk: Chunk) -> int:

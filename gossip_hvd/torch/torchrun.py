@@ -217,6 +217,10 @@ class Backend:
     def sums_bfloat16(self, tensor: torch.Tensor) -> bool:
         return compat.GLOO_HAS_BFLOAT16 or (tensor.is_cuda and self.nccl_built())
 
+    def orders_streams(self, tensor: torch.Tensor) -> bool:
+        """Return whether ``synchronize`` of its all-reduce blocks only a stream, not the host."""
+        return tensor.is_cuda and not tensor.is_sparse and self.nccl_built()
+
     def poll(self, handle: Handle) -> bool:
         return bool(handle[0].is_completed())
 

@@ -16,7 +16,7 @@ from gossip_hvd.info.launch import gpus
 from gossip_hvd.transport.mpi.implementations import MPIRUN
 from gpu.table import Table
 
-PARTS = ("attach", "times", "values", "nodes", "compiler")
+PARTS = ("attach", "times", "values", "nodes", "compiler", "skips")
 
 LIMIT = 560 * float(os.environ.get("GOSSIP_TESTS_SLOWER", "1"))
 """Seconds for all jobs together."""
@@ -38,6 +38,7 @@ def jobs(ranks: int) -> list[tuple[str, list[str], tuple[str, ...]]]:
         ("torchrun", [*torchrun, "2"], ("attach", "times")),
         ("torchrun", [*torchrun, f"{ranks}"], ("nodes",) * (ranks > 2)),
         ("Horovod", mpirun, ("values", "nodes", "compiler") * bool(find_spec("horovod"))),
+        ("torchrun", [*torchrun, "2"], ("skips",)),  # last, since its failure is a deadlock
     ]
 
 

@@ -20,14 +20,20 @@ GPUS = torch.cuda.device_count() * torch.cuda.is_available()
 def under_torchrun(parts: Sequence[str], out: Path) -> None:
     if GPUS:
         torch.cuda.set_device(int(os.environ["LOCAL_RANK"]) % GPUS)
-    backend = "nccl" if int(os.environ["WORLD_SIZE"]) <= GPUS else "gloo"  # NCCL shares no GPU.
+    # NCCL shares no GPU. It connects a group at its first use, so two GPUs do for nodes of two,
+    # as long as DDP itself uses gloo.
+    backend, shared = "nccl" if GPUS > 1 else "gloo", int(os.environ["WORLD_SIZE"]) > GPUS
     dist.init_process_group(backend)
     ddp.init(node_size=2 if "nodes" in parts else 1)
-    table, api = Table(None if dist.get_rank() else out), values.Attach()
+    table, api = Table(None if dist.get_rank() else out), values.Attach(shared=shared)
     if "attach" in parts:
         values.compare(table, f"attach, {backend}", values.RECOMMENDED, api)
     if "nodes" in parts:
         values.compare(table, f"attach, {backend}, nodes of two", values.RECOMMENDED, api)
+        if backend != "nccl":
+            table.row("attach, nccl, nodes of two: not run, since it needs two GPUs")
+    if "skips" in parts:
+        values.compare(table, f"attach, {backend}", values.SKIPS, api)
     if "times" in parts:
         times.measure(table, out, api)
     ddp.shutdown()

@@ -10,6 +10,7 @@ import threading
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from unittest import mock
 
 import torch
@@ -22,7 +23,12 @@ class LazyStream:
     """Queued work. No background thread may add to the ``program``'s stream, or wait for it.
 
     A collective of the program may block that stream until such a thread has served the peers.
+
+    Attributes:
+        blocked: whether such a collective is queued; then no thread may use this stream.
     """
+
+    blocked = False
 
     def __init__(self, *, program: bool) -> None:
         self._program = program
@@ -59,10 +65,16 @@ class LazyStream:
 
     def flush(self) -> None:
         """Does all work now, since the program's own work on a CPU is not queued."""
+        assert not self.blocked, "a collective blocks the compute stream"
+        self.mark()()
+
+    def mark(self):
+        """Returns the function that does the work which is queued now."""
         with self._lock:
-            self._run(self._done + len(self._work), seen=False)
+            return partial(self._run, self._done + len(self._work), seen=False)
 
     def _require_thread(self) -> None:
+        assert not self.blocked, "a collective blocks the compute stream"
         name = threading.current_thread().name
         assert not (self._program and name.startswith("gossip-")), f"{name} uses the compute stream"
 
@@ -82,10 +94,27 @@ class LazyStreams:
     def __init__(self, device: torch.device) -> None:
         self.device = device
         self.compute, self.side = LazyStream(program=True), LazyStream(program=False)
-        self.here, self.aside = self.compute.event, self.side.event
+        self.aside, self._thread = self.side.event, threading.local()
+        self.mark()
+
+    def _current(self) -> LazyStream:
+        return getattr(self._thread, "stream", self.compute)
+
+    def here(self, work) -> Event:
+        return self._current().event(work)
 
     def follow(self) -> None:
-        self.compute.flush()
+        self._current().flush()
+
+    def mark(self) -> None:
+        self._reach_mark = self.compute.mark()
+
+    @contextmanager
+    def bypass(self) -> Iterator[None]:
+        self._reach_mark()
+        with mock.patch.object(self._thread, "stream", self.side, create=True):
+            yield
+        self.join()
 
     def join(self) -> None:
         self.side.flush()

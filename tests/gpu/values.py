@@ -32,14 +32,17 @@ OPTIONS = {
 
 
 class Attach:
-    """README's lines for DDP. Models on the CPU need a group of gloo."""
+    """README's lines for DDP. Models on the CPU need a group of gloo, as do ``shared`` GPUs."""
 
-    def __init__(self) -> None:
-        self._gloo = dist.new_group(backend="gloo")
+    def __init__(self, *, shared: bool = False) -> None:
+        self._gloo, self._shared = dist.new_group(backend="gloo"), shared
 
     def parallel(self, model: nn.Module) -> nn.Module:
-        group = None if next(model.parameters()).is_cuda else self._gloo
+        group = self.group(next(model.parameters()))
         return nn.parallel.DistributedDataParallel(model, process_group=group)
+
+    def group(self, tensor: torch.Tensor) -> Any:
+        return None if tensor.is_cuda and not self._shared else self._gloo
 
     def distribute(self, model: nn.Module, optimizer: Any, options: Mapping[str, Any]) -> None:
         ddp.attach(model, optimizer, **options)
@@ -78,6 +81,7 @@ class Case:
     Attributes:
         options: of ``attach`` or ``DistributedOptimizer``.
         amp: float16 with a loss scaler, which skips the step in the middle on node 0.
+        skips: node 0 skips that step by hand, and every step ends with an all-reduce of the loss.
         restarts: on the GPU, a new model goes on from a checkpoint in the middle.
         averages: calls ``average_parameters`` in the middle.
         side_stream: on the GPU, the whole program runs on a stream of its own.
@@ -86,6 +90,7 @@ class Case:
 
     options: Mapping[str, Any] = field(default_factory=dict)
     amp: bool = False
+    skips: bool = False
     channels_last: bool = False
     compiled: bool = False
     restarts: bool = False
@@ -131,6 +136,10 @@ CASES = {
     **both_timings("checkpoint", Case(restarts=True)),
     **both_timings("average_parameters", Case(averages=True)),
 }
+SKIPS = {
+    f"{name}, a skip by hand, then all_reduce": Case(OPTIONS[name], skips=True)
+    for name in ("default", "sparse")
+}
 COMPILED = both_timings("crossover", Case(compiled=True))
 
 
@@ -172,8 +181,11 @@ def trained(case: Case, device: torch.device, api: Any) -> tuple[torch.Tensor, i
             loss = nn.functional.cross_entropy(model(images), labels)
         overflows = case.amp and step == MIDDLE and ranks.node() == 0
         scaler.scale(loss * torch.inf if overflows else loss).backward()
-        scaler.step(optimizer)
-        scaler.update()
+        if not (case.skips and step == MIDDLE and ranks.node() == 0):
+            scaler.step(optimizer)
+            scaler.update()
+        if case.skips:
+            dist.all_reduce(loss.detach(), group=api.group(loss))
 
     def weights() -> torch.Tensor:
         return torch.cat([p.detach().cpu().flatten() for p in model.parameters()])

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -21,6 +22,7 @@ class Streams:
         self.device = device
         # Its kernels are short, and the link waits for them.
         self._side = torch.cuda.Stream(device, priority=-1)  # type: ignore[no-untyped-call]
+        self._mark: torch.cuda.Event | None = None
 
     def here(self, work: Callable[[], Any]) -> Event:
         """Queue work behind the program's."""
@@ -37,6 +39,22 @@ class Streams:
     def join(self) -> None:
         """Make the program's stream wait for all that is queued on the side stream."""
         torch.cuda.current_stream(self.device).wait_stream(self._side)
+
+    def mark(self) -> None:
+        """Record how much the program has queued so far, for ``bypass``."""
+        self._mark = torch.cuda.current_stream(self.device).record_event()
+
+    @contextmanager
+    def bypass(self) -> Iterator[None]:
+        """Make the side stream this thread's current one, behind the last ``mark`` only."""
+        if self._mark is not None:
+            self._side.wait_event(self._mark)
+        with torch.cuda.device(self.device):
+            try:
+                with torch.cuda.stream(self._side):
+                    yield
+            finally:
+                self.join()
 
     def share(self, tensor: torch.Tensor) -> torch.Tensor:
         """Keep PyTorch from reusing this memory before both streams are done with it."""

@@ -2,7 +2,7 @@
 
 All that changes a tensor, or reads it while the program goes on, is queued on the program's own
 stream, so no kernel of the program can overtake it. The side stream copies snapshots to the host,
-and computes predictions and the changes of delayed rounds.
+and computes predictions, the changes of delayed rounds and the rounds of skipped steps.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -100,6 +101,7 @@ class DeviceMemory(TorchMemory, Device):
         self.streams, self._device, self._node = streams, streams.device, node
         self.can_broadcast = node is not None
         self._unsaved: list[Event] = []
+        self._reduced_versions: list[int] | None = None
         self._pinned: weakref.WeakValueDictionary[int, Bytes] = weakref.WeakValueDictionary()
         super().__init__(*model)
 
@@ -275,13 +277,25 @@ class DeviceMemory(TorchMemory, Device):
         """See ``Device.synchronize``."""
         self._queue(lambda: None).wait()
 
+    def reduced(self) -> None:
+        """See ``Device.reduced``."""
+        self.streams.mark()
+        self._reduced_versions = self._versions()
+
+    def skipped_step(self) -> AbstractContextManager[None]:
+        """See ``Device.skipped_step``; if the program has edited weights, the round must wait."""
+        bypasses = _in_background() or self._versions() == self._reduced_versions
+        return self.streams.bypass() if bypasses else nullcontext()
+
+    def _versions(self) -> list[int]:
+        return [parameter._version for parameter in self._parameters]
+
     # Queueing and copying --------------------------------------------------------------------
 
     def _queue(self, work: Callable[[], Any]) -> Event:
         """Queue work behind the program's, except in a background thread.
 
-        Such a thread runs the round of a skipped step while the program is blocked, perhaps in a
-        collective that blocks its stream too. The weights have not changed since the last ``save``.
+        Such a thread serves peers while a collective may block the program's stream.
         """
         return (self.streams.aside if _in_background() else self.streams.here)(work)
 

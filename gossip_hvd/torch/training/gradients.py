@@ -66,11 +66,20 @@ class Launched:
     _results: list[Any] | None = None
     _lock: threading.Lock = field(default_factory=threading.Lock)  # A handle gives its result once.
 
-    def has_ended(self) -> bool:
-        """Whether it has succeeded; this never waits, and any thread may ask about CPU tensors."""
+    def orders_streams(self) -> bool:
+        """Return whether a GPU's stream can wait for it while the host goes on, as with NCCL."""
+        orders = getattr(horovod, "orders_streams", None) if self.handles else None
+        return bool(orders and orders(self.prepared[0][0]))  # Horovod's own wait blocks the host.
+
+    def has_ended(self, *, in_stream: bool = False) -> bool:
+        """Whether it has succeeded; this never waits, and any thread may ask about CPU tensors.
+
+        Args:
+            in_stream: let the current stream wait for it instead; see ``orders_streams``.
+        """
         if self._results is None and self.error is None and self._lock.acquire(blocking=False):
             try:
-                if self._results is None and all(map(horovod.poll, self.handles)):
+                if self._results is None and (in_stream or all(map(horovod.poll, self.handles))):
                     self._results = [*map(horovod.synchronize, self.handles)]
             except Exception as error:
                 self.error = error

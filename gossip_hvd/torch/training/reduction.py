@@ -257,9 +257,13 @@ class NodeReduction:
             self._begun = True
             listener.begins()
         while under_way:
-            launched = under_way[0]
+            launched, newest = under_way[0], under_way[-1]
+            # Hooks run ahead of a GPU, so they would hardly ever find an operation complete. The
+            # host waits for the newest one only, which names a stalled peer.
+            in_stream = launched is not newest and launched.orders_streams()
+            in_stream = in_stream and newest.orders_streams()
             try:
-                if wait or (launched.error is None and launched.has_ended()):
+                if wait or (launched.error is None and launched.has_ended(in_stream=in_stream)):
                     self._collect(launched)
                 elif not self._is_in_place(launched):
                     return

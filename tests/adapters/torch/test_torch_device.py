@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import weakref
+from collections import deque
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -40,8 +41,9 @@ from gossip_hvd.methods import (
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.torch.training import cuda
+from gossip_hvd.torch.training import cuda, gradients
 from gossip_hvd.torch.training.device_memory import DeviceMemory, memory_for
+from gossip_hvd.torch.training.reduction import NodeReduction
 from gossip_hvd.torch.training.tensor_memory import field_of
 from gossip_hvd.torch.training.top_k import DeviceTopK
 
@@ -353,6 +355,84 @@ def test_training_goes_on_after_rounds_in_inference_mode(method: Method) -> None
     assert torch.equal(nodes.train(1), plain.train(1))
 
 
+SKIPS_BEFORE_A_COLLECTIVE = """
+import torch, torch.distributed as dist
+from gossip_hvd.torch import ddp
+from gpu import values
+from gpu.stand_in import a_card
+
+dist.init_process_group("gloo")
+ddp.init(node_size=1)
+api, rank = values.Attach(), dist.get_rank()
+
+def trained(options, blocks):
+    model, optimizer = values.made(values.Case(options), values.CPU, api)
+    torch.manual_seed(rank)
+    for step in range(4):
+        model(torch.randn(8, 3, 8, 8)).square().mean().backward()
+        if (step, rank) != (2, 0):
+            optimizer.step()
+        elif blocks:
+            made[-1].compute.blocked = True
+        optimizer.zero_grad()
+        if blocks:
+            made[-1].compute.blocked = False
+    optimizer.gossip.drain()
+    return torch.cat([p.detach().flatten() for p in model.parameters()])
+
+for options in ({}, {"timing": "blocking"}, {"timing": "delayed"}, {"recipe": "sparse"}):
+    expected = trained(options, False)
+    with a_card():
+        from gossip_hvd.torch.training import cuda
+        made, streams = [], cuda.streams_of
+        cuda.streams_of = lambda device: made.append(streams(device)) or made[-1]
+        torch.testing.assert_close(trained(options, True), expected, rtol=0, atol=1e-4)
+ddp.shutdown()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(torch.cuda.is_available(), reason="make test-gpu has this case with NCCL")
+def test_a_skipped_step_does_not_wait_for_the_compute_stream() -> None:
+    outcome = launch(SKIPS_BEFORE_A_COLLECTIVE, 2, launcher="torchrun", limit=200)
+    assert outcome.code == 0, outcome.text
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="only the stand-in's work is lazy")
+@pytest.mark.parametrize("edited", [False, True])
+def test_a_skipped_step_sees_earlier_work_and_later_edits(edited: bool) -> None:
+    with a_card() as device:
+        nodes = Nodes(device, Crossover(), "atc", node_size=1)
+    memory, weight = nodes.sim.engines[0].ctx.values.device, nodes.slots[0][WEIGHTS][0]
+    memory.streams.here(lambda: weight.data.fill_(1))
+    memory.reduced()
+    memory.streams.here(lambda: weight.data.fill_(2))
+    if edited:
+        weight.add_(0)  # On a GPU the version changes at once, and the values later.
+    with memory.skipped_step():
+        memory.read(WEIGHTS, 0, 4, out := np.empty(4, np.uint8))
+    assert out.view(np.float32) == 1 + edited
+
+
+@pytest.mark.parametrize("nccl", [True, False])
+def test_nccl_buckets_are_collected_without_the_host(nccl: bool, monkeypatch: Any) -> None:
+    ordered, collected = [], []
+    backend = SimpleNamespace(
+        poll=lambda _: False, synchronize=ordered.append, orders_streams=lambda _: nccl
+    )
+    monkeypatch.setattr(gradients, "horovod", backend)
+    monkeypatch.setattr(gradients, "watched", mock.Mock(side_effect=TimeoutError("rank 1")))
+    reduction = mock.Mock(_under_way=deque(), _is_in_place=lambda _: False)
+    reduction._collect = lambda one: collected.append(one.wait(None))
+    for bucket in range(3):
+        reduction._under_way.append(gradients.Launched((bucket,), [], [(torch.ones(1), None)]))
+        NodeReduction._announce(reduction, wait=False)
+        assert ordered == [*range(bucket * nccl)]
+        assert len(collected) == reduction._listener().ready.call_count == bucket * nccl
+    with pytest.raises(TimeoutError, match="rank 1"):  # The last wait has a time limit.
+        NodeReduction._announce(reduction, wait=True)
+
+
 def test_a_gpu_has_a_name_before_it_has_a_uuid(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(name="A"))
 
@@ -369,7 +449,7 @@ def test_the_program_of_make_test_gpu(tmp_path: Path) -> None:
     given = "--ranks", "2", "--out", f"{tmp_path}"
     outcome = launch("import gpu.__main__", 1, *given, launcher="python", limit=300)
     assert outcome.code == 0, outcome.text
-    assert "56 passed, 0 failed" in outcome.out or torch.cuda.is_available()
+    assert "58 passed, 0 failed" in outcome.out or torch.cuda.is_available()
     assert ": sparse " in (tmp_path / "results.txt").read_text().splitlines()[2]
     events = json.loads((tmp_path / "trace-sparse.json").read_text())["traceEvents"]
     assert "aten::topk" in {event["name"] for event in events}, "not a GPU's path"
