@@ -25,7 +25,7 @@ from gossip_hvd.checkpoint import folder
 from gossip_hvd.checkpoint.content import Content, Tensor, lay_out, parts, read
 from gossip_hvd.checkpoint.directories import Directory, compare
 from gossip_hvd.checkpoint.folder import Draft, Reader
-from gossip_hvd.checkpoint.manifest import File, Manifest
+from gossip_hvd.checkpoint.manifest import File, Manifest, file_of
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.job.agreement import (
     Gatherer,
@@ -203,16 +203,33 @@ def _forget(party: Party, directory: Path, number: int) -> None:
 
 
 @dataclass(frozen=True)
+class Prepared:
+    """What the machines have found out about a checkpoint while they copied its files.
+
+    Attributes:
+        needed: the files that this machine will read; by default its share of them.
+        missing: the files that no machine has, and that the mean leaves out.
+        refusal: why the checkpoint cannot be used; the same on all ranks.
+    """
+
+    needed: Sequence[int] = ()
+    missing: tuple[int, ...] = ()
+    refusal: str = ""
+
+
+@dataclass(frozen=True)
 class Found:
-    """A checkpoint that is complete on all nodes.
+    """A checkpoint that all nodes can restore.
 
     Attributes:
         directory: the directory of all checkpoints.
         whole: the checkpoint's manifest.
+        missing: the files that no machine has; only if the machines have met by address.
     """
 
     directory: Path
     whole: Manifest
+    missing: tuple[int, ...] = ()
 
     @property
     def path(self) -> Path:
@@ -223,7 +240,7 @@ class Found:
 def newest(
     party: Party,
     directory: Path,
-    prepare: Callable[[int], Sequence[int] | None] = lambda _: None,
+    prepare: Callable[[int], Prepared] = lambda _: Prepared(),
 ) -> Found | None:
     """Find the newest checkpoint that is complete on every node; all ranks must call.
 
@@ -243,12 +260,21 @@ def newest(
     candidates = sorted({n for numbers in every for n in numbers}, reverse=True)
     refused: list[str] = []
     for number in candidates:
-        why = _verdict(party, directory, number, prepare(number))
+        prepared = prepare(number)
+        why = prepared.refusal or _verdict(party, directory, number, prepared.needed)
         if not why:
             for line in refused if party.world.rank == 0 else ():
                 log.warning("gossip_hvd: refused %s", line)
             manifest = partial(folder.read_manifest, directory, number)
-            return Found(directory, party.together(RESTORE, manifest))
+            found = Found(directory, party.together(RESTORE, manifest), prepared.missing)
+            if found.missing and party.leads:
+                log.warning(
+                    "gossip_hvd: no machine has %s of %s. The mean is that of the other files, "
+                    "and their first rank takes the place of rank 0.",
+                    ", ".join(map(file_of, found.missing)),
+                    found.path,
+                )
+            return found
         refused.append(f"{folder.name_of(number)}: {why}")
     if refused:
         raise CheckpointError(
@@ -257,7 +283,7 @@ def newest(
     return None
 
 
-def _verdict(party: Party, directory: Path, number: int, needed: Sequence[int] | None) -> str:
+def _verdict(party: Party, directory: Path, number: int, needed: Sequence[int]) -> str:
     """Why a checkpoint cannot be used; empty if it can."""
     seen, failure = "", ""
     if party.leads:
@@ -275,7 +301,7 @@ def _verdict(party: Party, directory: Path, number: int, needed: Sequence[int] |
     return ""
 
 
-def _examined(party: Party, directory: Path, number: int, needed: Sequence[int] | None) -> str:
+def _examined(party: Party, directory: Path, number: int, needed: Sequence[int]) -> str:
     """Check this node's part of the files; returns the digest of the manifest."""
     whole = folder.read_manifest(directory, number)
     nodes, same = len(party.writers.nodes), whole.same_as(party.cluster)

@@ -4,7 +4,8 @@
 
 Every rank reads all files and adds in the same order in double precision, so all ranks get the same
 bits. Numbers and integer tensors are those of the first rank. In a node of L ranks, each rank has
-weight 1/L. If the nodes were sites, all ranks have equal weights.
+weight 1/L. If the nodes were sites, all ranks have equal weights. If files are missing, the weights
+of the others are scaled to a sum of 1, and their ranks are numbered from 0.
 
 Some values have no valid mean (``means``), and others mean something only together with them, as a
 scale with its codes. So such a layer, or such an optimizer, is the first rank's as a whole. A
@@ -50,14 +51,15 @@ class Merge:
     """
 
     def __init__(self, found: Found, kinds: Kinds = COMMON) -> None:
-        nodes, self._has_sites = found.whole.writers, bool(found.whole.machines)
-        self._order = [rank for ranks in nodes for rank in ranks]
+        nodes = {i: ranks for i, ranks in enumerate(found.whole.writers) if i not in found.missing}
+        self._has_sites, self._is_partial = bool(found.whole.machines), bool(found.missing)
+        self._order = [rank for ranks in nodes.values() for rank in ranks]
         self._kinds = kinds
         self._unmerged: list[str] = []
-        self._sizes = [len(ranks) for ranks in nodes]
+        self._sizes = [len(ranks) for ranks in nodes.values()]
         with ExitStack() as opened:
             self._readers = []
-            for node in range(len(nodes)):
+            for node in nodes:
                 reader = Reader(found.directory, found.whole.number, node)
                 opened.callback(reader.close)
                 self._readers.append(reader)
@@ -112,7 +114,7 @@ class Merge:
 
     def of_rank(self, rank: int, where: Sequence[str], make: Callable[[Tensor], Any]) -> Any:
         """A part of one rank's state; the other arguments are those of ``first``."""
-        node, tree, names = self._ranks[self._order.index(rank)]
+        node, tree, names = self._ranks[self._order.index(sorted(self._order)[rank])]
         part = _part(tree, where)
         return unflatten(part, len(names), lambda i: make(self._read(node, names[i])), self._kinds)
 
@@ -248,9 +250,13 @@ class Merge:
         if why := self._mismatch(where, but):
             raise CheckpointError(f"the nodes' {' '.join(where).strip()} cannot be merged: {why}.")
         weights: dict[Keys, dict[tuple[int, str], float]] = {}
-        for (node, names), mass in zip(self._tensors(where, but), masses, strict=True):
-            ranks = self.ranks if self._has_sites else self._sizes[node] * len(self._sizes)
-            weight = mass / ranks
+        shares = [
+            mass / (self.ranks if self._has_sites else self._sizes[node] * len(self._sizes))
+            for (node, _, _), mass in zip(self._ranks, masses, strict=True)
+        ]
+        total = sum(shares) if self._is_partial else 1.0
+        for (node, names), share in zip(self._tensors(where, but), shares, strict=True):
+            weight = share / total
             for keys, name in names.items():
                 its = weights.setdefault(keys, {})
                 its[node, name] = its.get((node, name), 0.0) + weight

@@ -2,14 +2,15 @@
 
 A machine that continues exactly needs its own file, and for a mean it needs all. What it lacks, it
 gets from a machine that has it. The files of a site hold mostly the same tensors, and each of those
-crosses an uplink once.
+crosses an uplink once. If machines that meet by address have lost a disk, the mean is that of the
+remaining files.
 """
 
 from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -19,7 +20,7 @@ import numpy as np
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.checkpoint import folder, manifest
 from gossip_hvd.checkpoint.folder import MANIFEST, PIECE, Copy
-from gossip_hvd.checkpoint.job import RESTORE, Party
+from gossip_hvd.checkpoint.job import RESTORE, Party, Prepared
 from gossip_hvd.checkpoint.manifest import Manifest, file_of
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.job.agreement import digest, gather_values
@@ -49,15 +50,15 @@ class Restore:
     merges: bool
     declared: bool
 
-    def prepare(self, number: int) -> Sequence[int] | None:
-        """Copy missing files; returns those that this machine needs, or None without sites.
+    def prepare(self, number: int) -> Prepared:
+        """Copy the files that a machine needs and lacks; does nothing without sites.
 
         Raises:
             CheckpointError: if only the detection of sites has given the job other nodes.
         """
         party, whole = self.party, self._manifest(number)
         if whole is None:
-            return None
+            return Prepared()
         same = whole.same_as(party.cluster) and not self.merges
         if not (same or self.merges or self.declared) and whole.writers == party.writers.nodes:
             self._other_sites(whole)
@@ -70,6 +71,11 @@ class Restore:
         every = gather_values(party.world, [has, lacks], RESTORE)
         holders = {node: rank for rank, (theirs, _) in enumerate(every) for node in theirs}
         wanted = sorted({node for _, theirs in every for node in theirs})
+        missing = tuple(node for node in wanted if party.has_met and node not in holders)
+        if missing and (same or not holders):
+            remedy = " With merge=True, restore takes the mean of the others." if holders else ""
+            return Prepared(refusal=f"no machine has {', '.join(map(file_of, missing))}.{remedy}")
+        wanted = [node for node in wanted if node not in missing]
         if set(wanted) <= set(holders):  # Otherwise the checkpoint is refused.
             if wanted and not party.world.rank:
                 log.warning("gossip_hvd: copying %d files of %s between hosts.", len(wanted), path)
@@ -79,7 +85,7 @@ class Restore:
             if wanted:
                 commit = partial(folder.Draft(self.directory, number, party.node).commit, whole)
                 party.leaders(RESTORE, commit if MANIFEST not in names else lambda: None)
-        return needed
+        return Prepared([node for node in needed if node not in missing], missing)
 
     def _manifest(self, number: int) -> Manifest | None:
         """The manifest of the first machine that has one; None if no sites are involved."""

@@ -163,6 +163,17 @@ def merged(directory: Path, part: str, states: Sequence[Any]) -> Any:
     return state
 
 
+def test_the_mean_leaves_out_a_missing_file_and_its_mass(tmp_path: Path) -> None:
+    states = [{"model": {"w": np.array([value])}} for value in (100.0, 2.0, 6.0)]
+    Ranks(3).each(lambda p, i: save(p, tmp_path, lambda: ARRAYS.content(states[i]), 1))
+    found = found_in(tmp_path)
+    (found.path / NODE).unlink()
+    with closing(Merge(Found(tmp_path, found.whole, missing=(0,)))) as files:
+        mean = files.model(["model"], [0.75, 0.25], ARRAYS.from_saved, lambda key: key)
+        assert mean["w"].tolist() == [3.0]
+        assert files.of_rank(0, ["model"], ARRAYS.from_saved)["w"].tolist() == [2.0]
+
+
 X = np.array([2.0, 4.0])
 HISTORIES = {
     "codes holds values of dtype I8": lambda n: {"codes": np.int8([n, 9]), "scale": X * n},

@@ -50,6 +50,38 @@ def test_the_first_machine_is_lost_and_returns_and_all_resume_without_a_shared_d
         assert all(f" at {saved} with " in one.ends().text for one in (a, b))
 
 
+LOST_DISK = """
+import quick_torch, shutil, torch
+from gossip_hvd.errors import CheckpointError
+from gossip_hvd.job import session
+from gossip_hvd.torch import ddp
+
+model = torch.nn.Linear(1, 1, bias=False)
+optimizer = torch.optim.SGD(model.parameters(), 1.0)
+gossip = ddp.attach(model, optimizer)
+torch.nn.init.constant_(model.weight, 2.0 + 3 * ddp.rank())
+gossip.save_checkpoint("saved", extra=ddp.rank())
+if ddp.rank() == 0:
+    shutil.rmtree("saved")
+try:
+    found = gossip.restore("saved")
+except CheckpointError as error:
+    print("refused:", error)
+    found = gossip.restore("saved", merge=True)
+print("ends:", model.weight.item(), found.extra)
+"""
+
+
+@pytest.mark.parametrize("on_loss", ["continue", "abort"])
+def test_a_restore_goes_on_without_the_first_machines_disk(tmp_path, on_loss):
+    with Machines(tmp_path, ON_NODE_LOSS=on_loss) as machines:
+        for one in [machines.start(name, sys.executable, "-c", LOST_DISK) for name in "ab"]:
+            assert one.ends().lines("ends") == ["ends: 5.0 1"]
+            assert "no machine has node0000.safetensors of saved/checkpoint-000000" in one.text
+            refused = "no machine has node0000.safetensors. With merge=True" in one.text
+            assert refused == (on_loss == "abort")
+
+
 def test_without_fault_tolerance_the_bits_are_those_of_one_torchrun(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     environ = {"GOSSIP_HVD_NODE_SIZE": "1", "GLOO_SOCKET_IFNAME": "lo"}
