@@ -135,7 +135,9 @@ class Meeting:
                 self._finish(ConfigError(f"{text} Give all machines the same one."))
                 return
             except CallError as error:
-                reply = f"{error}"
+                # Behind a forwarded port, a machine often cannot reach its own public address.
+                hint = " (normal if that is this machine's address)" if self._nodes else ""
+                reply = f"{error}{hint}"
             with self._lock:
                 self._replies[address] = reply
             self._over.wait(INTERVAL)

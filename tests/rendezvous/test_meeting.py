@@ -62,6 +62,7 @@ def test_nodes_come_in_any_order_and_say_whom_they_wait_for(stack, pool, capfd) 
     waits, said = [pool.submit(c.wait, LONG)], ""
     while "2 more of 3 machines (present: c)" not in said or "refused" not in said:
         said += capfd.readouterr().err
+    assert "refused (normal if that is this machine's address)." in said
     reserved.listen()
     waits.append(pool.submit(node(stack, "z", address, 3, listener=reserved)[0].wait, LONG))
     while "1 more of 3 machines (present: z, c)" not in said:
