@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
 from gossip_hvd.torch import ddp  # gossip
 
@@ -38,7 +38,7 @@ def main() -> None:
     points = torch.randn(5120, 2, device=device)
     inside = (points.norm(dim=1) < 1.2).long()
     data = TensorDataset(points[:4096], inside[:4096])
-    sampler = DistributedSampler(data)
+    sampler = ddp.DistributedSampler(data)  # gossip: also counts machines that meet by address
 
     net = nn.Sequential(nn.Linear(2, 64), nn.ReLU(), nn.Linear(64, 2)).to(device)
     model = DistributedDataParallel(net)

@@ -198,11 +198,10 @@ def _print_links(report: BenchResults) -> None:
     if links.inside is not None:
         (rate, latency), unit = links.inside, "machine" if site else "node"
         out.print(f"Inside a {unit}: {_rate(rate)} MB/s for each pair, {in_words(latency)}.")
-    out.print(
-        "All nodes are on one machine, so these are the rates of its memory."
-        if report.one_host
-        else f"A pair alone is {links.alone:.2f} times as fast as together with all others."
-    )
+    if report.one_host:
+        out.print("All nodes are on one machine, so these are the rates of its memory.")
+    elif len(report.names) > 2:
+        out.print(f"A pair alone is {links.alone:.2f} times as fast as together with all others.")
     for sentence in report.slow:
         out.print(f"Slow: {sentence}", style="bold red")
     if report.by_bandwidth:

@@ -52,7 +52,11 @@ def test_the_manuals_page_leads_from_two_containers_to_a_trained_model(tmp_path)
             (line,) = one.ends(limit=120).lines("accuracy")
             assert float(line.split()[1]) > 0.9
             assert "A round trip takes" in one.text
+            assert "A pair alone" not in one.text, "there are no other pairs"
             assert {"link.json", "model.pt", "run1"} < {*os.listdir(tmp_path / name)}
+    with Machines(tmp_path, MEET="") as machines:
+        (line,) = machines.start("alone", sys.executable, "../train.py").ends().lines("accuracy")
+        assert float(line.split()[1]) > 0.9
 
 
 def test_launch_ends_a_job_whose_port_is_closed(tmp_path):
