@@ -81,7 +81,8 @@ class SkewStudy:
     def _warnings(self, found: Found) -> Finding:
         counts = {}
         for setting in SETTINGS:
-            rows = ((name, optimizer) for name in OPTIONS for optimizer in RATES)
+            names = (name for name in OPTIONS if name != "accurate")  # It has nothing to warn of.
+            rows = itertools.product(names, RATES)
             steps = [step for row in rows for step in _values(found, *row, setting, "warned")]
             counts[setting] = sum(step > 0 for step in steps), len(steps)
         claim = "The job warns of extreme skew, and never on shuffled data."
