@@ -25,8 +25,8 @@ LONGER = 1.5
 ALONE = (1, 2, 4, 8, 16)
 """The multiples of steps that one machine alone takes. Each is a run, as the rate falls to 0."""
 
-EARLIER, EARLIER_NODES = "sparse, version 1", (4, 16)
-"""The rule of release 0.3.0, and the nodes on which it runs."""
+EARLIER = "sparse, version 1"
+"""The rule of release 0.3.0."""
 
 
 @dataclass(frozen=True)
@@ -41,6 +41,7 @@ class ScalingStudy:
         batch: samples of each node in a step.
         rate: the learning rate of all runs.
         stress: numbers of nodes and multiples of the rate, with which one more seed is run.
+        earlier: the numbers of nodes on which the earlier rule runs too.
     """
 
     title: str
@@ -50,6 +51,7 @@ class ScalingStudy:
     batch: int
     rate: float
     stress: Sequence[tuple[int, float]]
+    earlier: Sequence[int] = (4, 16)
 
     def run(self, key: str) -> Any:
         """Make one run; only this needs PyTorch."""
@@ -64,7 +66,7 @@ class ScalingStudy:
         keys += [key for pair in self._stress_keys() for key in pair]
         rows = [(SPARSE, nodes, one) for nodes in GOALS for one in self._lengths(found, nodes)]
         rows += [(ALLREDUCE, 1, length) for length in ALONE]
-        rows += [(EARLIER, nodes, 1) for nodes in EARLIER_NODES]
+        rows += [(EARLIER, nodes, 1) for nodes in self.earlier]
         keys += [self._key(*row, seed) for row in rows for seed in SEEDS]
         return [key for key in dict.fromkeys(keys) if key not in found]
 
@@ -228,4 +230,5 @@ SCALING_PRETRAINED = ScalingStudy(
     batch=8,
     rate=5e-4,
     stress=((2, 4), (4, 4)),
+    earlier=(4,),
 )
