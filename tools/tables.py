@@ -38,8 +38,8 @@ BANDS = {
     "allreduce": ("below 0.3", "none"),
     "accurate": ("up to 1.5", "processor time; no measured loss of accuracy"),
     "delayed-int8": ("up to 4", "a little accuracy"),
-    "delayed-int4": ("up to 10", "a little accuracy"),
-    "sparse": ("above 10", "about 1.4 times the steps on 4 nodes; on 16 over twice, or divergence"),
+    "delayed-int4": ("up to 8", "a little accuracy"),
+    "sparse": ("above 8", "up to 1.1 times the steps on 4 nodes, and 1.45 times on 16"),
 }
 """The rows that README shows: their transfer ÷ compute, and their cost."""
 
