@@ -188,7 +188,7 @@ def test_broadcast_parameters_makes_models_equal(me: Rank) -> None:
         hvd.broadcast_parameters(5, root_rank=0)
 
 
-@on_ranks(MANY)
+@on_ranks(MANY[2:])
 def test_broadcast_parameters_sends_only_the_tensors_that_differ(me: Rank) -> None:
     tensors = {name: torch.arange(1000.0) for name in ("equal", "last differs", "all differ")}
     tensors["last differs"][777] += me.rank == me.size - 1
