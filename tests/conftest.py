@@ -39,8 +39,8 @@ WHOLE = (
 )
 """The tests of such a file run in one worker, because they share results that take long to make."""
 
-JOB = re.compile(r"(\d+)x\w+-(?:node|world)(-\S+)?\]$")
-"""Matches the end of a test's id, which contains the number of ranks and the adapter."""
+JOB = re.compile(r"(\d+)x\w+-(?:node|world)(-tensorflow|-keras-torch)?(?:-sites-\S+)?\]$")
+"""Matches the end of a test's id. Its groups, the ranks and the adapter, identify a launch."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
