@@ -63,18 +63,25 @@ class Scattered(NamedTuple):
     Attributes:
         parts: flat views, each with its index in the batch; zeros lie between them.
         size: number of values in the batch.
-        like: the dtype and device of a flat tensor for it.
+        dtype: of a flat tensor for it.
+        device: of that tensor.
     """
 
     parts: list[tuple[int, torch.Tensor]]
     size: int
-    like: dict[str, Any]
+    dtype: torch.dtype
+    device: torch.device
+
+    def allocate(self, size: int) -> torch.Tensor:
+        """Return an uninitialized flat tensor with the batch's dtype and device."""
+        return torch.empty(size, dtype=self.dtype, device=self.device)
 
     def pack(self) -> torch.Tensor:
         """Return a flat copy."""
         ends = [0, *(start + len(part) for start, part in self.parts)]
         gaps = [a - b for a, b in zip([*(s for s, _ in self.parts), self.size], ends, strict=True)]
-        zeros = torch.zeros(max(gaps), **self.like) if any(gaps) else None
+        longest = max(gaps)
+        zeros = torch.zeros(longest, dtype=self.dtype, device=self.device) if longest else None
         pieces = []
         for gap, (_, part) in zip(gaps, [*self.parts, (0, None)], strict=True):
             pieces += [zeros[:gap]] if gap and zeros is not None else []
@@ -228,7 +235,7 @@ class DeviceMemory(TorchMemory, Device):
             else:
                 *starts, size = np.cumsum([0, *map(size_of, chunks)]).tolist()
                 views = [(at, part.view(dtype)) for at, part in zip(starts, parts, strict=True)]
-                on_device[name] = Scattered(views, size, {"dtype": dtype, "device": self._device})
+                on_device[name] = Scattered(views, size, dtype, self._device)
 
         def packed() -> Any:
             slots = in_place | {name: scattered.pack() for name, scattered in on_device.items()}
@@ -258,7 +265,7 @@ class DeviceMemory(TorchMemory, Device):
         how = {"root_rank": ranks.ranks[root], "name": f"{prefix}.shard.{number}"}
 
         def start() -> tuple[torch.Tensor, Any]:
-            x = values.pack() if sends else torch.empty(values.size, **values.like)
+            x = values.pack() if sends else values.allocate(values.size)
             return x, horovod.broadcast_async_(x.view(torch.uint8), process_set=ranks, **how)
 
         def poll() -> bool:
@@ -325,7 +332,7 @@ class DeviceMemory(TorchMemory, Device):
             term.sub_(own).masked_fill_(equal, 0).mul_(weight)
             total = term if total is None else total.add_(term)
             del term, equal  # before the next ones are allocated
-        return torch.as_tensor(total)
+        return torch.as_tensor(total, device=own.device)
 
     def _upload(self, arrays: Sequence[Array]) -> torch.Tensor:
         """Start to copy arrays of one dtype to the GPU, end to end."""
@@ -382,7 +389,7 @@ class DeviceMemory(TorchMemory, Device):
                     part = part[(a - offsets[i]) // size : (b - offsets[i]) // size]
                     parts.append(((before + a - chunk.start) // size, part))
             before += chunk.nbytes
-        return Scattered(parts, before // size, {"dtype": dtype, "device": self._device})
+        return Scattered(parts, before // size, dtype, self._device)
 
     def _slot(self, slot: str, chunks: Chunks) -> Scattered:
         def find(i: int) -> torch.Tensor | None:
