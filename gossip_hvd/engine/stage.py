@@ -196,7 +196,7 @@ class StageRun:
                     yield from self._merge_chunk(state)
                 else:
                     self._merging.prepare(state)
-        yield from map(self._mixed, self._device.merged() if self._device else ())
+        yield from self._merged_by_device()
 
     def freed_by(self, previous: StageRun) -> list[int]:
         """Return the waiting chunks that a stage with the same buffers has sent and merged."""
@@ -331,15 +331,25 @@ class StageRun:
         if state.format.kind == "sparse":  # Peers need the sum, even if this node ignores it.
             self._coders["sparse"].read(state)
         if self._device and self._device.takes(state):
-            yield from map(self._mixed, self._device.merged())
+            yield from self._merged_by_device()
             return
+        self._release(state)  # first, since a merge refills only a copy that nothing waits for
         if not self._spec.ignored:
             self._merging.merge(state)
-        yield self._mixed(state)
+        yield self._record_merge(state)
 
-    def _mixed(self, state: ChunkState) -> ChunkState:
+    def _merged_by_device(self) -> Final:
+        """Yield the chunks that the GPU has merged since the last call."""
+        for state in self._device.merged() if self._device else ():
+            self._release(state)
+            yield self._record_merge(state)
+
+    def _release(self, state: ChunkState) -> None:
+        """Let a chunk's buffers no longer wait for its merge."""
         del self.open[state.key]
         state.pending -= 1
+
+    def _record_merge(self, state: ChunkState) -> ChunkState:
         self._record("mixed", self._spec.sequence, self.index, state.key[1])
         return state
 
