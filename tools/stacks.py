@@ -54,7 +54,10 @@ class Stack:
 STACKS = (
     Stack(
         "floor", "3.10", "1.23", "openmpi=4.1", "3.1", torch="2.0", tensorflow="2.13.1",
-        pip=("ml_dtypes==0.2.0", "matplotlib==3.7.0", "rich==11.0.0", "pyparsing==3.0.9"),
+        pip=(
+            "ml_dtypes==0.2.0", "matplotlib==3.7.0", "rich==11.0.0", "pyparsing==3.0.9",
+            "cryptography==38.0.4",
+        ),
     ),
     Stack("aurora", "3.10", "1.26", "mpich=4", "3.1", torch="2.1", tensorflow="2.15.0"),
     Stack("azure-automl", "3.10", "1.23", "openmpi=5", "4", torch="2.8"),
