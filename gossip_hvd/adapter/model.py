@@ -255,7 +255,7 @@ class Model:
             if self.engine.weights_pending:
                 self._keep_weights()
             self.run(steps)
-        if (device := self.engine.ctx.values.device) is not None:
+        if (device := self.engine.device) is not None:
             device.reduced()
 
     def before_step(self, *, closure: bool = False) -> None:
@@ -369,7 +369,7 @@ class Model:
 
     def _skipped_step(self) -> AbstractContextManager[None]:
         """Return ``Device.skipped_step`` if a GPU has to run the round of one."""
-        device = self.engine.ctx.values.device
+        device = self.engine.device
         if device is not None and self.engine.overdue and self.adapter.keeps_weights():
             return device.skipped_step()
         return nullcontext()

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable, Sequence
 from copy import copy
 from dataclasses import replace
 
+from gossip_hvd.buffer.device import Device
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.engine.backward import Source
@@ -365,6 +366,11 @@ class Engine:
     def layout(self) -> Layout:
         """The model's tensors and segments."""
         return self.ctx.layout
+
+    @property
+    def device(self) -> Device | None:
+        """The GPU that does the rounds' arithmetic; None if the host does."""
+        return self.ctx.values.device
 
     @property
     def memory(self) -> Memory:

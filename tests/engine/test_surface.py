@@ -22,7 +22,7 @@ SURFACE = {
     *("before_broadcast", "after_broadcast", "continue_at", "resume", "close"),
     # What it was given.
     *("method", "timing", "backward", "staleness", "membership", "layout", "memory", "record"),
-    *("cluster", "rank", "node_ranks", "siblings"),
+    *("cluster", "rank", "node_ranks", "siblings", "device"),
     # How far it is.
     *("state", "plan", "number", "pending", "reductions", "overdue", "in_step", "in_flight"),
     *("alone", "defers", "weights_pending", "warming_up", "edits", "edited"),
