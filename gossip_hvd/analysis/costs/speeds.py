@@ -22,6 +22,9 @@ TCP_WINDOW = 3e6
 SELECTING = 2e8
 """Values a second that a core selects from and merges in a sparse sum, while its step waits."""
 
+LEADING = 5e8
+"""Weights a second from which a core removes the sparse recipe's lead and adds the next one."""
+
 SOURCES, LONGER = (1, 3, 5), (1.0, 1.08, 1.33)
 """How many times longer an exchange with so many nodes at once takes than with one.
 
@@ -115,6 +118,8 @@ def merge_seconds(load: Load, job: Job, speeds: Speeds) -> float:
     """
     cells, siblings = load.cells / job.ranks, job.ranks - 1
     selecting = load.sparse * load.touched / job.itemsize / job.ranks / SELECTING
+    if load.sparse and job.pcie is None:  # Every rank does this for the whole model.
+        selecting += job.layout.nbytes / job.itemsize / LEADING
     return cells * (1 + 2 * siblings) * speeds.message + load.touched / speeds.mixing + selecting
 
 
