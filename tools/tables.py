@@ -39,7 +39,10 @@ BANDS = {
     "accurate": ("up to 1.5", "processor time; no measured loss of accuracy"),
     "delayed-int8": ("up to 4", "a little accuracy"),
     "delayed-int4": ("up to 8", "a little accuracy"),
-    "sparse": ("above 8", "up to 1.1 times the steps on 4 nodes, and 1.45 times on 16"),
+    "sparse": (
+        "above 8",
+        "1.1 times the steps on 4 nodes, 1.45 on 16; with tiny batches more, or divergence",
+    ),
 }
 """The rows that README shows: their transfer ÷ compute, and their cost."""
 

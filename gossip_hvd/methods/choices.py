@@ -165,7 +165,8 @@ CHOICES = (
         "sparse-many",
         "The same with more nodes",
         {"recipe": "sparse"},
-        "up to 1.2 times the steps with 8 nodes and 1.45 with 16, and more with small batches",
+        "up to 1.2 times the steps with 8 nodes and 1.45 with 16, and more with small batches, "
+        "where SGD can diverge",
         FEW_NODES[4:],
         steps=1.5,
         speed="under 1 % of float32's bytes",
