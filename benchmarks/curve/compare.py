@@ -48,11 +48,14 @@ ROWS = {
     "one-peer": Case("awc-one-peer", Point(200, 1.0, 34_000_000, 8), hosts=4, ranks=2),
 }
 
-OVER_SOCKETS = {
+ON_REQUEST = {
+    "one-peer-one-rank": Case("awc-one-peer", ROWS["one-peer"].point, hosts=4),
     "launch-long": Case("elastic-backward", ROWS["long"].point),
+    "launch-half-long": Case("elastic-backward", Point(500, 0.2, 34_000_000, 8, 40)),
+    "launch-near": Case("elastic-backward", Point(1000, 0.2, 34_000_000, 8)),
     "launch-slow-long": Case("elastic-backward", Point(200, 0.2, 8_500_000, 8, 40), hosts=4),
 }
-"""Further rows, on request: jobs of ``launch``, whose sockets are encrypted."""
+"""Further rows. The sockets of ``launch`` are encrypted; eight ranks keep two cores busy."""
 
 TURN_SECONDS = 2.0
 """A turn lasts about so long, or ``--steps`` steps if these take longer."""
@@ -105,7 +108,7 @@ def main() -> None:
     add = parser.add_argument
     add("before", help="a commit, or the folder of a checkout")
     add("after", nargs="*", default=[str(ROOT)], help="one or more; by default this work tree")
-    add("--rows", nargs="+", choices=[*ROWS, *OVER_SOCKETS], default=list(ROWS))
+    add("--rows", nargs="+", choices=[*ROWS, *ON_REQUEST], default=list(ROWS))
     add("--turns", type=int, default=4)
     add("--steps", type=int, default=4, help="of each turn, at least")
     asked = parser.parse_args()
@@ -116,7 +119,7 @@ def main() -> None:
         print(f"| row | {' | '.join(versions)} |\n|---{'|--:' * len(versions)}|", flush=True)
         for name in asked.rows:
             before, *others = measure(
-                (ROWS | OVER_SOCKETS)[name], folders, asked.turns, asked.steps
+                (ROWS | ON_REQUEST)[name], folders, asked.turns, asked.steps
             )
             cells = [f"{ms(after)} ({ratio(after, before, 3)})" for after in others]
             print(f"| {name} | {ms(before)} | {' | '.join(cells)} |", flush=True)

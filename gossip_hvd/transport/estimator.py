@@ -83,11 +83,19 @@ class LinkEstimator:
         self._slow_windows, self._slow_since, self._slow_rate = 0, -math.inf, 0.0
         self._arrived_at = self._congested_until = self._long_queue_until = -math.inf
         self._polled_at, self._unpolled_seconds = -math.inf, 0.0
+        self._flight = -1
+        self._peers: set[int] = set()  # of that flight
+        self._former_peers: set[int] = set()  # of the flight before it
 
     @property
     def congested(self) -> bool:
-        """Whether the link is slow, has no latency, and has lately been busy without a pause."""
-        return self._arrived_at < self._congested_until and self.latency < FAR
+        """Whether the link is slow, has no latency, and has lately been busy without a pause.
+
+        That must be with the same peers. BBR paces a connection that was idle by an old estimate,
+        and behind a short queue it never learns better: one-peer gossip would lose a third.
+        """
+        busy = self._arrived_at < self._congested_until and self._peers <= self._former_peers
+        return busy and self.latency < FAR
 
     @property
     def short_queue(self) -> bool:
@@ -97,6 +105,12 @@ class LinkEstimator:
         But behind a peer's long queue a short window would starve, so both ends must be congested.
         """
         return self.congested and self._arrived_at > self._long_queue_until
+
+    def note_sender(self, flight: int, peer: int) -> None:
+        """Record that data of a flight are requested from a peer."""
+        if flight > self._flight:
+            self._flight, self._former_peers, self._peers = flight, self._peers, set()
+        self._peers.add(peer)
 
     def note_poll(self, now: float) -> None:
         """Record a poll. If polls wait for a core, the processor may be the limit."""

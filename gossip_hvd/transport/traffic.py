@@ -216,8 +216,10 @@ class Traffic:
             now, flow = self.clock(), queue.flow
             if not self._window_allows(queue, share, nbytes, sharing, first, now):
                 return False
-            if self._measures and not self._in_flight:
-                self.link.begin_sample(now)
+            if self._measures:
+                self.link.note_sender(queue.flight, queue.peer)
+                if not self._in_flight:
+                    self.link.begin_sample(now)
             self._in_flight[flow] += nbytes
             if now <= self._moved_at.get(flow, now) + ORDER_TIMEOUT:  # A straggler delays once.
                 self._moved_at[flow] = now
