@@ -91,6 +91,7 @@ MOVED = {
     "elastic.transport": "transport.sockets",
     "elastic.transport.": "transport.sockets.",
     "transport.sockets.sockets": "transport.sockets.links",
+    "transport.sockets.witness": "transport.sockets.exit_notifier",
     "transport.connect": "transport.sockets.connect",
     "transport.server": "transport.sockets.server",
     "compat.saved_layout": "adapter.saved_layout",

@@ -328,11 +328,11 @@ class Buffers:
 
 
 @dataclass(frozen=True)
-class Posted:
-    """What a late flight has given to its peers, enough to post it once more.
+class SentSnapshot:
+    """Holds what a delayed flight has sent to its peers, enough to send it again.
 
     All values are in the order of their addresses, so that a job whose chunks have other sizes can
-    post them too. Only what was written for a quantized wire depends on the chunks.
+    send them too. Only what was written for a quantized wire depends on the chunks.
 
     Attributes:
         note: the node's note.
@@ -349,7 +349,7 @@ class Posted:
     limit: int | None = None
 
     @classmethod
-    def of(cls, note: Array, sent: Iterable[ChunkState]) -> Posted:
+    def of(cls, note: Array, sent: Iterable[ChunkState]) -> SentSnapshot:
         """A copy of what has been sent."""
         values: dict[str, list[Bytes]] = {}
         written = [np.empty(0, np.uint8)]

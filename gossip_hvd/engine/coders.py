@@ -166,8 +166,8 @@ class Coder:
     def mixed(self, state: ChunkState, now: Array | None) -> None:
         """A chunk that was read has been mixed into ``now``; None if that is on a GPU."""
 
-    def land(self) -> None:
-        """From now on chunks are merged as they arrive."""
+    def start_merging(self) -> None:
+        """Note that chunks are merged as they arrive from now on."""
 
     def _read(self, slot: str, place: Chunk, out: Bytes) -> None:
         self._outbox.values.memory.read(slot, place.start, place.stop, out)
@@ -463,7 +463,7 @@ class RelativeCoder(EncodingCoder):
             self._answer(state, peer, unread)
         return not unread.any()
 
-    def land(self) -> None:
+    def start_merging(self) -> None:
         """See ``Coder``."""
         while self._unanswered:
             self._answer(*self._unanswered.pop(0))

@@ -120,7 +120,7 @@ class Engine:
         """
         with self.membership.newest():
             self._changes.notice_edit(self.replaced)
-            self._notices.reduced()
+            self._notices.note_reduction()
             actions = list(self.scheduler.actions("reduced"))
             while actions and actions[0].kind not in ROUNDS:
                 self._apply_action(actions.pop(0))
@@ -188,7 +188,7 @@ class Engine:
     def _run_round(self) -> Steps:
         def run() -> Steps:  # The tuner may change timing and method first.
             yield from self.rounds.run(self._method_context())
-            self._notices.posted()
+            self._notices.note_round()
 
         return self.tuner.timed(self.rounds, self.number, run()) if self.tuner else run()
 
@@ -433,17 +433,17 @@ class Engine:
 
     @property
     def number(self) -> int:
-        """Rounds posted so far; the next one has this number."""
+        """Rounds started so far; the next one has this number."""
         return self.rounds.number
 
     @property
     def pending(self) -> int:
-        """Completed gradient reductions whose round has not been posted."""
+        """Completed gradient reductions whose round has not started."""
         return self.rounds.scheduler.pending
 
     @property
     def reductions(self) -> int:
-        """Gradient reductions so far: the rounds that have been posted, and the pending ones."""
+        """Gradient reductions so far: the rounds that have started, and the pending ones."""
         return self.scheduler.reductions
 
     @property

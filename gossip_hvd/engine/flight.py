@@ -26,7 +26,7 @@ from gossip_hvd.buffer.layout import Chunk, Span
 from gossip_hvd.buffer.memory import PlainMemory
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.backward import BATCH, SHARDED, DeviceSource, ReadyChunks, Source
-from gossip_hvd.engine.chunks import Buffers, Posted, RangeCopy, pageable
+from gossip_hvd.engine.chunks import Buffers, RangeCopy, SentSnapshot, pageable
 from gossip_hvd.engine.flight_state import FlightState
 from gossip_hvd.engine.gather import DeviceGather, Gather, gather_for
 from gossip_hvd.engine.gradient_copy import GradientCopy
@@ -294,9 +294,9 @@ class Flight:
         return self.stages[-1].notes if self.stages else {}
 
     @property
-    def sent_snapshot(self) -> Posted:
+    def sent_snapshot(self) -> SentSnapshot:
         """What a delayed flight has sent; a checkpoint saves it."""
-        return self.stages[0].sent_snapshot if self.stages else Posted.of(self.spec.note, [])
+        return self.stages[0].sent_snapshot if self.stages else SentSnapshot.of(self.spec.note, [])
 
     def moved(self) -> int:
         """Return a number that changes with every event; a wait for it watches this."""

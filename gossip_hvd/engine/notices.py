@@ -40,8 +40,8 @@ class Notices:
         self._dense: Array | None = None
         self._blocked = 0
 
-    def restarted(self) -> None:
-        """An edit has made the method start again."""
+    def note_restart(self) -> None:
+        """Warn if edits of the weights restart the method often."""
         self._restarts.append(self._rounds.scheduler.reductions)
         span = self._restarts[-1] - self._restarts[0]
         if len(self._restarts) == RESTARTS and span <= WITHIN:
@@ -55,15 +55,15 @@ class Notices:
                 "'local_sgd' or 'crossover'.",
             )
 
-    def made_equal(self) -> None:
-        """All nodes have equal weights now, which is when programs prune."""
+    def note_equal_weights(self) -> None:
+        """Sample the weights while all nodes have the same, which is when programs prune."""
         ctx, method = self._rounds.ctx, self._rounds.method
         quantized = WEIGHTS in narrow_slots(ctx.wire_dtype) and WEIGHTS in method.needs.gossiped
         if quantized and len(ctx.cluster.nodes) > 1 and self._is_news("pruning"):
             self._dense = self._sample()
 
-    def reduced(self) -> None:
-        """Training goes on."""
+    def note_reduction(self) -> None:
+        """Warn if the program has pruned the weights since that sample."""
         ctx, dense, self._dense = self._rounds.ctx, self._dense, None
         if dense is None or not ctx.wire_dtype or (now := self._sample()) is None:
             return
@@ -78,8 +78,8 @@ class Notices:
                 "optimizer.gossip.after_mixing, or use wire_dtype='bfloat16', which keeps zeros.",
             )
 
-    def posted(self) -> None:
-        """A round is over, or left in flight."""
+    def note_round(self) -> None:
+        """Warn if most delayed rounds had to wait, where they should stay in flight."""
         if not (vectors := self._rounds.vectors):
             return
         self._blocked = max(0, self._blocked + (-1 if self._rounds.flying else 1))

@@ -33,70 +33,70 @@ NOTHING = Facts("an exchange is being prepared")
 
 
 class Polled(Protocol):
-    """A flight."""
+    """The members of a ``Flight`` that are needed to poll it."""
 
     @property
     def arrived(self) -> bool:
-        """Whether there is nothing more to poll for."""
+        """Whether all messages of the flight are complete, so that it needs no more polls."""
 
     @property
     def idle(self) -> bool:
-        """Whether it waits for the program, and not for messages."""
+        """Whether the flight waits for the program to admit chunks, and not for messages."""
 
     def poll(self) -> bool:
-        """Move its messages."""
+        """Start and test the transfers of the flight, without blocking."""
 
     def detach_from_engine(self) -> bool:
-        """Let go of a deleted engine's tensors; return whether polls can still complete it."""
+        """Release the tensors of a deleted engine; return whether the flight can still finish."""
 
 
 class Progress(Protocol):
-    """Polls late flights until they have arrived."""
+    """Polls flights while the program computes, until all their messages are complete."""
 
     def take(self, flight: Polled) -> None:
         """Poll ``flight`` from now on."""
 
     def arrived(self, flight: Polled) -> bool:
-        """True once ``flight`` may be landed; raises the error of its transfers."""
+        """Return whether ``flight`` may be merged; raise the error of a failed transfer."""
 
     def wake(self) -> None:
-        """A flight that was idle has more to send."""
+        """Resume frequent polls, since a flight that was idle has more to send."""
 
     def release(self, flight: Polled) -> None:
-        """Release ``flight``, arrived or not: the caller polls it from now on."""
+        """Stop polling ``flight``, arrived or not; the caller polls it from now on."""
 
     def close(self) -> None:
-        """Stop."""
+        """Stop polling all flights."""
 
 
 class CallerProgress:
     """Polls a flight when the caller asks whether it has arrived, for example from a hook."""
 
     def take(self, flight: Polled) -> None:
-        """Nothing to prepare."""
+        """Do nothing: ``arrived`` polls the flight."""
 
     def arrived(self, flight: Polled) -> bool:
-        """Poll once."""
+        """Poll ``flight`` once; return whether all its messages are complete."""
         if not flight.arrived:
             flight.poll()
         return flight.arrived
 
     def wake(self) -> None:
-        """Nobody sleeps."""
+        """Do nothing: there is no thread to wake."""
 
     def release(self, flight: Polled) -> None:
-        """Nothing to release."""
+        """Do nothing: the caller polls the flight already."""
 
     def close(self) -> None:
-        """Nothing to stop."""
+        """Do nothing: there is no thread to stop."""
 
 
-_living: weakref.WeakSet[ThreadProgress] = weakref.WeakSet()
+_threads: weakref.WeakSet[ThreadProgress] = weakref.WeakSet()
 
 
 def stop_all() -> None:
     """End the threads of all engines, including those that have been deleted."""
-    for progress in list(_living):
+    for progress in list(_threads):
         progress.close()
 
 
@@ -113,7 +113,7 @@ class ThreadProgress:
         self._since = 0.0
         self._thread = threading.Thread(target=self._run, name="gossip-progress", daemon=True)
         self._thread.start()
-        _living.add(self)
+        _threads.add(self)
 
     def take(self, flight: Polled) -> None:
         """Poll ``flight`` from the thread until it has arrived."""
@@ -128,7 +128,7 @@ class ThreadProgress:
         self._woken.set()
 
     def arrived(self, flight: Polled) -> bool:
-        """True once the thread has released the flight."""
+        """Return whether all messages of ``flight`` are complete; raise the thread's error."""
         if self._error is not None:
             raise self._error
         return flight.arrived
@@ -136,7 +136,7 @@ class ThreadProgress:
     def release(self, flight: Polled) -> None:
         """Stop polling ``flight``."""
         with self._polling:
-            self._let_go(flight)
+            self._remove_flight(flight)
         if self._error is not None:
             raise self._error
 
@@ -159,7 +159,7 @@ class ThreadProgress:
     def _run(self) -> None:
         while not self._closed:
             self._work.wait()
-            used = time.thread_time()
+            cpu_time = time.thread_time()
             with self._polling:
                 self._woken.clear()
                 self._poll()
@@ -171,7 +171,7 @@ class ThreadProgress:
                     if not self._flights:
                         return
             # It always sleeps, so that the program gets the lock.
-            time.sleep(max(_pause(self._since, used), SHORTEST_PAUSE))
+            time.sleep(max(_seconds_to_sleep(self._since, cpu_time), SHORTEST_PAUSE))
             if idle and not self._closed:
                 self._woken.wait(IDLE_PAUSE)
 
@@ -181,20 +181,20 @@ class ThreadProgress:
             for flight in tuple(self._flights):
                 flight.poll()
                 if flight.arrived:
-                    self._let_go(flight)
+                    self._remove_flight(flight)
         except BaseException as error:
             self._error = error
             self._flights.clear()
         if not (self._flights or self._retired):
             self._work.clear()
 
-    def _let_go(self, flight: Polled) -> None:
+    def _remove_flight(self, flight: Polled) -> None:
         if flight in self._flights:
             self._flights.remove(flight)
 
 
 class Operation:
-    """An operation and its progress.
+    """Wraps the generator of an operation, defers interrupts in it, and records how it ended.
 
     Attributes:
         over: whether it has ended.
@@ -224,34 +224,35 @@ class Operation:
 
 
 def drive(steps: Steps) -> None:
-    """Run an operation to its end; the watch sees all that it waits for.
+    """Run an operation to its end, and tell the watchdog what it is waiting for.
 
     Raises:
         StallError: names rank, round, segment and peer of the first message that is missing.
     """
     last = -1
-    since, used = time.monotonic(), time.thread_time()
+    since, cpu_time = time.monotonic(), time.thread_time()
     with waiting(NOTHING) as wait, collector_paused():
         for subject in steps:
             # After so long a poll the processor is the limit, and a sleep would delay the peer too.
-            if time.thread_time() - used >= LONGEST_PAUSE:
+            if time.thread_time() - cpu_time >= LONGEST_PAUSE:
                 since = time.monotonic()
             wait.subject = subject
             before, last = last, subject.moved()
             if last == before:
                 wait.check()
-                if (seconds := _pause(since, used)) >= SHORTEST_PAUSE:
+                if (seconds := _seconds_to_sleep(since, cpu_time)) >= SHORTEST_PAUSE:
                     time.sleep(seconds)
                 else:
                     os.sched_yield()
-            used = time.thread_time()
+            cpu_time = time.thread_time()
 
 
-def _pause(since: float, used: float) -> float:
-    """Seconds until the next poll of a wait; none after a long poll, which has moved many bytes.
+def _seconds_to_sleep(since: float, cpu_time: float) -> float:
+    """Return the time until the next poll; none after a long poll, which has moved many bytes.
 
     Args:
         since: when the wait began.
-        used: this thread's processor time before its last poll; a wait for a core is no work.
+        cpu_time: this thread's processor time before its last poll; a wait for a core is no work.
     """
-    return min(PRECISION * (time.monotonic() - since), LONGEST_PAUSE) - (time.thread_time() - used)
+    interval = min(PRECISION * (time.monotonic() - since), LONGEST_PAUSE)
+    return interval - (time.thread_time() - cpu_time)

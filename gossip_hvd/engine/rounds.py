@@ -28,7 +28,7 @@ from gossip_hvd.engine.backward import (
     pipelined_chunk,
     why_it_blocks,
 )
-from gossip_hvd.engine.chunks import Buffers, Posted
+from gossip_hvd.engine.chunks import Buffers, SentSnapshot
 from gossip_hvd.engine.flight import Flight
 from gossip_hvd.engine.flight_state import FlightState
 from gossip_hvd.engine.gather import gather_for
@@ -140,7 +140,7 @@ class Rounds:
 
     @property
     def number(self) -> int:
-        """Rounds posted so far; the next one has this number."""
+        """Rounds started so far; the next one has this number."""
         return self.scheduler.next_round
 
     @property
@@ -379,23 +379,23 @@ class Rounds:
         yield from self._finish_flights(self.flying)
 
     @property
-    def sent_snapshot(self) -> Posted | None:
+    def sent_snapshot(self) -> SentSnapshot | None:
         """What the newest delayed round has sent; None if none is in flight."""
         spec = self.flying[-1].spec if self.flying else None
         return self.flying[-1].sent_snapshot if spec and spec.late and not spec.ignored else None
 
-    def resend_snapshot(self, posted: Posted) -> None:
+    def resend_snapshot(self, snapshot: SentSnapshot) -> None:
         """Send again what the last round of a stopped job had sent; all ranks must call."""
         assert not self.flying, "drain first"
         self.ctx.values.memory.load((*self.method.writes, *self.method.reads))
         plan, self.sequence = self.plan(self.number - 1), self.sequence + 1
         spec = RoundSpec(
-            self.ctx, self.method, self.state, plan, self.sequence, DELAYED, posted.note
+            self.ctx, self.method, self.state, plan, self.sequence, DELAYED, snapshot.note
         )
         flight = Flight(spec, self.ctx.buffers[0])
         self._unreported.add(self.sequence)
         for stage in flight.stages[:1]:
-            stage.resend(posted)
+            stage.resend(snapshot)
         flight.admit_remaining()
         self._poll_in_background(flight)
 

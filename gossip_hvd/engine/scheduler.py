@@ -37,7 +37,7 @@ class Action(NamedTuple):
     """Names one thing to do for one round.
 
     Attributes:
-        kind: ``"count"``: count a reduction, whose round is still to be posted; ``"begin"``,
+        kind: ``"count"``: count a reduction, whose round is still to be started; ``"begin"``,
             ``"before_step"``, ``"after_step"``, ``"end_step"``: call this function of the method;
             ``"post"``: merge the exchanges under way, except those that may stay late, and send the
             round; ``"resynchronize"``: give all nodes the mean of their weights in its place;
@@ -60,10 +60,10 @@ class Scheduler:
     Attributes:
         method: says before which rounds it begins, and which rounds the local step needs.
         delayed: whether a round travels during the next step; otherwise its step waits for it.
-        max_in_flight: how many older exchanges may be under way when a round is posted.
+        max_in_flight: how many older exchanges may be under way when a round starts.
         max_pending: how many rounds may be pending when a step is over.
-        next_round: the number of the next round, and so how many have been posted.
-        pending: reductions whose round has not been posted.
+        next_round: the number of the next round, and so how many have started.
+        pending: reductions whose round has not started.
         begun: whether the method's own arrays have their first values.
         current_step: the round of the step that the optimizer takes now; None between steps.
         start: the first round of these nodes.
@@ -109,15 +109,15 @@ class Scheduler:
         return self.delayed and self.method.overlaps(plan)
 
     def must_merge(self, number: int) -> bool:
-        """Return whether this round is too old to stay in flight when the next one is posted."""
+        """Return whether this round is too old to stay in flight when the next one starts."""
         return number < self.next_round - self.max_in_flight
 
     def actions(self, event: Event) -> Iterator[Action]:
         """Yield the actions that follow from an event; a step has the first three, in order.
 
         Gradients are averaged, and a round is pending. The optimizer steps. Then each round that is
-        due is posted: what is under way is merged, and the new weights are sent. They are merged at
-        once, or under delayed timing by the next post.
+        due starts: what is under way is merged, and the new weights are sent. They are merged at
+        once, or under delayed timing when the next round starts.
         """
         number = self.reductions
         match event:

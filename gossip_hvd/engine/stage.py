@@ -24,7 +24,7 @@ from gossip_hvd.buffer.device import Event
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.backward import DeviceSource, Source
-from gossip_hvd.engine.chunks import Buffers, ChunkMessage, ChunkState, Key, Posted, aligned
+from gossip_hvd.engine.chunks import Buffers, ChunkMessage, ChunkState, Key, SentSnapshot, aligned
 from gossip_hvd.engine.coders import Outbox, coders_of
 from gossip_hvd.engine.device_stage import DeviceStage
 from gossip_hvd.engine.merging import Merging, too_large
@@ -176,7 +176,7 @@ class StageRun:
         """Mix what has arrived now, and the rest as it arrives."""
         self._outbox.merging = True
         for coder in self._coders.values():
-            coder.land()
+            coder.start_merging()
         for state in [state for state in self.open.values() if not state.missing]:
             yield from self._merge_chunk(state)
 
@@ -211,15 +211,15 @@ class StageRun:
         return free
 
     @property
-    def sent_snapshot(self) -> Posted:
+    def sent_snapshot(self) -> SentSnapshot:
         """The snapshot that a delayed stage has sent."""
         for state in self.states:
             self._coders[state.format.kind].finish(state)
-        return Posted.of(self._spec.note, self.states)
+        return SentSnapshot.of(self._spec.note, self.states)
 
-    def resend(self, posted: Posted) -> None:
+    def resend(self, snapshot: SentSnapshot) -> None:
         """Let ``admit`` send what a stopped job had sent."""
-        self._outbox.before = posted.by_chunk(self.states)
+        self._outbox.before = snapshot.by_chunk(self.states)
 
     def _buffer_sizes(self) -> tuple[dict[Key, int], dict[Key, int]]:
         """Return each chunk's bytes to receive into, and to copy to if it is not sent in place."""

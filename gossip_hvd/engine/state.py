@@ -32,11 +32,11 @@ from gossip_hvd.engine.checking import (
     take,
 )
 from gossip_hvd.engine.choice import Choice
-from gossip_hvd.engine.chunks import Posted
+from gossip_hvd.engine.chunks import SentSnapshot
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.stage import chunks_of
-from gossip_hvd.engine.state_v1 import completed, is_first, posted_of
+from gossip_hvd.engine.state_v1 import completed, is_first, snapshot_of
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.methods.contract import Context, State, restored
 from gossip_hvd.methods.plan import Round
@@ -55,7 +55,7 @@ class Saved:
     """A state that fits its engine.
 
     Attributes:
-        round: rounds posted.
+        round: how many rounds have started.
         state: the method's.
         begun: whether the method's arrays have their first values.
         loss: last reported.
@@ -63,7 +63,7 @@ class Saved:
         arrays: this rank's share of the method's own arrays, by name; empty if another rank's.
         replicas: the method's arrays that are whole on every rank; empty if another rank's.
         distances: what ``Distances.rows`` held; empty if that is not known.
-        posted: what the exchange in flight had sent; None if there was none.
+        snapshot: what the exchange in flight had sent; None if there was none.
         deferred: by slot, the values before and after the rounds that ran outside of a step; the
             next step takes them over.
         chosen: what ``"auto"`` had chosen; None if nothing.
@@ -82,7 +82,7 @@ class Saved:
     arrays: dict[str, Bytes]
     replicas: dict[str, Bytes]
     distances: Bytes
-    posted: Posted | None
+    snapshot: SentSnapshot | None
     deferred: dict[str, tuple[Bytes, Bytes]]
     chosen: Choice | None
     chunk: int | None
@@ -98,7 +98,7 @@ def plain_state(engine: Engine) -> dict[str, Any]:
     """
     assert not engine.pending, "run the pending rounds first: peers wait for a round"
     engine.lead.cancel()
-    ctx, values, posted = engine.ctx, engine.ctx.values, engine.rounds.sent_snapshot
+    ctx, values, snapshot = engine.ctx, engine.ctx.values, engine.rounds.sent_snapshot
     return {
         "version": VERSION,
         "method": engine.method.name,
@@ -129,13 +129,13 @@ def plain_state(engine: Engine) -> dict[str, Any]:
         if (deferred := engine.deferred) is not None
         else None,
         "in_flight": None
-        if posted is None
+        if snapshot is None
         else {
             **_wire(engine),
-            "note": posted.note.tolist(),
-            "values": posted.values,
-            "cells": list(posted.starts),
-            "written": posted.written,
+            "note": snapshot.note.tolist(),
+            "values": snapshot.values,
+            "cells": list(snapshot.starts),
+            "written": snapshot.written,
         },
     }
 
@@ -166,8 +166,8 @@ def set_state(engine: Engine, saved: Saved) -> None:
         for slot, (then, now) in saved.deferred.items():
             np.copyto(deferred.then[slot], then)
             np.copyto(deferred.now[slot], now)
-    if saved.posted is not None:
-        engine.rounds.resend_snapshot(saved.posted)
+    if saved.snapshot is not None:
+        engine.rounds.resend_snapshot(saved.snapshot)
     engine.rounds.restore_vectors(saved.split)
 
 
@@ -251,7 +251,7 @@ def checked(plain: Any, engine: Engine) -> Saved:
     _require_state(engine.state, state, "state")
     begun = take(plain, "begun", bool)
     replicas = _arrays(plain, "replicas", ctx.values.replicas) if own else {}
-    posted = _posted(plain, engine, number, state)
+    snapshot = _read_snapshot(plain, engine, number, state)
     return Saved(
         number,
         restored(engine.state, state),
@@ -261,10 +261,10 @@ def checked(plain: Any, engine: Engine) -> Saved:
         _arrays(plain, "arrays", ctx.values.arrays) if own else {},
         replicas,
         _distances(plain if own else {}),
-        posted,
+        snapshot,
         _deferred(plain, engine),
         _choice(engine),
-        _chunk(plain) or (posted.limit if posted else None),
+        _chunk(plain) or (snapshot.limit if snapshot else None),
         _interleaved(plain, engine),
         _split(plain, engine, own=own),
         _edits(plain if own else {}, engine),
@@ -388,9 +388,9 @@ def _interleaved(plain: Mapping[str, Any], engine: Engine) -> bool:
     return interleaves(engine.method) and (saved or not quantized)
 
 
-def _posted(
+def _read_snapshot(
     plain: Mapping[str, Any], engine: Engine, number: int, state: Mapping[str, Any]
-) -> Posted | None:
+) -> SentSnapshot | None:
     entry = take(plain, "in_flight", object)
     if entry is None:
         return None
@@ -410,8 +410,8 @@ def _posted(
         raise CheckpointError(f"the saved in_flight does not fit round {number - 1}.")
     sent = np.asarray(note, np.float64)
     if plain["version"] == 1:
-        return posted_of(entry, sent, engine.ctx, plan, first=is_first(plain))
-    return Posted(sent, _sent(entry, engine.ctx, plan), *_written(entry))
+        return snapshot_of(entry, sent, engine.ctx, plan, first=is_first(plain))
+    return SentSnapshot(sent, _sent(entry, engine.ctx, plan), *_written(entry))
 
 
 def _sent(entry: Mapping[str, Any], ctx: RankContext, plan: Round) -> dict[str, Bytes]:

@@ -24,7 +24,7 @@ import numpy as np
 from gossip_hvd.buffer.layout import ChunkGrid, Layout, owner, require_aligned
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.compression.modulo import WIDTHS
-from gossip_hvd.engine.chunks import ChunkState, Posted, cut, largest_chunk
+from gossip_hvd.engine.chunks import ChunkState, SentSnapshot, cut, largest_chunk
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.methods.plan import Round
@@ -65,9 +65,9 @@ def holds_momentum(plain: Mapping[str, Any]) -> bool:
     return START in plain.get("replicas", {}) and (is_first(plain) or says_so(plain.get("state")))
 
 
-def posted_of(
+def snapshot_of(
     entry: Mapping[str, Any], note: Array, ctx: RankContext, round_: Round, *, first: bool
-) -> Posted:
+) -> SentSnapshot:
     """An exchange that was in flight.
 
     Args:
@@ -91,7 +91,9 @@ def posted_of(
     if not found:
         raise CheckpointError("the saved in_flight['values'] do not fit the model.")
     cell = min(found, key=lambda cell: _distance(ctx, found[cell]))
-    return replace(Posted.of(note, found[cell]), limit=cell if ctx.wire_dtype in WIDTHS else None)
+    return replace(
+        SentSnapshot.of(note, found[cell]), limit=cell if ctx.wire_dtype in WIDTHS else None
+    )
 
 
 def _grids(ctx: RankContext, largest: Any, *, first: bool) -> dict[int, ChunkGrid]:

@@ -85,7 +85,7 @@ class WeightChanges:
             "method %r starts again from them.",
             *(rounds.ctx.rank, rounds.scheduler.reductions, rounds.method.name),
         )
-        self._notices.restarted()
+        self._notices.note_restart()
         replaced()
 
     def begun(self) -> None:
@@ -132,7 +132,7 @@ class WeightChanges:
     def made_equal(self, *, or_back: bool = False) -> None:
         """An average or a broadcast has given all nodes the same weights."""
         self.mixed(or_back=or_back)
-        self._notices.made_equal()
+        self._notices.note_equal_weights()
 
     def before_broadcast(self, *, goes_on: bool) -> None:
         """Keep the old weights for a method whose arrays go on."""

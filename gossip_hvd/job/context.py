@@ -266,7 +266,10 @@ class Session:
                 failure += " This job has found sites; GOSSIP_HVD_SITES=none turns that off."
         require_success(world, what, failure)
         assert saved is not None
-        facts = {"the saved round": saved.round, "an exchange in flight": saved.posted is not None}
+        facts = {
+            "the saved round": saved.round,
+            "an exchange in flight": saved.snapshot is not None,
+        }
         try:
             require_agreement(world, what, {**facts, "the choice of auto": f"{saved.chosen}"})
         except ConfigError as error:

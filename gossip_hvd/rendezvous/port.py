@@ -21,7 +21,7 @@ from gossip_hvd.transport.sockets.server import PAUSE, Server, local_address
 from gossip_hvd.transport.world import Part
 
 RELEASE_TIMEOUT = 8.0
-"""Seconds for which a port in use is tried: the witness of an ended rank may still hold it."""
+"""Seconds for which a port in use is tried: an ended rank's exit notifier may still hold it."""
 
 
 class NodeRanks:

@@ -59,7 +59,7 @@ class Machine:
         return self
 
     def kill(self):
-        """Kill the launcher and its ranks; their witnesses are no children of theirs."""
+        """Kill the launcher and its ranks; their exit notifiers are no children of theirs."""
         if self.process.poll() is None:
             for one in [*psutil.Process(self.process.pid).children(recursive=True), self.process]:
                 with suppress(psutil.NoSuchProcess):

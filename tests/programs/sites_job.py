@@ -58,7 +58,7 @@ def train(state) -> None:
                 DOWN.unlink()
         if state.steps == 4 and sizes == WHOLE and hvd.rank() == 2:
             DOWN.touch()
-            os.kill(os.getpid(), signal.SIGSTOP)  # Silent: neither mpirun nor a witness knows.
+            os.kill(os.getpid(), signal.SIGSTOP)  # Silent: neither mpirun nor a notifier knows.
         time.sleep(0.1)
         state.check_host_updates()
 

@@ -42,7 +42,7 @@ def listener() -> socket.socket:
 
 
 def pair(stack: ExitStack, **options) -> tuple[list[Mesh], Relay]:
-    """Two ranks; rank 1 reaches rank 0 through a relay, and rank 0's witness calls directly."""
+    """Two ranks; rank 1 reaches rank 0 through a relay, and rank 0's notifier calls directly."""
     listeners = listener(), listener()
     relay = stack.enter_context(closing(Relay(listeners[0].getsockname()[1], **options)))
     addresses = {0: relay.address, 1: listeners[1].getsockname()}
@@ -128,7 +128,7 @@ def members_of(ranks: list[Mesh], clock: Callable[[], float]) -> list[Membership
 
 @pytest.mark.parametrize("how", [RESET, EOF])
 def test_two_living_nodes_never_both_continue_alone(stack, how, monkeypatch) -> None:
-    monkeypatch.setattr(connect, "REVERSE_DELAY", 1e6)  # Only the witness goes round the relay.
+    monkeypatch.setattr(connect, "REVERSE_DELAY", 1e6)  # Only the notifier goes round the relay.
     (ranks, relay), now = pair(stack, how=how), [0.0]
     members = members_of(ranks, lambda: now[0])
 
@@ -191,7 +191,7 @@ def test_the_higher_of_two_nodes_continues_if_the_other_is_killed(stack) -> None
     until([member], lambda: member.view.ranks == {1})
 
 
-def test_only_a_peers_own_witness_confirms_its_end_and_no_other_process_replaces_it(stack) -> None:
+def test_only_a_peers_own_notifier_confirms_its_end_and_no_other_process_replaces_it(stack) -> None:
     ranks, relay = pair(stack)
     assert tell_ended(relay.address, [1], 2, JOB)
     own = listener()

@@ -121,7 +121,7 @@ def test_a_rank_counts_as_ended_only_after_its_last_message_is_received(links: l
     links[1].close()
     for _ in range(30000):
         wires[0].test([])
-        if links[0].ended(1):  # Its witness has confirmed it.
+        if links[0].ended(1):  # Its exit notifier has confirmed it.
             break
         threading.Event().wait(1e-3)
     assert wires[0].ended() == frozenset()

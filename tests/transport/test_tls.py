@@ -101,7 +101,7 @@ def test_either_rank_may_be_unreachable_and_learns_of_the_others_end(
     received = ranks[1].receive(4, 0, 0, buffer)
     until(ranks, lambda: received.done)
     assert np.array_equal(data, buffer)
-    # As after SIGKILL, the port is not shut down: the witness answers there.
+    # As after SIGKILL, the port is not shut down: the exit notifier answers there.
     public = ranks[1 - hidden]
     public.server._closed.set()
     public.server._thread.join()

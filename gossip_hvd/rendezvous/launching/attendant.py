@@ -89,15 +89,15 @@ def _reaches(addresses: list[tuple[str, int]]) -> bool:
 def _clear(site: str, but: str) -> None:
     """Kill what earlier starts of a site have left here, which holds ports and GPUs.
 
-    Witnesses stay: they are about to confirm the end of their ranks.
+    Exit notifiers stay: they are about to confirm the end of their ranks.
     """
 
     def is_left(process: int) -> bool:
         with suppress(OSError):
             variables = b"\0" + Path(f"/proc/{process}/environ").read_bytes()
             if f"\0{MARK}={site}.".encode() in variables:
-                is_witness = b"witness.py" in Path(f"/proc/{process}/cmdline").read_bytes()
-                return not is_witness and f"\0{MARK}={but}\0".encode() not in variables
+                is_notifier = b"exit_notifier.py" in Path(f"/proc/{process}/cmdline").read_bytes()
+                return not is_notifier and f"\0{MARK}={but}\0".encode() not in variables
         return False
 
     _kill_all(lambda: [one for some in _children().values() for one in some if is_left(one)])

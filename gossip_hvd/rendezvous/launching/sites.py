@@ -199,7 +199,7 @@ class Site(Node):
                 say(f"{self} ends, to start again with {_names(back)}.")
                 start.makes_room, self.restarts = True, self.restarts + 1
                 self._found, self._searched_at = (), -math.inf
-                self.program.end()  # Not by force: the witnesses must confirm its end.
+                self.program.end()  # Not by force: the exit notifiers must confirm its end.
 
     def can_start(self) -> bool:
         """Whether some of its hosts have been found since it has ended; never waits."""

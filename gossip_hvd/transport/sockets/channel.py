@@ -4,7 +4,7 @@ A caller first sends a fixed *preamble*, which selects one of the ranks that sha
 secret, a TLS 1.3 handshake follows, in which both ends must show the same certificate (see
 ``secret``). Then come a request and its answer, each a header and a JSON object.
 
-The witness process loads this file by its path, so it imports the standard library only.
+The exit notifier loads this file by its path, so it imports the standard library only.
 """
 
 import json

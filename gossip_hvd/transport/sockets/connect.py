@@ -32,10 +32,10 @@ from gossip_hvd.transport.sockets.channel import (
     call,
 )
 from gossip_hvd.transport.sockets.channel import Address as Address
+from gossip_hvd.transport.sockets.exit_notifier import ENDED, ExitNotifier
 from gossip_hvd.transport.sockets.links import Links
 from gossip_hvd.transport.sockets.server import Server
 from gossip_hvd.transport.sockets.streams import CONTROL, Peer
-from gossip_hvd.transport.sockets.witness import ENDED, Witness
 
 log = logging.getLogger("gossip_hvd")
 
@@ -65,7 +65,7 @@ TELL_EXCLUDED = 60.0
 
 
 class Mesh(Links):
-    """Links that make their own connections, and whose end a witness confirms to the peers.
+    """Makes a rank's connections; an exit notifier confirms the rank's end to its peers.
 
     Args:
         rank: this one.
@@ -104,12 +104,12 @@ class Mesh(Links):
         self._calling: set[tuple[int, int]] = set()  # peer and stream
         self._routes: dict[int, list[Endpoint]] = {}  # by peer; the next one to try is first
         self._failures: dict[int, dict[str, str]] = {}  # by peer and address, why a call failed
-        self._witness = Witness(self.server, rank, self.instance)
-        if self._witness.problem:
+        self._exit_notifier = ExitNotifier(self.server, rank, self.instance)
+        if self._exit_notifier.problem:
             log.warning(
                 "rank %d cannot start the process that would confirm its end (%s): if it is lost, "
                 "the others continue only if they are the majority.",
-                *(rank, self._witness.problem),
+                *(rank, self._exit_notifier.problem),
             )
         super().__init__(rank, {}, timeout)
         with self._lock:
@@ -162,7 +162,7 @@ class Mesh(Links):
     def exclude(self, peer: int) -> None:
         """See ``Links.exclude``. The peer is not told of this rank's end: it must not take over."""
         with self._lock:
-            self._witness.remove(peer)
+            self._exit_notifier.remove(peer)
             super().exclude(peer)
 
     def close(self) -> None:
@@ -173,7 +173,7 @@ class Mesh(Links):
     def close_sockets(self) -> None:
         """See ``Links.close_sockets``."""
         super().close_sockets()
-        self._witness.close()
+        self._exit_notifier.close()
 
     def _add_peer(self, peer: int, calls: bool) -> None:
         endpoint = self.endpoints[peer]
@@ -181,7 +181,7 @@ class Mesh(Links):
             endpoint = Endpoint(*self.server.address, endpoint.slot)
         self._peers.setdefault(peer, Peer())
         self._routes[peer] = endpoint.alternatives()
-        self._witness.add(peer, endpoint)
+        self._exit_notifier.add(peer, endpoint)
         if calls:
             self._calls_first.add(peer)
 

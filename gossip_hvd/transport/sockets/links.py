@@ -4,7 +4,7 @@ MPI ends a job when one of its processes ends. So if training is to continue aft
 each node must be an MPI job of its own, and ranks of different nodes communicate through sockets.
 
 A broken connection loses no message (see ``streams``), and says nothing about the peer: a rank
-counts as ended only when this is confirmed (see ``witness``). ``connect`` makes the connections.
+counts as ended only when this is confirmed (see ``exit_notifier``). ``connect`` makes connections.
 
 If the receive of a message is already posted, its frames are written directly to its buffer.
 Otherwise they are stored as they arrive, so no size from the network decides an allocation.
@@ -440,7 +440,7 @@ class SocketWire:
         return [i for i, transfer in enumerate(handles) if transfer.done]
 
     def second(self) -> SocketWire:
-        """A second wire between the same ranks, whose messages are apart."""
+        """Return a second wire between the same ranks, with separate messages."""
         return SocketWire(self._links, -self._channel)
 
     def ended(self) -> Collection[int]:

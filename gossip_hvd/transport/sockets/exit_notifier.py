@@ -1,13 +1,13 @@
-"""A small process beside each rank that tells the rank's peers when it has ended.
+"""Runs a small process for each rank, which tells the rank's peers when it has ended.
 
 A reset, an end of file or a refused connection does not show that a process has ended: firewalls,
-NAT and proxies cause all three. The witness knows, since it reads from a local socket whose other
+NAT and proxies cause all three. The notifier knows, since it reads from a local socket whose other
 end only the rank holds, and which the kernel closes when the rank ends for any reason.
 
 It calls every peer. A peer behind NAT cannot be called, but tries to reconnect at once. So the
-witness of the rank that has listened keeps the port for some seconds, and answers such calls.
+notifier of the rank that has listened keeps the port for some seconds, and answers such calls.
 
-This file is also the witness's program, so it imports the standard library only.
+This file is also the notifier's program, so it imports the standard library only.
 """
 
 from __future__ import annotations
@@ -29,29 +29,29 @@ if TYPE_CHECKING:
     from gossip_hvd.transport.sockets.server import Server
 
 ENDED = "this process has ended"
-"""The kind of the witness's notice, which is a request or an answer."""
+"""The kind of the notifier's notice, which is a request or an answer."""
 
 TIMEOUT = 5.0
-"""Seconds after which the witness gives up on peers that it has not reached."""
+"""Seconds after which the notifier gives up on peers that it has not reached."""
 
 PAUSES = (0.0, 0.1, 0.3)
 """Seconds before each attempt to reach a peer. Few: at the end of a job nobody listens."""
 
 
-class Witness:
-    """Starts the witness of this process.
+class ExitNotifier:
+    """Starts the exit notifier of this process.
 
     Args:
-        server: that of this rank; the witness uses its job number, its secret and its port.
+        server: that of this rank; the notifier uses its job number, its secret and its port.
         rank: this one.
         instance: the random number of this process.
 
     Attributes:
-        problem: why there is no witness; empty if there is one.
+        problem: why there is no notifier; empty if there is one.
     """
 
     def __init__(self, server: Server, rank: int, instance: int) -> None:
-        import subprocess  # The witness itself does without it, and starts sooner.
+        import subprocess  # The notifier itself does without it, and starts sooner.
 
         self.problem = ""
         listener = [server.listener.fileno()] if server.listener else []
@@ -74,24 +74,24 @@ class Witness:
         self._write([server.job, server.tls and server.tls.arguments, notice, listener])
 
     def add(self, peer: int, endpoint: Endpoint) -> None:
-        """Have the notice sent to one more peer."""
+        """Add a peer to those that get the notice."""
         self._write([peer, endpoint])
 
     def remove(self, peer: int) -> None:
-        """Do not have it sent to this peer."""
+        """Remove a peer from those that get the notice."""
         self._write([peer, None])
 
     def close(self) -> None:
-        """Have it sent now; in a forked child, only close the child's copy of the socket."""
+        """Send the notice now; in a forked child, only close the child's copy of the socket."""
         self._socket.close()
 
     def _write(self, value: object) -> None:
-        with suppress(OSError):  # Without a witness, peers take this rank's end for silence.
+        with suppress(OSError):  # Without a notifier, peers take this rank's end for silence.
             line = json.dumps(value).encode() + b"\n"
             self._socket.sendall(line, getattr(socket, "MSG_NOSIGNAL", 0))
 
 
-class _Notifier:
+class _Announcer:
     """Tells peers that the rank has ended.
 
     Attributes:
@@ -139,8 +139,10 @@ def _main() -> None:
     job, tls, notice, descriptors = json.loads(sys.stdin.readline())
     every = dict(map(json.loads, sys.stdin))  # Returns when the rank has ended.
     peers = {peer: endpoint for peer, endpoint in every.items() if endpoint}
-    notifier, deadline = _Notifier(job, tls, notice, set(peers)), time.monotonic() + TIMEOUT
-    calls = [threading.Thread(target=notifier.call, args=one, daemon=True) for one in peers.items()]
+    announcer, deadline = _Announcer(job, tls, notice, set(peers)), time.monotonic() + TIMEOUT
+    calls = [
+        threading.Thread(target=announcer.call, args=one, daemon=True) for one in peers.items()
+    ]
     for thread in calls:
         thread.start()
     # A rank that closes its port, as at the end of a job, closes it for this process too.
@@ -148,11 +150,11 @@ def _main() -> None:
         with suppress(OSError), socket.socket(fileno=descriptor) as listener:
             selector = selectors.DefaultSelector()
             selector.register(listener, selectors.EVENT_READ)
-            while notifier.untold and time.monotonic() < deadline:
+            while announcer.untold and time.monotonic() < deadline:
                 if selector.select(0.05):
                     with suppress(BlockingIOError):
                         caller = listener.accept()[:1]
-                        threading.Thread(target=notifier.answer, args=caller, daemon=True).start()
+                        threading.Thread(target=announcer.answer, args=caller, daemon=True).start()
     for thread in calls:
         thread.join(max(0.0, deadline - time.monotonic()))
 
