@@ -118,9 +118,7 @@ def main() -> None:
         print("A step in ms (and over the first version's), ± half the range of the turns\n")
         print(f"| row | {' | '.join(versions)} |\n|---{'|--:' * len(versions)}|", flush=True)
         for name in asked.rows:
-            before, *others = measure(
-                (ROWS | ON_REQUEST)[name], folders, asked.turns, asked.steps
-            )
+            before, *others = measure((ROWS | ON_REQUEST)[name], folders, asked.turns, asked.steps)
             cells = [f"{ms(after)} ({ratio(after, before, 3)})" for after in others]
             print(f"| {name} | {ms(before)} | {' | '.join(cells)} |", flush=True)
 
