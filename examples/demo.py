@@ -1,4 +1,4 @@
-"""Trains one model over an emulated slow link, by all-reduce and by the advice of README.
+"""Trains one model over an emulated slow link, by all-reduce and by delayed 4-bit gossip.
 
 ``make demo`` runs it with ``torch_digits.py``, and ``make demo-keras`` with ``keras_digits.py``.
 Four ranks of this machine are four nodes. It prints the seconds to the same accuracy, draws
@@ -179,7 +179,7 @@ def launch(runs: list[str], epoch_done: Callable[[], None]) -> None:
 
 
 def summary(found: Found) -> str:
-    """Return how the advice compares with all-reduce."""
+    """Return how gossip compares with all-reduce."""
     exact, advice = (
         {name: statistics.fmean(run[name] for run in found[way]) for name, *_ in COLUMNS}
         for way in (EXACT, ADVICE)

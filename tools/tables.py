@@ -10,6 +10,7 @@ A page asks for a table with the lines ``<!-- table: NAME -->`` and ``<!-- end o
 from __future__ import annotations
 
 import argparse
+import math
 import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
@@ -35,16 +36,18 @@ PAPERS = dict.fromkeys(("gossip_aga", "gasloc"), "†") | dict.fromkeys(
 """The footnotes of methods whose rule could not be compared with their paper's text."""
 
 BANDS = {
-    "allreduce": ("below 0.3", "none"),
-    "accurate": ("up to 1.5", "processor time; no measured loss of accuracy"),
-    "delayed-int8": ("up to 4", "a little accuracy"),
-    "delayed-int4": ("up to 8", "a little accuracy"),
+    "allreduce": (0.3, "none"),
+    "accurate": (2, "processor time; no measured loss of accuracy"),
+    "delayed-int8": (3.5, "1.1 times the steps on 4 nodes"),
     "sparse": (
-        "above 8",
-        "1.1 times the steps on 4 nodes, 1.45 on 16; with tiny batches more, or divergence",
+        math.inf,
+        "up to 1.1 times the steps on 4 nodes, 1.45 on 16; with tiny batches more, or divergence",
     ),
 }
-"""The rows that README shows: their transfer ÷ compute, and their cost."""
+"""The rows that README shows: the largest transfer ÷ compute of each, and its cost.
+
+``tests/analysis/test_choices.py`` compares these bands with what ``plan`` recommends.
+"""
 
 KEEP = "nothing: keep Horovod or DDP"
 
@@ -54,7 +57,8 @@ LEGEND = (
     f"{FEW} machines or sites, if each has classes or sources of its own (non-IID data), or "
     "if your script needs equal gradients on all, stay with "
     '`recipe="accurate"`, and add `bits=4` on slower links. `plan` '
-    "[decides for your numbers](docs/choosing.md), latency and stragglers included:\n\n```sh\n"
+    "[decides for your numbers](docs/choosing.md), latency and stragglers included, and says "
+    "whether one machine alone is faster:\n\n```sh\n"
     "python -m gossip_hvd plan --nodes 4 --model-mb 100 --compute-ms 250 --bandwidth 1gbit\n```"
 )
 
@@ -78,10 +82,11 @@ def markdown(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def choices() -> str:
-    """Five rows of the table of choices, and how to read them."""
-    rows, by_name = [], {row.name: row for row in CHOICES}
-    for name, (band, cost) in BANDS.items():
+    """Some rows of the table of choices, and how to read them."""
+    rows, by_name, start = [], {row.name: row for row in CHOICES}, 0.0
+    for name, (end, cost) in BANDS.items():
         row = by_name[name]
+        band, start = f"up to {end:g}" if end < math.inf else f"above {start:g}", end
         typed = "`" + row.text.replace("'", '"') + "`"
         rows.append((band, KEEP if name == "allreduce" else typed, row.speed, cost))
     return f"{markdown(('transfer ÷ compute', 'what to type', 'gain', 'cost'), rows)}\n{LEGEND}\n"

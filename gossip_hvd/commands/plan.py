@@ -15,6 +15,7 @@ from gossip_hvd.analysis.costs import Advice, Job, Measured, Prediction, Speeds,
 from gossip_hvd.analysis.costs.advice import METHODS as BASELINES
 from gossip_hvd.analysis.costs.advice import passed_over
 from gossip_hvd.analysis.costs.job import NODES, RANKS, SAMPLE
+from gossip_hvd.analysis.costs.one_machine import OneMachine
 from gossip_hvd.analysis.costs.sites import in_sites
 from gossip_hvd.analysis.costs.wires import BITS
 from gossip_hvd.commands import peers, sites
@@ -30,7 +31,7 @@ from gossip_hvd.commands.tables import console, show
 from gossip_hvd.engine.collector import collector_paused
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, Method, Sparse, method_of
-from gossip_hvd.methods.choices import NODE_LOSS
+from gossip_hvd.methods.choices import NODE_LOSS, Choice
 from gossip_hvd.methods.plan import plain_name
 from gossip_hvd.plain import as_json
 from gossip_hvd.quantities import figure
@@ -38,7 +39,7 @@ from gossip_hvd.settings import refuse_unknown
 from gossip_hvd.units import bits_per_second, chance_and_time, counted, in_words, seconds
 
 NAME = "plan"
-HELP = "predict what a step costs with every method, and recommend what to type"
+HELP = "predict what a step costs with every method, recommend one, and compare with one machine"
 EXAMPLE = (
     "python -m gossip_hvd plan --nodes 64 --local 8 --model-mb 350 --bandwidth 25gbit "
     "--latency 30us --compute-ms 120"
@@ -134,14 +135,18 @@ def run(given: argparse.Namespace) -> int:
     if given.node_loss:
         launch = f" To go on without lost nodes, start the job with `{NODE_LOSS.text}`."
         advice = dataclasses.replace(advice, reason=advice.reason + launch)
+    alone = _one_machine(job, advice, given.compute_ms / 1e3)
     if given.json:
-        print(as_json(_plain(job, speeds, found, advice), indent=2))
+        print(as_json(_plain(job, speeds, found, advice, alone), indent=2))
     else:
         found.sort(key=lambda one: one.method)
         key = (name, advice.choice.timing, advice.choice.wire_dtype)
         row = next(one for one in found if (one.method, one.timing, one.wire_dtype) == key)
         advice = dataclasses.replace(advice, choice=row)
         _print(job, speeds, found, advice, whole_table=given.all or given.method is not None)
+        if alone is not None:
+            console().print(f"\n{alone.verdict}", style="bold")
+            console().print(alone.assumption)
     return 0
 
 
@@ -222,15 +227,27 @@ def _predictions(method: Method, job: Job, speeds: Speeds, *, backward: bool) ->
     return [study.predict(speeds, timing, wire) for timing in timings for wire in WIRE_DTYPES]
 
 
+def _chosen_row(advice: Advice) -> Choice:
+    return next(row for row, step in advice.rows if step is advice.choice)
+
+
+def _one_machine(job: Job, advice: Advice, compute: float) -> OneMachine | None:
+    """The recommended run against one machine; with sites ``job.compute`` is not one machine's."""
+    machines, steps = sum(job.sites) or job.nodes, _chosen_row(advice).steps_on(job.nodes)
+    return OneMachine(machines, compute, advice.choice.late, steps) if machines > 1 else None
+
+
 def _recommended(advice: Advice) -> tuple[str, Method]:
     """The recommended method and its name; with options of its own it has that of its row."""
-    row = next(row for row, step in advice.rows if step is advice.choice)
+    row = _chosen_row(advice)
     method = row.method
     plain = method.name in METHODS and method == method_of(method.name)
     return method.name if plain else row.name, method
 
 
-def _plain(job: Job, speeds: Speeds, found: Sequence[Prediction], advice: Advice) -> dict[str, Any]:
+def _plain(
+    job: Job, speeds: Speeds, found: Sequence[Prediction], advice: Advice, alone: OneMachine | None
+) -> dict[str, Any]:
     """Everything as values for JSON, in bytes and seconds; infinite rounds mean never."""
     return {
         "cluster": Measured(sum(job.sites) or job.nodes, job.local, speeds, job.sites).plain(),
@@ -240,11 +257,21 @@ def _plain(job: Job, speeds: Speeds, found: Sequence[Prediction], advice: Advice
         "pcie": job.pcie,
         "predictions": [dataclasses.asdict(one) for one in found],
         "advice": {"arguments": advice.arguments, "reason": advice.reason},
+        "one_machine": alone
+        and {
+            "is_faster": alone.is_faster,
+            "speedup": alone.speedup,
+            "best_speedup": alone.best_speedup,
+            "steps_alone": alone.steps_alone,
+            "steps": alone.steps,
+            "reason": f"{alone.verdict} {alone.assumption}",
+        },
         "choices": [
             {
                 "arguments": row.text,
                 "seconds": one.seconds,
                 "late": one.late,
+                "steps": row.steps_on(job.nodes),
                 "accuracy": row.accuracy,
             }
             for row, one in advice.rows

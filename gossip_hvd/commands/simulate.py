@@ -238,7 +238,7 @@ def _study(given: argparse.Namespace) -> SimulatedTraining:
         timing=given.timing,
         staleness=given.staleness,
         wire_dtype=given.wire_dtype,
-        clock=_clock(given, len(cluster.nodes), layout),
+        clock=_clock(given, len(cluster.nodes), layout, method),
         clip=given.clip,
     )
     if given.timing == BACKWARD and (why := why_it_blocks(method)):
@@ -264,7 +264,7 @@ def _require_size(nodes: int, method: Method, layout: Layout, slots: int) -> Non
         require_at_most(nodes * segments * peers, TRANSFERS, what, remedy)
 
 
-def _clock(given: argparse.Namespace, nodes: int, layout: Layout) -> Clock:
+def _clock(given: argparse.Namespace, nodes: int, layout: Layout, method: Method) -> Clock:
     """The cluster's time, for the simulated model or for one of another size."""
     late = (0.0, 0.0) if given.late is None else chance_and_time(given.late)
     job = Job(nodes, 1, layout, given.compute_ms / 1e3, late=late)
@@ -272,7 +272,9 @@ def _clock(given: argparse.Namespace, nodes: int, layout: Layout) -> Clock:
         nbytes, segments = round(given.model_mb * 1e6), len(layout.segments)
         job = Job.of(nodes, 1, nbytes, job.compute, segments, late=late)
     speeds = Speeds.of_link(bits_per_second(given.bandwidth), seconds(given.latency))
-    return Clock(job, speeds, wire_dtype=given.wire_dtype, seed=given.seed)
+    return Clock(
+        job, speeds, wire_dtype=given.wire_dtype, seed=given.seed, lead=bool(method.needs.lead)
+    )
 
 
 def _method(name: str | Method, options: dict[str, Any]) -> Method:

@@ -1,14 +1,17 @@
 """The table of choices: which arguments of ``DistributedOptimizer`` suit which situation.
 
 ``plan``, ``bench`` and ``report`` advise from it, ``"auto"`` chooses among its rows of gossip, and
-``python tools/tables.py`` prints five rows into README. What changes learning least comes first.
+``python tools/tables.py`` prints four rows into README. Of two rows that reach the same loss about
+equally soon, the earlier is preferred.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
+
+import numpy as np
 
 from gossip_hvd.methods import Method, method_of
 from gossip_hvd.methods.plan import BACKWARD, of_method
@@ -21,6 +24,15 @@ ANY, FEW_NODES = range(1, 1 << 31), range(1, FEW + 1)
 
 TOLERANCE = 1.05
 """A step may take so many times as long as the shortest, for the sake of a row that comes first."""
+
+SPARSE_STEPS = {2: 1.0, 4: 1.05, 8: 1.09, 16: 1.22}
+"""By number of nodes, the multiple of all-reduce's steps that gives the sparse recipe its loss.
+
+These are means over the three tasks of the ``machines_*`` studies.
+"""
+
+DELAYED_STEPS = {2: 1.0, 4: 1.1}
+"""The same for delayed gossip, on the one task of ``benchmarks.to_loss``."""
 
 LAST_RESORT = (
     "Use larger batches, or recipe='sparse', which sends up to 1,000 times fewer bytes with "
@@ -39,7 +51,7 @@ class Choice:
         accuracy: what it costs, from the studies in ``benchmarks/results/studies``.
         nodes: the numbers of nodes for which it is advised.
         call: what to type, if that is not ``arguments``.
-        steps: how many times as many steps as all-reduce it is assumed to need.
+        steps: by number of nodes, the multiple of all-reduce's steps that it is assumed to need.
         speed: what it gains, in a few words.
     """
 
@@ -49,8 +61,12 @@ class Choice:
     accuracy: str
     nodes: range = ANY
     call: str = ""
-    steps: float = 1.0
+    steps: Mapping[int, float] = field(default_factory=lambda: {1: 1.0})
     speed: str = ""
+
+    def steps_on(self, nodes: int) -> float:
+        """The multiple of all-reduce's steps that gives its loss on so many nodes."""
+        return multiple_on(self.steps, nodes)
 
     @property
     def text(self) -> str:
@@ -119,6 +135,7 @@ CHOICES = (
         {"timing": "delayed"},
         "the default's, and −0.22 ±0.20 points with 16 nodes; text +0.05 with 4",
         FEW_NODES,
+        steps=DELAYED_STEPS,
         speed="the next step hides the latency",
     ),
     Choice(
@@ -134,7 +151,18 @@ CHOICES = (
         {"timing": "delayed", "wire_dtype": "int8"},
         "−0.58 ±0.21 points with 16 nodes; text +0.05 with 4",
         FEW_NODES,
+        steps=DELAYED_STEPS,
         speed="the next step hides transfer and latency",
+    ),
+    Choice(
+        "sparse",
+        "A step no longer hides a quarter of the transfer",
+        {"recipe": "sparse"},
+        "up to 1.1 times the steps for the same loss with 4 nodes, 1.2 with 8 and 1.45 with 16, "
+        "and more with small batches, where SGD can diverge",
+        FEW_NODES[1:],
+        steps=SPARSE_STEPS,
+        speed="under 1 % of float32's bytes",
     ),
     Choice(
         "delayed-int4",
@@ -142,6 +170,7 @@ CHOICES = (
         {"timing": "delayed", "wire_dtype": "int4"},
         "that of delayed timing, and +0.05 ±0.08 points with 16 nodes or +0.001 on text with 4",
         FEW_NODES,
+        steps=DELAYED_STEPS,
         speed="the same, with half the bytes",
     ),
     Choice(
@@ -152,25 +181,6 @@ CHOICES = (
         ANY[FEW:],
         speed="a node waits for three peers only",
     ),
-    Choice(
-        "sparse",
-        "The slowest links, with up to 4 nodes",
-        {"recipe": "sparse"},
-        "up to 1.1 times the steps for the same loss with 4 nodes, and more with small batches",
-        range(2, 5),
-        steps=1.2,
-        speed="under 1 % of float32's bytes",
-    ),
-    Choice(
-        "sparse-many",
-        "The same with more nodes",
-        {"recipe": "sparse"},
-        "up to 1.2 times the steps with 8 nodes and 1.45 with 16, and more with small batches, "
-        "where SGD can diverge",
-        FEW_NODES[4:],
-        steps=1.5,
-        speed="under 1 % of float32's bytes",
-    ),
 )
 
 NODE_LOSS = Choice(
@@ -180,6 +190,11 @@ NODE_LOSS = Choice(
     "gossip that loses 2 of 4 nodes: text −0.02 ±0.02 against a job of 2",
     call="python -m gossip_hvd launch",
 )
+
+
+def multiple_on(measured: Mapping[int, float], nodes: int) -> float:
+    """Interpolate in the logarithm of the number of nodes; beyond the ends take the nearest."""
+    return float(np.interp(np.log(nodes), np.log(list(measured)), list(measured.values())))
 
 
 def first_fast_enough(seconds: Sequence[float]) -> int:

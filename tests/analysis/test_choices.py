@@ -3,23 +3,38 @@
 from __future__ import annotations
 
 import json
+import math
+from statistics import fmean
 from typing import Any, get_args
 
 import pytest
 import tables
 
+from benchmarks.race.saving import load
+from benchmarks.studies import sparse_scaling
+from benchmarks.to_loss import situations
+from benchmarks.to_loss.learning import Runs
+from benchmarks.to_loss.report import rows as measured_rows
 from gossip_hvd.adapter import options
 from gossip_hvd.adapter.effects import of_rounds
 from gossip_hvd.analysis.costs.advice import among
+from gossip_hvd.analysis.costs.one_machine import STEPS_ALONE
 from gossip_hvd.cli import main
-from gossip_hvd.costs import Job, Speeds, recommend
+from gossip_hvd.costs import Job, Speeds, Study, in_sites, predict, recommend
 from gossip_hvd.engine.choice import GOSSIP, Times, after_first_gradient, choose
 from gossip_hvd.engine.chunks import NARROW
 from gossip_hvd.engine.merging import NAN_POLICIES
 from gossip_hvd.engine.state import checked, plain_state
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.methods import METHODS, GossipPGA, RoundedAllReduce, Schedule, method_of
-from gossip_hvd.methods.choices import CHOICES, NODE_LOSS, Choice
+from gossip_hvd.methods import METHODS, GossipPGA, RoundedAllReduce, Schedule, Sparse, method_of
+from gossip_hvd.methods.choices import (
+    CHOICES,
+    DELAYED_STEPS,
+    NODE_LOSS,
+    SPARSE_STEPS,
+    Choice,
+    suitable,
+)
 from gossip_hvd.methods.plan import TIMINGS
 from gossip_hvd.methods.recipes import RECIPES
 from gossip_hvd.settings import setting
@@ -62,7 +77,7 @@ def test_what_a_row_says_to_type_is_what_is_predicted(row: Choice) -> None:
 def test_auto_and_plan_choose_the_same_row_of_gossip(transfer: float, backward: bool) -> None:
     job, speeds = Job.of(2, 4, 100_000_000, 1.0, 1), Speeds(1e8 / transfer, 0.0, 1e12, 0.0)
     rows = recommend(job, speeds, backward=backward).rows
-    planned = among([one for one in rows if one[0].method.name == "crossover"]).choice
+    planned = among([one for one in rows if one[0].method.name == "crossover"], 2).choice
     hidden = after_first_gradient(1.0) * backward
     measured = Times(1.0, transfer, 1.0, 25e6 / 4, 32, hidden=hidden)
     assert choose(GOSSIP, measured)[0] == (planned.timing, planned.wire_dtype)
@@ -74,23 +89,22 @@ def test_auto_and_plan_choose_the_same_row_of_gossip(transfer: float, backward: 
         (0.1, "", "allreduce"),
         (0.6, "", "default"),
         (1.2, "", "accurate"),
-        (2.4, "", "int8"),
-        (3.6, "", "delayed-int8"),
-        (7.0, "", "delayed-int4"),
-        (10.0, "", "sparse"),
-        (9.0, "--nodes 16", "delayed-int4"),
+        (2.4, "--late 0.05,1s", "int8"),
+        (3.0, "--round-trip 200ms", "delayed-int8"),
+        (5.0, "", "sparse"),
+        (1.4, "--local 1 --compute-ms 250", "delayed-int4"),
         (0.6, "--round-trip 200ms", "delayed"),
-        (0.6, "--framework keras", "delayed"),
+        (0.6, "--framework keras", "int8"),
         (0.6, "--equal-gradients", "accurate"),
         (4.0, "--nodes 64", "accurate-4"),
-        (50.0, "--nodes 16", "sparse-many"),
+        (50.0, "--nodes 16", "sparse"),
         (0.1, "--nodes 64 --late 0.05,1s", "decentralized"),
     ],
 )
 def test_plan_recommends_the_row_of_the_situation(
     transfer: float, more: str, name: str, capsys: pytest.CaptureFixture[str], monkeypatch
 ) -> None:
-    """``transfer`` is in units of compute."""
+    """``transfer`` is in seconds, and so in units of the usual compute."""
     monkeypatch.setenv("COLUMNS", "1000")  # A narrow terminal would get several tables.
     (row,) = (one for one in CHOICES if one.name == name)
     asked = (
@@ -107,6 +121,99 @@ def test_plan_recommends_the_row_of_the_situation(
     assert rest.startswith(row.text)
     assert table.count("*") == 1
     assert ("backward" in table) == ("keras" not in more)
+
+
+def test_readmes_bands_follow_from_plan() -> None:
+    """For the manual's example, each row is recommended in its band, and near the best in all."""
+    job = Job.of(4, 1, 100_000_000, 0.8, largest=options.EngineOptions().largest)
+    studies = [(row, Study(row.method, job)) for row in suitable(4)]
+    start = 0.1
+    for name, (end, _) in tables.BANDS.items():
+        recommended = set()
+        for transfer in (start, min(end, 50)):
+            speeds = Speeds.of_link(1e9 / transfer, latency=0.025 * (transfer > 1))
+            rows = [(r, study.predict(speeds, r.timing, r.wire_dtype)) for r, study in studies]
+            runs = {row.name: row.steps_on(4) * step.seconds for row, step in rows}
+            assert runs[name] < 1.1 * min(runs.values()), (name, transfer)
+            recommended.add(among(rows, 4).arguments)
+        assert next(row.text for row in CHOICES if row.name == name) in recommended
+        start = end
+
+
+@pytest.mark.parametrize("key", ["slow", "sites", "fast"])
+def test_readme_and_plan_advise_what_was_fastest_of_ours(key: str) -> None:
+    situation, timed = situations.SITUATIONS[key], load(f"to-loss-{key}")
+    ours = [row for name, row in measured_rows(situation, timed, Runs()).items() if '="' in name]
+    fastest = min(ours, key=lambda row: row.seconds).name.replace('"', "'")
+    band = next(name for name, (end, _) in tables.BANDS.items() if situation.transfer <= end)
+    job = Job.of(situations.HOSTS, 1, 4 * situations.WEIGHTS, timed["compute"])
+    latency, site = (situation.round_trip or 0.1) / 2e3, Speeds.of_link(10e9)
+    speeds = Speeds.of_link(timed["megabits"] * 1e6, latency, site if situation.sites else None)
+    job = in_sites(job, situation.sites, speeds) if situation.sites else job
+    assert recommend(job, speeds).arguments == fastest
+    assert next(row.text for row in CHOICES if row.name == band) == fastest
+
+
+def test_the_assumed_multiples_of_steps_are_the_measured_ones() -> None:
+    studies = [
+        (getattr(sparse_scaling, f"SCALING_{task.upper()}"), load(f"studies/machines_{task}"))
+        for task in ("text", "images", "pretrained")
+    ]
+
+    def mean(texts: list[str]) -> float:
+        return fmean(float(text.removeprefix("at most ")) for text in texts)
+
+    for nodes, steps in SPARSE_STEPS.items():
+        sparse = [study.steps_needed(found, nodes) for study, found in studies]
+        alone = [study.speed_up(found, sparse_scaling.ALLREDUCE, nodes) for study, found in studies]
+        assert steps == pytest.approx(mean(sparse), abs=0.006)
+        assert STEPS_ALONE[nodes] == pytest.approx(mean(alone), abs=0.06)
+    for key, name in (("sites", situations.DELAYED), ("slow", situations.DELAYED_4)):
+        situation = situations.SITUATIONS[key]
+        needed = measured_rows(situation, load(f"to-loss-{key}"), Runs())[name].needed
+        multiple = fmean(one.steps for one in needed) / situations.STEPS
+        assert DELAYED_STEPS[situation.nodes] == pytest.approx(multiple, abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("more", "machines", "steps_alone", "steps", "stay"),
+    [
+        ("--bandwidth 10mbit", 4, 2.5, 1.05, False),
+        ("--bandwidth 10mbit --equal-gradients", 4, 2.5, 1.0, True),
+        ("--bandwidth 100kbit --nodes 2", 2, 1.6, 1.0, True),
+        ("--sites 3,3 --uplink 5mbit --bandwidth 200mbit", 6, 2.5 + math.log2(1.5), 1.0, True),
+        ("--nodes 17", 17, 5.1, 1.0, False),
+    ],
+)
+def test_plan_compares_the_whole_run_with_one_machine(
+    more, machines, steps_alone, steps, stay, capsys
+) -> None:
+    asked = f"plan --model-mb 10 --compute-ms 200 --segments 2 --method none {more}".split()
+    assert main([*asked, "--json"]) == 0
+    plain = json.loads(capsys.readouterr().out)
+    (chosen,) = (c for c in plain["choices"] if c["arguments"] == plain["advice"]["arguments"])
+    alone, run = plain["one_machine"], steps * chosen["seconds"]
+    assert (alone["is_faster"], alone["steps"], chosen["steps"]) == (stay, steps, steps)
+    assert alone["speedup"] == pytest.approx(steps_alone * 0.2 / run)
+    assert alone["best_speedup"] == pytest.approx(machines * 0.2 / run)
+    assert ("with 16 machines, the most that were tried" in alone["reason"]) == (machines > 16)
+    assert main(asked) == 0
+    text = " ".join(capsys.readouterr().out.split())
+    assert text.endswith(alone["reason"])
+    assert ("Stay on one machine" in text) == stay
+
+
+def test_plan_does_not_compare_one_machine_with_itself(capsys) -> None:
+    asked = "plan --model-mb 1 --compute-ms 1 --nodes 1 --method none --json"
+    assert main(asked.split()) == 0
+    assert json.loads(capsys.readouterr().out)["one_machine"] is None
+
+
+@pytest.mark.parametrize(("pcie", "seconds"), [(None, 25e6 * 2e-9), (25e9, 0)])
+def test_only_a_method_with_a_lead_pays_for_it_and_only_on_a_cpu(pcie, seconds) -> None:
+    job, speeds = Job.of(4, 2, 100_000_000, 1.0, 1, pcie=pcie), Speeds.of_link(1e9)
+    old, new = (predict(Sparse(version=v), job, speeds, "delayed").seconds for v in (1, 2))
+    assert new - old == pytest.approx(seconds, abs=1e-6)
 
 
 @pytest.mark.parametrize("name", sorted(METHODS))

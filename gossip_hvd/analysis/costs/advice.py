@@ -77,12 +77,13 @@ def recommend(
     for row in suitable(job.nodes, equal_gradients=equal_gradients):
         timing = row.timing if backward else of_method(row.timing)
         rows.append((row, Study(row.method, job).predict(speeds, timing, row.wire_dtype)))
-    return among(rows)
+    return among(rows, job.nodes)
 
 
-def among(rows: Sequence[tuple[Choice, Prediction]]) -> Advice:
-    """Choose among rows of the table, in its order, each with its step."""
-    chosen, choice = rows[first_fast_enough([row.steps * step.late for row, step in rows])]
+def among(rows: Sequence[tuple[Choice, Prediction]], nodes: int) -> Advice:
+    """Choose among rows of the table, in its order, each with its step on so many nodes."""
+    runs = [row.steps_on(nodes) * step.late for row, step in rows]
+    chosen, choice = rows[first_fast_enough(runs)]
     found, (first, before) = [_takes(choice)], rows[0]
     if chosen is first:
         found.append(f"No other choice saves {MORE:.0%} of it.")

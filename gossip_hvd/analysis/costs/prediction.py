@@ -22,6 +22,7 @@ from gossip_hvd.analysis.costs.speeds import (
     exchange_seconds,
     gather_seconds,
     latency_seconds,
+    lead_seconds,
     merge_seconds,
     quantizing_seconds,
     transfer_seconds,
@@ -122,6 +123,7 @@ class Study:
                 wire_dtype,
                 hidden=late and self._overlaps(plan),
                 early=early and self._starts_early(plan),
+                lead=bool(self.method.needs.lead),
             )
             for loads, plan in zip(rounds, self._plans, strict=True)
         ]
@@ -260,6 +262,7 @@ def beat_of(
     *,
     hidden: bool,
     early: bool = False,
+    lead: bool = False,
 ) -> Beat:
     """How long a round takes, from its loads.
 
@@ -275,12 +278,14 @@ def beat_of(
         wire_dtype: the dtype to which values are rounded on the wire, or None.
         hidden: whether the round runs during the next step.
         early: whether it starts during backward.
+        lead: whether the method keeps the weights ahead of the replica (``Needs.lead``).
     """
     if not loads:
         return Beat(0.0)
     gather = gather_seconds(loads[-1], job, speeds)
     beside = early and loads[-1].exact  # A site passes on a mean of gradients as it arrives.
     merging = merge_seconds(loads[-1], job, speeds) + (0.0 if beside else gather)
+    merging += lead_seconds(job) if lead else 0.0
     seconds = latency = 0.0
     for load in loads:
         work = exchange_seconds(load, job, speeds) + quantizing_seconds(load, job, wire_dtype)

@@ -118,9 +118,12 @@ def merge_seconds(load: Load, job: Job, speeds: Speeds) -> float:
     """
     cells, siblings = load.cells / job.ranks, job.ranks - 1
     selecting = load.sparse * load.touched / job.itemsize / job.ranks / SELECTING
-    if load.sparse and job.pcie is None:  # Every rank does this for the whole model.
-        selecting += job.layout.nbytes / job.itemsize / LEADING
     return cells * (1 + 2 * siblings) * speeds.message + load.touched / speeds.mixing + selecting
+
+
+def lead_seconds(job: Job) -> float:
+    """Seconds of a step in which each rank moves all its weights by a lead; none on a GPU."""
+    return job.layout.nbytes / job.itemsize / LEADING if job.pcie is None else 0.0
 
 
 def gather_seconds(load: Load, job: Job, speeds: Speeds) -> float:

@@ -232,7 +232,7 @@ def _advice(job: Job, speeds: Speeds, steps: Sequence[tuple[Prediction, float]])
         for key, step in measured.items()
         if key == (row.method, PAPERS.get(row.timing, row.timing), row.wire_dtype)
     ]
-    return among(rows) if rows else recommend(job, speeds)
+    return among(rows, job.nodes) if rows else recommend(job, speeds)
 
 
 def _names(team: Team) -> list[str]:

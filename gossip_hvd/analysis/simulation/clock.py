@@ -36,17 +36,24 @@ class Clock:
         speeds: of the cluster.
         wire_dtype: the dtype to which values are rounded on the wire, or None.
         seed: decides who is late.
+        lead: whether the method keeps the weights ahead of the replica (``Needs.lead``).
 
     Attributes:
         now: the time of each node in seconds, shape (nodes,).
     """
 
     def __init__(
-        self, job: Job, speeds: Speeds, *, wire_dtype: str | None = None, seed: int = 0
+        self,
+        job: Job,
+        speeds: Speeds,
+        *,
+        wire_dtype: str | None = None,
+        seed: int = 0,
+        lead: bool = False,
     ) -> None:
         self.now = np.zeros(job.nodes)
         self._job, self._speeds, self._wire_dtype = job, speeds, wire_dtype
-        self._seed, self._steps = seed, 0
+        self._seed, self._steps, self._lead = seed, 0, lead
         self._last = np.zeros(job.nodes)
         self._arrivals: dict[int, tuple[Array, float]] = {}
 
@@ -76,7 +83,9 @@ class Clock:
             early: whether it has started during backward, on all nodes or on each.
         """
         loads = [load_of(stage, self._job).times(part) for stage in plan.stages]
-        beat = beat_of(loads, self._job, self._speeds, self._wire_dtype, hidden=late)
+        beat = beat_of(
+            loads, self._job, self._speeds, self._wire_dtype, hidden=late, lead=self._lead
+        )
         seconds: Array | float = beat.seconds
         if np.any(early):
             after = beat_of(
