@@ -24,7 +24,8 @@ from gossip_hvd.torch import ddp  # gossip
 def main() -> None:
     parser = argparse.ArgumentParser(description="Learn which points lie in a circle.")
     parser.add_argument("--epochs", type=int, default=5)
-    parser.add_argument("--method", default="crossover")
+    parser.add_argument("--recipe", default="sparse", help="for slow links (default sparse)")
+    parser.add_argument("--method", help="in place of the recipe, such as crossover or allreduce")
     parser.add_argument("--snapshots", help="a folder to save to, and to resume from")
     given = parser.parse_args()
 
@@ -40,10 +41,12 @@ def main() -> None:
     data = TensorDataset(points[:4096], inside[:4096])
     sampler = ddp.DistributedSampler(data)  # gossip: also counts machines that meet by address
 
-    net = nn.Sequential(nn.Linear(2, 64), nn.ReLU(), nn.Linear(64, 2)).to(device)
+    layers = nn.Linear(2, 128), nn.ReLU(), nn.Linear(128, 128), nn.ReLU(), nn.Linear(128, 2)
+    net = nn.Sequential(*layers).to(device)
     model = DistributedDataParallel(net)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    gossip = ddp.attach(model, optimizer, method=given.method)  # gossip
+    optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
+    options = {"method": given.method} if given.method else {"recipe": given.recipe}
+    gossip = ddp.attach(model, optimizer, **options)  # gossip
     found = given.snapshots and gossip.restore(given.snapshots)  # gossip
 
     for epoch in range(found.extra + 1 if found else 0, given.epochs):
