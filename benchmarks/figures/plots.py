@@ -1,4 +1,4 @@
-"""The plots of README and Results, from the files in ``results/``."""
+"""The plots of Results, from the files in ``results/``."""
 
 from __future__ import annotations
 
@@ -6,20 +6,12 @@ from statistics import fmean
 
 from benchmarks.figures.saved import settings
 from benchmarks.figures.tables import MANY
-from benchmarks.race.saving import RESULTS, load
+from benchmarks.race.saving import RESULTS
 from benchmarks.studies.pictures import COLOURS, MARKERS, picture
-from benchmarks.to_loss import report
-from benchmarks.to_loss.learning import Runs
-from benchmarks.to_loss.situations import REFERENCE, SITUATIONS
 
 
 def draw() -> None:
     """Draw all."""
-    timed = load("to-loss-slowest")
-    # Every situation launches the same reference, and the fastest counts.
-    references = (load(f"to-loss-{key}")["entrants"][REFERENCE] for key in SITUATIONS)
-    timed["entrants"][REFERENCE] = min(references, key=lambda one: fmean(one["seconds"]))
-    report.plot(SITUATIONS["slowest"], timed, Runs(), RESULTS / "to-loss-slowest.png")
     _hosts()
 
 

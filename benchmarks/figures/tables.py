@@ -27,23 +27,6 @@ def between(values: Iterable[float]) -> str:
     return f"{ordered[0]:.2f} to {ordered[-1]:.2f}"
 
 
-def headline() -> str:
-    """README's sentence."""
-    situation = SITUATIONS["slowest"]
-    rows = report.rows(situation, load("to-loss-slowest"), Runs())
-    rivals = (rows[name] for name in situation.others if '="' not in name)
-    ours, best = rows[situation.advice], min(rivals, key=lambda row: row.seconds)
-    return (
-        f"On four simulated hosts, where sending the model takes {situation.transfer:g} times as "
-        f"long as computing a step, `{ours.name}` reaches all-reduce's loss in "
-        f"**{ours.over}{ours.seconds:,.0f} s, against {best.over}{best.seconds:,.0f} s** for the "
-        f"best rival tried ({best.name}) and {rows['Horovod, fp16'].seconds:,.0f} s for Horovod in "
-        "fp16. Seconds are simulated steps × measured step time, with the recipe's `version=1`. "
-        "On faster links "
-        "[the gain is small or none](docs/results.md#time-to-the-same-loss).\n"
-    )
-
-
 def to_loss() -> str:
     """Seconds to the same loss."""
     return report.table({key: load(f"to-loss-{key}") for key in SITUATIONS}, Runs())
@@ -201,5 +184,5 @@ def further() -> str:
 
 
 TABLES: Tables = {
-    one.__name__: one for one in (headline, to_loss, steps, hosts, sites, plan, torchrun, further)
+    one.__name__: one for one in (to_loss, steps, hosts, sites, plan, torchrun, further)
 }

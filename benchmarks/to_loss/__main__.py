@@ -1,6 +1,6 @@
 """Seconds to all-reduce's final loss, for our advice and its rivals, in several situations.
 
-    python -m benchmarks.to_loss --situations slowest   # times the steps: 7 minutes, as root
+    python -m benchmarks.to_loss --situations slow      # times the steps: 7 minutes, as root
     python -m benchmarks.to_loss --train                # adds missing runs of loss by steps
 
 benchmarks/README.md has the method.

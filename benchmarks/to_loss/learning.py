@@ -44,9 +44,6 @@ LENGTHS = (1, 1.25, 1.6, 2.5)
 
 SILENT = method_of("none")
 
-TESTS = 8
-"""Points of a curve; all but the last use a part of the test text."""
-
 
 @dataclass(frozen=True)
 class Rule:
@@ -84,12 +81,10 @@ class Needed:
     Attributes:
         steps: interpolated between two lengths; a lower bound if the target was not reached.
         reached: whether it was.
-        curve: steps and test losses of the longest run.
     """
 
     steps: float
     reached: bool
-    curve: list[list[float]]
 
 
 class Runs:
@@ -104,12 +99,12 @@ class Runs:
 
     def rate(self) -> float:
         """The first that is better than the next; raises KeyError if a run is missing."""
-        losses = ((self._curve(Rule(), STEPS, rate, 0)[-1][1], rate) for rate in RATES)
+        losses = ((self._loss(Rule(), STEPS, rate, 0), rate) for rate in RATES)
         return next((a[1] for a, b in itertools.pairwise(losses) if a < b), RATES[-1])
 
     def target(self, seed: int) -> float:
         """All-reduce's final loss."""
-        return self._curve(Rule(), STEPS, self.rate(), seed)[-1][1]
+        return self._loss(Rule(), STEPS, self.rate(), seed)
 
     def needed(self, rule: Rule, seed: int) -> Needed | None:
         """None if a run is missing. No entrant is credited with fewer steps than all-reduce."""
@@ -122,7 +117,7 @@ class Runs:
             target, rate = self.target(seed), self.rate()
 
             def loss(place: int) -> float:
-                return self._curve(rule, lengths[place], rate, seed)[-1][1]
+                return self._loss(rule, lengths[place], rate, seed)
 
             while at and loss(at) <= target:
                 at -= 1
@@ -131,33 +126,31 @@ class Runs:
             steps, reached = float(lengths[at]), loss(at) <= target
             if at and reached:
                 steps -= (steps - lengths[at - 1]) * (target - loss(at)) / (loss(at - 1) - loss(at))
-            return Needed(steps, reached, self._curve(rule, lengths[at], rate, seed))
+            return Needed(steps, reached)
         except KeyError:
             return None
 
-    def _curve(self, rule: Rule, steps: int, rate: float, seed: int) -> list[list[float]]:
+    def _loss(self, rule: Rule, steps: int, rate: float, seed: int) -> float:
         key = f"{rule}, {steps} steps, rate {rate}, seed {seed}"
         # The text is that of Python's library, so runs of two versions cannot be compared.
         if self._train and self._found.get(key, {}).get("python") != platform.python_version():
             began = about("to_loss")
             made = {name: began[name] for name in ("commit", "python")}
-            curve = trained(rule, steps, rate, seed)
+            loss = trained(rule, steps, rate, seed)
             # Another process may have added runs meanwhile.
-            self._found = {**_read(self._path), key: {**made, "curve": curve}}
+            self._found = {**_read(self._path), key: {**made, "loss": loss}}
             rows = (f"{json.dumps(k)}: {json.dumps(v)}" for k, v in self._found.items())
             self._path.write_text("{\n" + ",\n".join(rows) + "\n}\n")
-            print(f"{key}: {self._found[key]['curve'][-1][1]}", flush=True)
-        return list(self._found[key]["curve"])
+            print(f"{key}: {loss}", flush=True)
+        return float(self._found[key]["loss"])
 
 
 def _read(path: Path) -> dict[str, Any]:
     return dict(json.loads(path.read_text())) if path.exists() else {}
 
 
-def trained(rule: Rule, steps: int, rate: float, seed: int) -> list[list[float]]:
-    """Steps, each with the test loss of the model that a merge would give."""
-    from dataclasses import replace
-
+def trained(rule: Rule, steps: int, rate: float, seed: int) -> float:
+    """The final test loss of the model that a merge would give."""
     from benchmarks.studies.sparse_rivals import PowerSGD
     from benchmarks.studies.sparse_runs import Divided
     from gossip_hvd.analysis.simulation.optimizers import AdamW, Optimizer
@@ -173,8 +166,6 @@ def trained(rule: Rule, steps: int, rate: float, seed: int) -> list[list[float]]
     make = partial(Transformer, CHARACTERS, CONTEXT, width=WIDTH, layers=LAYERS)
     shards = Divided(samples, rule.nodes, BATCH, seed)
     problem = ModuleProblem(make, samples, shards, seed=seed)
-    few = {"test_inputs": samples.test_inputs[::8], "test_labels": samples.test_labels[::8]}
-    quick = ModuleProblem(make, replace(samples, **few), shards)
     layout, inner = layout_for(problem, "blocks"), AdamW(*BETAS)
     exchange: Mapping[str, Any] = {"timing": rule.timing, "wire_dtype": rule.wire_dtype}
     cluster = Cluster.grouped(rule.nodes, 1)
@@ -188,15 +179,10 @@ def trained(rule: Rule, steps: int, rate: float, seed: int) -> list[list[float]]
     def scheduled(step: int) -> float:
         return rate * min((step + 1) / WARM_UP, (steps - step) / (steps - WARM_UP))
 
-    def tested(by: ModuleProblem) -> float:
-        shared = rule.method.needs.shared
-        merged = nodes.values(shared)[0] if shared else nodes.mean()
-        return round(float(by.score(split(merged[None])).losses[0]), 4)
-
-    curve: list[list[float]] = []
     training = SimulatedTraining(nodes, problem, optimizer, scheduled).run(steps + 1, steps + 1)
-    for done, _ in zip(range(1, steps + 1), training, strict=False):
-        if done < steps and done % math.ceil(steps / TESTS) == 0:
-            curve.append([done, tested(quick)])
+    for _ in itertools.islice(training, steps):
+        pass
     nodes.drain()
-    return [*curve, [steps, tested(problem)]]
+    shared = rule.method.needs.shared
+    merged = nodes.values(shared)[0] if shared else nodes.mean()
+    return round(float(problem.score(split(merged[None])).losses[0]), 4)

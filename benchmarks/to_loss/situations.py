@@ -55,7 +55,7 @@ ENTRANTS = {
     DELAYED: Entrant("gossip", {"timing": "delayed", "wire_dtype": "int8"}),
     DELAYED_4: Entrant("gossip", {"timing": "delayed", "wire_dtype": "int4"}),
     FOUR_BITS: Entrant("gossip", {"recipe": "accurate", "bits": 4}),
-    # The saved figures are of this version of the rule; Results and README say so.
+    # The saved figures are of this version of the rule; Results says so.
     SPARSE: Entrant("gossip", {"recipe": "sparse", "version": 1}, 5),
 }
 
@@ -65,25 +65,23 @@ class Situation:
     """A network.
 
     Attributes:
-        title: for tables and plots.
+        title: for the table.
         transfer: the time in which a link carries the model in float32, over that of a step alone.
         round_trip: milliseconds; None for the kernel's microseconds.
-        advice: what the table of choices recommends.
-        others: the entrants against which it is compared.
+        compared: the entrants on this network.
         sites: the hosts of each site; then transfer and round trip are those of the uplinks.
     """
 
     title: str
     transfer: float
     round_trip: float | None
-    advice: str
-    others: tuple[str, ...]
+    compared: tuple[str, ...]
     sites: tuple[int, ...] = ()
 
     @property
     def entrants(self) -> tuple[str, ...]:
         """All names, in the order of the table."""
-        return REFERENCE, self.advice, *self.others
+        return REFERENCE, *self.compared
 
     @property
     def nodes(self) -> int:
@@ -93,9 +91,7 @@ class Situation:
 
 _RIVALS = ("Horovod, fp16", "DDP, fp16", *POWERSGD, DILOCO)
 SITUATIONS = {
-    # DDP in fp16 is left out: it sends as much as Horovod, and a step takes 38 times compute.
-    "slowest": Situation("Four hosts", 50, 50, SPARSE, (FOUR_BITS, _RIVALS[0], *_RIVALS[2:])),
-    "slow": Situation("Four hosts", 5, None, DELAYED_4, (FOUR_BITS, SPARSE, *_RIVALS)),
-    "sites": Situation("Two sites of two hosts", 3, 40, DELAYED, _RIVALS, (2, 2)),
-    "fast": Situation("Four hosts", 0.1, None, ALLREDUCE, ("Horovod", "DDP", *_RIVALS)),
+    "slow": Situation("Four hosts", 5, None, (DELAYED_4, FOUR_BITS, SPARSE, *_RIVALS)),
+    "sites": Situation("Two sites of two hosts", 3, 40, (DELAYED, *_RIVALS), (2, 2)),
+    "fast": Situation("Four hosts", 0.1, None, (ALLREDUCE, "Horovod", "DDP", *_RIVALS)),
 }

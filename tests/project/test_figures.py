@@ -11,8 +11,8 @@ from benchmarks.figures.tables import TABLES
 from benchmarks.race import saving
 from benchmarks.race.saving import RESULTS, ROOT, load
 from benchmarks.to_loss.learning import FILE, SEEDS, Needed, Runs
-from benchmarks.to_loss.report import Row, rows
-from benchmarks.to_loss.situations import SITUATIONS
+from benchmarks.to_loss.report import Row, resolved_winner, rows, table
+from benchmarks.to_loss.situations import REFERENCE, SITUATIONS
 from tools.tables import outdated
 
 STEMS = {f"to-loss-{key}": "to-loss" for key in SITUATIONS}
@@ -45,12 +45,28 @@ def test_every_entrant_has_all_seeds(key):
 
 
 def test_a_cell_has_the_product_and_its_spread():
-    needed = [Needed(steps, reached=True, curve=[]) for steps in (400, 500, 600)]
+    needed = [Needed(steps, reached=True) for steps in (400, 500, 600)]
     assert Row("", [1.0, 3.0], needed).cell == "1,000 ±700 (500 × 2.00)"
-    missed = [*needed[:2], Needed(600, reached=False, curve=[])]
+    missed = [*needed[:2], Needed(600, reached=False)]
     assert Row("", [2.0], missed).cell.startswith("over 1,000")
     assert ms([0.1, 0.3]) == "200 ±100"
     assert ratio([1, 3], [1, 2]) == "1.25 ±0.25"
+
+
+def test_only_a_resolved_lead_is_bold():
+    needed = [Needed(100, reached=True)]
+    first, near, far = (Row("", steps, needed) for steps in ([1.0, 1.2], [1.1, 1.5], [1.3, 1.4]))
+    assert resolved_winner([far, first]) is first
+    assert resolved_winner([far, first, near]) is None
+    assert resolved_winner([far, Row("", [1.0], [Needed(100, reached=False)])]) is None
+
+
+def test_the_launches_of_the_reference_are_pooled():
+    timed = {
+        key: {"megabits": 1, "entrants": {REFERENCE: {"seconds": [step]}}}
+        for key, step in (("slow", 1.0), ("fast", 3.0))
+    }
+    assert table(timed, Runs()).endswith(": 800 ±400 (400 × 2.00), pooled from 2 runs.\n")
 
 
 def test_a_file_names_the_commit_at_which_its_run_began(monkeypatch, tmp_path):
