@@ -43,7 +43,8 @@ MAX_CONGESTED_RATE = 40e6
 """Bytes per second up to which the processor keeps a link busy with messages of ``EAGER`` bytes."""
 
 CONGESTION_EXPIRY = 2.0
-"""Seconds for which a link counts as congested after a whole sample below that rate."""
+"""Seconds for which a link counts as congested after a whole sample below that rate. Only
+whole samples are taken behind a short queue, and a link that has become fast may not fill one."""
 
 MAX_POLL_INTERVAL = SHORT_QUEUE_TIME / 4
 """Seconds between two polls from which a short queue may run empty."""
@@ -83,19 +84,20 @@ class LinkEstimator:
         self._slow_windows, self._slow_since, self._slow_rate = 0, -math.inf, 0.0
         self._arrived_at = self._congested_until = self._long_queue_until = -math.inf
         self._polled_at, self._unpolled_seconds = -math.inf, 0.0
-        self._flight = -1
-        self._peers: set[int] = set()  # of that flight
-        self._former_peers: set[int] = set()  # of the flight before it
+        self._newest_flight = -1
+        # The peers from which data have been requested in that flight, and in the one before it.
+        self._senders, self._previous_senders = set[int](), set[int]()
 
     @property
     def congested(self) -> bool:
         """Whether the link is slow, has no latency, and has lately been busy without a pause.
 
-        That must be with the same peers. BBR paces a connection that was idle by an old estimate,
-        and behind a short queue it never learns better: one-peer gossip would lose a third.
+        It never is in a flight with a sender that the flight before did not have. BBR paces a
+        connection that was idle by its old estimate of the bandwidth, which a short queue keeps
+        from growing: a step of one-peer gossip would take half as long again.
         """
-        busy = self._arrived_at < self._congested_until and self._peers <= self._former_peers
-        return busy and self.latency < FAR
+        busy = self._arrived_at < self._congested_until
+        return busy and self.latency < FAR and self._senders <= self._previous_senders
 
     @property
     def short_queue(self) -> bool:
@@ -108,9 +110,10 @@ class LinkEstimator:
 
     def note_sender(self, flight: int, peer: int) -> None:
         """Record that data of a flight are requested from a peer."""
-        if flight > self._flight:
-            self._flight, self._former_peers, self._peers = flight, self._peers, set()
-        self._peers.add(peer)
+        if flight > self._newest_flight:
+            self._newest_flight = flight
+            self._previous_senders, self._senders = self._senders, set()
+        self._senders.add(peer)
 
     def note_poll(self, now: float) -> None:
         """Record a poll. If polls wait for a core, the processor may be the limit."""

@@ -45,7 +45,7 @@ so many bytes; Open MPI spreads smaller messages over its idle connections, whic
 
 MIN_PIECES, MAX_PIECES = 2, 32
 """The window holds at least the first number of pieces for each peer, but this rule never raises it
-above the second number for all peers together."""
+above the second number for all peers together: a tiny share would make the window unlimited."""
 
 UNEVEN_RATIO = 1.25
 """Shares are uneven if one is so many times as large as another."""

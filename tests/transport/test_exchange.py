@@ -37,7 +37,13 @@ from gossip_hvd.transport.exchange import (
 from gossip_hvd.transport.flows import REST
 from gossip_hvd.transport.messages import MAX_FUSED_PART_BYTES, MAX_FUSED_PARTS
 from gossip_hvd.transport.simulated import MemoryWire, Switchboard
-from gossip_hvd.transport.traffic import MIN_PIECE_BYTES, ROUND_TIMEOUT, QueueKey, Traffic
+from gossip_hvd.transport.traffic import (
+    MAX_PIECES,
+    MIN_PIECE_BYTES,
+    ROUND_TIMEOUT,
+    QueueKey,
+    Traffic,
+)
 
 
 def exchange_of(
@@ -282,6 +288,12 @@ def test_only_uneven_parts_get_small_pieces_from_the_first_cell_on(peers, pieces
     assert (asked(wire), first.started) == ([7] * pieces, pieces * size)
 
 
+def test_a_peer_with_a_tiny_share_does_not_lift_the_window() -> None:
+    wire, traffic = ScriptedWire(), Traffic(1 << 20, 1 << 18, adapts=True)
+    exchange_of(wire, 0, 0, [Message(1, 7, data(1 << 23)), Message(2, 8, data(8))], asking=traffic)
+    assert EAGER < traffic.in_flight <= MAX_PIECES * EAGER
+
+
 def test_a_parcel_is_never_cut() -> None:
     board, values = Switchboard(3), np.arange(2 * EAGER).astype(np.uint8).reshape(2, -1)
     comes = [Message(peer, tag, data(EAGER)) for peer in (1, 2) for tag in range(peer)]
@@ -330,26 +342,36 @@ def test_a_newer_exchange_fills_the_link_behind_the_last_messages_of_the_older_o
 
 
 class ModelledLink:
-    """A queue of some rate, over which one peer's cells of 4 MiB are requested without end."""
+    """A queue of some rate, over which one peer's cells of 4 MiB are requested without end.
 
-    def __init__(self, latency: float) -> None:
+    The round before had the same peer.
+    """
+
+    def __init__(self, latency: float, peer: int = 1) -> None:
         self.now, self.free, self.latency = 0.0, 0.0, latency
         self.traffic = Traffic(1 << 20, 1 << 18, adapts=True, clock=lambda: self.now)
         self.traffic.link.round_trip = latency
-        self.traffic.add_waiting_stage(0)
-        self.coming: deque[tuple[float, int, float, int]] = deque()
+        self.traffic.link.note_sender(0, peer)
+        self.queue = QueueKey(1, 0, 0, peer)
+        self.traffic.add_waiting_stage(self.queue.flight)
+        self.coming: deque[tuple[float, QueueKey, int, float, int]] = deque()
+
+    def start_round(self, peer: int) -> None:
+        self.traffic.remove_waiting_stage(self.queue.flight)
+        self.queue = QueueKey(self.queue.flight + 1, 0, 0, peer)
+        self.traffic.add_waiting_stage(self.queue.flight)
 
     def run(self, rate: float, seconds: float) -> tuple[float, float, int]:
         """The part of the rate that was used, and the last piece's time in the queue and size."""
         begin, moved = self.now, 0
         while self.now < begin + seconds:
             while self.traffic.try_reserve(
-                QueueKey(0, 0, 0, 1), 1.0, size := self.traffic.piece_size(1 << 22, 1.0)
+                self.queue, 1.0, size := self.traffic.piece_size(1 << 22, 1.0)
             ):
                 self.free = max(self.free, self.now + self.latency) + size / rate
-                self.coming.append((self.free, size, self.now, self.traffic.in_flight))
-            self.now, size, since, queued = self.coming.popleft()
-            self.traffic.end_reservation(QueueKey(0, 0, 0, 1), size, since, queued)
+                self.coming.append((self.free, self.queue, size, self.now, self.traffic.in_flight))
+            self.now, queue, size, since, queued = self.coming.popleft()
+            self.traffic.end_reservation(queue, size, since, queued)
             moved += size
         return moved / rate / (self.now - begin), self.now - since - self.latency, size
 
@@ -390,6 +412,40 @@ def test_a_congested_link_gets_eager_pieces_and_a_short_queue(rate) -> None:
     assert size <= EAGER
 
 
+@pytest.mark.parametrize(
+    ("peers", "congested"),
+    [
+        ([1, 1, 1, 1], [True] * 4),
+        ([2, 1, 2, 1], [False] * 4),
+        ([2, 3, 4, 5], [False] * 4),
+        ([1, 2, 2, 1], [True, False, True, False]),
+    ],
+)
+def test_a_link_is_congested_only_with_the_peers_of_the_round_before(peers, congested) -> None:
+    link = ModelledLink(1e-4)
+    link.run(6e6, 3.0)
+    for peer, expected in zip(peers, congested, strict=True):
+        link.start_round(peer)
+        link.run(6e6, 2 * QUEUE_TIME)  # The last pieces of the round before arrive.
+        for _ in range(10):
+            used, queued, _ = link.run(6e6, 0.1)
+            assert link.traffic.link.congested == expected
+        assert used > 0.98
+        assert (queued < 2.5 * SHORT_QUEUE_TIME) == expected
+
+
+def test_a_link_that_has_become_too_fast_for_whole_samples_loses_its_short_queue() -> None:
+    link = ModelledLink(1e-4)
+    link.run(6e6, 3.0)
+    estimate, size = link.traffic.link, 1 << 22
+    assert estimate.short_queue
+    for second in range(4, 8):
+        estimate.begin_sample(second)
+        estimate.note_arrival(size, second, second + size / 125e6, queued=size, last=True)
+    assert not estimate.short_queue
+    assert estimate.rate == pytest.approx(125e6)
+
+
 @pytest.mark.parametrize("latency", [0.005, 0.01, 0.015, 0.02, 0.04])
 def test_a_short_queue_does_not_starve_a_link_whose_latency_rises_a_little(latency) -> None:
     link = ModelledLink(1e-4)
@@ -418,12 +474,12 @@ def test_a_congested_link_keeps_the_usual_queue_where_a_short_one_would_starve(o
 
 @pytest.mark.parametrize(("rates", "short"), [((6e6, 6e6), True), ((6e6, 125e6), False)])
 def test_requests_tell_a_peer_whether_the_link_is_congested(rates, short) -> None:
-    board, links = Switchboard(2), [ModelledLink(1e-4) for _ in rates]
+    board, links = Switchboard(2), [ModelledLink(1e-4, peer) for peer in (1, 0)]
     exchanges = []
     for rank, (link, rate) in enumerate(zip(links, rates, strict=True)):
         link.run(rate, 10.0)
         comes, goes = Message(1 - rank, 8, data(8)), Message(1 - rank, 8, data(8))
-        exchanges.append(exchange_of(board.wire(rank), 1, 0, [comes], [goes], asking=link.traffic))
+        exchanges.append(exchange_of(board.wire(rank), 2, 0, [comes], [goes], asking=link.traffic))
     for link in links:
         link.now += 2 * ROUND_TIMEOUT  # The endless flight before it is late.
         link.traffic.link.begin_sample(link.now, idle=False)

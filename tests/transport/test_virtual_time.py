@@ -20,7 +20,7 @@ LONG = replace(TWO, round_trip=0.04, bandwidth=100e6, nbytes=32_000_000)
 
 JOBS = {
     "two hosts": (TWO, 1.15),
-    "four hosts": (FOUR, 1.12),
+    "four hosts": (FOUR, 1.15),
     "four hosts, delayed": (replace(FOUR, timing="delayed"), 1.35),
     "four hosts, all-reduce": (replace(FOUR, method="allreduce", nbytes=6_000_000), 1.25),
     "a long link": (LONG, 1.03),
