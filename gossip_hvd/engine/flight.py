@@ -51,7 +51,7 @@ before its step, receives stay posted, so the next optimizer must not get that c
 
 
 class Flight:
-    """A round in progress.
+    """Holds the state of one round on one rank, and moves its chunks through the stages.
 
     Args:
         spec: describes the round.
@@ -154,12 +154,12 @@ class Flight:
         return self.state is FlightState.DONE
 
     def unpin_wire(self) -> None:
-        """Let its wire be freed; call it when its messages are complete, or the wire is closed."""
+        """Let the flight's wire be freed, once all messages are complete or the wire is closed."""
         if _pinned_wires.pop(id(self), None) is not None:
             self._record.early = None
 
     def detach_from_engine(self) -> bool:
-        """Let go of a deleted engine's tensors; return whether polls can still complete it.
+        """Release the tensors of a deleted engine; return whether the flight can still finish.
 
         Peers wait for its messages. But nobody will admit the rest of a round from backward.
         """
@@ -267,7 +267,7 @@ class Flight:
 
     @property
     def arrived(self) -> bool:
-        """Whether polls have nothing left to do: it waits for ``start_merging``, or is done."""
+        """Whether the flight needs no more polls: it waits for ``start_merging``, or is done."""
         return self.state in (FlightState.ARRIVED, FlightState.DONE)
 
     @property
@@ -285,7 +285,7 @@ class Flight:
 
     @property
     def touches_model(self) -> bool:
-        """Whether it reads or writes the model's memory from now on."""
+        """Whether the flight reads or writes the model's memory from now on."""
         return not (self._copies and self.spec.ignored)
 
     @property
@@ -303,7 +303,7 @@ class Flight:
         return self._record.count
 
     def facts(self) -> Facts:
-        """Describe which message of which peer it waits for; a timeout reports this."""
+        """Describe which message of which peer the flight waits for; a timeout reports this."""
         spec, ctx, record = self.spec, self.spec.ctx, self._record
         current = next((stage for stage in self.stages if not stage.exchange.done), None)
         waiting: list[tuple[str, Message]] = [
