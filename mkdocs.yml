@@ -85,4 +85,5 @@ nav:
       - benchmarks/studies/README.md
       - ARCHITECTURE.md
       - CONTRIBUTING.md
+      - tools/README.md
       - SECURITY.md

@@ -111,7 +111,7 @@ def features_of(method: Method, delayed: Method | None = None) -> dict[str, str]
 
 
 def features() -> str:
-    """The feature matrix: all methods, then the recipes."""
+    """The feature matrix: methods and recipes with equal features share a row."""
     rows = {}
     for name in (*FIRST, *sorted(METHODS.keys() - set(FIRST))):
         names = (name, *(alias for alias, meant in ALIASES.items() if meant == name))
@@ -123,7 +123,10 @@ def features() -> str:
     head = [
         key for key in next(iter(rows.values())) if any(row[key] != YES for row in rows.values())
     ]
-    cells = [(label, *(row[key] for key in head)) for label, row in rows.items()]
+    alike: dict[tuple[str, ...], list[str]] = {}
+    for label, row in rows.items():
+        alike.setdefault(tuple(row[key] for key in head), []).append(label)
+    cells = [(", ".join(labels), *values) for values, labels in alike.items()]
     return f"{markdown(('method', *head), cells)}\n{NOTES}\n"
 
 

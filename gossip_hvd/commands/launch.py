@@ -33,7 +33,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's arguments."""
     where = parser.add_mutually_exclusive_group().add_argument
     where("-H", "--hosts", "--host", help="one for each node, such as a,user@b or a:4,b:4")
-    where("--hostfile", type=home_path, metavar="FILE", help="a host a line, such as: a slots=4")
+    where(
+        "--hostfile",
+        type=home_path,
+        metavar="FILE",
+        help="a host a line, such as: a slots=4. The formats of Open MPI, Horovod, MPICH, LSF, "
+        "Grid Engine, PBS and Slurm are read, in UTF-8 or UTF-16, with # comments",
+    )
     add = parser.add_argument
     add("--sites", help="hosts that form one node, such as 'a1,a2;b1'; --hosts may be left out")
     add("--ranks", type=whole(most=PROCESSES), help="processes of each host (default 1)")

@@ -15,7 +15,7 @@ But these rounds are gossip, so they may travel in few bits, and during the next
 
 Cost: M bytes for each peer in one of H rounds; memory for two more models on each node.
 
-Stability: docs/methods.md has the limits.
+Stability: ``GossipDiLoCo`` has the limits.
 
 Not from a paper: it is ``noloco`` with any graph and with the outer step of ``diloco``.
 """
@@ -43,6 +43,11 @@ class GossipDiLoCo(OverGraph):
 
     Δ_i = θ_i − Σ W_ij x_j ; b_i ← μ b_i + Δ_i ; θ_i ← θ_i − η (Δ_i + μ b_i): the step of Douillard
     et al., "DiLoCo", 2023 (arXiv 2311.08105), taken by each node.
+
+    The defaults were chosen for four nodes on text. ``outer_momentum`` was stable up to 0.95 for
+    256 nodes on ``complete``, ``derangement``, ``random_matching`` and ``ring``. On graphs that
+    repeat in a cycle the default can diverge from 32 nodes on: on ``hypercube`` and
+    ``one_peer_exponential`` the limit is 0.75 for 64 nodes and 0.7 for 256.
 
     Attributes:
         topology: a name or a topology object.

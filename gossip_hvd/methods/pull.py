@@ -21,7 +21,7 @@ Cost: no more bytes than the base; memory for one more model on each node.
 
 Stability: for each eigenvalue λ ≠ 1 of a fixed W, the roots of z² − (λ + μ − κμ(1 − λ)) z + μλ must
 lie in the unit circle. For 0 ≤ λ < 1 every κ ≤ 1 is stable. Graphs that change or are directed
-allow less; docs/methods.md has their limits.
+allow less; ``Pull`` has their limits.
 
 A node that rests in a round makes its move μ u later. With push-sum's unequal masses the mean is
 not kept exactly.
@@ -69,9 +69,17 @@ class Pull(Over):
     u ← μ u + κ c for the movement c, and each step adds μ u. The rule is ours; a relative is
     quasi-global momentum, Lin et al., ICML 2021 (arXiv 2102.04761).
 
+    These are the largest stable κ for 8, 64 and 256 nodes, without gradients and with μ = 0.9. Stay
+    well below them, above all with delayed timing.
+
+    - One random peer: 1, 0.8, 0.75.
+    - One-peer exponential: 0.7, 0.35, 0.25.
+    - The same with ``peers=2``: 1, 0.6, 0.35.
+    - The same with ``peers=3``: 1, 0.7, 0.5.
+
     Attributes:
         base: a method that mixes weights, or its name.
-        kappa: κ, from 0 to 1; too much drives the nodes apart (see docs/methods.md).
+        kappa: κ, from 0 to 1; too much drives the nodes apart.
         mu: μ, at least 0 and less than 1; best the optimizer's own momentum, or Adam's β1.
 
     Example:

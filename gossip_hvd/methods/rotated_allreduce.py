@@ -38,6 +38,14 @@ class RotatedAllReduce(RoundedAllReduce):
 
     Values are rotated first, as in Vargaftik et al., "EDEN", ICML 2022 (arXiv 2108.08842).
 
+    In 2, 3, 4 and 7 bits the relative squared error for normal values is 0.13, 0.038, 0.011 and
+    0.0003, where that of ``quantized_allreduce`` is 1.5, 0.18, 0.035 and 0.0004.
+
+    A block that contains zeros spends one bit on their places, which raises the error in 2 bits to
+    0.55. Blocks below 2⁻¹⁰⁰ become zero, and float16 values above a third of the maximum can
+    overflow. Pieces are padded to whole blocks, which ``plan`` leaves out, so with tiny tensors it
+    sends more than ``quantized_allreduce``.
+
     Attributes:
         bits: of each value of a node's gradient, from 2 to 8; the mean has one more, up to 8.
 

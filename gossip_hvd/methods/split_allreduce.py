@@ -57,6 +57,20 @@ class SplitAllReduce(RoundedAllReduce):
     A step waits only for a sketch like that of Vogels et al., "PowerSGD", NeurIPS 2019
     (arXiv 1905.13727).
 
+    - A step waits for ``directions`` × (rows + columns) values of each matrix, in 8 bits: 3 % of a
+      1,024 × 1,024 one. Biases are not delayed. ``plan`` leaves this part out.
+    - It waits for everything in the first ``warm_up`` steps, and for as many after a skipped step,
+      a non-finite gradient, a change in which matrices have gradients, or new weights. A loop that
+      does this every 100 rounds, as GANs do, stops overlapping, with a warning.
+    - One late part is lost at the end of a run, at a skipped step or a load of weights, when
+      parameters are added, and in a merging ``restore``. An exact resume loses nothing.
+    - Clipping and loss scalers see g, so a spike shows in two steps. ``SparseAdam`` moves rare rows
+      too far: do not delay it.
+    - Every rank computes about 12 × ``directions`` operations a weight on the host. With all cores
+      busy it can be slower than no overlap.
+    - With another timing, in a schedule or as a base it is ``quantized_allreduce``. ``staleness``
+      and gradient tapes are refused.
+
     Attributes:
         bits: of each value of the late mean, from 2 to 8.
         directions: on each side of a matrix, for which a step waits; fewer in small matrices.

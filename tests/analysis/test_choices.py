@@ -245,8 +245,10 @@ def test_the_feature_matrix_says_what_the_engine_does(name: str) -> None:
 
 
 def test_the_matrix_begins_with_the_seed_papers_and_marks_what_was_not_compared() -> None:
-    labels = [line.split(" | ")[0][2:] for line in tables.features().splitlines()[2:6]]
-    assert labels == ["`crossover` ‡", "`gossip_pga` ‡", "`gossip_aga` †", "`gossipgrad` ‡"]
+    labels = [line.split(" | ")[0][2:].split(", ") for line in tables.features().splitlines()[2:5]]
+    first = [*labels[0][:2], labels[1][0], labels[2][0]]
+    assert first == ["`crossover` ‡", "`gossip_pga` ‡", "`gossip_aga` †", "`gossipgrad` ‡"]
+    assert all(tables.features().count(f"`{name}`") == 1 for name in METHODS)
     assert tables.PAPERS.keys() <= METHODS.keys()
 
 

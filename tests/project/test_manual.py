@@ -9,7 +9,12 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted((ROOT / "docs").glob("*.md"))
-DOCUMENTS = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/**/*.md")]
+DOCUMENTS = [
+    *ROOT.glob("*.md"),
+    *ROOT.glob("docs/**/*.md"),
+    *ROOT.glob("benchmarks/**/*.md"),
+    ROOT / "tools" / "README.md",
+]
 SOURCES = [
     path
     for folder in ("gossip_hvd", "examples", "tools", "benchmarks")
@@ -54,9 +59,9 @@ def strings_of_the_package():
     return "\n".join(found)
 
 
-def test_the_manual_has_at_most_26000_words():
+def test_the_manual_has_at_most_24000_words():
     pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
-    assert sum(len(page.read_text(encoding="utf-8").split()) for page in pages) <= 26_000
+    assert sum(len(page.read_text(encoding="utf-8").split()) for page in pages) <= 24_000
 
 
 @pytest.mark.parametrize("page", sorted(DOCUMENTS), ids=lambda page: str(page.relative_to(ROOT)))

@@ -33,6 +33,11 @@ def join(device: int = -1) -> int:
     Where Horovod reduces gradients over the world itself, Horovod's own ``join`` does the same,
     but that joined ranks make no steps; afterwards all have the last one's weights.
 
+    A node without any data still moves by momentum and weight decay. It does not advance its
+    schedule, and steps several optimizers last layers first; another order elsewhere may raise
+    ``OrderError``. In scope ``world``, ``join`` cannot follow both an optimizer that gossips and
+    one that all-reduces.
+
     Args:
         device: number of a GPU, as for Horovod's own ``join``; -1 for the CPU.
 
