@@ -21,6 +21,9 @@ from gossip_hvd.buffer.mixing import Array, dtype_of
 BATCH = 1 << 24
 """The most values in a batch, unless it is one larger chunk. This bounds the scratch memory."""
 
+WIDE = 2
+"""So many times larger are the batches of passes over the whole model, which need less of it."""
+
 Item = TypeVar("Item", bound=Hashable)
 
 Chunks = Sequence[Chunk]
@@ -195,13 +198,16 @@ def size_of(chunk: Chunk) -> int:
 
 
 def batches(
-    items: Iterable[Item], size: Callable[[Item], int], kind: Callable[[Item], Hashable]
+    items: Iterable[Item],
+    size: Callable[[Item], int],
+    kind: Callable[[Item], Hashable],
+    times: int = 1,
 ) -> Iterator[list[Item]]:
-    """Group items of the same kind, in their order, into batches of up to ``BATCH`` values."""
+    """Group items of the same kind, in their order, into batches of up to ``times · BATCH``."""
     growing: dict[Hashable, tuple[list[Item], int]] = {}
     for item in items:
         batch, values = growing.get(key := kind(item), ([], 0))
-        if batch and values + size(item) > BATCH:
+        if batch and values + size(item) > times * BATCH:
             yield batch
             batch, values = [], 0
         batch.append(item)
@@ -209,9 +215,9 @@ def batches(
     yield from (batch for batch, _ in growing.values())
 
 
-def chunk_batches(chunks: Iterable[Chunk]) -> Iterator[list[Chunk]]:
+def chunk_batches(chunks: Iterable[Chunk], times: int = 1) -> Iterator[list[Chunk]]:
     """Group chunks into batches, each in the order of its addresses."""
-    for batch in batches(chunks, size_of, lambda chunk: chunk.dtype):
+    for batch in batches(chunks, size_of, lambda chunk: chunk.dtype, times):
         yield sorted(batch, key=lambda chunk: chunk.start)
 
 

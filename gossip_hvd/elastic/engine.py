@@ -33,10 +33,10 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any
 
-import numpy as np
-
+from gossip_hvd.buffer.device import cut_grains
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.buffer.mixing import mean
 from gossip_hvd.elastic.service import Membership
@@ -47,12 +47,14 @@ from gossip_hvd.engine.membership import FixedNodes
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.scheduler import Action
+from gossip_hvd.engine.shard_votes import ShardVotes
 from gossip_hvd.errors import ConfigError, NodeLostError
 from gossip_hvd.failures.waits import Facts, Subject
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.contract import Arrival, Context, Slots, State
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.transport import Wire
 
 ContextInView = Callable[[View, Memory], RankContext]
 """Makes this rank's context in a view, with a wire that no other view uses."""
@@ -91,6 +93,7 @@ class ElasticNodes(FixedNodes):
     Args:
         membership: this rank's; it reads from here how far this rank is.
         context_in: see ``ContextInView``.
+        node_wire: to the ranks of this node, in all views.
 
     Attributes:
         engine: whose part this is.
@@ -99,15 +102,25 @@ class ElasticNodes(FixedNodes):
 
     engine: Engine
 
-    def __init__(self, membership: Membership, context_in: ContextInView) -> None:
+    def __init__(self, membership: Membership, context_in: ContextInView, node_wire: Wire) -> None:
         self._membership, self._context_in, self._view = membership, context_in, membership.view
+        self._node_wire = node_wire
+        self._shard_votes: ShardVotes | None = None
         self.averages = self._rounds_begun = 0
         self._trained = not membership.joining
         self._uncommitted: int | None = None  # the round of gradients that is under way
 
     def first_context(self, memory: Memory) -> RankContext:
         """Return the context with which the engine is to be made."""
-        return self._context_in(self._view, memory)
+        return self._new_context(memory)
+
+    def _new_context(self, memory: Memory) -> RankContext:
+        ctx = self._context_in(self._view, memory)
+        if ctx.siblings:
+            ctx.shard_votes = self._shard_votes or ShardVotes(self._node_wire, ctx.siblings)
+            self._shard_votes = ctx.shard_votes
+            self._shard_votes.enter_view(self._view.number)
+        return ctx
 
     def attach(self, engine: Engine, control: EngineControl) -> None:
         """Take the engine; if nodes have changed before, its first round is a mean."""
@@ -152,7 +165,7 @@ class ElasticNodes(FixedNodes):
         """Run an operation of this engine, also if the view changes in the meantime.
 
         After a change, the exchange in flight is dropped, and the pending rounds run in the new
-        view.
+        view. Only collectives between the node's GPUs are completed first.
 
         Args:
             steps: the operation.
@@ -169,7 +182,8 @@ class ElasticNodes(FixedNodes):
                 changed = self._enter_newest_view()
             if changed:
                 rest = rest or self.engine.run_pending
-                yield from self.guard(rest(), rest)
+                finish = self._shard_votes.finish if self._shard_votes else None
+                yield from self.guard(chain(finish() if finish else (), rest()), rest)
                 return
             if subject is None:
                 return
@@ -264,7 +278,7 @@ class ElasticNodes(FixedNodes):
         together = joined or self._begins_at_commit(self._view)
         if together:
             self._rounds_begun = self.reductions
-        self._regroup(self._context_in(view, before.memory), together=together)
+        self._regroup(self._new_context(before.memory), together=together)
         self._control.values.rates = before.rates
         return True
 
@@ -296,9 +310,9 @@ class ElasticNodes(FixedNodes):
     def _run_gradient_round(self, number: int, round_: Callable[[], Steps]) -> Steps:
         """Run a round of gradients until all nodes of one view have its result."""
         engine, pending = self.engine, self.engine.pending
-        nbytes = self.engine.layout.nbytes
-        self._control.values.memory.load([GRADIENTS])
-        self._control.values.memory.read(GRADIENTS, 0, nbytes, own := np.empty(nbytes, np.uint8))
+        values = self._control.values
+        values.memory.load([GRADIENTS])
+        restore = values.snapshot(GRADIENTS, cut_grains(engine.layout), on_device=True)
 
         def attempt() -> Steps:
             yield from self._wait_for_agreement()
@@ -308,7 +322,7 @@ class ElasticNodes(FixedNodes):
 
         self._uncommitted = number
         while not (yield from self._run_with_commit(attempt())):
-            self._control.values.memory.write(GRADIENTS, 0, nbytes, own)
+            restore()
             self._control.values.memory.save([GRADIENTS])
             engine.continue_at(number, pending=pending)
         self._uncommitted = None

@@ -19,10 +19,7 @@ from collections.abc import Callable, Generator
 from dataclasses import asdict, dataclass
 from typing import Any
 
-import numpy as np
-
-from gossip_hvd.buffer.layout import ALIGN, Chunk
-from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.buffer.layout import ALIGN
 from gossip_hvd.elastic.catch_up import Piece
 from gossip_hvd.elastic.engine import ContextInView, ElasticNodes
 from gossip_hvd.elastic.service import Membership
@@ -34,6 +31,7 @@ from gossip_hvd.engine.scheduler import Action
 from gossip_hvd.failures.waits import Facts, Subject
 from gossip_hvd.methods.contract import restored
 from gossip_hvd.methods.plan import WEIGHTS, Round, exact_mean
+from gossip_hvd.transport import Wire
 
 ROUNDS, AT_ONCE = 100, 10
 """The most pieces in which a new node gets the state: beside rounds, and if all wait for it."""
@@ -51,33 +49,33 @@ class Progressing:
 
 
 class Undo:
-    """Copies of all that a round may change on this rank."""
+    """Copies of all that a round may change on this rank.
+
+    Those of a sparse round stay on a GPU. A dense one is rare, and its copies might not fit there.
+    """
 
     def __init__(self, engine: Engine, control: EngineControl, plan: Round) -> None:
         self._engine, self._control = engine, control
         ctx, values = control.ctx, control.values
         self._state, self._origin = engine.state, control.origin
-        self._weights: list[tuple[Chunk, Bytes]] = []
-        self._arrays: list[tuple[str, slice, Bytes]] = []
         values.memory.load([WEIGHTS])
         units = {(s.grid, t.unit): s for s in plan.stages for t in (*s.sends, *s.receives)}
-        for (grid, unit), stage in units.items():
-            for form in ctx.carried(stage, unit, WEIGHTS):
-                place = values.in_arrays(form.place.start, form.place.stop)
-                self._arrays += [(k, place, one[place].copy()) for k, one in values.arrays.items()]
-            for chunk in ctx.grid(grid).by_unit[unit]:  # Siblings send theirs.
-                self._weights.append((chunk, copy := np.empty(chunk.nbytes, np.uint8)))
-                values.memory.read(WEIGHTS, chunk.start, chunk.stop, copy)
+        own = [f.place for (_, u), s in units.items() for f in ctx.carried(s, u, WEIGHTS)]
+        every = (chunk for grid, unit in units for chunk in ctx.grid(grid).by_unit[unit])
+        of_siblings = sorted({*every} - {*own}, key=lambda chunk: chunk.start)
+        on_device = bool(plan.sparse)
+        self._restores = (
+            values.snapshot(WEIGHTS, own, on_device=on_device, with_arrays=True),
+            values.snapshot(WEIGHTS, of_siblings, on_device=on_device),
+        )
 
     def apply(self) -> None:
         """Put them back, also in a later view."""
         engine, memory = self._engine, self._control.values.memory
         memory.load([WEIGHTS])
-        for chunk, copy in self._weights:
-            memory.write(WEIGHTS, chunk.start, chunk.stop, copy)
+        for restore in self._restores:
+            restore()
         memory.save([WEIGHTS])
-        for name, place, before in self._arrays:
-            self._control.values.arrays[name][place] = before
         engine.state = engine.method.regrouped(self._state, len(engine.cluster.nodes))
         self._control.origin = self._origin or self._control.origin
 
@@ -85,8 +83,8 @@ class Undo:
 class KeepingNodes(ElasticNodes):
     """See ``ElasticNodes`` for the arguments."""
 
-    def __init__(self, membership: Membership, context_in: ContextInView) -> None:
-        super().__init__(membership, context_in)
+    def __init__(self, membership: Membership, context_in: ContextInView, node_wire: Wire) -> None:
+        super().__init__(membership, context_in, node_wire)
         self._holders = frozenset() if membership.joining else self._view.ranks  # of the state
         self._origin_in_flight = 0.0
         self._piece: Piece | None = None

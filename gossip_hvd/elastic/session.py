@@ -42,8 +42,9 @@ from gossip_hvd.topology.sites import AUTO
 from gossip_hvd.transport.sockets.links import SocketPost
 from gossip_hvd.transport.world import World
 
-REPORTS = SHUFFLES - 1
-"""The channel of ``Session.reports``."""
+REPORTS, SHARD_VOTES = SHUFFLES - 1, SHUFFLES - 4
+"""The channels of ``Session.reports`` and of the votes inside a node; ``new_nodes.py`` and
+``rendezvous/connectivity.py`` have the two between them."""
 
 
 @dataclass(kw_only=True)
@@ -92,7 +93,7 @@ class LastingSession(Session):
                 return make_context(job.cluster(view), job.links.rank, job.new_wire(view), memory)
 
             kind = KeepingNodes if method.surviving else ElasticNodes
-            self.nodes = nodes = kind(job.membership, take)
+            self.nodes = nodes = kind(job.membership, take, job.links.wire(SHARD_VOTES))
             return Engine(nodes.first_context(memory), method, membership=nodes, **options)
 
         return make

@@ -19,6 +19,8 @@ from gossip_hvd.buffer.device import Device, chunk_batches, size_of
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.engine.shard_votes import Outcome, ShardVotes
+from gossip_hvd.failures.waits import Facts, Subject
 from gossip_hvd.methods.plan import SHARED_SLOTS, Round
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 
@@ -126,9 +128,9 @@ class Gather:
 class DeviceGather:
     """Passes the shards between the GPUs of a node, by broadcasts in one order on all its ranks.
 
-    Each rank first tells its siblings that its shard is final. So no collective occupies a GPU,
-    or runs into its timeout, while a sibling waits for a slow link. If any rank works on a copy on
-    the host, as after a skipped step, all use a ``Gather`` instead. See there for the members.
+    Each rank first votes that its shard is final (``shard_votes.py``). So no collective occupies a
+    GPU, or runs into its timeout, while a sibling waits for a slow link. If any rank works on a
+    copy on the host, as in a skipped step, all use a ``Gather`` instead. See there for the members.
     """
 
     def __init__(
@@ -146,39 +148,50 @@ class DeviceGather:
             for batch in chunk_batches(chunks[span] for span in sorted(chunks))
         )
         self._running: deque[tuple[int, list[Chunk], Callable[[], bool]]] = deque()
-        self._votes = Exchange(ctx.wire, sequence, 0, gated=False, record=ctx.record)
-        self._deferred = np.zeros((ctx.ranks, 1), np.uint8)  # this rank's, then its siblings'
-        self._released = False
+        self._votes = ctx.shard_votes or ShardVotes(ctx.wire, ctx.siblings)
+        self._outcome: Outcome | None = None  # until this rank has voted
 
     @property
     def done(self) -> bool:
         """True once every chunk has been released, sent and received."""
-        if self._instead:
-            return self._instead.done
-        return self._released and self._votes.done and not (self._unsent or self._running)
+        gathered = self._instead.done if self._instead else not (self._unsent or self._running)
+        return gathered and self._outcome in ("device", "host") and self._votes.exchange.done
 
     def release(self, grid: str, slot: str, index: int) -> None:
         """Do nothing: the shard is sent as a whole."""
 
     def release_all(self) -> None:
         """Tell the siblings that this rank's shard is final."""
-        if self._released:
-            return
-        self._released, tag = True, tag_of("vote", self._sequence, 0, 1)
-        self._deferred[0] = self._ctx.values.deferred is not None
-        for rank, vote in zip(self._ctx.siblings, self._deferred[1:], strict=True):
-            self._votes.receive_direct(Message(rank, tag, vote))
-            self._votes.send_direct(Message(rank, tag, self._deferred[0]))
+        if self._outcome is None:
+            self._outcome, on_host = "open", self._ctx.values.deferred is not None
+            self._votes.vote(on_host=on_host)
+            self._votes.finish = None if on_host else self._finish_broadcasts
 
     def poll(self) -> list[tuple[str, Chunk]]:
         """Poll the votes and the broadcasts; what arrives is in the model after its ``save``."""
-        self._votes.poll()
-        if not (self._released and self._votes.done):
-            return []
-        if self._deferred.any():
+        if self._outcome is not None:
+            self._outcome = self._votes.poll()
+        if self._outcome == "host":
+            self._votes.finish = None
             self._instead = self._instead or self._on_host()
             self._instead.release_all()
             return self._instead.poll()
+        if self._outcome == "device":
+            self._poll_broadcasts()
+        return []
+
+    def _finish_broadcasts(self) -> Iterator[Subject]:
+        """Complete the broadcasts of a round that has been dropped, if the siblings begin them."""
+        ctx = self._ctx
+        while (outcome := self._votes.poll()) in ("open", "device"):
+            if outcome == "device":
+                self._poll_broadcasts()
+                if not (self._unsent or self._running):
+                    break
+            yield Facts(f"rank {ctx.rank} waits for the shards of its node", tuple(ctx.siblings))
+        self._votes.finish = None
+
+    def _poll_broadcasts(self) -> None:
         ctx = self._ctx
         while self._running and self._running[0][2]():
             holder, batch, _ = self._running.popleft()
@@ -191,12 +204,13 @@ class DeviceGather:
             how = {"sends": holder == ctx.rank, "keeps": not self._discards}
             poll = self._device.broadcast(slot, batch, root, number, **how)
             self._running.append((holder, batch, poll))
-        return []
+        if not (self._unsent or self._running):
+            self._votes.finish = None
 
     def outstanding(self) -> list[tuple[str, Message]]:
         """Return what is waited for; a broadcast counts as a message from every sibling."""
         if self._instead or not self._running:
-            return (self._instead or self._votes).outstanding()
+            return (self._instead or self._votes.exchange).outstanding()
         index = self._running[0][1][0].index
         return [("receive", Message(rank, 0, NOTHING, index)) for rank in self._ctx.siblings]
 

@@ -20,6 +20,7 @@ from gossip_hvd.engine.chunks import (
     narrow_slots,
     on_wire,
 )
+from gossip_hvd.engine.shard_votes import ShardVotes
 from gossip_hvd.engine.values import Values
 from gossip_hvd.failures.events import Recorder
 from gossip_hvd.methods.plan import Stage
@@ -54,6 +55,7 @@ class RankContext:
         sharded: for a sharded model, the nodes with all their ranks; ``cluster`` then has the one
             rank of each that holds the same shards as this one.
         striped: whether the ranks of a site carry several ranges each; see ``Layout.ranges``.
+        shard_votes: those of all views, if rounds may be dropped; otherwise None.
         node: this rank's node.
         index: its place in the node.
         ranks: the number of ranks in the node.
@@ -84,6 +86,7 @@ class RankContext:
     fp16: bool = False
     sharded: Cluster | None = None
     striped: bool = True
+    shard_votes: ShardVotes | None = None
 
     def __post_init__(self, memory: Memory) -> None:
         sizes = self.cluster.node_sizes

@@ -6,12 +6,13 @@ import zlib
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import accumulate
 from typing import Any
 
 import numpy as np
 
-from gossip_hvd.buffer.device import Device, Event, chunk_batches, cut_grains, joined
+from gossip_hvd.buffer.device import WIDE, Device, Event, chunk_batches, cut_grains, joined
 from gossip_hvd.buffer.layout import Chunk, Layout, Span
 from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.buffer.mixing import Array, accumulator, cache_blocks, dtype_of
@@ -155,7 +156,13 @@ class Values:
         self._scatter(views, writes)
 
     def compute(
-        self, slot: str, chunks: Sequence[Chunk], work: Callable[[Slots], Any], *, writes: bool
+        self,
+        slot: str,
+        chunks: Sequence[Chunk],
+        work: Callable[[Slots], Any],
+        *,
+        writes: bool,
+        with_arrays: bool = True,
     ) -> Event:
         """Let the GPU run ``work`` on a batch of a slot and of the arrays, which then stay there.
 
@@ -164,11 +171,45 @@ class Values:
         device = self.device
         assert device is not None
         chunks = joined(chunks)
-        places = [self.in_arrays(chunk.start, chunk.stop) for chunk in chunks]
-        arrays = {k: [m[place] for place in places] for k, m in self._arrays.on_device().items()}
+        arrays = {
+            name: [array[self.in_arrays(chunk.start, chunk.stop)] for chunk in chunks]
+            for name, array in (self._arrays.on_device().items() if with_arrays else ())
+        }
         copy = [self.memory.stretch(slot, chunk.start, chunk.stop) for chunk in chunks]
         inputs = {slot: None if copy[0] is None else copy, **arrays}
         return device.call(chunks, inputs, work, writes=writes)
+
+    def snapshot(
+        self, slot: str, chunks: Iterable[Chunk], *, on_device: bool, with_arrays: bool = False
+    ) -> Callable[[], None]:
+        """Copy some chunks of a loaded slot; returns the function that puts the copies back.
+
+        Args:
+            slot: is to be saved after that function.
+            chunks: this rank's own, if ``with_arrays``.
+            on_device: whether a GPU keeps the copies of its values, so that nothing waits for it.
+            with_arrays: whether to copy the same chunks of the method's arrays too.
+        """
+        if on_device and self.device is not None:
+            compute = partial(self.compute, slot, with_arrays=with_arrays)
+            events = [(one, compute(one, _copies, writes=False)) for one in chunk_batches(chunks)]
+
+            def restore_on_device() -> None:
+                for batch, event in events:
+                    compute(batch, partial(_put_back, event.wait()), writes=True)
+
+            return restore_on_device
+        copies = [(chunk, self._copy(slot, chunk.start, chunk.stop)) for chunk in chunks]
+        places = [self.in_arrays(chunk.start, chunk.stop) for chunk, _ in copies if with_arrays]
+        arrays = [(k, place, m[place].copy()) for place in places for k, m in self.arrays.items()]
+
+        def restore() -> None:
+            for chunk, copy in copies:
+                self.memory.write(slot, chunk.start, chunk.stop, copy)
+            for name, place, copy in arrays:
+                self.arrays[name][place] = copy
+
+        return restore
 
     def compute_whole(self, work: Callable[[Slots], None]) -> None:
         """Let ``work`` change all weights and replicas in place, one flat piece at a time.
@@ -178,7 +219,7 @@ class Values:
         self.memory.load([WEIGHTS])
         if isinstance(self.memory, Device):
             replicas = self._replicas.on_device()
-            for batch in map(joined, chunk_batches(cut_grains(self._layout))):
+            for batch in map(joined, chunk_batches(cut_grains(self._layout), WIDE)):
                 parts = {k: [m[c.start : c.stop] for c in batch] for k, m in replicas.items()}
                 self.memory.call(batch, {WEIGHTS: None, **parts}, work, writes=True)
         else:
@@ -296,3 +337,12 @@ class Values:
         first, last = bisect_right(offsets, start) - 1, bisect_left(offsets, stop)
         edges = np.clip([*offsets[first:last], stop], start, stop)
         return np.repeat(np.asarray(self.rates[first:last], wide), np.diff(edges) // dtype.itemsize)
+
+
+def _copies(slots: Slots) -> dict[str, Array]:
+    return {name: values * 1 for name, values in slots.items()}  # Tensors have no ``copy``.
+
+
+def _put_back(copies: Slots, slots: Slots) -> None:
+    for name, values in copies.items():
+        slots[name][...] = values

@@ -2,8 +2,8 @@
 
     counts.py SHRINK CASE...      a case is NODE_SIZE:TIMES:OPTION, as in 2:1:sparse
 
-After OPTION, "+bf16" gives the weights that dtype. With "+skip" node 0 skips a step, and all ranks
-all-reduce their loss after every step.
+NODE_SIZE is 0 for machines that meet by address. After OPTION, "+bf16" gives the weights that
+dtype. With "+skip" node 0 skips its third step, and all ranks all-reduce their loss in every step.
 
 GPT-2 is made SHRINK² times smaller, and with it every limit in bytes. So it has about as many
 tensors, chunks and batches as the real one, which SHRINK = 1 counts. The limits are TIMES times
@@ -171,15 +171,15 @@ def measure(shrink, node_size, times, option):
     if "recipe" not in how and shrink > 1:
         how = {**how, "chunk_bytes": (1 << 22) // shrink**2 // times}
     with a_card():
-        gossip = ddp.attach(model, optimizer, node_size=node_size, **how)
-    data = torch.Generator().manual_seed(dist.get_rank())
+        gossip = ddp.attach(model, optimizer, node_size=node_size or None, **how)
+    data = torch.Generator().manual_seed(ddp.rank())
     with ExitStack() as stack:
         for patch in patches(gossip.engine.ctx.siblings):
             stack.enter_context(patch)
         for step in range(4):
             optimizer.zero_grad()
             loss = model(torch.randint(8, (1, 3), generator=data))
-            if step == 3 and variant != "skip":
+            if step == 3:
                 # The last round's thread is done, so none of its work counts for this step.
                 await_flights(gossip)
                 with modes():  # The first sample copies its indices to the GPU.
@@ -199,6 +199,7 @@ def measure(shrink, node_size, times, option):
     gossip.drain()
     weights = torch.cat([p.detach().flatten() for p in model.parameters()]).view(torch.uint8)
     facts = {"model": len(weights), "checksum": zlib.crc32(weights.numpy())}
+    facts |= {"node": gossip.engine.ctx.node, "node_size": gossip.engine.ctx.ranks}
     gossip.average_parameters()
     return {**most, **facts}
 
@@ -209,14 +210,14 @@ def main():
     dist.init_process_group("gloo")
     for case in sys.argv[2:]:
         node_size, times, option = case.split(":")
-        if nodes not in (None, node_size):
+        if nodes == "0" or nodes not in (None, node_size):  # Fault tolerance takes one model.
             ddp.shutdown()
         nodes = node_size
         with ExitStack() as stack:
             for patch in smaller_limits(shrink**2 * int(times)):
                 stack.enter_context(patch)
             found = measure(shrink, int(node_size), int(times), option)
-        sys.stdout.write(json.dumps({"case": case, "rank": dist.get_rank(), **found}) + "\n")
+        sys.stdout.write(json.dumps({"case": case, "rank": ddp.rank(), **found}) + "\n")
     ddp.shutdown()
     dist.destroy_process_group()
 

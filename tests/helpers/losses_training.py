@@ -38,6 +38,8 @@ from gossip_hvd.topology.nodes import Cluster
 
 STEPS = 8
 
+NODE_CHANNEL = 1000
+
 OFFSET = 1.0
 """Added to the weights of a new node. These weights must not count in the mean."""
 
@@ -121,7 +123,7 @@ class Training(Job):
             return RankContext(view.cluster, rank, LAYOUT, wires[0], memory)
 
         kind = KeepingNodes if self.row.method.surviving else RecordingNodes
-        nodes = kind(self.members[rank], take)
+        nodes = kind(self.members[rank], take, self.board.wire(rank, NODE_CHANNEL))
         nodes.records, method = self.records, self.row.method.fitted(self.row.optimizer)
         asked, tuner = Choice(self.timing, None), None
         if AUTO in method.options().values() and method.needs.shared:

@@ -138,7 +138,9 @@ class DeviceMemory(TorchMemory, Device):
     def sample(self, places: Sequence[Array]) -> Array:
         """See ``TorchMemory.sample``."""
         fields = self.layout.fields
-        groups = [*batches(range(len(fields)), lambda i: fields[i].size, lambda _: None)]
+        groups = [
+            *batches(range(len(fields)), lambda i: fields[i].size, lambda _: None, device.WIDE)
+        ]
         event = self._queue(lambda: _to_host(self._sampled(places, groups)))
         return np.array(event.wait().numpy())  # A copy that is kept need not be pinned.
 

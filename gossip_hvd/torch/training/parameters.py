@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import threading
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
@@ -80,10 +79,8 @@ class TrainedParameters:
         self.known = set(map(id, self.names))
         self.sharding = Sharding(model, named, optimizer.itself) if model.sharded else None
         self._part = self.sharding.part if self.sharding else whole
-        # A round that loses a node may break off on one rank, which a collective cannot survive.
-        current, ranks = model.session, model.session.process_sets["torch"]
-        usable = ranks is not None and not model.sharded and math.isfinite(current.most_nodes)
-        self._node = NodeGroup(ranks, model.key) if usable else None
+        ranks = None if model.sharded else model.session.process_sets["torch"]
+        self._node = None if ranks is None else NodeGroup(ranks, model.key)
         self.polling: dict[int, Any] = {}
         self._polls = threading.Lock()
 

@@ -23,7 +23,9 @@ from gossip_hvd.buffer import device as devices
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.compression.codec import Side
 from gossip_hvd.compression.sparse import TopK
+from gossip_hvd.elastic.kept_state import Undo
 from gossip_hvd.engine.choice import Choice
+from gossip_hvd.engine.control import EngineControl
 from gossip_hvd.engine.device_stage import runs_on_device
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.rank_context import RankContext
@@ -343,6 +345,34 @@ def test_whole_replicas_are_computed_as_on_the_cpu(monkeypatch: pytest.MonkeyPat
         assert computed(Nodes(device, Crossover(), "atc")) == expected
     assert set(expected[1]) == {3.0}
     assert np.frombuffer(expected[0], np.float32).sum() == 3 * sum(SIZES)
+
+
+@pytest.mark.parametrize("deferred", [False, True])
+def test_a_sparse_round_is_undone_on_the_gpu(deferred: bool, monkeypatch: Any) -> None:
+    monkeypatch.setattr(devices, "BATCH", 3000)
+    with a_card() as device:
+        nodes = Nodes(device, Sparse(100, turns=1), "atc")
+    nodes.train(2)
+    engine = nodes.sim.engines[0]
+    values = engine.ctx.values
+    control = EngineControl(engine.rounds, print, print)
+
+    def state() -> list[bytes]:
+        values.memory.read(WEIGHTS, 0, engine.layout.nbytes, weights)
+        return [weights.tobytes(), *(array.tobytes() for array in values.arrays.values())]
+
+    weights = np.empty(engine.layout.nbytes, np.uint8)
+    if deferred:
+        engine.defer()
+    before = state()
+    with mock.patch.object(DeviceMemory, "fetch", None):
+        undo = Undo(engine, control, engine.plan(engine.number))
+    values.memory.write(WEIGHTS, 0, len(weights), np.zeros_like(weights))
+    for array in values.arrays.values():
+        array[...] = 0
+    assert all(map(bytes.__ne__, state(), before))
+    undo.apply()
+    assert state() == before
 
 
 @pytest.mark.parametrize("method", [Crossover(), Sparse(100)], ids=["crossover", "sparse"])

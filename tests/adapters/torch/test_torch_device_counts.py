@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
 from collections import Counter
+from pathlib import Path
 
 import pytest
 import torch
 from gpu.values import OPTIONS
 from launch import ROOT, launch
+from machines import Machines, torchrun
 
 pytestmark = [
     pytest.mark.slow,
@@ -21,38 +24,52 @@ CASES = [
     *(f"1:1:{option}" for option in (*OPTIONS, "sparse+skip")),
     *(f"1:8:{option}" for option in BUDGETED),
     *(f"2:1:{option}" for option in (*BUDGETED, "sparse+bf16", "sparse+skip", "default+skip")),
+    "3:1:sparse",  # Unequal nodes weigh every gradient.
 ]
+PROGRAM = ROOT / "tests" / "gpu" / "counts.py"
 
 COPIED = {"default": (1, 2), "accurate": (1, 1), "int8": (1, 2), "int4": (1, 2)}
 """Shards that go to the host, and that come back."""
 
 
-@pytest.fixture(scope="module")
-def counts() -> dict[str, list[Counter]]:
-    """By case, the counts of each of four ranks."""
-    program, environ = ROOT / "tests" / "gpu" / "counts.py", {"GLOO_SOCKET_IFNAME": "lo"}
-    done = launch(program, 4, f"{SHRINK}", *CASES, launcher="torchrun", limit=100, environ=environ)
+def test_the_budgets_of_a_step() -> None:
+    environ = {"GLOO_SOCKET_IFNAME": "lo"}
+    done = launch(PROGRAM, 4, f"{SHRINK}", *CASES, launcher="torchrun", limit=100, environ=environ)
     assert done.code == 0, done.text
-    rows = [json.loads(line) for line in done.out.splitlines() if line.startswith("{")]
-    rows.sort(key=lambda row: row["rank"])
-    found = {case: [Counter(row) for row in rows if row["case"] == case] for case in CASES}
-    assert {*map(len, found.values())} == {4}
-    return found
+    check_cases(CASES, done.out, 4)
 
 
-def test_the_budgets_of_a_step(counts: dict[str, list[Counter]]) -> None:
-    """One test, so that one worker launches the job."""
-    for case, ranks in counts.items():
-        size, larger, option = case.split(":")
-        node_size, times, (option, _, variant) = int(size), int(larger), option.partition("+")
+def test_machines_that_meet_by_address_have_the_same_budgets(tmp_path: Path) -> None:
+    """They are fault tolerant, so they also keep copies with which a round can be undone."""
+    cases = [f"0:1:{option}" for option in BUDGETED]
+    environ = {"PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'tests'}"}
+    with Machines(tmp_path) as machines:
+        both = [
+            machines.start(f"{ranks}", *torchrun(ranks), PROGRAM, SHRINK, *cases, environ=environ)
+            for ranks in (2, 1)
+        ]
+        check_cases(cases, "".join(one.ends().text for one in both), 3)
+
+
+def check_cases(cases: list[str], output: str, size: int) -> None:
+    rows = [Counter(json.loads(line)) for line in output.splitlines() if line.startswith("{")]
+    assert Counter(row["case"] for row in rows) == dict.fromkeys(cases, size), output
+    checksums: dict[tuple[str, int], int] = {}
+    for rank in rows:
+        _, times, option = rank["case"].split(":")
+        option, _, variant = option.partition("+")
         # The ranks of a node have equal weights, also after a round on a copy.
-        assert len({rank["checksum"] for rank in ranks[:node_size]}) == 1, case
-        for rank in ranks if variant != "skip" else ():
-            assert 0 < rank["kernels"] <= times * (600 if option in BUDGETED else 1000), rank
-            assert rank["waits"] <= 10, rank
-            check_copies(rank, option, rank["model"] / node_size)
-            if node_size > 1:
-                check_node(rank, option)
+        node = rank["case"], rank["node"]
+        assert checksums.setdefault(node, rank["checksum"]) == rank["checksum"], rank
+        if rank["node_size"] > 1:  # Only votes, also in the step after a skipped one.
+            assert 0 < rank["in_node"] <= 32 * (rank["node_size"] - 1), rank
+        if variant == "skip":
+            continue
+        assert 0 < rank["kernels"] <= int(times) * (600 if option in BUDGETED else 1000), rank
+        assert rank["waits"] <= 10, rank
+        check_copies(rank, option, rank["model"] / rank["node_size"])
+        if rank["node_size"] > 1:
+            check_node(rank, option)
 
 
 def check_copies(rank: Counter, option: str, shard: float) -> None:
@@ -69,6 +86,7 @@ def check_copies(rank: Counter, option: str, shard: float) -> None:
 def check_node(rank: Counter, option: str) -> None:
     """DDP would all-reduce the model's bytes in about 14 calls; the shards are broadcast."""
     changed = 0.25 if option == "sparse" else 1
-    assert rank["model"] < rank["collective"] <= 1.01 * (1 + changed) * rank["model"], rank
+    # DDP's own reducer, which is not counted, is kept where the process group is the node.
+    reduced = 0 if rank["case"] == "0:1:sparse" else rank["model"]
+    assert 0 < rank["collective"] - reduced <= 1.02 * changed * rank["model"], rank
     assert rank["calls"] <= 30, rank
-    assert 0 < rank["in_node"] <= 8, rank
