@@ -43,6 +43,7 @@ from gossip_hvd.methods import (
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.torch import torchrun
 from gossip_hvd.torch.training import cuda, gradients
 from gossip_hvd.torch.training.device_memory import DeviceMemory, memory_for
 from gossip_hvd.torch.training.reduction import NodeReduction
@@ -386,13 +387,16 @@ def test_training_goes_on_after_rounds_in_inference_mode(method: Method) -> None
 
 
 SKIPS_BEFORE_A_COLLECTIVE = """
+from unittest import mock
 import torch, torch.distributed as dist
 from gossip_hvd.torch import ddp
 from gpu import values
 from gpu.stand_in import a_card
 
 dist.init_process_group("gloo")
-ddp.init(node_size=1)
+# Ranks that use NCCL may not reach each other by gloo, so their addresses go through the store.
+with mock.patch.multiple(dist, new_group=None, all_gather=None, all_gather_object=None):
+    ddp.init(node_size=1)
 api, rank = values.Attach(), dist.get_rank()
 
 def trained(options, blocks):
@@ -461,6 +465,23 @@ def test_nccl_buckets_are_collected_without_the_host(nccl: bool, monkeypatch: An
         assert len(collected) == reduction._listener().ready.call_count == bucket * nccl
     with pytest.raises(TimeoutError, match="rank 1"):  # The last wait has a time limit.
         NodeReduction._announce(reduction, wait=True)
+
+
+@pytest.mark.parametrize(
+    ("named", "chosen"),
+    [("nccl", None), ("undefined", None), ("undefined", "cuda:nccl"), ("cpu:gloo,cuda:nccl", None)],
+)
+def test_a_node_of_gpus_can_also_reduce_tensors_of_the_cpu(
+    named: str, chosen: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After ``init_process_group()`` PyTorch has chosen a backend; old versions do not tell it."""
+    dist = mock.Mock(get_backend=lambda: named, get_rank=lambda: 0)
+    dist.get_backend_config = chosen and (lambda: chosen)
+    monkeypatch.setattr(torchrun, "dist", dist)
+    monkeypatch.setattr(torchrun, "group_is_node", lambda: False)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    torchrun.own_set([(0, 1)])
+    dist.new_group.assert_called_once_with([0, 1], backend="cpu:gloo,cuda:nccl")
 
 
 def test_a_gpu_has_a_name_before_it_has_a_uuid(monkeypatch: pytest.MonkeyPatch) -> None:
