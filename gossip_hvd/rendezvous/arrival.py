@@ -71,6 +71,11 @@ def call_timeout() -> float:
     return float(max(TIMEOUT, setting("LOSS_PATIENCE")))
 
 
+def startup_timeout() -> float:
+    """Seconds for which the nodes that ``launch`` has started wait for one that does not come."""
+    return float(min(stall_limits()[1], 3600.0))
+
+
 def configured_tls() -> Tls | None:
     """Return the TLS contexts of ``GOSSIP_HVD_SECRET``; None if that is not set.
 
@@ -189,7 +194,7 @@ def _begin(
     links = _mesh(roster, nodes, nodes[number][ranks.rank], server)
     names = {r: f"node {i} ({roster[i]['name']})" for i, node in enumerate(nodes) for r in node}
     has_met = bool(setting("MEET"))
-    seconds = float("inf") if has_met else min(stall_limits()[1], 3600.0)
+    seconds = float("inf") if has_met else startup_timeout()
     require_connected(links, names, names if has_met else (), seconds)
     if has_met and not ranks.rank:
         machines = ", ".join(f"{one['name']} with {len(one['places'])}" for one in roster)

@@ -1,8 +1,8 @@
 """Makes sure that all ranks of a new job are connected, before any of them begins.
 
 A pair that never connects must not look like a lost node, or a part of the job would train alone.
-So every rank tells its peers whom it has met. A rank that others have met is known to run; if this
-one cannot reach it soon, the job ends on all nodes with the same message.
+A rank is known to run if it was at the meeting, if ``launch`` says so, or if another rank has met
+it. If this one cannot reach such a rank soon, the job ends on all nodes with the same message.
 """
 
 from __future__ import annotations
@@ -10,13 +10,18 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Collection, Mapping
+from typing import Any
 
 from gossip_hvd.errors import PeerLostError
 from gossip_hvd.failures.output import say
+from gossip_hvd.settings import setting
 from gossip_hvd.transport.sockets.connect import Mesh
 from gossip_hvd.transport.sockets.links import SocketPost
 
 CHANNEL = (1 << 40) - 3
+
+STATUS = "which ranks are missing"
+"""The launcher's request to a rank that starts; it names the ranks that run or have ended."""
 
 GRACE = 15.0
 """Seconds, besides the timeout of a call, in which two running ranks must connect."""
@@ -41,22 +46,32 @@ def require_connected(
     """
     check = _Check(links, names, running)
     if (missing := links.wait_for_peers(seconds, check.is_over)) and not check.failure:
-        check.failure = cannot_connect(links, missing[0], names)
+        check.failure = (
+            f"{cannot_connect(links, missing[0], names)} If the second only takes more than "
+            f"{seconds:.0f} s to reach init, raise GOSSIP_HVD_STALL_TIMEOUT."
+        )
     check.tell_peers()
     if check.failure:
         links.flush(CHANNEL, links.met)
+        time.sleep(2 * INTERVAL)  # The launcher may ask why, and then restarts no node.
         links.close()
         raise PeerLostError(check.failure)
+    links.answer_others = check.answer_others
 
 
 def cannot_connect(links: Mesh, peer: int, names: Mapping[int, str]) -> str:
     """Return the error for a peer that this rank has never reached, with its remedy."""
     me, other = names[links.rank], names[peer]
+    remedy = (
+        "open or forward its port (GOSSIP_HVD_LISTEN) and set GOSSIP_HVD_ANNOUNCE there to its "
+        "public host:port"
+        if setting("MEET")
+        else "open a port in its firewall and give it to launch by --port"
+    )
     return (
         f"{me} and {other} cannot connect. The first has tried {links.attempts(peer)}, and no call "
         f"of the second has arrived at {links.endpoints[links.rank]}. One of the two must accept "
-        "TCP connections from the other: open or forward its port (GOSSIP_HVD_LISTEN, or --port of "
-        "launch) and set GOSSIP_HVD_ANNOUNCE there to its public host:port, or join them by a VPN."
+        f"TCP connections from the other: {remedy}, or join them by a VPN."
     )
 
 
@@ -65,6 +80,7 @@ class _Check:
 
     Attributes:
         failure: the error of this or of another rank; empty if there is none.
+        answer_others: what has answered requests before; it gets all but the launcher's.
     """
 
     def __init__(self, links: Mesh, names: Mapping[int, str], running: Collection[int]) -> None:
@@ -73,12 +89,25 @@ class _Check:
         self._running_since = dict.fromkeys(running, self._told_at)
         self._heard_at: dict[int, float] = {}
         self._complete: set[int] = set()  # the ranks that miss nobody
+        self._launcher_says: Mapping[str, Any] = {"running": [], "ended": []}
         self.failure = ""
+        self.answer_others, links.answer_others = links.answer_others, self._answer
+
+    def _answer(self, request: Mapping[str, Any]) -> dict[str, Any] | None:
+        if request["what"] != STATUS:
+            return self.answer_others(request)
+        self._launcher_says = request
+        return {"missing": self._links.missing, "failure": self.failure}
 
     def is_over(self) -> bool:
         """Exchange messages; returns whether all are connected, or a pair cannot be."""
-        links, now, missing = self._links, time.monotonic(), self._links.missing
-        ended = links.ended(CHANNEL)
+        links, now, told = self._links, time.monotonic(), self._launcher_says
+        # The launcher cannot know whether a rank has continued without this one before it ended.
+        # So its word counts only for ranks that were never met.
+        for peer in {*told["ended"]}.intersection(links.missing):
+            links.confirm_end(peer)
+        self._running_since = dict.fromkeys(told["running"], now) | self._running_since
+        missing, ended = links.missing, links.ended(CHANNEL)
         for sender, data in iter(self._post.receive, None):
             met, is_complete, failure = json.loads(data)
             self._running_since = dict.fromkeys(met, now) | self._running_since

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -108,6 +109,13 @@ MEET = """
 import os, sys
 if os.environ["GOSSIP_HVD_NODE"] == "1" and sys.argv[1] == "fails":
     sys.exit(9)
+if sys.argv[1] == "unreachable":
+    os.environ["GOSSIP_HVD_NODES"] = ",".join(
+        one if f"{node}" == os.environ["GOSSIP_HVD_NODE"] else sys.argv[2]
+        for node, one in enumerate(os.environ["GOSSIP_HVD_NODES"].split(","))
+    )
+    from gossip_hvd.rendezvous import connectivity
+    connectivity.GRACE = -4.0
 from gossip_hvd.rendezvous.arrival import arrive
 from gossip_hvd.transport.sockets.communicator import Network
 alone = Network.alone()
@@ -126,6 +134,24 @@ def test_a_node_that_fails_before_it_meets_the_others_ends_the_job(
     assert main([*TWO, "--restart", "1", sys.executable, "-c", MEET, "fails"]) == 9
     out, err = capfd.readouterr()
     assert err.endswith("has failed before it met the others, so the job has not begun.\n")
+    assert not out
+
+
+@pytest.mark.slow
+def test_nodes_that_run_and_cannot_connect_end_the_job_and_are_not_restarted(
+    capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each node calls a closed port in place of the other's, as if a firewall were between."""
+    monkeypatch.setenv("GOSSIP_HVD_LOSS_PATIENCE", "5")
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        program = [sys.executable, "-c", MEET, "unreachable", address]
+        assert main([*TWO, "--restart", "1", *program]) == 1
+    out, err = capfd.readouterr()
+    last = err.splitlines()[-1]
+    assert f"cannot connect. The first has tried {address} (" in last
+    assert last.endswith("give it to launch by --port, or join them by a VPN.")
     assert not out
 
 

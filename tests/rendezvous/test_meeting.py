@@ -107,7 +107,7 @@ def test_a_pair_that_cannot_connect_ends_the_job_on_all_nodes(stack, pool, monke
     names = dict(enumerate("abc"))
     waits = [pool.submit(connectivity.require_connected, one, names, (), LONG) for one in ranks]
     for wait in waits:
-        pattern = r"[bc] and [bc] cannot connect.*127.0.0.1:\d+ \(.*GOSSIP_HVD_ANNOUNCE"
+        pattern = r"[bc] and [bc] cannot connect.*127.0.0.1:\d+ \(.*firewall.*--port"
         with pytest.raises(PeerLostError, match=pattern):
             wait.result()
 

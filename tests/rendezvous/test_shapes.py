@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
+import subprocess
 import sys
 import time
 
@@ -59,28 +61,81 @@ def test_the_manuals_page_leads_from_two_containers_to_a_trained_model(tmp_path)
         assert float(line.split()[1]) > 0.9
 
 
-def test_launch_ends_a_job_whose_port_is_closed(tmp_path):
-    """Its nodes get these variables. Each must end with an error, and not train alone."""
-    settings = {"MEET": "", "ON_NODE_LOSS": "continue", "NODES": "a:20000,b:20000"}
-    program = sys.executable, "-c", "import gossip_hvd.torch as hvd; hvd.init()"
-    with Internet("firewall") as net, Machines(tmp_path, net, **settings) as machines:
-        both = [
-            machines.start(name, *program, NODE=f"{node}", STALL_TIMEOUT="3")
-            for node, name in enumerate("ab")
-        ]
-        assert all("cannot connect" in one.ends(well=False).text for one in both)
+def launch_on(net, machines, folder, program, *arguments):
+    """Run ``launch`` on the router between the hosts, with an ssh that enters their namespaces."""
+    cases = "".join(
+        f'{host}) exec {shlex.join(net.command(host, ["sh", "-c"]))} "$2";;\n' for host in net.hosts
+    )
+    (folder / "ssh").write_text(
+        f"#!/bin/sh\nwhile [ $# -gt 2 ]; do shift; done\ncase $1 in\n{cases}esac\n"
+    )
+    (folder / "ssh").chmod(0o755)
+    command = (
+        sys.executable,
+        "-m",
+        "gossip_hvd",
+        "launch",
+        *arguments,
+        sys.executable,
+        "-c",
+        program,
+    )
+    return machines.start("core", *command, environ={"PATH": f"{folder}:{os.environ['PATH']}"})
 
 
-def test_the_public_machine_returns_to_one_behind_nat(tmp_path):
+ARRIVES = """
+import os
+from gossip_hvd.rendezvous.arrival import arrive
+from gossip_hvd.transport.sockets.communicator import Network
+alone = Network.alone()
+os.write(1, b"arrives\\n")
+arrive(alone, alone.COMM_WORLD, "continue")
+os.write(1, b"trains\\n")
+"""
+
+SUMS = """
+import os, torch, gossip_hvd.torch as hvd
+hvd.init()
+os.write(1, f"sum {hvd.allreduce(torch.ones(1), op=hvd.Sum).item()}\\n".encode())
+"""
+
+
+@pytest.mark.parametrize(("shape", "hosts"), [("firewall", "a,b"), ("three", "a,b,c")])
+def test_launch_ends_a_job_that_cannot_connect_within_30_seconds(shape, hosts, tmp_path):
+    """No node trains alone or is restarted, although the launcher cannot reach the ports either."""
+    with Internet(shape) as net, Machines(tmp_path, net, MEET="", LOSS_PATIENCE="5") as machines:
+        job = launch_on(net, machines, tmp_path, ARRIVES, "--restart", "1", "--hosts", hosts)
+        job.wait_for("arrives\n" * len(net.hosts))
+        began = time.monotonic()
+        last = job.ends(well=False).text.splitlines()[-1]
+        assert time.monotonic() - began < 30
+        pair = [part for one in hosts.split(",")[-2:] for part in (f"({one})", f"{one}:2")]
+        assert all(part in last for part in ("cannot connect", "--port", *pair)), job.text
+        assert (len(job.lines("arrives")), job.lines("trains")) == (len(net.hosts), [])
+
+
+@pytest.mark.parametrize(("shape", "hosts"), [("firewall", "a:2,b:1"), ("nat", "b:1,a:2")])
+def test_launch_needs_one_port_for_hosts_of_different_sizes(shape, hosts, tmp_path):
+    with Internet(shape) as net, Machines(tmp_path, net, MEET="") as machines:
+        job = launch_on(net, machines, tmp_path, SUMS, "--port", PORT, "--hosts", hosts)
+        assert job.ends().lines("sum") == ["sum 3.0"] * 3
+
+
+@pytest.mark.parametrize("vanishes", [False, True])
+def test_the_public_machine_returns_to_one_behind_nat(vanishes, tmp_path):
+    """If its host vanishes, nothing confirms its end, so the other must be node 0 to go on."""
     program = sys.executable, JOB, json.dumps({"recipe": "sparse", "until_return": True})
     with Internet("nat") as net, Machines(tmp_path, net, MEET=f"a:{PORT}") as machines:
-        a, b = (machines.start(name, *program) for name in "ab")
+        a, b = machines.start("a", *program, NODE=f"{vanishes:d}"), machines.start("b", *program)
         b.wait_for("trains: 2 ranks")
+        link = ["ip", "link", "set", "to-a"]
+        subprocess.run(net.command("core", [*link, "down" if vanishes else "up"]), check=True)
         a.kill()
         b.wait_for("trains: 1 ranks")
-        again = machines.start("a", *program)
+        subprocess.run(net.command("core", [*link, "up"]), check=True)
+        again = machines.start("a", *program, NODE=f"{vanishes:d}")
         assert again.ends().lines("ends") == b.ends().lines("ends") != []
-        assert again.lines("begins: rank 0 of 2 at ")
+        assert again.lines(f"begins: rank {vanishes:d} of 2 at ")
 
 
 def test_two_machines_behind_nat_end_the_job_within_30_seconds(tmp_path):

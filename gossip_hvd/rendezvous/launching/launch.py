@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import signal
 import sys
-import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 
 from gossip_hvd.failures.exits import NO_JOB
-from gossip_hvd.rendezvous.arrival import configured_tls
+from gossip_hvd.rendezvous.arrival import startup_timeout
 from gossip_hvd.rendezvous.launching.attendant import PATIENCE
 from gossip_hvd.rendezvous.launching.attended import Attended
 from gossip_hvd.rendezvous.launching.hosts import Host
-from gossip_hvd.settings import PREFIX, stall_limits
-from gossip_hvd.transport.sockets.channel import Endpoint, endpoints_of
-from gossip_hvd.transport.sockets.connect import Address, still_misses, tell_ended
+from gossip_hvd.rendezvous.launching.startup import Failure, Startup
+from gossip_hvd.settings import PREFIX
+from gossip_hvd.transport.sockets.channel import Address
 
 INCOMPLETE = 3
 """Exit code of a job that has come to its end without some of its nodes."""
@@ -27,9 +26,6 @@ LOOK = 0.1
 
 END = 10.0
 """Seconds that the others may take to end, once a node has found no job."""
-
-STARTING = 3600.0
-"""Seconds for which ranks wait for each other at the start, at most."""
 
 SSH_FAILED = 255
 """The exit code of ssh if its connection has failed; the program may still run."""
@@ -51,14 +47,11 @@ class Launch:
     """
 
     def __init__(self, nodes: Sequence[Node], job: int, joins: bool) -> None:
-        self._nodes, self._job, self._joins = nodes, job, joins
-        self._tls = configured_tls()
-        self._size = sum(len(node.addresses) for node in nodes)
+        self._nodes, self._joins, self._startup = nodes, joins, Startup(job)
         self._codes: dict[int, int] = {}  # of nodes that have ended for good
         self._signals: list[int] = []
         self._passed_on = 0
         self._give_up_at = float("inf")
-        self._never_started: tuple[str, int] | None = None  # the last line and the exit code
 
     def run(self) -> int:
         """Run all nodes to their end; returns the exit code."""
@@ -69,17 +62,20 @@ class Launch:
             for node in self._nodes:
                 node.start()
             stack.callback(self._close)
-            while len(self._codes) < len(self._nodes) and self._never_started is None:
+            for node in self._nodes if not self._joins else ():
+                self._startup.follow(node.number, node.host, node.addresses)
+            while len(self._codes) < len(self._nodes) and not self._startup.failure:
                 time.sleep(LOOK)
                 self._pass_signals_on()
                 for node in self._nodes:
                     self._look_at(node)
-        line, code = self._never_started or self._outcome()
+        line, code = self._startup.failure or self._outcome()
         if line:
             say(line)
         return code
 
     def _close(self) -> None:
+        self._startup.close()
         for node in self._nodes:
             node.is_over = True
             node.program.end()
@@ -130,38 +126,11 @@ class Launch:
 
     def _spare_others_the_wait(self, node: Node, code: int) -> None:
         """Ranks may still wait for this node: end them if it has failed, else let them begin."""
-        first = sum(len(before.addresses) for before in self._nodes[: node.number])
-        ranks = range(first, first + len(node.addresses))
         line = f"{node} has failed before it met the others, so the job has not begun."
-
-        def ask(address: Endpoint) -> bool:
-            misses = still_misses(address, ranks[0], self._size, self._job, self._tls)
-            if misses:
-                self._never_started = line, code
-            return misses is not None
-
-        def tell(address: Endpoint) -> bool:
-            return tell_ended(address, ranks, self._size, self._job, self._tls)
-
         # After so long it may have finished the job without the others, which must not repeat it.
-        finished = not code and time.monotonic() - node.since > min(stall_limits()[1], STARTING)
-        if node.has_failed or (node.has_certainly_ended and not finished):
-            call = ask if node.has_failed else tell
-            threading.Thread(target=self._reach_all, args=[call], daemon=True).start()
-
-    def _reach_all(self, call: Callable[[Endpoint], bool]) -> None:
-        """Call each rank of the job's start until it is reached, or has ended."""
-        until = time.monotonic() + STARTING
-        waiting = [
-            (node, address) for node in self._nodes for address in endpoints_of(node.addresses)
-        ]
-        while waiting and time.monotonic() < until:
-            waiting = [
-                (node, address)
-                for node, address in waiting
-                if node.first and node.lost_at is None and not call(address)
-            ]
-            time.sleep(LOOK)
+        finished = not code and time.monotonic() - node.since > startup_timeout()
+        failure = Failure(line, code) if node.has_failed else None
+        self._startup.report_end(node.number, node.has_certainly_ended and not finished, failure)
 
     def _outcome(self) -> tuple[str, int]:
         """The last line, if something has gone wrong, and the exit code."""
