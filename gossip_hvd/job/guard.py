@@ -43,7 +43,8 @@ def guarded(MPI: Any, comm: Any, *, is_node: bool = False) -> Watch:
     """
     # Nodes that are jobs of their own count their ranks one after the other.
     sizes = setting("NODE_RANKS") or [comm.Get_size()] * len(setting("NODES") or (None,))
-    node, joins = setting("NODE") or 0, is_node and bool(setting("JOIN") or setting("MEET"))
+    node = (setting("NODE") or 0) if is_node else 0
+    joins = is_node and bool(setting("JOIN") or setting("MEET"))
     rank = comm.Get_rank() + (node * comm.Get_size() if joins else sum(sizes[:node]))
     named = setting("RECORD_DIR")
     folder = None if named is None else Path(named)
