@@ -107,5 +107,6 @@ class EqualDataCheck:
                     "equal data",
                     f"machines {a} and {b} {evidence}, so they seem to train on the same batches. "
                     "With GOSSIP_HVD_MEET, torch.distributed counts the ranks of one machine. Use "
-                    "ddp.DistributedSampler, or divide the data by ddp.rank() and ddp.size().",
+                    "ddp.DistributedSampler, or divide the data by ddp.rank() and ddp.size(); with "
+                    "Hugging Face's trainers, use gossip_hvd.torch.transformers.GlobalDataMixin.",
                 )

@@ -12,7 +12,7 @@ model a ``no_sync``.
 
 from __future__ import annotations
 
-__all__ = ["GossipCallback", "Trainer", "TrainingArguments"]
+__all__ = ["GlobalDataMixin", "GossipCallback", "Trainer", "TrainingArguments"]
 
 import weakref
 from collections.abc import Iterator
@@ -22,6 +22,7 @@ from typing import Any
 
 import torch
 import transformers
+from accelerate.data_loader import DataLoaderDispatcher
 from accelerate.utils import DistributedType
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
@@ -31,6 +32,7 @@ from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.environment import several_ranks
+from gossip_hvd.settings import setting
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.accelerate import GossipAccelerator, in_two_turns, job_in_states, plain
 from gossip_hvd.torch.averaging import average_parameters
@@ -170,6 +172,38 @@ class GossipCallback(transformers.TrainerCallback):  # type: ignore[misc]
             copies = args.ddp_broadcast_buffers is not False
             average_parameters(model, buffers="auto" if copies else "statistics")
             self._replicas_differ = False
+
+
+class GlobalDataMixin:
+    """Divides a trainer's training data among all machines that meet by ``GOSSIP_HVD_MEET``.
+
+    Hugging Face's trainers count the ranks of one machine there, and a callback cannot replace
+    their loader. Derive a class from this one and the trainer, in this order. Each machine still
+    evaluates on all data. In other jobs it changes nothing.
+    """
+
+    accelerator: Any
+
+    def get_train_dataloader(self) -> Any:
+        """Return the trainer's own loader, made for this rank's place among all machines.
+
+        Raises:
+            ConfigError: if one rank of each machine would read the batches for all its ranks.
+        """
+        state = self.accelerator.state
+        local = state.num_processes, state.process_index
+        if setting("MEET"):
+            state.num_processes, state.process_index = ddp.size(), ddp.rank()
+        try:
+            loader = super().get_train_dataloader()  # type: ignore[misc]
+        finally:
+            state.num_processes, state.process_index = local
+        if setting("MEET") and isinstance(loader, DataLoaderDispatcher):
+            raise ConfigError(
+                "dispatched batches, the default for an IterableDataset, are the same on every "
+                'machine. Set accelerator_config={"dispatch_batches": False}.'
+            )
+        return loader
 
 
 class _OfArguments(GossipCallback):

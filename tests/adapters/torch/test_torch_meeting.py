@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import json
 import shutil
 import sys
@@ -98,6 +99,27 @@ def test_equal_batches_are_named(tmp_path):
         both = [machines.start(name, *torchrun(1), *job(careless=True)) for name in "ab"]
         said = "".join(one.ends().text for one in both)
         assert "machines 0 and 1 have computed equal gradients" in said
+
+
+@pytest.mark.parametrize("package", ["transformers", *soak_only("lightning")])
+def test_a_trainer_divides_each_epoch_among_machines_of_different_sizes(tmp_path, package):
+    if not importlib.util.find_spec(package):
+        pytest.skip(f"{package} is not installed")
+    program, environ = (PROGRAMS / "meeting_trainers.py", package), {"USE_TF": "0"}
+    with Machines(tmp_path) as machines:
+        both = [
+            machines.start(name, *torchrun(ranks), *program, environ=environ)
+            for name, ranks in (("a", 2), ("b", 1))
+        ]
+        lines = [line for one in both for line in one.ends(limit=120).lines("ends: ")]
+        weights, seen = zip(*(json.loads(line.partition(" ")[2]) for line in lines), strict=True)
+        assert weights == weights[:1] * 3
+        first, second = (
+            [i for one in seen for i in one[part]] for part in (slice(8), slice(8, 99))
+        )
+        assert sorted(first) == sorted(second) == [*range(24)]
+        assert first != second
+        assert not any("same batches" in one.text for one in both)
 
 
 @pytest.mark.parametrize("widths", soak_only((5, 6)))
