@@ -6,6 +6,7 @@ import os
 import random
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -90,6 +91,24 @@ def test_nodes_receive_settings_and_arguments_and_their_output_is_shown(
     assert job.returncode == 3, err
     assert sorted(out.splitlines()) == [f"{i} continue {os.getcwd()} it's one" for i in range(2)]
     assert "node 1 on 127.0.0.2 has ended: 1" in err
+
+
+BEGINS = """
+from gossip_hvd.rendezvous.arrival import arrive
+from gossip_hvd.transport.sockets.communicator import Network
+alone = Network.alone()
+print("begins without", *arrive(alone, alone.COMM_WORLD, "continue").links.ended(1))
+"""
+
+
+def test_a_node_is_told_through_ssh_that_another_was_killed(environ: dict[str, str]) -> None:
+    """It listens at an address that the others do not know, so only its own host reaches it."""
+    script = '[ $GOSSIP_HVD_NODE = 1 ] && kill -9 $$; exec "$1" -c "$2"'
+    with socket.create_server(("127.0.0.3", 0)) as free:
+        hidden = {"GOSSIP_HVD_LISTEN": f"127.0.0.3:{free.getsockname()[1]}"}
+    job = start(environ | hidden, script, sys.executable, BEGINS)
+    out, err = job.communicate(timeout=120)
+    assert (job.returncode, out) == (3, "begins without 1\n"), err
 
 
 def test_the_launcher_passes_a_signal_to_all_nodes(environ: dict[str, str], tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ import socket
 import stat
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 from launch import SLOWER
@@ -19,6 +19,7 @@ from gossip_hvd.rendezvous.arrival import arrive
 from gossip_hvd.rendezvous.launching.secret import launch_secret
 from gossip_hvd.rendezvous.meeting import Meeting
 from gossip_hvd.settings import setting, shared_settings
+from gossip_hvd.transport.sockets.channel import ask
 from gossip_hvd.transport.sockets.communicator import Network
 from gossip_hvd.transport.sockets.connect import Mesh
 from gossip_hvd.transport.sockets.secret import new_secret, tls_of
@@ -110,6 +111,27 @@ def test_a_pair_that_cannot_connect_ends_the_job_on_all_nodes(stack, pool, monke
         pattern = r"[bc] and [bc] cannot connect.*127.0.0.1:\d+ \(.*firewall.*--port"
         with pytest.raises(PeerLostError, match=pattern):
             wait.result()
+
+
+def test_the_launchers_word_ends_only_ranks_that_were_never_met(stack, pool) -> None:
+    listeners = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)]
+    addresses = dict(enumerate(one.getsockname() for one in listeners))
+    ranks = [stack.enter_context(closing(Mesh(r, addresses, 0, listeners[r]))) for r in (0, 2)]
+    names = dict(enumerate("abc"))
+    waits = [pool.submit(connectivity.require_connected, one, names, (), LONG) for one in ranks]
+
+    def missing(rank, ended=()):
+        request = {"what": connectivity.STATUS, "running": [], "ended": ended}
+        found = ask(addresses[rank], 0, request)
+        return found and found[0]["missing"]
+
+    while (missing(0), missing(2)) != ([1], [1]):
+        assert not any(wait.done() for wait in waits)
+    missing(0, [1, 2])
+    missing(2, [0, 1])
+    assert [wait.result() for wait in waits] == [None, None]
+    assert missing(0, [2]) is None, "the job has begun"
+    assert [one.ended(1) for one in ranks] == [{1}, {1}]
 
 
 @pytest.mark.parametrize(

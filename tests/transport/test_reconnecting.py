@@ -22,7 +22,7 @@ from gossip_hvd.elastic.service import Membership, Pace
 from gossip_hvd.elastic.view import View
 from gossip_hvd.errors import PeerLostError
 from gossip_hvd.transport.sockets import channel, connect, server
-from gossip_hvd.transport.sockets.connect import BULK_STREAMS, Mesh, tell_ended
+from gossip_hvd.transport.sockets.connect import BULK_STREAMS, Mesh
 from gossip_hvd.transport.sockets.links import Links, SocketPost
 from gossip_hvd.transport.sockets.server import Server, ask
 from gossip_hvd.transport.sockets.streams import ACK, FRAME, HEARTBEATS, Header
@@ -193,7 +193,6 @@ def test_the_higher_of_two_nodes_continues_if_the_other_is_killed(stack) -> None
 
 def test_only_a_peers_own_notifier_confirms_its_end_and_no_other_process_replaces_it(stack) -> None:
     ranks, relay = pair(stack)
-    assert tell_ended(relay.address, [1], 2, JOB)
     own = listener()
     with closing(Mesh(1, {0: relay.address, 1: own.getsockname()}, JOB, own)) as second:
         assert second.wait_for_peers(0.3) == [0]

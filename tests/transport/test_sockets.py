@@ -16,7 +16,7 @@ from losses import Job, SimulatedPost, all_agree
 from gossip_hvd.elastic.operations import LastingOperations
 from gossip_hvd.errors import PeerLostError
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.transport.sockets.connect import connect_all, listen, tell_ended
+from gossip_hvd.transport.sockets.connect import connect_all, listen
 from gossip_hvd.transport.sockets.links import Links, SocketMessage, SocketPost
 from gossip_hvd.transport.sockets.server import WELCOME, Server, ask
 
@@ -40,36 +40,6 @@ def links() -> Iterator[list[Links]]:
     for thread in threads:
         thread.join()
     yield [found[rank] for rank in range(3)]
-    for one in found.values():
-        one.close()
-
-
-@pytest.mark.parametrize("is_told", [True, False])
-def test_the_others_are_connected_although_a_rank_never_comes(is_told: bool) -> None:
-    addresses = [("localhost", random.randrange(20000, 30000)) for _ in range(3)]
-    found: dict[int, Links] = {}
-
-    def connect(rank: int) -> None:
-        patience = 60.0 if is_told else 2.0
-        with listen(rank, addresses[rank]) as listener:
-            found[rank] = connect_all(
-                rank, addresses, JOB_NUMBER, patience, listener, complete=False
-            )
-
-    threads = [threading.Thread(target=connect, args=(rank,)) for rank in (0, 2)]
-    for thread in threads:
-        thread.start()
-    told = [rank for rank in (0, 2) if is_told]
-    while told:
-        told = [r for r in told if not tell_ended(addresses[r], [1], 3, JOB_NUMBER)]
-    for thread in threads:
-        thread.join(timeout=30.0)
-    wires = [found[rank].wire(1) for rank in (0, 2)]
-    buffer = np.zeros(3, np.uint8)
-    finish(wires, [wires[0].send(2, 5, np.ones(3, np.uint8)), wires[1].receive(0, 5, buffer)])
-    assert buffer.all()
-    wires[0].send(1, 5, buffer)  # It does not arrive, and is no error.
-    assert wires[0].ended() == wires[1].ended() == ({1} if is_told else set())
     for one in found.values():
         one.close()
 

@@ -16,7 +16,7 @@ import secrets
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -27,8 +27,6 @@ from gossip_hvd.transport.sockets.channel import (
     CallError,
     Channel,
     Endpoint,
-    Tls,
-    ask,
     call,
 )
 from gossip_hvd.transport.sockets.channel import Address as Address
@@ -41,9 +39,6 @@ log = logging.getLogger("gossip_hvd")
 
 CONNECT = "connect"
 """A rank's request for a stream."""
-
-NEVER_COME, MISSED = "these ranks will never come", "is this rank still missed"
-"""Requests of the launcher, to a rank that starts."""
 
 WHO = "who takes part"
 """A request for the ranks of a running job and their addresses."""
@@ -98,7 +93,7 @@ class Mesh(Links):
         self.instances = dict(instances or {})
         self.instance = self.instances.setdefault(rank, secrets.randbits(62))
         self.endpoints = {number: Endpoint(*address) for number, address in addresses.items()}
-        self._size, self._starting = len(addresses), True
+        self._size = len(addresses)
         self._met: set[int] = set()  # the peers with which there has been a connection
         self._calls_first: set[int] = set()  # the peers that this rank calls without a delay
         self._calling: set[tuple[int, int]] = set()  # peer and stream
@@ -138,7 +133,6 @@ class Mesh(Links):
         while True:
             self.poll()
             if (until() if until else not self.missing) or time.monotonic() > deadline:
-                self._starting = False
                 return self.missing
             time.sleep(0.01)
 
@@ -273,15 +267,6 @@ class Mesh(Links):
                     return None
                 self.confirm_end(request["rank"])
                 return {}
-            if what in (NEVER_COME, MISSED):
-                # The launcher cannot know whether a rank has continued without this one before it
-                # ended. So its word counts only at the start, for ranks that were never met.
-                counts = self._starting and request["size"] == self._size
-                unmet = self._peers.keys() - self._met - self._confirmed
-                missed = unmet.intersection(request["ranks"] if counts else ())
-                for peer in missed if what == NEVER_COME else ():
-                    self.confirm_end(peer)
-                return {"missed": bool(missed)}
         return self.answer_others(request)
 
     def _admit(self, request: Mapping[str, Any]) -> bool:
@@ -316,7 +301,6 @@ def connect_all(
     patience: float,
     listener: socket.socket | Server,
     first: int = 0,
-    complete: bool = True,
     timeout: float = TIMEOUT,
 ) -> Mesh:
     """Connect this rank with all others; every rank must call.
@@ -329,16 +313,14 @@ def connect_all(
         listener: listens at this rank's address; see ``listen``. It is taken over.
         first: the number of rank 0 in the result. The ranks of a node that joins later do not count
             from 0 in the job.
-        complete: whether all ranks are needed. Otherwise the result also has ranks to which there
-            is no connection: those that have ended, and those that do not come in time.
         timeout: seconds for which a peer may be silent later on.
 
     Raises:
-        PeerLostError: names the ranks that are not connected, if all are needed.
+        PeerLostError: names the ranks that are not connected.
     """
     mesh = Mesh(first + rank, dict(enumerate(addresses, first)), job, listener, timeout)
     missing = [peer - first for peer in mesh.wait_for_peers(patience)]
-    if complete and missing:
+    if missing:
         mesh.close()
         names = ", ".join(f"{r} at {mesh.attempts(first + r)}" for r in missing)
         raise PeerLostError(
@@ -346,40 +328,6 @@ def connect_all(
             f"programs running, and can they reach {addresses[rank][0]}, port {addresses[rank][1]}?"
         )
     return mesh
-
-
-def tell_ended(
-    address: Address | Endpoint, ranks: Iterable[int], size: int, job: int, tls: Tls | None = None
-) -> bool:
-    """Tell a rank that starts which others have ended; returns whether it was there to be told.
-
-    Args:
-        address: of the rank.
-        ranks: those whose processes have certainly ended.
-        size: number of ranks at the start of the job.
-        job: the number of the job.
-        tls: of the job's secret.
-    """
-    return (
-        ask(address, job, {"what": NEVER_COME, "ranks": [*ranks], "size": size}, tls=tls)
-        is not None
-    )
-
-
-def still_misses(
-    address: Address | Endpoint, rank: int, size: int, job: int, tls: Tls | None = None
-) -> bool | None:
-    """Whether the rank at an address still waits to meet another; None if it does not answer yet.
-
-    Args:
-        address: of the rank that is asked.
-        rank: the other one.
-        size: number of ranks at the start of the job.
-        job: the number of the job.
-        tls: of the job's secret.
-    """
-    found = ask(address, job, {"what": MISSED, "ranks": [rank], "size": size}, tls=tls)
-    return None if found is None else bool(found[0].get("missed"))
 
 
 def listen(rank: int, address: Address) -> socket.socket:
