@@ -33,7 +33,7 @@ SETUP = $(ANY_PYTHON) tools/setup_env.py --python "$(PYTHON)" --frameworks "$(FR
 	--device "$(DEVICE)" --versions "$(VERSIONS)" --mpi "$(MPI)"
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-keras test test-quick test-floor test-ddp test-gpu bundle test-links soak churn results matrix lint docs clean
+.PHONY: help setup demo demo-keras test test-quick test-floor test-ddp test-gpu bundle test-links soak churn headline results matrix lint docs clean
 
 help:  ## show this list
 	@sed -n 's/^\([a-z-]*\):.*  ## /\1\t/p' $(MAKEFILE_LIST) | expand -t 12
@@ -90,7 +90,10 @@ soak: setup  ## a thousand seeded runs with faults of every method, and 10,000 s
 churn: setup  ## train on hosts that are killed, stopped, cut off and come back; needs root; ARGS=
 	@$(IN_VENV) .venv/bin/python -m benchmarks.churn $(ARGS)
 
-results: setup  ## measure every time in docs/results.md, and write its tables; needs root; ARGS=
+headline: setup  ## time whole runs on two hosts, against one machine and rivals; needs root; ARGS=
+	@$(IN_VENV) .venv/bin/python -m benchmarks.headline $(ARGS)
+
+results: setup  ## measure the other times in docs/results.md, and write its tables; needs root; ARGS=
 	@$(IN_VENV) .venv/bin/python -m benchmarks.figures $(ARGS)
 
 matrix:  ## build and try other versions, one combination after the other; ARGS="stacks newest"

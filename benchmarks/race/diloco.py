@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from contextlib import ExitStack
 from datetime import timedelta
@@ -14,16 +15,26 @@ from torchft.local_sgd import DiLoCo
 
 TIMEOUT = timedelta(minutes=5)
 
+PORT = 29510
+"""Of the lighthouse, torchft's coordinator, on the first host."""
+
 OUTER_RATE = 0.7
 """That of the paper, and the default of gossip_hvd's ``diloco``."""
 
 
 def diloco(
-    stack: ExitStack, world: Any, model: Any, inner: Any, period: int, outer_momentum: float
+    stack: ExitStack,
+    rank: int,
+    size: int,
+    model: Any,
+    inner: Any,
+    period: int,
+    outer_momentum: float,
+    outer_rate: float = OUTER_RATE,
 ) -> None:
-    """Let ``inner`` take outer steps until the stack is closed; ``world`` is MPI's communicator."""
-    rank, size, host = world.Get_rank(), world.Get_size(), socket.gethostname()
-    lighthouse = None if rank else LighthouseServer("[::]:0", size, heartbeat_timeout_ms=300_000)
+    """Let ``inner`` take outer steps until the stack is closed, which all hosts must do at once."""
+    host, bind = socket.gethostname(), f"[::]:{PORT}"
+    lighthouse = None if rank else LighthouseServer(bind, size, heartbeat_timeout_ms=300_000)
     if lighthouse:
         stack.callback(lighthouse.shutdown)
     store = torch.distributed.TCPStore(host, 0, is_master=True, wait_for_workers=False)
@@ -39,12 +50,12 @@ def diloco(
         world_size=1,
         store_addr=host,
         store_port=store.port,
-        lighthouse_addr=world.bcast(lighthouse and lighthouse.address()),
+        lighthouse_addr=f"http://{os.environ['MASTER_ADDR']}:{PORT}",
         replica_id=f"{rank}",
         init_sync=False,
     )
     stack.callback(lambda keeps=store: manager.shutdown())
-    stack.callback(world.Barrier)
-    outer = torch.optim.SGD(model.parameters(), OUTER_RATE, outer_momentum, nesterov=True)
+    nesterov = outer_momentum > 0
+    outer = torch.optim.SGD(model.parameters(), outer_rate, outer_momentum, nesterov=nesterov)
     options = {"pin_memory": False, "use_bucketization": True}
     stack.enter_context(DiLoCo(manager, [model], inner, outer, period, **options))

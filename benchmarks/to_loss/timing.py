@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.race.contenders import TUNED, Contender
+from benchmarks.race.contenders import TORCHFT, TUNED, Contender
 from benchmarks.race.launch import Bench, launch
 from benchmarks.testbed import LINK, Sites, Testbed
 from benchmarks.to_loss.situations import ENTRANTS, HOSTS, REFERENCE, WEIGHTS, Situation
@@ -20,8 +20,6 @@ ALONE = "alone"
 
 PARALLEL = f", {CONNECTIONS} connections"
 """Ends the name under which DDP is timed a second time on links with latency."""
-
-TORCHFT = ("torchft==0.2.0", "opentelemetry-sdk==1.39.0", "opentelemetry-exporter-otlp-proto-http")
 
 SLOW_PROCESSOR = {"MKL_CBWR": "COMPATIBLE"}
 """MKL multiplies without AVX, four times as slowly. So the step of a model that is small enough for

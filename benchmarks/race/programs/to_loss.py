@@ -70,7 +70,8 @@ def wrapped(options: dict[str, Any] | None) -> tuple[Any, Any]:
     if library == "torchft":
         from benchmarks.race.diloco import diloco
 
-        diloco(at_the_end, world, model, optimizer, **options)
+        diloco(at_the_end, me.rank, me.size, model, optimizer, **options)
+        at_the_end.callback(world.Barrier)
         return model, optimizer
     if "compression" in options:
         options = {"compression": getattr(hvd.Compression, options["compression"])}
