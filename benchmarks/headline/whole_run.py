@@ -96,8 +96,10 @@ def link_kilobits(setting: Setting) -> int:
 
 
 def _launcher(hosts: Sequence[str], host: str) -> list[str]:
-    """One machine needs plain ``python``; several need ``torchrun``."""
+    """Give a host a core of its own, and ``torchrun`` unless it is alone."""
+    cores = sorted(os.sched_getaffinity(0))
+    python = ["taskset", "--cpu-list", f"{cores[hosts.index(host) % len(cores)]}", sys.executable]
     if len(hosts) == 1:
-        return [sys.executable]
+        return python
     where = ["--nnodes", f"{len(hosts)}", "--node-rank", f"{hosts.index(host)}"]
-    return [sys.executable, "-m", "torch.distributed.run", *where, "--master-addr", hosts[0]]
+    return [*python, "-m", "torch.distributed.run", *where, "--master-addr", hosts[0]]
