@@ -50,8 +50,8 @@ above the second number for all peers together: a tiny share would make the wind
 UNEVEN_RATIO = 1.25
 """Shares are uneven if one is so many times as large as another."""
 
-SHALLOW_QUEUE, DEEP_QUEUE = 0.4, 3.0
-"""Multiples of ``QUEUE_TIME``; see ``Sharing.of``. Both are tuned on the testbed: virtual time has
+SHALLOW_QUEUE = 0.4
+"""A fraction of ``QUEUE_TIME``; see ``Sharing.of``. It is tuned on the testbed: virtual time has
 neither late polls nor several connections to a peer."""
 
 Flow = tuple[int, int, int]
@@ -86,7 +86,7 @@ class Sharing(NamedTuple):
     Attributes:
         smallest: the smallest share that a peer has.
         uneven: whether shares are uneven; then pieces are small, so that each share has one.
-        depth: how long bytes may wait in the network, as a multiple of ``QUEUE_TIME``.
+        depth: how long bytes may wait in the network, as a fraction of ``QUEUE_TIME``.
     """
 
     smallest: float = 1.0
@@ -97,11 +97,10 @@ class Sharing(NamedTuple):
     def of(cls, loads: Collection[int], *, ordered: bool) -> Sharing:
         """Choose the sharing for peers with so many bytes to move.
 
-        TCP shares what is in flight equally, so an order or uneven shares need a shallow queue. An
-        ordered stage with one peer delays nothing, and its polls compete with backward for a core.
+        TCP shares what is in flight equally, so an order or uneven shares need a shallow queue.
         """
         if ordered:
-            return cls(depth=SHALLOW_QUEUE if len(loads) > 1 else DEEP_QUEUE)
+            return cls(depth=SHALLOW_QUEUE if len(loads) > 1 else 1.0)
         uneven = max(loads) > UNEVEN_RATIO * min(loads)
         return cls(min(loads) / sum(loads), uneven, SHALLOW_QUEUE if uneven else 1.0)
 
@@ -273,6 +272,4 @@ class Traffic:
         # With uneven shares one small piece is enough for the smallest, so the queue stays short.
         fair = fewest * (min(piece, EAGER) / MIN_PIECES if sharing.uneven else piece)
         depth = sharing.depth
-        return round(
-            max(min(1, depth) * min_window, self.link.window_for(depth * QUEUE_TIME), fair)
-        )
+        return round(max(depth * min_window, self.link.window_for(depth * QUEUE_TIME), fair))

@@ -849,8 +849,8 @@ def test_ranks_in_different_stages_get_an_error() -> None:
             exchanges[0].poll()
 
 
-@pytest.mark.parametrize(("peers", "ordered", "requests"), [(1, 0, 5), (1, 1, 16), (2, 1, 2)])
-def test_only_a_single_peer_may_fill_several_windows(peers, ordered, requests) -> None:
+@pytest.mark.parametrize(("peers", "ordered", "requests"), [(1, 0, 5), (1, 1, 5), (2, 1, 2)])
+def test_only_an_order_among_several_peers_gets_a_shallow_queue(peers, ordered, requests) -> None:
     traffic = Traffic(1 << 20, 1 << 18, adapts=True)
     traffic.link.rate = 5.5 * (1 << 18) / QUEUE_TIME
     messages = [Message(1 + tag % peers, tag, data(1 << 18)) for tag in range(40)]
