@@ -1,4 +1,4 @@
-"""Measures every time in docs/results.md, and writes the tables and plots: `make results`.
+"""Measures the times in docs/results.md, except the headline's, and writes all tables and plots.
 
     python -m benchmarks.figures                 # 85 minutes on two idle cores; root, 16 GB
     python -m benchmarks.figures --only sites    # one part again
@@ -18,6 +18,7 @@ import time
 from benchmarks.figures import plots
 from benchmarks.figures.parts import PARTS
 from benchmarks.figures.tables import TABLES
+from benchmarks.headline import report as headline
 from benchmarks.race.saving import ROOT, about
 from benchmarks.testbed import exit_on_sigterm, refusal
 from tools.tables import outdated
@@ -53,7 +54,8 @@ def main() -> str | None:
     if failed := [name for name in names if not measure(name)]:
         return f"figures: no page was written. Measure again with --only {' '.join(failed)}"
     plots.draw()
-    for page, text in outdated(TABLES).items():
+    headline.plot()
+    for page, text in outdated(TABLES | headline.TABLES).items():
         page.write_text(text, encoding="utf-8")
         print(f"{page.relative_to(ROOT)}: rewritten")
     print(f"figures: {len(names)} parts in {(time.monotonic() - began) / 60:.0f} minutes")

@@ -14,7 +14,6 @@ from benchmarks.headline.entrants import (
     FP16,
     HOSTS,
     OURS,
-    ROUND_TRIP,
     TRANSFER,
     UNLIMITED,
 )
@@ -142,20 +141,21 @@ def plot() -> None:
 def headline() -> str:
     """Return README's sentences."""
     found = [results(task) for task in load(STEM)["tasks"].values()]
-    rivals = [name for name, one in ENTRANTS.items() if one.limited and name != OURS]
 
     def both(figure: Any, digits: int = 0) -> str:
         return " and ".join(f"{figure(one):.{digits}f}" for one in found)
 
     return (
         f"On two simulated hosts, where sending the model takes {TRANSFER} times as long as "
-        'computing a step, `recipe="sparse"` trains a small transformer from scratch, and '
-        f"fine-tunes a small BERT, **{both(lambda x: x[ALONE].mean / x[OURS].mean, 2)} times as "
-        f"fast as one machine alone**: in {both(lambda x: x[OURS].mean)} s by the wall clock, from "
-        "the start of the processes to one model at the target loss. The best rival on that link "
-        f"takes {both(lambda x: min(x[name].mean for name in rivals))} s, and DDP on an unlimited "
-        f"link {both(lambda x: x[UNLIMITED].mean)} s. `make headline` "
-        "[repeats this](docs/results.md#whole-runs-on-two-hosts).\n"
+        'computing a step, `recipe="sparse"` trains a small transformer from scratch and '
+        f"fine-tunes a small BERT in **{both(lambda x: x[OURS].mean)} s** by the wall clock, from "
+        "the start of the processes to one model at the target loss. DDP needs "
+        f"{both(lambda x: x[UNLIMITED].mean)} s on an unlimited link, and on the slow one "
+        f"{both(lambda x: x['powersgd'].mean)} s with PowerSGD. The faster of DiLoCo and local SGD "
+        f"needs {both(lambda x: min(x['diloco'].mean, x['hivemind'].mean))} s. **Against one "
+        f"machine alone our speed-up is {both(lambda x: x[ALONE].mean / x[OURS].mean, 2)}**: with "
+        "steps of 30 to 40 ms, fixed costs take what the second machine gains. "
+        "`make headline` [repeats this](docs/results.md#whole-runs-on-two-hosts).\n"
     )
 
 
@@ -169,20 +169,29 @@ def whole_runs() -> str:
     def over_unlimited(_: str, task: Measured) -> float:
         return results(task)[OURS].mean / results(task)[UNLIMITED].mean
 
+    def step_alone(task: Measured) -> float:
+        alone, ours = (task["entrants"][name]["batch"] for name in (ALONE, OURS))
+        return float(start_and_step(task, ALONE)[1] * ours / alone)
+
     def product(key: str, task: Measured) -> float:
         return projected_seconds(key, task)[HOSTS] / results(task)[OURS].mean
 
-    def training_only(_: str, task: Measured) -> float:
-        alone, ours = (results(task)[n].mean - start_and_step(task, n)[0] for n in (ALONE, OURS))
-        return alone / ours
+    def by_samples(_: str, task: Measured) -> float:
+        alone, ours = (
+            one["batch"] * fmean(run["checks"][-1]["step"] for run in one["runs"])
+            for one in (task["entrants"][ALONE], task["entrants"][OURS])
+        )
+        return float(alone / ours)
 
     return (
-        f"{table(tasks)}\nThe round trip is {ROUND_TRIP} ms. We take {both(over_unlimited, 2)} "
-        f"times as long as the unlimited link. Of our seconds, "
-        f"{both(lambda _, task: start_and_step(task, OURS)[0])} pass before the first step, and of "
-        f"one machine's {both(lambda _, task: start_and_step(task, ALONE)[0])}; without these the "
-        f"speed-up is {both(training_only, 2)}. On two hosts the plot's product is "
-        f"{both(product, 2)} times the whole runs' seconds.\n"
+        f"{table(tasks)}\nWe take {both(over_unlimited, 2)} times as long as the unlimited link. "
+        f"One machine alone computes {both(by_samples, 2)} times as many samples as each of our "
+        "hosts, which would be the speed-up without fixed costs. But our start takes "
+        f"{both(lambda _, task: start_and_step(task, OURS)[0])} s against its "
+        f"{both(lambda _, task: start_and_step(task, ALONE)[0])}, and our step "
+        f"{both(lambda _, task: 1e3 * start_and_step(task, OURS)[1])} ms against "
+        f"{both(lambda _, task: 1e3 * step_alone(task))} for the same samples. On two hosts the "
+        f"plot's product is {both(product, 2)} times the whole runs' seconds.\n"
     )
 
 

@@ -18,7 +18,7 @@ from benchmarks.to_loss.report import rows as measured_rows
 from gossip_hvd.adapter import options
 from gossip_hvd.adapter.effects import of_rounds
 from gossip_hvd.analysis.costs.advice import among
-from gossip_hvd.analysis.costs.one_machine import STEPS_ALONE
+from gossip_hvd.analysis.costs.one_machine import STEP_OVERHEAD, STEPS_ALONE
 from gossip_hvd.cli import main
 from gossip_hvd.costs import Job, Speeds, Study, in_sites, predict, recommend
 from gossip_hvd.engine.choice import GOSSIP, Times, after_first_gradient, choose
@@ -192,7 +192,7 @@ def test_plan_compares_the_whole_run_with_one_machine(
     assert main([*asked, "--json"]) == 0
     plain = json.loads(capsys.readouterr().out)
     (chosen,) = (c for c in plain["choices"] if c["arguments"] == plain["advice"]["arguments"])
-    alone, run = plain["one_machine"], steps * chosen["seconds"]
+    alone, run = plain["one_machine"], steps * (chosen["seconds"] + STEP_OVERHEAD)
     assert (alone["is_faster"], alone["steps"], chosen["steps"]) == (stay, steps, steps)
     assert alone["speedup"] == pytest.approx(steps_alone * 0.2 / run)
     assert alone["best_speedup"] == pytest.approx(machines * 0.2 / run)

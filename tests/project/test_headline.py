@@ -22,7 +22,7 @@ from tools.tables import outdated
 def test_the_pages_show_the_saved_runs_of_one_clean_commit():
     saved = load(report.STEM)
 
-    assert not outdated(report.TABLES)
+    assert not outdated(report.TABLES), "run: make results ARGS=--only"
     assert "<!-- table: headline -->" in (ROOT / "README.md").read_text()
     assert "<!-- table: whole_runs -->" in (ROOT / "docs" / "results.md").read_text()
     assert len(saved["about"]["commit"]) == 12
@@ -91,8 +91,10 @@ def text_data(tokens):
     pieces = np.reshape(tokens, (-1, 65))
     train, test = pieces[8:], pieces[:8]
     return {
-        **{"inputs": train[:, :-1], "labels": train[:, 1:]},
-        **{"test_inputs": test[:, :-1], "test_labels": test[:, 1:]},
+        "inputs": train[:, :-1],
+        "labels": train[:, 1:],
+        "test_inputs": test[:, :-1],
+        "test_labels": test[:, 1:],
     }
 
 

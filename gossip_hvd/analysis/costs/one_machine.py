@@ -14,6 +14,13 @@ Each machine keeps its batch and the learning rate that is best for one. These a
 three tasks of the ``machines_*`` studies in ``benchmarks/results/studies``.
 """
 
+STEP_OVERHEAD = 0.025
+"""Seconds that Python and waiting for the slower machine add to a step, whatever the model's size.
+
+The predictions of single steps leave them out, since they hardly change the order of the choices.
+This is about what the whole runs of ``benchmarks.headline`` show, with one core for each machine.
+"""
+
 
 @dataclass(frozen=True)
 class OneMachine:
@@ -22,12 +29,12 @@ class OneMachine:
     Attributes:
         machines: how many train together.
         compute: seconds of a step on one machine alone.
-        step: seconds of a step on all machines.
+        step: the predicted seconds of a step on all machines, without ``STEP_OVERHEAD``.
         steps: the multiple of all-reduce's steps that they need.
 
     Example:
         >>> from gossip_hvd.analysis.costs.one_machine import OneMachine
-        >>> OneMachine(machines=4, compute=1.0, step=2.0, steps=1.0).speedup
+        >>> OneMachine(machines=4, compute=1.0, step=1.975, steps=1.0).speedup
         1.25
     """
 
@@ -44,7 +51,7 @@ class OneMachine:
     @property
     def speedup(self) -> float:
         """The seconds of one machine's run, divided by those of the run on all."""
-        return self.steps_alone * self.compute / (self.steps * self.step)
+        return self.steps_alone * self.compute / (self.steps * (self.step + STEP_OVERHEAD))
 
     @property
     def best_speedup(self) -> float:
@@ -79,5 +86,6 @@ class OneMachine:
             f"{self.steps:.3g} times the steps of all-reduce, and that one machine needs "
             f"{self.steps_alone:.2g} times, as on three small tasks{measured}. If your task gains "
             f"in full from the larger batch, they are {figure(self.best_speedup, 2)} times as fast "
-            "as one. Starting and merging are not counted."
+            f"as one. A step is charged {1e3 * STEP_OVERHEAD:.0f} ms of fixed costs; starting and "
+            "merging are not counted."
         )
