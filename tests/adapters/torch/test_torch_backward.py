@@ -449,7 +449,7 @@ def test_shards_on_gpus_pass_through_horovod(rank: Rank) -> None:
             found = run.train().weights()
         assert (found - expected).norm() < 1e-3 * expected.norm()
         assert bool(sent) == bool(siblings)
-        assert sum(sent) < 0.001 * found.numel()
+        assert max(sent, default=0) <= 24  # Only votes go through the host, and no weights.
 
 
 @on_ranks(TWO, bare=True)
