@@ -8,7 +8,7 @@ A trial trains on an unlimited link for its planned steps, which should end near
 loss gives the steps to the target, and ``--time`` measures a step on the entrant's own link. The
 trial with the smallest product is chosen. Entrants that average exact gradients share the trials of
 one machine alone, with the batch divided among their hosts. Local SGD shares those of DiLoCo whose
-outer step is a plain average.
+outer step is a plain average. The sparse recipe's trials are simulated.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, replace
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -122,20 +123,13 @@ def try_setting(setting: Setting) -> None:
 
 def time_steps(task: str) -> None:
     """Measure the steps that are not timed yet; ours first, since its batch sets the link."""
-    kilobits = None
+    link = cache(lambda: link_kilobits(chosen(task, OURS)))
     for entrant in ENTRANTS:
-        for setting in {
-            _step_key(one.setting): one.setting
-            for one in trials(task, entrant)
-            if math.isinf(one.step)
-        }.values():
-            if entrant == OURS:
-                kilobits = None
-            elif not kilobits:
-                kilobits = link_kilobits(chosen(task, OURS))
-            seconds = step_seconds(setting, kilobits or link_kilobits(setting))
+        untimed = (one.setting for one in trials(task, entrant) if math.isinf(one.step))
+        for key, setting in {_step_key(one): one for one in untimed}.items():
+            seconds = step_seconds(setting, link_kilobits(setting) if entrant == OURS else link())
             with updated(FILE) as saved:
-                saved.setdefault("steps", {})[_step_key(setting)] = round(seconds, 4)
+                saved.setdefault("steps", {})[key] = round(seconds, 4)
 
 
 def main() -> None:
