@@ -234,7 +234,7 @@ class Seen:
 
 def run(fault: Fault) -> Seen:
     """Launch a fault. MPI, PyTorch and Python write all their files to the launch's own folders."""
-    before = _torch_memory()
+    before = torch_memory()
     with (
         tempfile.TemporaryDirectory() as name,
         tempfile.TemporaryDirectory(dir="/dev/shm") as shared,
@@ -266,14 +266,21 @@ def run(fault: Fault) -> Seen:
         drafts = [p for p in folder.rglob("*") if p.suffix in DRAFTS]
         # A killed Python process cannot delete the folder of its module `multiprocessing`.
         others = [p for p in temporary.iterdir() if not p.name.startswith("pymp-")]
-        left = [*Path(shared).iterdir(), *drafts, *others, *_torch_memory() - before]
+        left = [*Path(shared).iterdir(), *drafts, *others, *leaked_since(before)]
         return Seen(outcome, after, then, tuple(map(str, left)))
 
 
-def _torch_memory() -> set[Path]:
-    """PyTorch's shared memory whose process has ended: ``torch_<process>_<more>``."""
-    found = ((p, p.name.split("_")[1]) for p in Path("/dev/shm").glob("torch_*_*"))
-    return {p for p, process in found if not _lives(process)}
+def torch_memory(folder: Path = Path("/dev/shm")) -> set[Path]:
+    """The files of PyTorch's shared memory, which are named ``torch_<process>_<more>``."""
+    return set(folder.glob("torch_*_*"))
+
+
+def leaked_since(before: set[Path], folder: Path = Path("/dev/shm")) -> set[Path]:
+    """The files of ``torch_memory`` that are new, and whose process has ended.
+
+    An old file never counts: its number may since have been given to a process that then ended.
+    """
+    return {path for path in torch_memory(folder) - before if not _lives(path.name.split("_")[1])}
 
 
 def _lives(process: str) -> bool:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import subprocess
+
 import pytest
-from fault import Fault, Seen, run_all
+from fault import Fault, Seen, leaked_since, run_all, torch_memory
 from faults import ALL
 from launch import mpi_name
 
@@ -16,7 +18,7 @@ def seen(request: pytest.FixtureRequest) -> dict[str, Seen]:
     wanted = [
         item.callspec.params["fault"]
         for item in request.session.items
-        if isinstance(item, pytest.Function) and item.path == request.path
+        if isinstance(item, pytest.Function) and item.function is test_fault
     ]
     return {
         fault.what: found
@@ -30,3 +32,13 @@ def test_fault(fault: Fault, seen: dict[str, Seen]) -> None:
         pytest.skip(f"the launcher of {mpi_name()} behaves otherwise")
     found = seen[fault.what]
     assert not found.wrong(fault), found.outcome.text
+
+
+def test_only_new_shared_memory_of_an_ended_process_is_a_leak(tmp_path):
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        # Another program left this file long ago, and the process has inherited its number.
+        (tmp_path / f"torch_{process.pid}_1_0").touch()
+        before = torch_memory(tmp_path)
+        (new := tmp_path / f"torch_{process.pid}_2_0").touch()
+        assert not leaked_since(before, tmp_path)
+    assert leaked_since(before, tmp_path) == {new}
