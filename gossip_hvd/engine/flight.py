@@ -45,6 +45,9 @@ VERBS = {
     "request": "waits for the request of",
 }
 
+SMALL_ROUND = 1 << 20
+"""Bytes, sent and received, that the sockets hold between two polls however far apart these are."""
+
 _pinned_wires: dict[int, Wire] = {}
 """Keeps alive the wires of rounds that have started during backward. If an optimizer is deleted
 before its step, receives stay posted, so the next optimizer must not get that communicator."""
@@ -276,6 +279,12 @@ class Flight:
         waits = self._rules.starts_in_backward and self._gather is None
         waits = waits and not (self.ready and self.ready.fields)
         return waits and all(stage.exchange.idle and not stage.fetching for stage in self.stages)
+
+    @property
+    def needs_few_polls(self) -> bool:
+        """Whether it is small, and nobody waits for it before the next step."""
+        nbytes = sum(stage.nbytes for stage in self.stages)
+        return self._rules.ends_in_next_step and nbytes <= SMALL_ROUND
 
     @property
     def unadmitted(self) -> list[Chunk]:

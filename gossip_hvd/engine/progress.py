@@ -26,6 +26,9 @@ PRECISION = 1 / 64
 SHORTEST_PAUSE, LONGEST_PAUSE = 5e-5, 1e-3
 """Seconds between two polls: no sleep is shorter, and sockets hold what travels meanwhile."""
 
+RELAXED_PAUSE = 4e-3
+"""Seconds between two polls of flights that need few; each poll takes the GIL from the program."""
+
 IDLE_PAUSE = 0.05
 """Seconds between two polls while nothing travels; each poll takes time from backward."""
 
@@ -42,6 +45,10 @@ class Polled(Protocol):
     @property
     def idle(self) -> bool:
         """Whether the flight waits for the program to admit chunks, and not for messages."""
+
+    @property
+    def needs_few_polls(self) -> bool:
+        """Whether the flight is small and not urgent, so that a late poll delays nothing."""
 
     def poll(self) -> bool:
         """Start and test the transfers of the flight, without blocking."""
@@ -163,17 +170,18 @@ class ThreadProgress:
             with self._polling:
                 self._woken.clear()
                 self._poll()
-                idle = bool(self._flights) and all(flight.idle for flight in self._flights)
+                pause = min(map(_pause_for, self._flights), default=0.0)
                 if self._retired:
                     self._flights = [
                         flight for flight in self._flights if flight.detach_from_engine()
                     ]
                     if not self._flights:
                         return
-            # It always sleeps, so that the program gets the lock.
-            time.sleep(max(_seconds_to_sleep(self._since, cpu_time), SHORTEST_PAUSE))
-            if idle and not self._closed:
-                self._woken.wait(IDLE_PAUSE)
+            # It always sleeps, so that the program gets the lock; a relaxed pause is that sleep.
+            if pause != RELAXED_PAUSE or self._woken.is_set():
+                time.sleep(max(_seconds_to_sleep(self._since, cpu_time), SHORTEST_PAUSE))
+            if pause and not self._closed:
+                self._woken.wait(pause)
 
     def _poll(self) -> None:
         """Poll every flight once."""
@@ -191,6 +199,11 @@ class ThreadProgress:
     def _remove_flight(self, flight: Polled) -> None:
         if flight in self._flights:
             self._flights.remove(flight)
+
+
+def _pause_for(flight: Polled) -> float:
+    """Return for how long a thread may leave a flight alone, unless it is woken; 0 for not long."""
+    return IDLE_PAUSE if flight.idle else RELAXED_PAUSE if flight.needs_few_polls else 0.0
 
 
 class Operation:

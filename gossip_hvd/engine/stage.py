@@ -32,6 +32,7 @@ from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.spec import RoundSpec
 from gossip_hvd.methods.plan import SHARED_SLOTS, Stage, Transfer
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
+from gossip_hvd.transport.messages import Expected
 
 Final = Iterator[ChunkState]
 """Does some work, and yields each chunk as soon as the stage will not change it any more."""
@@ -73,6 +74,7 @@ class StageRun:
         fetching: admitted chunks that a GPU is copying to the host, and the end of each copy.
         open: what is still to be mixed.
         notes: of all peers so far, by node; filled as they arrive.
+        nbytes: of all its messages, in both directions.
         exchange: carries the messages.
     """
 
@@ -99,12 +101,15 @@ class StageRun:
         self.notes, self._missing_notes = {**notes, **rooms}, set(rooms)
         notes_in = notes_to_receive(ctx, rooms, tag)
         notes_out = notes_to_send(ctx, stage, spec.note, tag)
+        coming, going = self._expected_messages(notes_in, notes_out)
+        self.nbytes = sum(message.nbytes for message in (*coming, *going))
         self.exchange = Exchange(
             *(ctx.wire, spec.sequence, index),
-            [*(m.peer for m in notes_in), *(peer for s in self.states for _, peer in s.sources)],
-            [*(m.peer for m in notes_out), *(peer for s in self.states for peer in s.destinations)],
+            [message.peer for message in coming],
+            [message.peer for message in going],
             purpose=(spec.plan.number, stage.rule),
             ordered=spec.predicted,
+            fusible=(coming, going) if stage.sparse else ((), ()),  # Its chunks come all at once.
             # Backward finishes the shards one after the other, so the ranks take turns.
             sharers=1 if spec.rules.starts_in_backward else ctx.uplink_ranks,
             asking=ctx.asking,
@@ -220,6 +225,20 @@ class StageRun:
     def resend(self, snapshot: SentSnapshot) -> None:
         """Let ``admit`` send what a stopped job had sent."""
         self._outbox.before = snapshot.by_chunk(self.states)
+
+    def _expected_messages(
+        self, notes_in: Iterable[Message], notes_out: Iterable[Message]
+    ) -> tuple[list[Expected], list[Expected]]:
+        """Return all messages that this stage will receive, and all that it will send."""
+        coming, going = (
+            [Expected(note.peer, note.tag, note.data.nbytes) for note in notes]
+            for notes in (notes_in, notes_out)
+        )
+        for state in self.states:
+            tag, nbytes = self._tag(state), state.format.nbytes
+            coming += [Expected(peer, tag, nbytes) for _, peer in state.sources]
+            going += [Expected(peer, tag, nbytes) for peer in state.destinations]
+        return coming, going
 
     def _buffer_sizes(self) -> tuple[dict[Key, int], dict[Key, int]]:
         """Return each chunk's bytes to receive into, and to copy to if it is not sent in place."""

@@ -33,7 +33,7 @@ from gossip_hvd.settings import setting
 from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch.operations import compat
 from gossip_hvd.transport import interfaces
-from gossip_hvd.transport.sockets.communicator import POLL, Network
+from gossip_hvd.transport.sockets.communicator import Network
 from gossip_hvd.transport.sockets.connect import bind, connect_all, listen
 from gossip_hvd.transport.sockets.server import Server
 
@@ -41,9 +41,6 @@ dist: Any = torch.distributed  # Its names and signatures differ between version
 
 CONNECTING = 120.0
 """Seconds in which ranks that have exchanged their addresses must reach each other."""
-
-NODE_POLL = 0.05
-"""``POLL`` for the sockets inside a node that has other sockets for its rounds."""
 
 LOOPBACK = ("127.", "::1")
 
@@ -124,7 +121,7 @@ def _connect() -> Network:
     ports, jobs = zip(*_gather([listener.getsockname()[1], secrets.randbits(62)]), strict=True)
     server = Server(listener, jobs[0], tls=tls)
     links = connect_all(rank, [*zip(names, ports, strict=True)], jobs[0], CONNECTING, server)
-    return Network(links, hosts.index(hosts[rank]), NODE_POLL if setting("MEET") else POLL)
+    return Network(links, hosts.index(hosts[rank]))
 
 
 def _gather(mine: object) -> list[Any]:

@@ -30,7 +30,7 @@ from gossip_hvd.failures.events import Recorder
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.backlog import Backlog
 from gossip_hvd.transport.flows import REST, Flows, Piece
-from gossip_hvd.transport.messages import MAX_FUSED_PARTS, fuse, fuse_small
+from gossip_hvd.transport.messages import MAX_FUSED_PARTS, Expected, PlannedFusion, fuse, fuse_small
 from gossip_hvd.transport.messages import Message as Message
 from gossip_hvd.transport.traffic import Traffic
 
@@ -74,6 +74,8 @@ class Exchange:
             other trains, both find out at once.
         gated: whether messages must be requested; not within a node.
         ordered: whether all ranks add their messages in about the same order; see ``Flows``.
+        fusible: the messages, to receive and to send, that may wait for each other. They are fused
+            where the wire has fragments; elsewhere the receiver fuses what it has at hand.
         sharers: how many ranks transfer over this rank's uplink at the same time.
         asking: limits what this rank requests, over all its exchanges; None for no limit.
         sending: likewise, limits what it sends.
@@ -91,6 +93,7 @@ class Exchange:
         purpose: tuple[int, str] = (0, ""),
         gated: bool = True,
         ordered: bool = False,
+        fusible: tuple[Iterable[Expected], Iterable[Expected]] = ((), ()),
         sharers: int = 1,
         asking: Traffic | None = None,
         sending: Traffic | None = None,
@@ -118,6 +121,10 @@ class Exchange:
         self._requests_expected = Counter(going)
         # A sender that uses its credit cannot know which messages its receiver would fuse.
         self._fused_bytes = asking.max_fused_bytes if gated and not self._fragment else 0
+        self._incoming_groups, self._outgoing_groups = (
+            PlannedFusion(expected if self._fragment else (), self._fragment)
+            for expected in fusible
+        )
         self._on_credit: list[Message] = []
         self._early_requests: list[tuple[list[tuple[int, int]], int]] = []
         self._awaiting_request: dict[tuple[int, int], Message] = {}
@@ -127,6 +134,7 @@ class Exchange:
 
     def receive(self, messages: Iterable[Message]) -> None:
         """Request these messages, as fast as flow control allows."""
+        messages = self._incoming_groups.add(messages)
         for message in fuse_small(messages, self._fused_bytes) if self._fused_bytes else messages:
             self._incoming.register(message)
             self._incoming.enqueue(message, REST if len(message.parts) > 1 else None)
@@ -134,7 +142,7 @@ class Exchange:
 
     def send(self, messages: Iterable[Message]) -> None:
         """Send these messages, each once its receiver has requested it."""
-        for message in messages:
+        for message in self._outgoing_groups.add(messages):
             if self._gated:
                 self._outgoing.register(message)
                 self._awaiting_request[message.peer, message.tag] = message
@@ -276,7 +284,8 @@ class Exchange:
         if stop == REST:
             self._requests_expected[peer] -= len(named)
         self._post_request_receive(peer)
-        self._grant_request(named, stop)
+        # With fragments the sender has fused the same messages already, under the first tag.
+        self._grant_request(named[:1] if self._fragment else named, stop)
 
     def _grant_early_requests(self) -> None:
         """Grant the requests that arrived before their messages were ready."""

@@ -1,13 +1,15 @@
 """A message between two ranks, and the fusion of small messages into one.
 
 Small messages between two ranks are fused, since a message costs more than their copies. The
-receiver decides which ones, and its request names them all. No value depends on this.
+receiver decides which ones, and its request names them all. A sender that does not wait for the
+request must know the groups beforehand (``PlannedFusion``). No value depends on this.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 
@@ -18,6 +20,16 @@ MAX_FUSED_PART_BYTES = 1 << 17
 
 MAX_FUSED_PARTS = 28
 """The most messages in a fused one: a request of 256 bytes can name so many."""
+
+Item = TypeVar("Item")
+
+
+class Expected(NamedTuple):
+    """A message that both of its ends know of before its data exist."""
+
+    peer: int
+    tag: int
+    nbytes: int
 
 
 @dataclass(slots=True, eq=False)
@@ -92,17 +104,47 @@ def fuse(parts: Sequence[Message]) -> Message:
 
 def fuse_small(messages: Iterable[Message], largest: int) -> list[Message]:
     """Fuse the small messages of each peer, up to ``largest`` bytes; keep the others."""
-    groups: list[list[Message]] = []
-    filling: dict[int, tuple[list[Message], int]] = {}
-    for message in messages:
-        size = message.data.size
+    sized = ((message, message.peer, message.data.size) for message in messages)
+    return [fuse(parts) for parts in _groups(sized, largest)]
+
+
+class PlannedFusion:
+    """Fuses messages in groups that sender and receiver compute alike, from tags and sizes.
+
+    A message is held back until its whole group has been added. So no message of a group may wait
+    for the arrival of another one.
+
+    Args:
+        expected: the messages of one direction that may be fused, in any order.
+        largest: bytes of a group.
+    """
+
+    def __init__(self, expected: Iterable[Expected], largest: int) -> None:
+        sized = (((peer, tag), peer, nbytes) for peer, tag, nbytes in sorted(expected))
+        self._group_of = {key: group for group in _groups(sized, largest) for key in group}
+        self._held: dict[tuple[int, int], Message] = {}
+
+    def add(self, messages: Iterable[Message]) -> Iterator[Message]:
+        """Yield the groups that these messages complete, and the messages that are in none."""
+        for message in messages:
+            self._held[key := (message.peer, message.tag)] = message
+            group = self._group_of.get(key, [key])
+            if all(map(self._held.__contains__, group)):
+                yield fuse([self._held.pop(part) for part in group])
+
+
+def _groups(sized: Iterable[tuple[Item, int, int]], largest: int) -> list[list[Item]]:
+    """Group items, each given with its peer and bytes; a group has one peer and keeps the order."""
+    groups: list[list[Item]] = []
+    filling: dict[int, tuple[list[Item], int]] = {}
+    for item, peer, size in sized:
         if size > MAX_FUSED_PART_BYTES:
-            groups.append([message])
+            groups.append([item])
             continue
-        parts, free = filling.get(message.peer, ([], -1))
+        parts, free = filling.get(peer, ([], -1))
         if size > free or len(parts) == MAX_FUSED_PARTS:
             groups.append(parts := [])
             free = largest
-        parts.append(message)
-        filling[message.peer] = parts, free - size
-    return [fuse(parts) for parts in groups]
+        parts.append(item)
+        filling[peer] = parts, free - size
+    return groups

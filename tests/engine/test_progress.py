@@ -10,8 +10,8 @@ from gossip_hvd.engine import progress
 class Waiting:
     arrived = False
 
-    def __init__(self, idle):
-        self.idle, self.polls = idle, queue.Queue()
+    def __init__(self, idle=False, needs_few_polls=False):
+        self.idle, self.needs_few_polls, self.polls = idle, needs_few_polls, queue.Queue()
 
     def poll(self):
         self.polls.put(None)
@@ -21,6 +21,7 @@ class Waiting:
 @pytest.fixture
 def thread(monkeypatch):
     monkeypatch.setattr(progress, "IDLE_PAUSE", 1000.0)
+    monkeypatch.setattr(progress, "RELAXED_PAUSE", 1000.0)
     yield (made := progress.ThreadProgress())
     made.close()
 
@@ -34,8 +35,18 @@ def test_an_idle_flight_is_polled_again_when_it_has_more_to_send(thread):
     flight.polls.get(timeout=30)
 
 
-def test_an_idle_flight_does_not_delay_another(thread):
-    thread.take(Waiting(idle=True))
+def test_a_small_delayed_flight_is_polled_at_once_and_then_rarely(thread):
+    for _ in range(2):  # The second one does not wait for the pause of the first.
+        thread.take(flight := Waiting(needs_few_polls=True))
+        flight.polls.get(timeout=30)
+        with pytest.raises(queue.Empty):
+            flight.polls.get(timeout=0.1)
+        thread.release(flight)
+
+
+@pytest.mark.parametrize("calm", ["idle", "needs_few_polls"])
+def test_a_flight_that_is_polled_rarely_does_not_delay_another(thread, calm):
+    thread.take(Waiting(**{calm: True}))
     thread.take(busy := Waiting(idle=False))
     for _ in range(5):
         busy.polls.get(timeout=30)

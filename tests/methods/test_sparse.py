@@ -21,6 +21,7 @@ from gossip_hvd.engine.tuner import MethodTuner
 from gossip_hvd.errors import ConfigError, NotFiniteError
 from gossip_hvd.methods import Pull, Schedule, Sparse
 from gossip_hvd.simulate import Simulation, VectorSimulation
+from gossip_hvd.transport.traffic import Traffic
 
 BLOCKS = 10
 SIZE = BLOCKS * 4096
@@ -445,3 +446,45 @@ def test_it_is_no_part_of_another_method() -> None:
     for method in (Pull(Sparse()), Schedule({0: "allreduce", 5: Sparse()})):
         with pytest.raises(ConfigError, match="use it alone"):
             method.start(2, 1, 0)
+
+
+def on_a_long_link(run: Simulation, fragment: int) -> Simulation:
+    for engine in run.engines:
+        ctx = engine.ctx
+        ctx.wire.round_trip, ctx.wire.fragment = 1.0, fragment
+        ctx.asking, ctx.sending = (Traffic(9000, 3000, adapts=True, clock=float) for _ in "as")
+        ctx.sending.use_estimator_of(ctx.asking)
+        ctx.asking.link._assumed_rate = (0, 300, 1e9)[ctx.rank % 3]  # its credit
+    return run
+
+
+@pytest.mark.parametrize("fragment", [64, 700, 1 << 17])
+@pytest.mark.parametrize("timing", ["blocking", "delayed"])
+@pytest.mark.parametrize("sizes", [(1, 1), (2, 1), (1, 3, 2, 1)])
+def test_no_value_depends_on_the_fusion_of_messages_on_a_long_link(sizes, timing, fragment):
+    near, far = (simulation(sizes, size=50 * 4096 + 99, timing=timing, order=i) for i in range(2))
+    for run in (near, on_a_long_link(far, fragment)):
+        train(run, range(7))
+        run.drain()
+    assert far.board.idle()
+    for rank in range(sum(sizes)):
+        assert far.values(rank).tobytes() == near.values(rank).tobytes()
+
+
+@pytest.mark.parametrize(("nodes", "stages"), [(2, 1), (4, 2)])
+def test_a_small_round_on_a_long_link_is_one_message_and_one_request_for_each_peer_and_stage(
+    nodes, stages, monkeypatch
+):
+    run = on_a_long_link(simulation((1,) * nodes, size=80 * 4096), 1 << 17)
+    kind, peers = type(wire := run.engines[0].ctx.wire), []
+    send = kind.send
+
+    def counted(self, peer, *message):
+        peers.extend([peer] * (self is wire))
+        return send(self, peer, *message)
+
+    monkeypatch.setattr(kind, "send", counted)
+    train(run, range(5))
+    assert run.engines[0].rounds.flying[0].needs_few_polls
+    run.drain()
+    assert sorted(peers) == sorted([*range(1, nodes)] * 2 * stages * 5)

@@ -7,6 +7,7 @@ import socket
 import threading
 from collections import defaultdict, deque
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import numpy as np
@@ -210,3 +211,17 @@ def test_operations_have_equal_results_on_all_remaining_ranks() -> None:
         sums = of_ranks[0][::2]
         jobs_with_different_sums += len({str(one) for one in sums}) > 1
     assert jobs_with_different_sums, "no rank was lost between two sums"
+
+
+def test_a_message_that_its_socket_does_not_take_wakes_an_idle_thread() -> None:
+    ours, unread = socket.socketpair()
+    with unread, closing(Links(0, {1: ours})) as links:
+        links.poll()
+        idle = threading.Thread(target=links.wait_until_busy, args=[1000], daemon=True)
+        idle.start()
+        links.send(5, 1, 7, np.zeros(3, np.uint8))
+        idle.join(0.1)
+        assert idle.is_alive()
+        links.send(5, 1, 7, np.zeros(1 << 22, np.uint8))
+        idle.join(30)
+        assert not idle.is_alive()

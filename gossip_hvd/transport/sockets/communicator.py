@@ -30,8 +30,9 @@ from gossip_hvd.transport.world import SHUTDOWN, Part, World
 COLLECTIVE = -1
 """The tag of collectives, which follow each other in one order on all ranks."""
 
-POLL = 4e-3
-"""Seconds after which queued frames are written, if no other thread has looked at the sockets."""
+POLL, IDLE_POLL = 4e-3, 0.05
+"""Seconds between two polls by the network's own thread: while frames wait for a socket or a long
+message is arriving, and otherwise. Whoever waits for a message polls by itself."""
 
 Messages = list[SocketMessage]
 
@@ -234,20 +235,17 @@ class Network:
     Args:
         links: to all other ranks.
         host: a number that the ranks of one machine share.
-        poll: see ``POLL``.
     """
 
     BYTE, COMM_NULL, COMM_TYPE_SHARED, IN_PLACE, UNDEFINED = None, None, None, object(), -1
     SUM, MIN, MAX, PROD = np.add, np.minimum, np.maximum, np.multiply
     Request, World = Request, SocketWorld
 
-    def __init__(self, links: Links, host: int, poll: float = POLL) -> None:
+    def __init__(self, links: Links, host: int) -> None:
         self.links, self.host, self._closed = links, host, threading.Event()
         self.COMM_WORLD = Communicator(self, range(len(links.peers) + 1), 1)
         self._goodbyes = _Post(links, 2)
-        self._thread = threading.Thread(
-            target=self._run, args=[poll], name="gossip-sockets", daemon=True
-        )
+        self._thread = threading.Thread(target=self._run, name="gossip-sockets", daemon=True)
         self._thread.start()
 
     @classmethod
@@ -261,15 +259,16 @@ class Network:
     def Is_finalized(self) -> bool:
         return self._closed.is_set()
 
-    def _run(self, poll: float) -> None:
+    def _run(self) -> None:
         left = set()
-        while self.links.peers and not self._closed.wait(poll):
+        while self.links.peers and not self._closed.wait(POLL):
             while message := self._goodbyes.receive():
                 left.add(message[0])
             if lost := sorted(self.links.ended(2) - left):
                 text = f"ranks {lost} have ended before the job; their output may say why."
                 end_with(PeerLostError(f"rank {self.links.rank}: {text}"))
                 return
+            self.links.wait_until_busy(IDLE_POLL)
 
     def close(self) -> None:
         """Tell the other ranks that this one ends as it should, and close the sockets."""

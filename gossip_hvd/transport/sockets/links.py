@@ -190,7 +190,7 @@ class Links:
         self._confirmed: set[int] = set()  # have ended; their last messages may still arrive
         self._ended: set[int] = set()
         self._excluded: dict[int, float] = {}  # since when
-        self._closed = threading.Event()
+        self._closed, self._has_unsent = threading.Event(), threading.Event()
         self._moved_at = float("-inf")
         for peer, connection in sockets.items():
             self.add(peer, connection)
@@ -208,6 +208,12 @@ class Links:
         with self._lock:
             writes = not self._writing <= self._excluded.keys()
             return writes or time.monotonic() < self._moved_at + RECENT
+
+    def wait_until_busy(self, seconds: float) -> None:
+        """Sleep until a message has to wait for its socket, but at most so long."""
+        self._has_unsent.clear()
+        if not self.busy:
+            self._has_unsent.wait(seconds)
 
     @property
     def round_trip(self) -> float:
@@ -317,6 +323,7 @@ class Links:
                 self._peers[peer].send(header, transfer)
                 if self._peers[peer].write():
                     self._writing.add(peer)
+                    self._has_unsent.set()
         return transfer
 
     def receive(self, channel: int, peer: int, tag: int, data: Bytes) -> SocketMessage:
@@ -366,7 +373,7 @@ class Links:
     def arrived(self, peer: int, header: Header, data: memoryview) -> None:
         """The buffer of a frame is full."""
         self._channels[header.channel].arrived(peer, header, data)
-        if header.size > FRAME:
+        if header.size >= FRAME:  # On a long link a round's messages are cut to single frames.
             self._moved_at = time.monotonic()
 
     # Connections -----------------------------------------------------------------------------
