@@ -108,3 +108,32 @@ WIDE void gossip_scatter(float *x, const uint8_t *in, int rows, int n, int nbyte
         }
     }
 }
+
+/* TopK.summed of `count` messages, which begin `offset` bytes before these rows. */
+WIDE void gossip_clipped_sum(float *total, const uint8_t *const *messages, int rows, int n,
+                             int nbytes, int k, int low, long offset, int count,
+                             const float *weights, float least_factor) {
+    for (; rows > 0; rows--, total += n, offset += nbytes) {
+        float term[BLOCK];
+        int32_t votes[BLOCK];
+        int64_t squares = 0;
+        int sent = 0, not_a_number = 0;
+        for (int i = 0; i < n; i++) total[i] = 0, votes[i] = 0;
+        for (int j = 0; j < count; j++) {
+            float weight = weights[j];
+            memset(term, 0, sizeof(float) * (size_t)n);
+            gossip_scatter(term, messages[j] + offset, 1, n, nbytes, k, low, 1);
+            for (int i = 0; i < n; i++) {
+                int32_t bits = (int32_t)bits_of(term[i]), size = bits & 0x7fffffff;
+                total[i] += term[i] * weight;
+                votes[i] += size ? bits >> 31 | 1 : 0;
+                sent += size != 0;
+                not_a_number |= size > INFINITE << 16;
+            }
+        }
+        for (int i = 0; i < n; i++) squares += votes[i] * votes[i];
+        float factor = (float)sent / (squares ? (float)squares : 0.5f);
+        factor = not_a_number ? NAN : factor < least_factor ? least_factor : factor > 1 ? 1 : factor;
+        for (int i = 0; i < n; i++) total[i] *= factor;
+    }
+}

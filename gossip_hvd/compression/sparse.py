@@ -98,15 +98,37 @@ class TopK(Codec):
         """Σ πⱼ cⱼ, after ``clip_agreement``."""
         if self.least_factor == 1 or len(messages) < 2:
             return super().summed(messages, shares, size)
+        ordered = [messages[node] for node in sorted(messages)]
+        weights = [shares[node] if shares else 1 / len(messages) for node in sorted(messages)]
+        if (library := _library()) is not None:
+            return self._summed_by(library, ordered, weights, size)
         total, term, votes, sent = np.zeros((4, size), np.float32)
-        for node in sorted(messages):
-            self.decode(messages[node], Side(out=term))
-            total += term * np.float32(shares[node] if shares else 1 / len(messages))
+        for message, weight in zip(ordered, weights, strict=True):
+            self.decode(message, Side(out=term))
+            total += term * np.float32(weight)
             votes += np.sign(term, out=term)
             sent += np.abs(term, out=term)
         self.clip_agreement(total, votes, sent, [size])
         values: Array = total
         return values
+
+    def _summed_by(
+        self, library: ctypes.CDLL, messages: Sequence[Bytes], weights: Sequence[float], size: int
+    ) -> Array:
+        """Compute ``summed`` by the compiled loops, block by block."""
+        messages, total = [*map(np.ascontiguousarray, messages)], np.empty(size, np.float32)
+        assert {message.size for message in messages} == {self.nbytes(size)}
+        count, first, offset = len(messages), total.ctypes.data, 0
+        addresses = (ctypes.c_void_p * count)(*(message.ctypes.data for message in messages))
+        factors = (ctypes.c_float * count)(*weights), ctypes.c_float(self.least_factor)
+        for rows, n in blocks_of(size):
+            k, low, nbytes = format_of(n, self.kept)
+            library.gossip_clipped_sum(
+                *(ctypes.c_void_p(first), addresses, rows, n, nbytes, k, low),
+                *(ctypes.c_long(offset), count, *factors),
+            )
+            first, offset = first + rows * n * total.itemsize, offset + rows * nbytes
+        return total
 
     def clip_agreement(self, total: Any, votes: Any, sent: Any, sizes: Iterable[int]) -> None:
         """Multiply each block of a sum by Σ sent / Σ votes², kept from ``least_factor`` to 1.

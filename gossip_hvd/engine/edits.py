@@ -235,5 +235,7 @@ def _largest(now: Array, then: Array, rounding: float = 0.0) -> Array:
         change = np.abs(now - then)
         if rounding:
             change -= np.float32(rounding) * np.abs(then)
-    found: Array = np.max(change, axis=1, where=np.isfinite(change), initial=0)
+    found: Array = change.max(axis=1, initial=0)
+    if not np.isfinite(found).all():  # A maximum with a mask takes ten times as long.
+        found = change.max(axis=1, where=np.isfinite(change), initial=0)
     return found

@@ -63,6 +63,11 @@ from gossip_hvd.methods.plan import WEIGHTS, Round, exact_mean, sparse_sum
 
 SHARED, RESIDUAL, LEAD = "shared", "residual", "lead"
 
+NEEDS = Needs(
+    arrays=(SHARED, RESIDUAL), hooks=("begin",), shared=SHARED, gossips=(), segmented=False
+)
+NEEDS_WITH_LEAD = replace(NEEDS, replicas=(LEAD,), lead=LEAD)
+
 MILDEST, USUAL, STRONGEST = 20, 250, 1000
 """Values of ``compression_ratio``."""
 
@@ -199,10 +204,7 @@ class Sparse(Method):
 
     @property
     def needs(self) -> Needs:
-        needs = Needs(
-            arrays=(SHARED, RESIDUAL), hooks=("begin",), shared=SHARED, gossips=(), segmented=False
-        )
-        return needs if self.version == 1 else replace(needs, replicas=(LEAD,), lead=LEAD)
+        return NEEDS if self.version == 1 else NEEDS_WITH_LEAD
 
     def fitted(self, optimizer: str) -> Method:
         return replace(self, optimizer=optimizer)

@@ -72,3 +72,20 @@ def test_a_clipped_sum_shortens_only_the_blocks_in_which_messages_agree(nodes: i
     factors = np.repeat([1 / nodes, 1, 1 / nodes], [4096, 4096, 1000]).clip(0.25)
     found = TopK(128, least_factor=0.25).summed(messages, (), size)
     np.testing.assert_allclose(found, factors * plain.summed(messages, (), size), rtol=1e-6)
+
+
+@pytest.mark.parametrize("kind", ["normal", "ties", "mostly zero", "not finite"])
+@pytest.mark.parametrize("shares", [(), (0.5, 0.2, 0.3)])
+@pytest.mark.parametrize("size", [1, 4096, 2 * 4096 + 1000])
+def test_c_and_numpy_agree_on_a_clipped_sum(kind, shares, size, monkeypatch):
+    codec, messages = TopK(128, least_factor=0.4), {}
+    for node in (2, 0, 1):  # Their values agree in some places, and are opposed in others.
+        values = values_of(kind, size) * np.where(np.arange(size) % 5 == node, -1.5, 1)
+        codec.encode(values, message := np.empty(codec.nbytes(size), np.uint8), Side())
+        messages[node] = message
+    assert sparse._library() is not None
+    compiled = codec.summed(messages, shares, size)
+    monkeypatch.setattr(sparse, "_library", lambda: None)
+    expected = codec.summed(messages, shares, size)
+    assert np.array_equal(compiled, expected, equal_nan=True)
+    assert compiled[np.isfinite(compiled)].tobytes() == expected[np.isfinite(expected)].tobytes()

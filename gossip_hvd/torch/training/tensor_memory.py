@@ -18,7 +18,7 @@ import torch
 
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import Bytes, FieldMemory
-from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.torch.operations import compat
@@ -195,8 +195,16 @@ class TorchMemory(FieldMemory):
 
     def sample(self, places: Sequence[Array]) -> Array:
         """The weights at these places of each field, in float32; only they leave a GPU."""
-        groups = [[i] for i in range(len(places))]
-        found: Array = self._sampled(places, groups).cpu().numpy()
+        found: Array
+        have_moved = self._seen[WEIGHTS] != [*map(_place_of, self._tensors(WEIGHTS))]
+        if have_moved or self._staged[WEIGHTS]:
+            found = self._sampled(places, [[i] for i in range(len(places))]).cpu().numpy()
+            return found
+        # The arrays are the weights themselves, and NumPy takes a tenth of PyTorch's time.
+        fields = zip(self.layout.fields, self.fields[WEIGHTS], places, strict=True)
+        parts = [data.view(dtype_of(field.dtype)).take(some) for field, data, some in fields]
+        with np.errstate(over="ignore"):
+            found = np.concatenate([part.astype(np.float32, copy=False) for part in parts])
         return found
 
     def _sampled(self, places: Sequence[Array], groups: Sequence[list[int]]) -> torch.Tensor:
@@ -306,6 +314,8 @@ def _tell_autograd(parameters: Iterable[torch.Tensor]) -> None:
 
 def _dense(tensor: torch.Tensor) -> bool:
     """Whether the strides fill memory without gaps or overlaps, in whatever order."""
+    if tensor.is_contiguous():
+        return True
     expected = 1
     for stride, size in sorted(zip(tensor.stride(), tensor.shape, strict=True)):
         if size == 1:
