@@ -42,6 +42,7 @@ def with_torch():
 
     model = torch.nn.Linear(SIZE, SIZE, bias=False)
     measure("average of what is not gossiped", lambda: hvd.average_parameters(model))
+    model.weight.data += 1e-3 * hvd.rank()  # Equal weights are not sent.
     measure("broadcast", lambda: hvd.broadcast_parameters(model.state_dict(), hvd.size() - 1))
     measure("allreduce", lambda: hvd.allreduce(model.weight.detach()))
     optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 from fault import PRELUDE
+from launch import HELPERS
 
 from benchmarks.testbed import Testbed, refusal
 
@@ -58,7 +59,7 @@ def job(bed: Testbed, steps: int, **settings: str) -> Iterator[subprocess.Popen[
         )
         + f"train({steps}, pause=0.05)"
     )
-    names = {**SETTINGS, **settings}
+    names = {**SETTINGS, **settings, "PYTHONPATH": f"{HELPERS}"}  # The prelude imports a helper.
     for prefix in ("OMPI_MCA_oob_tcp", "PRTE_MCA_oob_tcp"):  # Open MPI 4.1 and 5
         names |= {f"{prefix}_keepalive_{name}": f"{value}" for name, value in KEEPALIVE.items()}
     argv = [
@@ -82,7 +83,8 @@ def job(bed: Testbed, steps: int, **settings: str) -> Iterator[subprocess.Popen[
             bed.rate(host, "200mbit")
             for pid in bed.pids(host):
                 os.kill(pid, 9)
-        started.wait(30)
+        if not started.stdout.closed:  # The test has failed before it read the output.
+            print(started.communicate(timeout=30)[0])
 
 
 def wait_for_traffic(bed: Testbed, host: str, nbytes: int) -> None:
