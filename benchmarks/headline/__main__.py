@@ -1,6 +1,6 @@
 """Repeats the headline of README: whole runs on two simulated hosts, timed by the wall clock.
 
-    python -m benchmarks.headline                      # 35 minutes on two idle cores; needs root
+    python -m benchmarks.headline                      # 30 minutes on two idle cores; needs root
     python -m benchmarks.headline --tasks scratch --entrants sparse alone --seeds 1    # 2 minutes
 
 With --save it writes its results, the tables of README and Results, and the plot.

@@ -153,8 +153,9 @@ def headline() -> str:
         f"{both(lambda x: x[UNLIMITED].mean)} s on an unlimited link, and on the slow one "
         f"{both(lambda x: x['powersgd'].mean)} s with PowerSGD. The faster of DiLoCo and local SGD "
         f"needs {both(lambda x: min(x['diloco'].mean, x['hivemind'].mean))} s. **Against one "
-        f"machine alone our speed-up is {both(lambda x: x[ALONE].mean / x[OURS].mean, 2)}**: with "
-        "steps of 30 to 40 ms, fixed costs take what the second machine gains. "
+        f"machine alone our speed-up is {both(lambda x: x[ALONE].mean / x[OURS].mean, 2)}**; on "
+        "models this small, even the unlimited link gives only "
+        f"{both(lambda x: x[ALONE].mean / x[UNLIMITED].mean, 2)}. "
         "`make headline` [repeats this](docs/results.md#whole-runs-on-two-hosts).\n"
     )
 

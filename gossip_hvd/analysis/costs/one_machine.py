@@ -14,7 +14,7 @@ Each machine keeps its batch and the learning rate that is best for one. These a
 three tasks of the ``machines_*`` studies in ``benchmarks/results/studies``.
 """
 
-STEP_OVERHEAD = 0.025
+STEP_OVERHEAD = 0.02
 """Seconds that Python and waiting for the slower machine add to a step, whatever the model's size.
 
 The predictions of single steps leave them out, since they hardly change the order of the choices.
@@ -34,7 +34,7 @@ class OneMachine:
 
     Example:
         >>> from gossip_hvd.analysis.costs.one_machine import OneMachine
-        >>> OneMachine(machines=4, compute=1.0, step=1.975, steps=1.0).speedup
+        >>> OneMachine(machines=4, compute=1.0, step=1.98, steps=1.0).speedup
         1.25
     """
 
