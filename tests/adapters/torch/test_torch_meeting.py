@@ -168,7 +168,7 @@ def test_a_sharded_model_without_fault_tolerance(tmp_path, ranks):
 
 
 HOROVOD = """
-import quick_torch, torch
+import quick_torch, sys, torch
 import gossip_hvd.torch as hvd
 
 hvd.init()
@@ -181,7 +181,9 @@ for _ in range(3):
     optimizer.step()
 optimizer.gossip.average_parameters()
 total = hvd.allreduce(torch.tensor(hvd.rank()), op=hvd.Sum)
-print(f"ends: {hvd.size()} ranks, {hvd.nodes()} nodes, {total}, {weight[0]:.4f}", flush=True)
+# A single write keeps the lines of two ranks apart; an unbuffered print makes two.
+sys.stdout.write(f"ends: {hvd.size()} ranks, {hvd.nodes()} nodes, {total}, {weight[0]:.4f}\\n")
+sys.stdout.flush()
 """
 
 
