@@ -109,11 +109,11 @@ WIDE void gossip_scatter(float *x, const uint8_t *in, int rows, int n, int nbyte
     }
 }
 
-/* TopK.summed of `count` messages, which begin `offset` bytes before these rows. */
+/* TopK.summed of `count` messages. */
 WIDE void gossip_clipped_sum(float *total, const uint8_t *const *messages, int rows, int n,
-                             int nbytes, int k, int low, long offset, int count,
-                             const float *weights, float least_factor) {
-    for (; rows > 0; rows--, total += n, offset += nbytes) {
+                             int nbytes, int k, int low, int count, const float *weights,
+                             float least_factor) {
+    for (long offset = 0; rows > 0; rows--, total += n, offset += nbytes) {
         float term[BLOCK];
         int32_t votes[BLOCK];
         int64_t squares = 0;

@@ -116,18 +116,13 @@ class TopK(Codec):
         self, library: ctypes.CDLL, messages: Sequence[Bytes], weights: Sequence[float], size: int
     ) -> Array:
         """Compute ``summed`` by the compiled loops, block by block."""
-        messages, total = [*map(np.ascontiguousarray, messages)], np.empty(size, np.float32)
-        assert {message.size for message in messages} == {self.nbytes(size)}
-        count, first, offset = len(messages), total.ctypes.data, 0
-        addresses = (ctypes.c_void_p * count)(*(message.ctypes.data for message in messages))
+        total, count = np.empty(size, np.float32), len(messages)
         factors = (ctypes.c_float * count)(*weights), ctypes.c_float(self.least_factor)
-        for rows, n in blocks_of(size):
-            k, low, nbytes = format_of(n, self.kept)
-            library.gossip_clipped_sum(
-                *(ctypes.c_void_p(first), addresses, rows, n, nbytes, k, low),
-                *(ctypes.c_long(offset), count, *factors),
-            )
-            first, offset = first + rows * n * total.itemsize, offset + rows * nbytes
+        by_message = (self._rows(total, np.ascontiguousarray(one)) for one in messages)
+        for blocks in zip(*by_message, strict=True):
+            out, _, *layout = _arguments(*blocks[0])
+            addresses = (ctypes.c_void_p * count)(*(packed.ctypes.data for _, packed, *_ in blocks))
+            library.gossip_clipped_sum(out, addresses, *layout, count, *factors)
         return total
 
     def clip_agreement(self, total: Any, votes: Any, sent: Any, sizes: Iterable[int]) -> None:

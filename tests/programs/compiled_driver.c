@@ -35,7 +35,7 @@ void gossip_rotate(const float *, uint8_t *, const int64_t *, long, int, const f
 void gossip_unrotate(float *, const uint8_t *, const int64_t *, long, int, const float *);
 void gossip_select(const float *, uint8_t *, int, int, int, int, int);
 void gossip_scatter(float *, const uint8_t *, int, int, int, int, int, float);
-void gossip_clipped_sum(float *, const uint8_t *const *, int, int, int, int, int, long, int,
+void gossip_clipped_sum(float *, const uint8_t *const *, int, int, int, int, int, int,
                         const float *, float);
 double gossip_pump(int (*)(int, int, intptr_t, int *, void *), intptr_t, int, int, double, double);
 
@@ -123,7 +123,7 @@ static void largest(int k, int low) {
     gossip_select(r, message + nbytes, 1, N, nbytes, k, low);
     gossip_select(s, message + 2 * nbytes, 1, N, nbytes, k, low);
     const uint8_t *messages[] = {message, message + nbytes, message + 2 * nbytes};
-    gossip_clipped_sum(out, messages, 1, N, nbytes, k, low, 0, 3, (float[]){.5f, .2f, .3f}, 0.4f);
+    gossip_clipped_sum(out, messages, 1, N, nbytes, k, low, 3, (float[]){.5f, .2f, .3f}, 0.4f);
     floats("clipped_sum", k, out, N);
 }
 
