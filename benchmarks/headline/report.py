@@ -140,7 +140,13 @@ def plot() -> None:
 
 def headline() -> str:
     """Return README's sentences."""
-    found = [results(task) for task in load(STEM)["tasks"].values()]
+    by_task = {TASKS[key].title: results(task) for key, task in load(STEM)["tasks"].items()}
+    found = by_task.values()
+    noisy = "".join(
+        f" ({title}: within noise)"
+        for title, one in by_task.items()
+        if not resolved_winner({name: one[name] for name in (OURS, ALONE)})
+    )
 
     def both(figure: Any, digits: int = 0) -> str:
         return " and ".join(f"{figure(one):.{digits}f}" for one in found)
@@ -153,8 +159,8 @@ def headline() -> str:
         f"{both(lambda x: x[UNLIMITED].mean)} s on an unlimited link, and on the slow one "
         f"{both(lambda x: x['powersgd'].mean)} s with PowerSGD. The faster of DiLoCo and local SGD "
         f"needs {both(lambda x: min(x['diloco'].mean, x['hivemind'].mean))} s. **Against one "
-        f"machine alone our speed-up is {both(lambda x: x[ALONE].mean / x[OURS].mean, 2)}**; on "
-        "models this small, even the unlimited link gives only "
+        f"machine alone our speed-up is {both(lambda x: x[ALONE].mean / x[OURS].mean, 2)}**"
+        f"{noisy}; on models this small, even the unlimited link gives only "
         f"{both(lambda x: x[ALONE].mean / x[UNLIMITED].mean, 2)}. "
         "`make headline` [repeats this](docs/results.md#whole-runs-on-two-hosts).\n"
     )
