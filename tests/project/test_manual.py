@@ -1,4 +1,4 @@
-"""The manual: its length, its links, and the messages that it quotes."""
+"""The manual: its links, and the messages that it quotes."""
 
 import ast
 import re
@@ -57,11 +57,6 @@ def strings_of_the_package():
             if isinstance(node, ast.Constant) and id(node) not in docstrings
         ]
     return "\n".join(found)
-
-
-def test_the_manual_has_at_most_24000_words():
-    pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
-    assert sum(len(page.read_text(encoding="utf-8").split()) for page in pages) <= 24_000
 
 
 @pytest.mark.parametrize("page", sorted(DOCUMENTS), ids=lambda page: str(page.relative_to(ROOT)))
