@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from launch import SLOWER
+from released.surface import TORCH
 
 import gossip_hvd
 
@@ -25,8 +26,15 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("analysis/measure",),
     ("tensorflow",),  # above torch only because Keras may run on PyTorch
     ("torch",),
-    ("torch/training",),
-    ("torch/operations", "adapter", "checkpoint"),
+    ("torch/trainers", "torch/selftests", "torch/elastic"),
+    ("torch/ddp", "torch/__init__"),  # The second looks up the names of Horovod's interface.
+    ("torch/horovod_api",),
+    ("torch/core/model", "torch/core/groups"),
+    ("torch/core/step",),
+    ("torch/core/checks",),
+    ("torch/core/reduction",),
+    ("torch/core/device", "torch/core/hooks"),
+    ("torch/core/operations", "adapter", "checkpoint"),
     ("elastic", "analysis"),
     ("job",),
     ("observe", "rendezvous"),
@@ -137,6 +145,11 @@ def unit_of(module: str) -> str | None:
 def file_of(module: str) -> Path:
     folder = Path(*module.split(".")[1:])
     return folder / "__init__.py" if (PACKAGE / folder).is_dir() else folder.with_suffix(".py")
+
+
+def test_the_top_of_the_pytorch_adapter_holds_only_public_modules() -> None:
+    found = {path.stem for path in (PACKAGE / "torch").glob("*.py")}
+    assert found - {*TORCH} == {"__init__"}
 
 
 def test_every_unit_has_a_layer() -> None:

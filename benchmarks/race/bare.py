@@ -13,7 +13,7 @@ import torch
 
 from benchmarks.race.streams import Streams
 from gossip_hvd.buffer.mixing import combine_predicted
-from gossip_hvd.torch.training.predicted_step import Inputs, PredictedStep
+from gossip_hvd.torch.core.step.predicted_step import Inputs, PredictedStep
 
 
 class BareGossip:

@@ -1,5 +1,5 @@
 /* PyTorch's SGD and Adam for float32 on the CPU, rounded as its own kernels round. They write the
-   new weights to `out`, and change nothing else. See torch/training/predicted_step.py. */
+   new weights to `out`, and change nothing else. See torch/core/step/predicted_step.py. */
 
 #define fmaf __builtin_fmaf
 

@@ -65,6 +65,27 @@ JOINED = {
 }
 """Modules, and the former ones of the same folder that each has taken in."""
 
+TORCH_FOLDERS = {
+    ("training", "core.step"): "distributing events parameters predicted_step prediction "
+    "projections ready shadows sharding torch_front weight_copies",
+    ("training", "core.checks"): "checked_steps habits local_parameters masks mistakes observers "
+    "rehearsal unit_rows",
+    ("training", "core.reduction"): "ddp_reduction final_gradients gradients reducers reduction "
+    "sparse",
+    ("training", "core.device"): "cuda device_memory tensor_memory top_k",
+    ("training", "core.hooks"): "callers modules outermost steps wrapped",
+    ("training", "horovod_api"): "join",
+    ("operations", "core.operations"): "backend barrier compat dtensors handles optimizer_state "
+    "process_sets refused tensors values",
+    ("operations", "horovod_api"): "allgather allreduce alltoall broadcast reducescatter",
+    ("", "core.model"): "averaging broadcasting buffers checkpoint recalibration resuming saved",
+    ("", "core.groups"): "mesh torchrun",
+    ("", "core.hooks"): "compiler",
+    ("", "horovod_api"): "balanced basics for_keras",
+    ("", "trainers"): "synced_layers",
+}
+"""A former folder below ``gossip_hvd.torch`` and today's, with the modules that have moved."""
+
 MOVED = {
     **DEPRECATED,
     **{f"{new.rpartition('.')[0]}.{old}": new for new in JOINED for old in JOINED[new].split()},
@@ -96,6 +117,20 @@ MOVED = {
     "transport.server": "transport.sockets.server",
     "compat.saved_layout": "adapter.saved_layout",
     "compat.state_v1": "engine.state_v1",
+    **{
+        ".".join(filter(None, ("torch", old, name))): f"torch.{new}.{name}"
+        for (old, new), names in TORCH_FOLDERS.items()
+        for name in names.split()
+    },
+    "torch.api": "torch.horovod_api.names",
+    "torch.data": "torch.ddp.equal_data",
+    "torch.ddp_selftest": "torch.selftests.with_ddp",
+    "torch.ddp_wrappers": "torch.ddp.wrappers",
+    "torch.elastic.process_group": "torch.core.groups.fault_tolerant",
+    "torch.operations": "torch.core.operations",
+    "torch.selftest": "torch.selftests.with_horovod",
+    "torch.strategy": "torch.trainers.lightning",
+    "torch.training": "torch.core.step",
     "membership": "elastic",
     "membership.": "elastic.",
     **{f"observe.{name}": f"analysis.report.{name}" for name in REPORT.split()},

@@ -16,7 +16,7 @@ from gossip_hvd.transport.mpi.implementations import LIBRARY, SUPPORTED, library
 
 MARK = "gossip_hvd finding: "
 PROGRAMS = {
-    "torch": "gossip_hvd.torch.selftest",
+    "torch": "gossip_hvd.torch.selftests.with_horovod",
     "keras": "gossip_hvd.tensorflow.keras.selftest",
 }
 
@@ -31,7 +31,9 @@ def main() -> None:
         _say(rank, "MPI library", *_library())
         return
     if part == "ddp":
-        rank, found = importlib.import_module("gossip_hvd.torch.ddp_selftest").checks(node_size)
+        rank, found = importlib.import_module("gossip_hvd.torch.selftests.with_ddp").checks(
+            node_size
+        )
         for name, problem in found:
             _say(rank, f"torchrun: {name}", "FAIL" if problem else "ok", problem)
         return

@@ -2,6 +2,10 @@
 
 Its names are looked up when they are first used, so that ``gossip_hvd.torch.ddp`` runs where
 Horovod is not installed.
+
+The files beside this one are the public modules. Their code is in a folder for each way in:
+``horovod_api/`` for scripts with Horovod, ``ddp/`` for scripts with DDP, and ``trainers/`` for
+Hugging Face, Lightning and Accelerate. All three build on ``core/``.
 """
 
 from __future__ import annotations
@@ -11,16 +15,22 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from gossip_hvd.torch.api import *  # noqa: F403
+    from gossip_hvd.torch import compression as compression
+    from gossip_hvd.torch import elastic as elastic
+    from gossip_hvd.torch import mpi_ops as mpi_ops
+    from gossip_hvd.torch.horovod_api.names import *  # noqa: F403
 
-MODULES = ("compression", "elastic", "functions", "mpi_ops", "optimizer", "sync_batch_norm")
+EXPORTED_MODULES = ("compression", "elastic", "mpi_ops")
+"""Modules that ``import *`` gives."""
+
+MODULES = (*EXPORTED_MODULES, "functions", "optimizer", "sync_batch_norm")
 """Modules that scripts reach as attributes of Horovod's package."""
 
 WITHOUT_HOROVOD = {
-    "average_parameters": "averaging",
-    "recalibrate_batch_norm": "recalibration",
-    "restore": "checkpoint",
-    "save_checkpoint": "checkpoint",
+    "average_parameters": "core.model.averaging",
+    "recalibrate_batch_norm": "core.model.recalibration",
+    "restore": "core.model.checkpoint",
+    "save_checkpoint": "core.model.checkpoint",
 }
 """Functions that also work after ``ddp.attach``, with their modules."""
 
@@ -36,9 +46,12 @@ def __getattr__(name: str) -> Any:
                 "gossip_hvd.torch.ddp and torch.distributed: see docs/from-ddp.md.",
                 name="horovod",
             )
-        api = import_module(f"{__name__}.api")
-        for public in ("__all__", *api.__all__):
-            globals().setdefault(public, getattr(api, public))
+        names = import_module(f"{__name__}.horovod_api.names")
+        for module in MODULES:
+            import_module(f"{__name__}.{module}")
+        for public in names.__all__:
+            globals().setdefault(public, getattr(names, public))
+        globals().setdefault("__all__", sorted([*names.__all__, *EXPORTED_MODULES]))
     if name not in globals():
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return globals()[name]

@@ -8,18 +8,25 @@ from pathlib import Path
 import pytest
 
 import gossip_hvd
-from gossip_hvd.compat.moved import JOINED, todays_name
+from gossip_hvd.compat.moved import JOINED, MOVED, todays_name
 
 PACKAGE = Path(gossip_hvd.__file__).parent
 
 
 @pytest.mark.parametrize("new", JOINED)
 def test_old_names_lead_to_a_module_and_hide_none(new: str) -> None:
-    file = PACKAGE.joinpath(*new.split(".")).with_suffix(".py")
+    today = todays_name(f"gossip_hvd.{new}") or f"gossip_hvd.{new}"
+    file = PACKAGE.joinpath(*today.split(".")[1:]).with_suffix(".py")
     assert file.exists()
     for old in JOINED[new].split():
         assert not file.with_stem(old).exists()
-        assert todays_name(f"gossip_hvd.{new.rpartition('.')[0]}.{old}") == f"gossip_hvd.{new}"
+        assert todays_name(f"gossip_hvd.{new.rpartition('.')[0]}.{old}") == today
+
+
+@pytest.mark.parametrize("old", [name for name in MOVED if not name.endswith(".")])
+def test_every_old_name_leads_to_a_file(old: str) -> None:
+    path = PACKAGE.joinpath(*todays_name(f"gossip_hvd.{old}").split(".")[1:])
+    assert path.with_suffix(".py").exists() or (path / "__init__.py").exists()
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import torch
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.torch.training import cuda
+from gossip_hvd.torch.core.device import cuda
 from gpu.table import Table
 
 

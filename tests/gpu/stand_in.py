@@ -16,7 +16,7 @@ from unittest import mock
 import torch
 
 from gossip_hvd.buffer.device import Event
-from gossip_hvd.torch.training import cuda
+from gossip_hvd.torch.core.device import cuda
 
 
 class LazyStream:

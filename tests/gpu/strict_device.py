@@ -16,9 +16,9 @@ import torch
 from torch.utils import _pytree as pytree
 from torch.utils import backend_registration
 
-from gossip_hvd.torch import saved
-from gossip_hvd.torch.operations import optimizer_state
-from gossip_hvd.torch.training import cuda
+from gossip_hvd.torch.core.device import cuda
+from gossip_hvd.torch.core.model import saved
+from gossip_hvd.torch.core.operations import optimizer_state
 from gpu.stand_in import LazyStreams
 
 NAME = "strict"

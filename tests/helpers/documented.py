@@ -66,7 +66,7 @@ GOSSIP = (
 
 METHODS = {
     "torch": {
-        "gossip_hvd.torch.training.torch_front.TorchGossip": GOSSIP,
+        "gossip_hvd.torch.core.step.torch_front.TorchGossip": GOSSIP,
         "gossip_hvd.observe.observation.Observation": ("log", "values", "reset", "close"),
         "gossip_hvd.simulate.Simulation": ("fill", "train", "step", "drain", "values"),
         "gossip_hvd.analysis.simulation.vector.VectorSimulation": (

@@ -21,7 +21,8 @@ from safetensors.torch import load_file
 from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset, WeightedRandomSampler
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.torch.accelerate import GossipAccelerator, tell_ranks
+from gossip_hvd.torch.accelerate import GossipAccelerator
+from gossip_hvd.torch.trainers.accelerate import tell_ranks
 
 warnings.simplefilter("ignore")
 accelerator = GossipAccelerator(

@@ -24,7 +24,7 @@ from repeats import half
 import gossip_hvd.torch as hvd
 from gossip_hvd.job import session
 from gossip_hvd.methods import METHODS
-from gossip_hvd.torch.operations.values import KINDS, TENSORS
+from gossip_hvd.torch.core.operations.values import KINDS, TENSORS
 from gossip_hvd.trees import flatten
 
 STEPS = 4

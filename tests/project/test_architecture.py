@@ -9,8 +9,8 @@ ROOT = Path(__file__).parents[2]
 TEXT = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
 
 
-def test_it_has_at_most_2000_words():
-    assert len(TEXT.split()) <= 2_000
+def test_it_has_at_most_2500_words():
+    assert len(TEXT.split()) <= 2_500
 
 
 def test_it_draws_the_transitions_of_a_flight():

@@ -4,6 +4,6 @@
 ``replicas`` checks invariants; each other file finds one kind of mistake that breaks none of them.
 They only read and warn, and never make a step wait for another rank.
 
-Under PyTorch they observe the step's events (``torch/training/habits.py``). An error in a check
+Under PyTorch they observe the step's events (``torch/core/checks/habits.py``). An error in a check
 ends the checks, not the job.
 """

@@ -2,9 +2,9 @@
 
     ŷ = step(x, c·g),    c the clipping factor of the last step
 
-The rules are those of ``torch/training/prediction.py``, for nodes of one rank. Backward reaches the
-last tensor first. The first step is not predicted, nor the rest of a gradient that is far larger
-than the last ones.
+The rules are those of ``torch/core/step/prediction.py``, for nodes of one rank. Backward reaches
+the last tensor first. The first step is not predicted, nor the rest of a gradient that is far
+larger than the last ones.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ def framework() -> Framework:
         tensorflow: Framework = import_module("gossip_hvd.tensorflow.framework").TensorFlow()
         return tensorflow
     if name == "torch":
-        torch: Framework = import_module("gossip_hvd.torch.for_keras").Torch()
+        torch: Framework = import_module("gossip_hvd.torch.horovod_api.for_keras").Torch()
         return torch
     raise ConfigError(
         f"KERAS_BACKEND={name!r}: gossip_hvd trains Keras models on TensorFlow and on PyTorch. "

@@ -14,13 +14,13 @@ from gossip_hvd.adapter.elastic import JoiningState
 from gossip_hvd.checkpoint.serializer import StateSerializer
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.torch.functions import (
+from gossip_hvd.torch.core.model.resuming import has_state, missing_from
+from gossip_hvd.torch.core.model.saved import FORMAT
+from gossip_hvd.torch.horovod_api.functions import (
     broadcast_object,
     broadcast_optimizer_state,
     broadcast_parameters,
 )
-from gossip_hvd.torch.resuming import has_state, missing_from
-from gossip_hvd.torch.saved import FORMAT
 
 __all__ = [
     "ModelStateHandler",

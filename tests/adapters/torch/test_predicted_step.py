@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch.optim import SGD, Adam, AdamW
 
-from gossip_hvd.torch.training import predicted_step
-from gossip_hvd.torch.training.predicted_step import Inputs, PredictedStep, cloned
+from gossip_hvd.torch.core.step import predicted_step
+from gossip_hvd.torch.core.step.predicted_step import Inputs, PredictedStep, cloned
 
 PLAIN = [
     (SGD, {}),

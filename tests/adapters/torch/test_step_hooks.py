@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from gossip_hvd.torch.training.steps import StepHooks
+from gossip_hvd.torch.core.hooks.steps import StepHooks
 
 
 class Heard:

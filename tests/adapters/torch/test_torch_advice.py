@@ -18,12 +18,22 @@ from gossip_hvd.torch import ddp
 PACKAGE = Path(gossip_hvd.__file__).parent
 REACHED = (
     *("adapter", "checkpoint", "engine", "failures", "job", "methods", "observe", "topology"),
-    *("torch/training", "torch/operations/dtensors.py", "torch/mesh.py", "torch/averaging.py"),
-    *("torch/checkpoint.py", "torch/recalibration.py", "torch/torchrun.py", "elastic/job.py"),
+    *(
+        *(f"torch/core/{name}" for name in ("step", "checks", "reduction", "device", "hooks")),
+        "torch/core/operations/dtensors.py",
+        "torch/core/groups/mesh.py",
+        "torch/core/model/averaging.py",
+    ),
+    *(
+        "torch/core/model/checkpoint.py",
+        "torch/core/model/recalibration.py",
+        "torch/core/groups/torchrun.py",
+        "elastic/job.py",
+    ),
 )
 ONLY_WITH_HOROVOD = (
     *("adapter/elastic.py", "adapter/variables", "job/direct_calls.py", "job/environment.py"),
-    *("job/horovod.py", "job/sample_weight.py", "methods/support.py", "torch/training/join.py"),
+    *("job/horovod.py", "job/sample_weight.py", "methods/support.py", "torch/horovod_api/join.py"),
     "adapter/saved_layout.py",
 )
 AFTER_OPTIONS_OF_HOROVOD = (

@@ -18,7 +18,7 @@ from torch import nn
 from warned import warned
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.torch.training.local_parameters import local_among
+from gossip_hvd.torch.core.checks.local_parameters import local_among
 
 NODES = [Job(2), Job(3, "node", 2)]
 

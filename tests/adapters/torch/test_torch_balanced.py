@@ -19,7 +19,7 @@ from warned import warned
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.failures import waits
-from gossip_hvd.torch import balanced
+from gossip_hvd.torch.horovod_api import balanced
 
 JOBS = [Job(2), Job(2, "world"), Job(3, "node", 2)]
 

@@ -15,7 +15,7 @@ from warned import warned
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.torch.buffers import broadcast_model
+from gossip_hvd.torch.core.model.buffers import broadcast_model
 
 CODES = torch.arange(8.0).view(4, 2)
 

@@ -23,8 +23,8 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.collectives import counting
 from gossip_hvd.collectives.operations import Pacing
 from gossip_hvd.job import session
-from gossip_hvd.torch import functions
-from gossip_hvd.torch.operations import optimizer_state as broadcasts
+from gossip_hvd.torch.core.operations import optimizer_state as broadcasts
+from gossip_hvd.torch.horovod_api import functions
 
 MANY = [Job(1), Job(1, "world"), Job(2), *BOTH_SCOPES, *UNEVEN[:2]]
 FLOATS = (torch.float32, torch.float64, torch.float16, torch.bfloat16)

@@ -43,12 +43,13 @@ from gossip_hvd.methods import (
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.torch import torchrun
-from gossip_hvd.torch.training import cuda, gradients
-from gossip_hvd.torch.training.device_memory import DeviceMemory, memory_for
-from gossip_hvd.torch.training.reduction import NodeReduction
-from gossip_hvd.torch.training.tensor_memory import field_of
-from gossip_hvd.torch.training.top_k import DeviceTopK
+from gossip_hvd.torch.core.device import cuda
+from gossip_hvd.torch.core.device.device_memory import DeviceMemory, memory_for
+from gossip_hvd.torch.core.device.tensor_memory import field_of
+from gossip_hvd.torch.core.device.top_k import DeviceTopK
+from gossip_hvd.torch.core.groups import torchrun
+from gossip_hvd.torch.core.reduction import gradients
+from gossip_hvd.torch.core.reduction.reduction import NodeReduction
 
 SIZES = (3, 16, 0, 17_000, 5)
 CPU = torch.device("cpu")
@@ -417,7 +418,7 @@ def trained(options, blocks):
 for options in ({}, {"timing": "blocking"}, {"timing": "delayed"}, {"recipe": "sparse"}):
     expected = trained(options, False)
     with a_card():
-        from gossip_hvd.torch.training import cuda
+        from gossip_hvd.torch.core.device import cuda
         made, streams = [], cuda.streams_of
         cuda.streams_of = lambda device: made.append(streams(device)) or made[-1]
         torch.testing.assert_close(trained(options, True), expected, rtol=0, atol=1e-4)

@@ -22,7 +22,7 @@ from torch import distributed as dist
 import gossip_hvd.torch as hvd
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import rendezvous
-from gossip_hvd.torch import distributed
+from gossip_hvd.torch.core.groups import default_group
 from gossip_hvd.torch.distributed import init_process_group
 
 JOBS = [Job(2), Job(3, "world", 2)]
@@ -31,8 +31,8 @@ JOBS = [Job(2), Job(3, "world", 2)]
 @contextmanager
 def over_mpi() -> Iterator[None]:
     """The group of fault-tolerant jobs, which a job also gets if its hosts cannot connect."""
-    distributed._destroy()
-    with mock.patch.object(distributed, "find_route", return_value=None):
+    default_group._destroy()
+    with mock.patch.object(default_group, "find_route", return_value=None):
         init_process_group()
     assert dist.get_backend() == "gossip_hvd"
     try:
@@ -189,7 +189,7 @@ def test_a_group_of_the_program_replaces_ours_and_is_checked(me: Rank) -> None:
         store = f"file://{me.gather(folder)[0]}/store"
         dist.init_process_group("gloo", store, rank=me.rank, world_size=2)
         init_process_group()
-        assert dist.group.WORLD not in distributed._made
+        assert dist.group.WORLD not in default_group._made
         dist.barrier()
         dist.destroy_process_group()
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
@@ -201,7 +201,7 @@ def test_a_group_of_the_program_replaces_ours_and_is_checked(me: Rank) -> None:
 
 @on_ranks([Job(2)])
 def test_shutdown_destroys_the_group_and_ends_a_barrier_without_this_rank(me: Rank) -> None:
-    distributed._destroy()
+    default_group._destroy()
     init_process_group()
     if me.rank:
         with pytest.raises(RuntimeError, match="by peer"):

@@ -17,7 +17,7 @@ from warned import warned
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.torch.training.prediction import _square
+from gossip_hvd.torch.core.step.prediction import _square
 
 ONE_NODE, TWO_NODES, UNEVEN = Job(2, "node", 2), Job(2), Job(3, "node", 2)
 hooks = needs("torch", "2.1", "hooks that follow the accumulation")

@@ -22,7 +22,7 @@ from repeats import half
 import gossip_hvd.torch as hvd
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.topology import Ring
-from gossip_hvd.torch.operations.compat import after_accumulating
+from gossip_hvd.torch.core.operations.compat import after_accumulating
 
 ON_THREE_NODES = ("loops_optimizers", "loops_autograd", "loops_modules")
 """All their loops run on three nodes, whose replicas differ, and on two nodes under AWC."""

@@ -18,8 +18,8 @@ from torch.nn.utils import prune
 import gossip_hvd.torch as hvd
 from gossip_hvd.buffer.blocks import blocks_of, blocks_of_whole_names
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.torch import averaging
-from gossip_hvd.torch.training import parameters
+from gossip_hvd.torch.core.model import averaging
+from gossip_hvd.torch.core.step import parameters
 
 JOBS = [Job(2), Job(3, "node", 2)]
 

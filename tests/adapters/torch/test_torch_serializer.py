@@ -9,7 +9,7 @@ import torch
 
 from gossip_hvd.checkpoint.serializer import LARGE, StateSerializer
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.torch.saved import FORMAT
+from gossip_hvd.torch.core.model.saved import FORMAT
 
 
 def test_large_tensors_are_sent_once() -> None:

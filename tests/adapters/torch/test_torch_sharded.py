@@ -21,7 +21,7 @@ from torch.utils.checkpoint import checkpoint
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.errors import CheckpointError, ConfigError
-from gossip_hvd.torch.mesh import BACKENDS
+from gossip_hvd.torch.core.groups.mesh import BACKENDS
 
 if has("torch", "2.6"):
     from torch.distributed import checkpoint as dcp
@@ -457,6 +457,6 @@ def test_nodes_of_different_sizes_are_refused(me: Rank):
 def test_a_pytorch_without_fsdp2_is_named(me: Rank):
     with pytest.MonkeyPatch.context() as patch:
         if has("torch", "2.6"):
-            patch.setattr("gossip_hvd.torch.operations.compat.HAS_FSDP2", False)
+            patch.setattr("gossip_hvd.torch.core.operations.compat.HAS_FSDP2", False)
         with pytest.raises(ConfigError, match=r"has no FSDP2.*PyTorch 2\.6"):
             hvd.node_mesh()

@@ -19,8 +19,8 @@ from gossip_hvd.methods import SplitAllReduce
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.simulate import VectorSimulation
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.torch.training.device_memory import memory_for
-from gossip_hvd.torch.training.tensor_memory import field_of
+from gossip_hvd.torch.core.device.device_memory import memory_for
+from gossip_hvd.torch.core.device.tensor_memory import field_of
 
 SHAPES = ((48, 64), (32,), (64, 8, 3, 2))
 OPTIONS = {"recipe": "accurate", "timing": "awc", "bits": 8, "warm_up": 2}

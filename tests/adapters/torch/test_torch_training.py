@@ -31,7 +31,7 @@ from rank import Rank
 from ranks import BOTH_SCOPES, ONE_NODE, Job, on_ranks
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.torch.training import reduction
+from gossip_hvd.torch.core.reduction import reduction
 
 FEW = [Job(1), Job(2), *BOTH_SCOPES]
 TWO_BY_TWO = BOTH_SCOPES

@@ -23,7 +23,7 @@ from torch.optim.lr_scheduler import LinearLR, MultiStepLR, SequentialLR
 import gossip_hvd
 import gossip_hvd.torch as hvd
 from gossip_hvd.collectives import group
-from gossip_hvd.torch import saved
+from gossip_hvd.torch.core.model import saved
 
 PAIR = [Job(2)]
 

@@ -6,7 +6,7 @@ import torch
 
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.engine.edits import places_in
-from gossip_hvd.torch.training.tensor_memory import TorchMemory, field_of
+from gossip_hvd.torch.core.device.tensor_memory import TorchMemory, field_of
 
 FORMS = {
     "contiguous": lambda values: values,

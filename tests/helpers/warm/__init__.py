@@ -22,7 +22,10 @@ SERVERS = "GOSSIP_TESTS_SERVERS"
 """This variable names the folder with the servers' sockets."""
 
 IMPORTS = {
-    "torch": ("torch", "gossip_hvd.torch.api", "torch._dynamo"),
+    "torch": (
+        *("torch", "torch._dynamo"),
+        *("gossip_hvd.torch.horovod_api.names", "gossip_hvd.torch.elastic"),
+    ),
     "tensorflow": ("gossip_hvd.keras", "gossip_hvd.tensorflow.api"),
     "keras-torch": ("torch", "gossip_hvd.keras", "tensorflow"),  # Keras imports it to set a seed.
 }

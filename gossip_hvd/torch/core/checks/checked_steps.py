@@ -1,0 +1,180 @@
+"""Reads from PyTorch's optimizer and tensors what ``adapter.checks`` compares."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any, TypeGuard
+
+import numpy as np
+import torch
+
+from gossip_hvd.adapter.checks import hyperparameters, rare_rows, shared_updates
+from gossip_hvd.adapter.checks.hyperparameters import Details, Reading
+from gossip_hvd.adapter.checks.sampling import Floats, Sample, places_in, spread
+from gossip_hvd.adapter.checks.shared_updates import Probe
+from gossip_hvd.torch.core.checks import mistakes
+from gossip_hvd.torch.core.checks.observers import Observed, Observer
+from gossip_hvd.torch.core.hooks.wrapped import weakly
+from gossip_hvd.torch.core.operations.dtensors import local
+
+
+class CheckedSteps(Observer):
+    """Tells the checks of a model about the steps of its optimizer, on a rank that has data."""
+
+    def __init__(self, seen: Observed) -> None:
+        super().__init__(seen)
+        self._checks, self._optimizer, self._parameters = (
+            seen.checks,
+            seen.optimizer,
+            seen.parameters,
+        )
+        self._shadows = seen.shadows
+        self._probe: Probe | None = None
+        self._places: dict[torch.Tensor, torch.Tensor] = {}
+        self._start: Sample | None = None
+        self._trained = seen.parameters.exchanged
+        seen.checks.sample = weakly(self._weights)
+
+    def begins(self) -> None:  # noqa: D102
+        if self._checks.enabled and not self._checks.count:
+            with self._checks:
+                self._start = self._weights()
+
+    def reduced_in_node(self) -> None:  # noqa: D102
+        checks = self._checks
+        checks.reduced(self.seen.model.engine.reductions)
+        start, self._start = self._start, None
+        with checks:
+            if checks.weighing and not self._shadows.following:
+                checks.weighed(start or self._weights())
+            before, self._trained = self._trained, self._parameters.exchanged
+            if before is not self._trained and checks.enabled and checks.count > 1:
+                checks.added(self._weights(but=before))
+            if checks.rows.watching:
+                self._see_rows()
+
+    def _weights(self, but: Collection[torch.Tensor] = ()) -> Sample | None:
+        """This rank's shards of all that is trained."""
+        trained = self._parameters.exchanged.difference(but)
+        named = {n: local(p).detach() for p, n in self._parameters.names.items() if p in trained}
+        named = {n: torch.view_as_real(t) if t.is_complex() else t for n, t in named.items()}
+        named = {n: t for n, t in named.items() if t.numel() and _is_real(t)}
+        if not (rows := [*map(_row_of, named.values())]):
+            return None
+        values = torch.stack([row.to(rows[0].device) for row in rows])  # one copy from the GPU
+        return Sample([*named], values.cpu().numpy())
+
+    def _see_rows(self) -> None:
+        rows = self._checks.rows
+        for parameter, name in self._parameters.names.items():
+            gradient = parameter.grad
+            if gradient is not None and _is_real(parameter) and rare_rows.is_table(parameter.shape):
+                found, kind = used_rows(gradient), self._optimizer.kind.__name__
+                rows.see(name, parameter.shape, *found, kind, sparse=gradient.is_sparse)
+        rows.seen()
+
+    def reduced(self) -> None:  # noqa: D102
+        with self._checks:
+            if (probe := self._due()) is not None:
+                probe.gradient, probe.used = self._sample(p.grad for p in self._places), None
+
+    def before_step(self) -> None:  # noqa: D102
+        with self._checks:
+            reads = self._checks.reads_hyperparameters and not self._shadows.following
+            self._checks.stepping(Reading(self._rates(), self._details) if reads else None)
+            if (probe := self._due()) is not None:
+                probe.used = self._sample(p.grad for p in self._places)
+
+    def prepared(self) -> None:  # noqa: D102
+        if self._probe is not None:
+            with self._checks:
+                self._probe.before = self._sample(self._places)
+
+    def after_step(self) -> None:  # noqa: D102
+        probe, self._probe = self._probe, None
+        if probe is not None and probe.gradient is not None and probe.before is not None:
+            with self._checks:
+                probe.after = self._sample(self._places)
+                self._checks.stepped(probe)
+        self._places = {}
+
+    def _due(self) -> Probe | None:
+        if self._shadows.following:
+            self._probe = None
+        elif self._probe is None and self._checks.probing:
+            names, trained = self._parameters.names, self._parameters.exchanged
+            shapes = {p: p.shape for p in names if p in trained and _is_real(p)}
+            places = shared_updates.sampled(shapes)
+            self._places = {p: torch.from_numpy(indices) for p, indices in places.items()}
+            if places:
+                epsilons = [torch.finfo(p.dtype).eps for p in places]
+                self._probe = Probe([names[p] for p in places], epsilons)
+        return self._probe
+
+    def _sample(self, tensors: Iterable[torch.Tensor | None]) -> Floats:
+        return np.stack([*map(values_at, tensors, self._places.values())])
+
+    def _groups(self) -> dict[str, Mapping[str, Any]]:
+        """Some parameter groups, by the words that name them in a warning."""
+        groups = self._optimizer.groups
+        chosen = spread(range(len(groups)), hyperparameters.GROUPS)
+        return {f" of parameter group {i}" * (len(groups) > 1): groups[i] for i in chosen}
+
+    def _rates(self) -> dict[str, float]:
+        """Those that can be read without waiting for a GPU."""
+        return {
+            f"the learning rate{which}": float(rate)
+            for which, group in self._groups().items()
+            if _is_number(rate := group.get("lr")) and getattr(rate, "is_cpu", True)
+        }
+
+    def _details(self) -> Details:
+        optimizer = self._optimizer
+        rates = [group.get("lr") for group in optimizer.groups]
+        values = {
+            "the sum of the learning rates": float(sum(map(float, filter(_is_number, rates))))
+        }
+        first = next(iter(self._parameters.names), None)
+        if first is not None and _is_number(steps := optimizer.state_of(first).get("step")):
+            values[hyperparameters.STATE_STEPS] = int(steps)
+        for which, group in self._groups().items():
+            for name, value in hyperparameters.chosen_by_the_user(optimizer.kind, group).items():
+                values[f"the optimizer's {name}{which}"] = value
+        return Details(values, mistakes.in_scaler())
+
+
+def _row_of(tensor: torch.Tensor) -> torch.Tensor:
+    """See ``Sample``."""
+    size, wide = tensor.numel(), torch.promote_types(tensor.dtype, torch.float32)
+    some = tensor.take(torch.from_numpy(places_in(size)).to(tensor.device))
+    return torch.cat([some.double(), tensor.sum(dtype=wide).double()[None] / size**0.5])
+
+
+def values_at(tensor: torch.Tensor | None, places: torch.Tensor) -> Floats:
+    """Some values by their flat indices; zeros for a gradient that is missing or sparse."""
+    if tensor is None or tensor.layout != torch.strided:
+        return np.zeros(len(places))
+    return tensor.detach().take(places.to(tensor.device)).cpu().double().numpy()
+
+
+def used_rows(gradient: torch.Tensor) -> tuple[Any, Any]:
+    """The indices of the rows of a matrix that are not zero, and their squared norms."""
+    gradient, indices = gradient.detach(), None
+    if gradient.is_sparse:
+        gradient = gradient.coalesce()
+        gradient, indices = gradient.values(), gradient.indices()[0].cpu().numpy()
+    rows = gradient if gradient.dim() == 2 else gradient[:, None]
+    norms = torch.linalg.vector_norm(rows, dim=1).cpu().double().numpy()
+    used = np.flatnonzero(norms)
+    return used if indices is None else indices[used], norms[used] ** 2
+
+
+def _is_real(parameter: torch.Tensor) -> bool:
+    plain = type(parameter.data) is torch.Tensor and parameter.layout == torch.strided
+    return plain and parameter.is_floating_point()
+
+
+def _is_number(value: Any) -> TypeGuard[Any]:
+    if isinstance(value, torch.Tensor):
+        return value.numel() == 1
+    return isinstance(value, int | float | np.number)

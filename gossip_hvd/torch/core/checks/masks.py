@@ -1,0 +1,66 @@
+"""Refuses the mean of models that were pruned differently."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import torch
+
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.job import session
+from gossip_hvd.job.agreement import digest, gather_values
+from gossip_hvd.torch.core.hooks import modules
+from gossip_hvd.torch.core.operations.dtensors import is_dtensor, local
+from gossip_hvd.torch.core.reduction.gradients import Names
+
+
+def untrained_beside(names: Names) -> dict[str, torch.Tensor]:
+    """Buffers and frozen parameters of the modules that hold these, named after one of these."""
+    return {
+        f"{min(names[p] for p in modules.own(module) if p in names)}: {name}": tensor
+        for module in modules.holders(names)
+        for name, tensor in (*module.named_buffers(), *module.named_parameters(recurse=False))
+        if not tensor.requires_grad
+    }
+
+
+def require_equal_masks(tensors: Mapping[str, torch.Tensor], shapes: set[torch.Size]) -> None:
+    """Refuse masks that differ: tensors of zeros and ones that have the shape of a parameter."""
+    every = digests_of_ranks(
+        {n: t for n, t in tensors.items() if t.shape in shapes and _is_mask(n, t)}
+    )
+    for rank, masks in enumerate(every):
+        if differing := masks.items() ^ every[0].items():
+            raise ConfigError(
+                f"average_parameters: rank {rank} and rank 0 differ in the mask "
+                f"{min(differing)[0]!r}, and the mean of models that were pruned differently is "
+                "no pruned model. Call hvd.average_parameters(model) before you prune, or take one "
+                "rank's masks: hvd.broadcast_parameters(model.named_buffers(), root_rank=0). "
+                "If it is no mask, pass check_masks=False."
+            )
+
+
+def _is_mask(name: str, tensor: torch.Tensor) -> bool:
+    if tensor.dim() < 2 and not name.endswith("_mask"):  # as PyTorch names them
+        return False  # Flags or counts, one for each class say, have the shape of a bias.
+    if (
+        tensor.layout != torch.strided
+        or tensor.is_quantized
+        or tensor.is_meta
+        or is_dtensor(tensor)
+    ):
+        return False
+    ones = int((tensor == 1).count_nonzero())
+    return 0 < ones < tensor.numel() and ones == int((tensor != 0).count_nonzero())
+
+
+def digests_of_ranks(tensors: Mapping[str, torch.Tensor]) -> list[dict[str, str]]:
+    """Every rank's hashes of its tensors, by name; all must call."""
+    mine = {name: digest_of(tensor) for name, tensor in tensors.items()}
+    return gather_values(session.current().world, mine, "average_parameters")
+
+
+def digest_of(tensor: torch.Tensor) -> str:
+    """A hash of this rank's values."""
+    values = local(tensor).detach().cpu().resolve_conj().contiguous()
+    return digest([values.as_strided((values.numel(),), (1,)).view(torch.uint8).numpy().data])

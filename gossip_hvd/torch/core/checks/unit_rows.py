@@ -1,0 +1,124 @@
+"""Notices rows or columns that a program keeps at length 1 without ``after_mixing``.
+
+Their mean is shorter. A loop that restores them after ``step`` trains right, and only calls between
+two steps leave them short. An optimizer that restores them does so before every round.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import torch
+
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.job.agreement import gather_values
+from gossip_hvd.torch.core.operations.dtensors import is_dtensor
+from gossip_hvd.torch.core.reduction.gradients import Names
+from gossip_hvd.transport.world import World
+
+log = logging.getLogger("gossip_hvd")
+
+ROUNDING = 1e-5
+"""How far a length may be from 1; in 16 bits, the dtype's own precision."""
+
+CLEARLY = 4
+"""A row is short if it lacks so many times the rounding."""
+
+REMEDY = "Restore the length in optimizer.gossip.after_mixing(function)."
+
+
+class ParameterRows(NamedTuple):
+    """The rows of a parameter (``dim`` 1), or its columns (0)."""
+
+    name: str
+    parameter: torch.Tensor
+    dim: int
+
+    def __str__(self) -> str:
+        return f"the {'rows' if self.dim else 'columns'} of {self.name!r}"
+
+    def are_unit(self) -> bool:
+        """Whether all have length 1; the first shows it of most parameters that they have not."""
+        return all(bool(self._errors(count).abs().max() <= 1) for count in (1, None))
+
+    def are_short(self) -> bool:
+        """Whether some have lost their length."""
+        return bool(self._errors().min() < -CLEARLY)
+
+    def restore(self) -> None:
+        """Give them length 1 again."""
+        unit = torch.nn.functional.normalize(self._matrix().double(), dim=self.dim)
+        self.parameter.detach().copy_(unit.reshape(self.parameter.shape))
+
+    def _matrix(self) -> torch.Tensor:
+        return self.parameter.detach().flatten(1)
+
+    def _errors(self, count: int | None = None) -> torch.Tensor:
+        """Of the first so many lengths, in units of the rounding."""
+        rows = (self._matrix() if self.dim else self._matrix().t())[:count]
+        lengths: torch.Tensor = torch.linalg.vector_norm(rows.float(), dim=1)
+        return (lengths - 1) / max(ROUNDING, torch.finfo(rows.dtype).eps)
+
+
+class UnitRows:
+    """Watches the parameters of one optimizer; after its first step only those with such rows."""
+
+    def __init__(self) -> None:
+        self._warned = False
+        self._after_every_step: list[ParameterRows] | None = None
+        self._short: list[ParameterRows] = []
+
+    def before_step(self) -> None:
+        """Note the rows that were short in this step's forward."""
+        self._short = [rows for rows in self._after_every_step or () if rows.are_short()]
+
+    def after_step(self, names: Names) -> None:
+        """Raise ConfigError if the optimizer itself has given short rows their length."""
+        known = self._after_every_step
+        self._after_every_step = (
+            _find(names) if known is None else [*filter(ParameterRows.are_unit, known)]
+        )
+        for rows in filter(ParameterRows.are_unit, self._short):
+            raise ConfigError(
+                f"the optimizer keeps {rows} at length 1, and the mean with other nodes, which "
+                f"follows its step, is shorter. {REMEDY} Or use method='allreduce'."
+            )
+
+    @contextmanager
+    def kept(self, names: Names, world: World) -> Iterator[None]:
+        """Around an average: what has length 1 on all ranks has it afterwards; all must call."""
+        found = _find(names)
+        every = gather_values(world, [*map(str, found)], "average_parameters")
+        common = set.intersection(*map(set, every))
+        yield
+        for rows in found:
+            if str(rows) in common and rows.are_short():
+                rows.restore()
+                self._warn(world, f"{rows} had length 1 on all nodes: their mean was scaled to it")
+
+    @contextmanager
+    def watched(self, names: Names, world: World) -> Iterator[None]:
+        """Around other mixing between two steps: say what it has shortened."""
+        found = [] if self._warned or world.rank else _find(names)
+        yield
+        for rows in filter(ParameterRows.are_short, found):
+            self._warn(world, f"{rows} had length 1, and mixing has made them shorter")
+
+    def _warn(self, world: World, text: str) -> None:
+        if not (self._warned or world.rank):
+            self._warned = True
+            log.warning("gossip_hvd: %s. %s", text, REMEDY)
+
+
+def _find(names: Names) -> list[ParameterRows]:
+    every = (
+        ParameterRows(name, p, dim)
+        for p, name in names.items()
+        if p.requires_grad and p.is_floating_point() and p.dim() > 1 and 1 < len(p) < p.numel()
+        if not is_dtensor(p)
+        for dim in (1, 0)
+    )
+    return [*filter(ParameterRows.are_unit, every)]

@@ -1,0 +1,429 @@
+"""A PyTorch model's payload slots on one GPU, of which the host keeps no copy.
+
+All that changes a tensor, or reads it while the program goes on, is queued on the program's own
+stream, so no kernel of the program can overtake it. The side stream copies snapshots to the host,
+and computes predictions, the changes of delayed rounds and the rounds of skipped steps.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from gossip_hvd.buffer import device
+from gossip_hvd.buffer.device import Chunks, Device, Event, Terms, batches, joined, size_of
+from gossip_hvd.buffer.layout import Chunk, Layout
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.buffer.mixing import Array, dtype_of, name_of
+from gossip_hvd.compression.sparse import TopK
+from gossip_hvd.engine.device_stage import runs_on_device
+from gossip_hvd.methods import Method
+from gossip_hvd.torch.core.device import cuda
+from gossip_hvd.torch.core.device.cuda import Streams
+from gossip_hvd.torch.core.device.tensor_memory import History, Part, TorchMemory, flat, whole
+from gossip_hvd.torch.core.device.top_k import DeviceTopK
+from gossip_hvd.torch.core.operations import compat
+from gossip_hvd.torch.core.operations.backend import horovod
+
+
+class NodeGroup(NamedTuple):
+    """The process set of a node's ranks, and the prefix of one model's operations on it."""
+
+    process_set: Any
+    prefix: str
+
+
+def memory_for(
+    method: Method,
+    layout: Layout,
+    parameters: Sequence[torch.Tensor],
+    slots: Iterable[str],
+    history: History,
+    part: Part = whole,
+    node: NodeGroup | None = None,
+) -> TorchMemory:
+    """Return a ``DeviceMemory`` if the model is on one GPU and the method can run there."""
+    first, *others = {parameter.device for parameter in parameters}
+    streams = cuda.streams_of(first) if runs_on_device(method) and not others else None
+    if streams is None:
+        return TorchMemory(layout, parameters, slots, history, part)
+    return DeviceMemory(streams, node, layout, parameters, slots, history, part)
+
+
+class Scattered(NamedTuple):
+    """The parts of tensors that make up a batch.
+
+    Attributes:
+        parts: flat views, each with its index in the batch; zeros lie between them.
+        size: number of values in the batch.
+        dtype: of a flat tensor for it.
+        device: of that tensor.
+    """
+
+    parts: list[tuple[int, torch.Tensor]]
+    size: int
+    dtype: torch.dtype
+    device: torch.device
+
+    def allocate(self, size: int) -> torch.Tensor:
+        """Return an uninitialized flat tensor with the batch's dtype and device."""
+        return torch.empty(size, dtype=self.dtype, device=self.device)
+
+    def pack(self) -> torch.Tensor:
+        """Return a flat copy."""
+        ends = [0, *(start + len(part) for start, part in self.parts)]
+        gaps = [a - b for a, b in zip([*(s for s, _ in self.parts), self.size], ends, strict=True)]
+        longest = max(gaps)
+        zeros = torch.zeros(longest, dtype=self.dtype, device=self.device) if longest else None
+        pieces = []
+        for gap, (_, part) in zip(gaps, [*self.parts, (0, None)], strict=True):
+            pieces += [zeros[:gap]] if gap and zeros is not None else []
+            pieces += [] if part is None else [part]
+        return torch.cat(pieces)
+
+    def unpack(self, values: torch.Tensor) -> None:
+        """Copy a flat tensor back."""
+        sources = [values[start : start + len(part)] for start, part in self.parts]
+        compat.copy_all([part for _, part in self.parts], sources)
+
+
+class DeviceMemory(TorchMemory, Device):
+    """Implements ``buffer.device.Device``; see ``TorchMemory`` for the arguments after ``node``.
+
+    Tensors are looked up at every use: a reference would keep the last step's gradients alive.
+
+    Args:
+        streams: of the GPU.
+        node: the ranks that ``broadcast`` reaches; None if it must not be used.
+    """
+
+    def __init__(self, streams: Streams, node: NodeGroup | None, *model: Any) -> None:
+        self.streams, self._device, self._node = streams, streams.device, node
+        self.can_broadcast = node is not None
+        self._unsaved: list[Event] = []
+        self._reduced_versions: list[int] | None = None
+        self._pinned: weakref.WeakValueDictionary[int, Bytes] = weakref.WeakValueDictionary()
+        super().__init__(*model)
+
+    # As a ``Memory`` -------------------------------------------------------------------------
+
+    def stretch(self, slot: str, start: int, stop: int) -> None:
+        """The host can use nothing in place."""
+
+    def read(self, slot: str, start: int, stop: int, out: Bytes) -> None:
+        """Copy from the GPU, and wait."""
+        for chunk, part in _cut(start, stop, out):
+            self.fetch(slot, [chunk], [part], late=False).wait()
+
+    def write(self, slot: str, start: int, stop: int, values: Bytes) -> None:
+        """Copy to the GPU, and wait."""
+        for chunk, part in _cut(start, stop, values):
+            self.store(slot, [chunk], [part])
+            self._unsaved.pop().wait()
+
+    def save(self, slots: Iterable[str]) -> None:
+        """Wait until all is merged, and tell autograd."""
+        unsaved, self._unsaved = self._unsaved, []
+        for event in reversed(unsaved):  # One wait is enough.
+            event.wait()
+        super().save(slots)
+
+    def sample(self, places: Sequence[Array]) -> Array:
+        """See ``TorchMemory.sample``."""
+        fields = self.layout.fields
+        groups = [
+            *batches(range(len(fields)), lambda i: fields[i].size, lambda _: None, device.WIDE)
+        ]
+        event = self._queue(lambda: _to_host(self._sampled(places, groups)))
+        return np.array(event.wait().numpy())  # A copy that is kept need not be pinned.
+
+    # As a ``Device`` -------------------------------------------------------------------------
+
+    def pinned(self, nbytes: int) -> Bytes:
+        """See ``Device.pinned``."""
+        with torch.inference_mode(False):  # It is also written outside of that mode.
+            array: Bytes = self.streams.pinned(nbytes).numpy()
+        self._pinned[id(array)] = array
+        return array
+
+    def fetch(self, slot: str, chunks: Chunks, outs: Sequence[Array], *, late: bool) -> Event:
+        """See ``Device.fetch``."""
+        values = self._slot(slot, chunks)
+        if not late or _in_background():
+            return self._queue(lambda: self._download(values.pack(), outs))
+        snapshot = self._queue(lambda: self.streams.share(values.pack()))
+        self.streams.follow()
+        return self.streams.aside(lambda: self._download(snapshot.take(), outs))
+
+    def fetch_early(self, values: Callable[[], Any], outs: Sequence[Array]) -> Event:
+        """See ``Device.fetch_early``."""
+        return self.streams.aside(lambda: self._download(values(), outs))
+
+    def store(self, slot: str, chunks: Chunks, values: Sequence[Array]) -> None:
+        """See ``Device.store``."""
+        target = self._slot(slot, chunks)
+        self._change(lambda: target.unpack(self._upload(values)))
+
+    def mix(
+        self, slot: str, chunks: Chunks, sent: Sequence[Array], terms: Terms, *, predicted: bool
+    ) -> Event:
+        """See ``Device.mix``."""
+        wide = _wide(chunks)
+
+        def weighted(x: torch.Tensor) -> torch.Tensor:
+            if sent:
+                guess = self._upload(sent)
+                equal = x == guess
+                x, error = guess, x.sub_(guess).masked_fill_(equal, -0.0)
+            x.mul_(1.0 - sum(weight for weight, _ in terms))
+            for weight, values in terms:
+                x.add_(self._upload(values), alpha=weight)
+            return x.add_(error) if sent else x
+
+        def by_differences(x: torch.Tensor) -> torch.Tensor:
+            return x.add_(self._difference(self._upload(sent) if sent else x, terms, wide))
+
+        exact = (predicted or not sent) and wide == getattr(torch, chunks[0].dtype)
+        return self._update(slot, chunks, weighted if exact else by_differences)
+
+    def difference(self, chunks: Chunks, sent: Sequence[Array], terms: Terms) -> Event:
+        """See ``Device.difference``."""
+
+        def work() -> tuple[torch.Tensor, torch.Tensor]:
+            change = self._difference(self._upload(sent), terms, _wide(chunks))
+            return change, _peak(change)
+
+        return self.streams.aside(work)
+
+    def add(self, slot: str, chunks: Chunks, change: torch.Tensor) -> Event:
+        """See ``Device.add``."""
+        return self._update(slot, chunks, lambda x: x.add_(self.streams.share(change)))
+
+    def upload(self, values: Bytes) -> Any:
+        """See ``Device.upload``."""
+        with torch.inference_mode(False):
+            return self._queue(lambda: torch.from_numpy(values).to(self._device, copy=True)).wait()
+
+    def download(self, uploaded: torch.Tensor, out: Bytes) -> None:
+        """See ``Device.download``."""
+        self._queue(lambda: torch.from_numpy(out).copy_(uploaded)).wait()
+
+    def call(
+        self,
+        chunks: Chunks,
+        inputs: Mapping[str, Sequence[Any] | None],
+        work: Callable[[Mapping[str, Any]], Any],
+        *,
+        writes: bool,
+    ) -> Event:
+        """See ``Device.call``."""
+        dtype, kind = getattr(torch, chunks[0].dtype), dtype_of(chunks[0].dtype)
+        on_host, on_device = dict[str, list[Array]](), dict[str, Scattered]()
+        in_place: dict[str, torch.Tensor] = {}
+        for name, parts in inputs.items():
+            if parts is None:
+                on_device[name] = self._slot(name, chunks)
+            elif isinstance(parts[0], np.ndarray):
+                on_host[name] = [part.view(kind) for part in parts]
+            elif len(parts) == 1:
+                in_place[name] = parts[0].view(dtype)
+            else:
+                *starts, size = np.cumsum([0, *map(size_of, chunks)]).tolist()
+                views = [(at, part.view(dtype)) for at, part in zip(starts, parts, strict=True)]
+                on_device[name] = Scattered(views, size, dtype, self._device)
+
+        def packed() -> Any:
+            slots = in_place | {name: scattered.pack() for name, scattered in on_device.items()}
+            slots |= {name: self._upload(parts) for name, parts in on_host.items()}
+            result = work(slots)
+            for name in on_device if writes else ():
+                on_device[name].unpack(slots[name])
+            for name in on_host if writes else ():
+                self._download(slots[name], on_host[name])
+            return result
+
+        event = self._change(packed) if writes else self._queue(packed)
+        if on_host:  # The host goes on to use these arrays.
+            event.wait()
+        return event
+
+    def codec(self, sparse: TopK, sizes: Sequence[int]) -> DeviceTopK:
+        """See ``Device.codec``."""
+        return DeviceTopK(sparse, sizes, self._upload)
+
+    def broadcast(
+        self, slot: str, chunks: Chunks, root: int, number: int, *, sends: bool, keeps: bool
+    ) -> Callable[[], bool]:
+        """See ``Device.broadcast``."""
+        assert self._node is not None
+        (ranks, prefix), values = self._node, self._slot(slot, chunks)
+        how = {"root_rank": ranks.ranks[root], "name": f"{prefix}.shard.{number}"}
+
+        def start() -> tuple[torch.Tensor, Any]:
+            x = values.pack() if sends else values.allocate(values.size)
+            return x, horovod.broadcast_async_(x.view(torch.uint8), process_set=ranks, **how)
+
+        def poll() -> bool:
+            if not (started.done() and horovod.poll(started.result[1])):
+                return False
+            x, handle = started.take()
+            horovod.synchronize(handle)
+            if keeps and not sends:
+                self._change(partial(values.unpack, x))
+            return True
+
+        started = self._queue(start)
+        return poll
+
+    def synchronize(self) -> None:
+        """See ``Device.synchronize``."""
+        self._queue(lambda: None).wait()
+
+    def reduced(self) -> None:
+        """See ``Device.reduced``."""
+        self.streams.mark()
+        self._reduced_versions = self._versions()
+
+    def skipped_step(self) -> AbstractContextManager[None]:
+        """See ``Device.skipped_step``; if the program has edited weights, the round must wait."""
+        bypasses = _in_background() or self._versions() == self._reduced_versions
+        return self.streams.bypass() if bypasses else nullcontext()
+
+    def _versions(self) -> list[int]:
+        return [parameter._version for parameter in self._parameters]
+
+    # Queueing and copying --------------------------------------------------------------------
+
+    def _queue(self, work: Callable[[], Any]) -> Event:
+        """Queue work behind the program's, except in a background thread.
+
+        Such a thread serves peers while a collective may block the program's stream.
+        """
+        return (self.streams.aside if _in_background() else self.streams.here)(work)
+
+    def _change(self, work: Callable[[], Any]) -> Event:
+        """Queue work that ``save`` waits for."""
+        self._unsaved.append(event := self._queue(work))
+        return event
+
+    def _update(
+        self, slot: str, chunks: Chunks, compute: Callable[[torch.Tensor], torch.Tensor]
+    ) -> Event:
+        """Queue ``x ← compute(x)``; the result is the peak of x."""
+        values = self._slot(slot, chunks)
+
+        def work() -> torch.Tensor:
+            values.unpack(x := compute(values.pack()))
+            return _peak(x)
+
+        return self._change(work)
+
+    def _difference(self, own: torch.Tensor, terms: Terms, wide: torch.dtype) -> torch.Tensor:
+        """Return ``Σⱼ wⱼ (rⱼ − own)``."""
+        total: Any = None
+        for weight, values in terms:
+            term = self._upload(values).to(wide)
+            equal = term == own  # Equal infinities do not differ.
+            term.sub_(own).masked_fill_(equal, 0).mul_(weight)
+            total = term if total is None else total.add_(term)
+            del term, equal  # before the next ones are allocated
+        return torch.as_tensor(total, device=own.device)
+
+    def _upload(self, arrays: Sequence[Array]) -> torch.Tensor:
+        """Start to copy arrays of one dtype to the GPU, end to end."""
+        nbytes = sum(array.nbytes for array in arrays)
+        found = torch.empty(nbytes, dtype=torch.uint8, device=self._device)
+        if any(id(array.base) not in self._pinned for array in arrays):
+            # A copy from pageable memory may wait for the stream.
+            staging = self.pinned(nbytes)
+            np.concatenate([array.view(np.uint8) for array in arrays], out=staging)
+        else:
+            staging = None
+        for where, host in self._runs(arrays if staging is None else [staging[:]]):
+            found[where].copy_(host, non_blocking=True)
+        return found.view(getattr(torch, name_of(arrays[0].dtype)))
+
+    def _download(self, x: torch.Tensor, outs: Sequence[Array]) -> torch.Tensor | float:
+        """Start to copy a flat tensor to these arrays; returns what ``Device.fetch`` does."""
+        dtype = getattr(torch, name_of(outs[0].dtype))
+        data = x.to(dtype).view(torch.uint8)
+        for where, host in self._runs(outs):
+            host.copy_(data[where], non_blocking=True)
+        return _peak(x) if dtype == torch.float16 != x.dtype else 0.0
+
+    def _runs(self, arrays: Sequence[Array]) -> Iterator[tuple[slice, torch.Tensor]]:
+        """Join arrays that are neighbours in pinned memory; yields their place among all bytes.
+
+        They are views of the tensor that PyTorch has pinned. So its allocator knows of every copy,
+        and does not reuse the memory before that is complete.
+        """
+        runs: list[tuple[torch.Tensor, int, int]] = []
+        for array in arrays:
+            if (block := self._pinned.get(id(array.base))) is None:
+                runs.append((torch.from_numpy(array.view(np.uint8)), 0, array.nbytes))
+                continue
+            owner: Any = block.base
+            start = first = array.ctypes.data - block.ctypes.data
+            if runs and runs[-1][0] is owner and runs[-1][2] == start:
+                first = runs.pop()[1]
+            runs.append((owner, first, start + array.nbytes))
+        end = 0
+        for owner, start, stop in runs:
+            yield slice(end, end := end + stop - start), owner[start:stop]
+
+    # Where the tensors are -------------------------------------------------------------------
+
+    def scattered(self, chunks: Chunks, find: Callable[[int], torch.Tensor | None]) -> Scattered:
+        """Return the parts of a batch; ``find`` gives the tensor of a field, or None for zeros."""
+        dtype, offsets = getattr(torch, chunks[0].dtype), self.layout.offsets
+        size, parts, before = compat.itemsize(dtype), [], 0
+        for chunk in joined(chunks):
+            for i, a, b in self.layout.pieces(chunk.start, chunk.stop):
+                if (tensor := find(i)) is not None:
+                    part = flat(tensor.data).view(dtype)
+                    part = part[(a - offsets[i]) // size : (b - offsets[i]) // size]
+                    parts.append(((before + a - chunk.start) // size, part))
+            before += chunk.nbytes
+        return Scattered(parts, before // size, dtype, self._device)
+
+    def _slot(self, slot: str, chunks: Chunks) -> Scattered:
+        def find(i: int) -> torch.Tensor | None:
+            tensor = self._staged[slot].get(i, self._tensor(slot, self._parameters[i]))
+            # Only a slot that was loaded in an earlier step, and is not used now, may lack one.
+            return tensor if tensor is not None and self.fits(i, tensor) else None
+
+        return self.scattered(chunks, find)
+
+    def _hold(self, slot: str, i: int, tensor: torch.Tensor) -> None:
+        """Keep nothing."""
+
+
+def _in_background() -> bool:
+    """Return whether this is one of the library's own threads."""
+    return threading.current_thread().name.startswith("gossip-")
+
+
+def _cut(start: int, stop: int, data: Bytes) -> Iterator[tuple[Chunk, Bytes]]:
+    """Cut a range of addresses and its bytes to the size of a batch."""
+    for first in range(start, stop, device.BATCH):
+        last = min(first + device.BATCH, stop)
+        yield Chunk(-1, -1, first, last, "uint8"), data[first - start : last - start]
+
+
+def _to_host(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.to("cpu", non_blocking=True)
+
+
+def _peak(x: torch.Tensor) -> torch.Tensor:
+    return _to_host(torch.linalg.vector_norm(x, torch.inf))
+
+
+def _wide(chunks: Chunks) -> torch.dtype:
+    return torch.float64 if chunks[0].dtype == "float64" else torch.float32

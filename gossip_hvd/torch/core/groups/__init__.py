@@ -1,0 +1,1 @@
+"""The process groups and device meshes of ``torch.distributed``, under torchrun and under MPI."""

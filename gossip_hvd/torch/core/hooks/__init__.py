@@ -1,0 +1,1 @@
+"""Learns from PyTorch when optimizer steps and backward passes happen, and which modules exist."""

@@ -1,0 +1,400 @@
+"""``save_checkpoint`` and ``restore``: a job continues exactly where it was stopped.
+
+    path = hvd.save_checkpoint("run1", model=model, optimizer=optimizer, extra={"epoch": 3})
+    ...
+    found = hvd.restore("run1", model=model, optimizer=optimizer)
+    epoch = found.extra["epoch"] + 1 if found else 0
+
+See docs/checkpoints.md. Files are plain tensors and JSON; nothing is unpickled.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from gossip_hvd.adapter.buffers import is_statistic, warn_of_unlike
+from gossip_hvd.adapter.local_parameters import listed
+from gossip_hvd.adapter.registry import running
+from gossip_hvd.checkpoint import job
+from gossip_hvd.checkpoint.content import Content
+from gossip_hvd.checkpoint.directories import located
+from gossip_hvd.checkpoint.job import RESTORE, Found, Party
+from gossip_hvd.checkpoint.merge import Merge
+from gossip_hvd.checkpoint.together import load_newest, with_all_ranks
+from gossip_hvd.errors import CheckpointError, ConfigError
+from gossip_hvd.job import session
+from gossip_hvd.torch.core.checks.local_parameters import local_among
+from gossip_hvd.torch.core.model.buffers import saved_buffers
+from gossip_hvd.torch.core.model.saved import FORMAT, from_saved
+from gossip_hvd.torch.core.operations.dtensors import SHARDING, as_shards, load_shards, state_of
+from gossip_hvd.torch.core.operations.values import KINDS
+from gossip_hvd.torch.core.step.events import trainings
+from gossip_hvd.torch.core.step.torch_front import TorchGossip
+
+log = logging.getLogger("gossip_hvd")
+
+PARTS = ("model", "optimizer", "gossip")
+"""Parts of the state that are dictionaries by name."""
+
+Model = torch.nn.Module
+Optimizer = torch.optim.Optimizer
+
+
+@dataclass(frozen=True)
+class Restored:
+    """What ``restore`` has found.
+
+    Attributes:
+        path: the folder of the checkpoint.
+        extra: the ``extra`` that this rank gave to ``save_checkpoint``; if ``merged``, that of
+            rank 0.
+        merged: whether all nodes start from their mean.
+        rounds: how many rounds of gossip were complete, by the name of the optimizer; ``""`` if it
+            has none.
+
+    Example:
+        >>> import tempfile
+        >>> with tempfile.TemporaryDirectory() as folder:
+        ...     path = hvd.save_checkpoint(folder, extra={"epoch": 3})
+        ...     found = hvd.restore(folder)
+        >>> found.extra, found.merged
+        ({'epoch': 3}, False)
+    """
+
+    path: Path
+    extra: Any
+    merged: bool
+    rounds: Mapping[str, int]
+
+
+def save_checkpoint(
+    directory: str | Path,
+    *,
+    model: Model | Mapping[str, Model] | None = None,
+    optimizer: Optimizer | Mapping[str, Optimizer] | None = None,
+    extra: Any = None,
+    keep: int = 3,
+    drain: bool = False,
+) -> Path:
+    """Save the whole job, between two steps; all ranks must call this.
+
+    Args:
+        directory: the folder of all checkpoints of this job: one that all nodes share, or a local
+            one on each node.
+        model: a model, or a dictionary of models by name.
+        optimizer: an optimizer, distributed or not, or a dictionary of optimizers by name.
+        extra: further values of this rank: tensors, numbers, strings, containers, enums,
+            dataclasses and others that keep their type. See docs/checkpoints.md, "Values".
+        keep: how many complete checkpoints to keep.
+        drain: whether to complete an exchange that is in flight, instead of saving it too.
+
+    Returns:
+        The folder of this checkpoint.
+
+    Raises:
+        CheckpointError: on every rank, if one cannot write, names another directory, or has a value
+            that could not be restored. Older checkpoints stay unchanged.
+        ConfigError: for ``keep`` below 1.
+
+    Example:
+        >>> import tempfile
+        >>> model = torch.nn.Linear(3, 2)
+        >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        >>> with tempfile.TemporaryDirectory() as folder:
+        ...     path = hvd.save_checkpoint(folder, model=model, optimizer=optimizer)
+    """
+    if keep < 1:
+        raise ConfigError(f"keep={keep}: expected 1 checkpoint or more.")
+    models, optimizers = _by_name(model), _by_name(optimizer)
+    gossip = {name: one.state_dict(drain=drain) for name, one in _gossips(optimizers).items()}
+
+    def content() -> Content:
+        state = {
+            # Earlier versions can read plain dictionaries only.
+            "model": {name: as_shards(dict(state_of(one))) for name, one in models.items()},
+            "optimizer": {name: as_shards(state_of(one)) for name, one in optimizers.items()},
+            "gossip": gossip,
+            "random": _generators(),
+            "extra": extra,
+        }
+        changes: list[str] = []
+        found = FORMAT.content(state, changed=changes.append)
+        if changes:
+            _warn_once(changes[0] + " Other containers lose their types too." * (len(changes) > 1))
+        return found
+
+    path = with_all_ranks(lambda party: job.save(party, located(directory), content, keep))
+    if session.current().world.rank == 0:
+        log.info("gossip_hvd: saved %s", path)
+    return path
+
+
+def restore(
+    directory: str | Path,
+    *,
+    model: Model | Mapping[str, Model] | None = None,
+    optimizer: Optimizer | Mapping[str, Optimizer] | None = None,
+    merge: bool = False,
+) -> Restored | None:
+    """Load the newest checkpoint that is complete on every node; all ranks must call this.
+
+    Create model and optimizer as before, including ``DistributedOptimizer``. If the nodes are the
+    same, the job continues exactly where it was. Otherwise every node starts from the mean of the
+    old nodes' weights and of their optimizers' states, and the method starts again. Buffers
+    are those of rank 0, except that running statistics are averaged. Parameters that a plain
+    optimizer trains on each rank, beside a distributed one, are not averaged: each rank gets its
+    own, or keeps its present values if the number of ranks has changed.
+
+    Args:
+        directory: the folder that was given to ``save_checkpoint``.
+        model: a model, or a dictionary of models by name, as for ``save_checkpoint``.
+        optimizer: an optimizer, or a dictionary of optimizers by name, as for ``save_checkpoint``.
+        merge: whether to start from the mean even if the nodes are the same, to continue with
+            another method or other options.
+
+    Returns:
+        What was found, or None if there is no checkpoint.
+
+    Raises:
+        CheckpointError: on every rank, if there are checkpoints but none is complete, or if the
+            newest complete one does not fit.
+
+    Example:
+        >>> import tempfile
+        >>> model = torch.nn.Linear(3, 2)
+        >>> with tempfile.TemporaryDirectory() as folder:  # it is empty
+        ...     found = hvd.restore(folder, model=model)
+        >>> found.extra["epoch"] + 1 if found else 0
+        0
+    """
+    models, optimizers = _by_name(model), _by_name(optimizer)
+    gossips = _gossips(optimizers)
+    for gossip in gossips.values():
+        gossip.drain()
+    loaded = load_newest(
+        located(directory),
+        own=None if merge else _own,
+        mean=lambda found: _mean(found, models, optimizers),
+        load=lambda state, _: _load(state, models, optimizers),
+    )
+    if loaded is None:
+        return None
+    party, found, state, merged = loaded
+    rounds = {}
+    for name, gossip in gossips.items():
+        if merged:
+            gossip.begin_at(state["gossip"].get(name, 0))
+        else:
+            gossip.load_state_dict(state["gossip"].get(name, {}))
+        rounds[name] = gossip.round
+    if not merged:
+        party.together(RESTORE, lambda: _set_generators(state["random"]))
+    _log_restored(party, found, merged)
+    return Restored(found.path, state["extra"], merged, rounds)
+
+
+@cache
+def _warn_once(sentence: str) -> None:
+    log.warning("gossip_hvd: save_checkpoint: %s", sentence)
+
+
+def _log_restored(party: Party, found: Found, merged: bool) -> None:
+    if party.world.rank:
+        return
+    if not merged:
+        log.info("gossip_hvd: restored %s", found.path)
+        return
+    log.warning(
+        "gossip_hvd: %s %s: every node starts from the mean of the saved weights and optimizer "
+        "states, each method starts again at the saved round, random generators are not restored, "
+        "and `extra` is that of rank 0.",
+        found.path,
+        found.whole.why_merged(party.cluster),
+    )
+
+
+def _own(party: Party, found: Found) -> Any:
+    return job.state_of(found, party.node, party.place, from_saved, KINDS)
+
+
+def _mean(found: Found, models: Mapping[str, Any], optimizers: Mapping[str, Any]) -> dict[str, Any]:
+    """One state for all nodes: the mean of weights and optimizers, and otherwise rank 0's."""
+    files = Merge(found, KINDS)
+    try:
+        gossip = files.plain(["gossip"])
+        masses = _masses(gossip)
+        local = {name: _local(files, name, model) for name, model in models.items()}
+        tensors = {p for its in local.values() for p in its.values()}
+        state = {
+            "model": {n: _merged_model(files, n, m, masses, local[n]) for n, m in models.items()},
+            "optimizer": {
+                n: _merged_optimizer(files, n, o, tensors) for n, o in optimizers.items()
+            },
+            "gossip": {n: s.get("round") for n, s in gossip[0].items() if isinstance(s, dict)},
+            "extra": files.first(["extra"], from_saved),
+        }
+    finally:
+        files.close()
+    if session.current().world.rank == 0:
+        files.warn(gossip[0].values())
+        _warn_of_local(files, [key for its in local.values() for key in its])
+    return state
+
+
+def _local(files: Merge, name: str, model: Model) -> dict[str, torch.Tensor]:
+    """By their keys, the rank-local parameters of a model whose saved values differ."""
+    replicas = (p for one in trainings(running()) for p in one.parameters.names)
+    state = state_of(model, keep_vars=True)
+    named = {key: p for key, p in state.items() if isinstance(p, torch.nn.Parameter)}
+    local = local_among(named, replicas)
+    return {key: p for key, p in local.items() if files.differs(["model", name, key])}
+
+
+def _own_part(files: Merge, where: list[str], present: Callable[[], Any]) -> Any:
+    """What this rank has saved; what it has now, if another number of ranks has saved."""
+    world = session.current().world
+    return files.of_rank(world.rank, where, from_saved) if files.ranks == world.size else present()
+
+
+def _merged_model(
+    files: Merge, name: str, model: Model, masses: list[float], local: Mapping[str, torch.Tensor]
+) -> Any:
+    shard, ranks = _of_shard(files, ["model", name])
+    buffers = saved_buffers(model)
+    odd = shard.unlike(["model", name])
+    layers = {key.rpartition(".")[0] for key in odd & buffers.keys()}
+    unlike = {key: t for key, t in buffers.items() if key.rpartition(".")[0] in layers}
+    copied = {key for key in buffers if not is_statistic(key)}
+    but = {*local, *unlike}
+    state = shard.model(["model", name], masses[ranks], from_saved, _layer_of, but, copied)
+    state.update(as_shards(unlike))
+    warn_of_unlike(session.current(), "restore", unlike)
+    for key, parameter in local.items():
+        state[key] = _own_part(files, ["model", name, key], parameter.detach)
+    return state
+
+
+def _merged_optimizer(
+    files: Merge, name: str, optimizer: Optimizer, local: set[torch.Tensor]
+) -> Any:
+    if local and any(p in local for group in optimizer.param_groups for p in group["params"]):
+        return _own_part(files, ["optimizer", name], optimizer.state_dict)
+    return _of_shard(files, ["optimizer", name])[0].optimizer(["optimizer", name], from_saved)
+
+
+def _of_shard(files: Merge, where: list[str]) -> tuple[Merge, slice]:
+    """The ranks whose state is averaged: all, or those that have saved this rank's shards."""
+    if not files.has_key(where, SHARDING):
+        return files, slice(None)
+    current = session.current()
+    machine = current.cluster.machine_of(current.world.rank)
+    index, size = machine.index(current.world.rank), len(machine)
+    return files.of_shard(index, size), slice(index, None, size)
+
+
+def _warn_of_local(files: Merge, keys: list[str]) -> None:
+    size = session.current().world.size
+    if keys and files.ranks != size:
+        log.warning(
+            "gossip_hvd: restore leaves out %s, and the state of its optimizer: a plain optimizer "
+            "has trained it apart on each of %d ranks, so a mean would destroy it, and this job "
+            "has %d. It keeps its present values. To load it, restore with as many ranks.",
+            listed(keys),
+            files.ranks,
+            size,
+        )
+
+
+def _layer_of(key: str) -> str:
+    """The module to which an entry of a ``state_dict`` belongs, with its parametrizations."""
+    return key.rpartition(".")[0].partition("parametrizations.")[0].removesuffix(".")
+
+
+def _masses(gossip: list[Any]) -> list[float]:
+    """By old rank, the weight of its node in the mean."""
+    try:
+        every = [{float(s["mass"]) for s in rank.values()} or {1.0} for rank in gossip]
+    except (AttributeError, KeyError, TypeError, ValueError):
+        raise CheckpointError(
+            "the saved state of the gossip has no weights of its nodes: it is damaged."
+        ) from None
+    if any(len(masses) != 1 for masses in every):
+        raise CheckpointError(
+            "several optimizers give the nodes different weights (method 'sgp'), so their models "
+            "have no common mean: restore with as many nodes as before."
+        )
+    return [mass for masses in every for mass in masses]
+
+
+def _load(state: Any, models: Mapping[str, Model], optimizers: Mapping[str, Optimizer]) -> None:
+    """Load the saved state into models and optimizers."""
+    has_extra = isinstance(state, dict) and "extra" in state
+    if not has_extra or not all(isinstance(state.get(part), dict) for part in PARTS):
+        raise CheckpointError("save_checkpoint has not written this file.")
+    for what, targets in (("model", models), ("optimizer", optimizers)):
+        if not set(targets) <= set(state[what]):
+            raise CheckpointError(
+                f"it contains {what}s {sorted(state[what])}, but {sorted(targets)} were asked for."
+            )
+        for name, target in targets.items():
+            # The caller may be in inference mode; the optimizer will use its state outside of it.
+            mode = torch.inference_mode(torch.is_inference_mode_enabled() and what == "model")
+            try:
+                with mode:
+                    load_shards(target, state[what][name])
+            except (RuntimeError, ValueError, KeyError, TypeError, AttributeError) as error:
+                raise CheckpointError(f"the saved {what} does not fit: {error}") from None
+
+
+def _by_name(given: Any) -> dict[str, Any]:
+    """Models or optimizers by name; a single one has the name ``""``."""
+    if given is None:
+        return {}
+    return dict(given) if isinstance(given, Mapping) else {"": given}
+
+
+def _gossips(optimizers: Mapping[str, Any]) -> dict[str, TorchGossip]:
+    return {n: o.gossip for n, o in optimizers.items() if hasattr(o, "gossip")}
+
+
+# Random generators -------------------------------------------------------------------------------
+
+
+def _generators() -> dict[str, Any]:
+    """The states of this process's global generators."""
+    state: dict[str, Any] = {"torch": torch.get_rng_state(), "python": random.getstate()}
+    numpy = np.random.get_state(legacy=True)
+    if isinstance(numpy, tuple):
+        state["numpy"] = [part.tolist() if isinstance(part, np.ndarray) else part for part in numpy]
+    if torch.cuda.is_available():
+        state["cuda"] = torch.cuda.get_rng_state()
+    return state
+
+
+def _set_generators(state: Any) -> None:
+    setters: dict[str, Callable[[Any], Any]] = {
+        "torch": torch.set_rng_state,
+        "python": random.setstate,
+        "numpy": lambda kept: np.random.set_state(
+            (kept[0], np.array(kept[1], np.uint32), *kept[2:])
+        ),
+    }
+    if torch.cuda.is_available():
+        setters["cuda"] = torch.cuda.set_rng_state
+    for name in state if isinstance(state, dict) else ():
+        try:
+            if name in setters:
+                setters[name](state[name])
+        except (RuntimeError, ValueError, TypeError, IndexError, KeyError) as error:
+            raise CheckpointError(
+                f"the saved state of the random generator of {name!r} does not fit: {error}"
+            ) from None

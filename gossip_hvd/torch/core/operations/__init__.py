@@ -1,0 +1,1 @@
+"""Sends single tensors between ranks, by Horovod, ``torch.distributed`` or this library."""

@@ -1,0 +1,78 @@
+"""What averages inside a node: Horovod, or ``torch.distributed`` under Horovod's names."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from functools import lru_cache
+from importlib import import_module
+from typing import Any
+
+import torch
+
+from gossip_hvd.collectives import counting
+from gossip_hvd.failures.waits import Facts, waiting
+from gossip_hvd.job import session
+
+SPIN = 1e-2
+"""Seconds for which a wait for Horovod only yields its core; then it sleeps between two tests.
+
+Sleeping earlier delays short steps. Horovod's own wait never sleeps, which is slow if other
+processes need the core.
+"""
+
+SPIN_IF_CROWDED = 1e-3
+"""The same on a host that has more ranks than cores."""
+
+PAUSE = 5e-5
+"""Seconds of sleep between two tests."""
+
+
+class _Backend:
+    """Has the names of the running job's backend; Horovod is imported only if it is needed."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(session.started("torch") or import_module("horovod.torch"), name)
+
+
+horovod: Any = _Backend()
+
+
+def watched(handle: int, facts: Callable[[], Facts]) -> Any:
+    """Wait for an operation of Horovod's, with a time limit, which Horovod's own wait lacks.
+
+    Args:
+        handle: Horovod's handle.
+        facts: says who waits for whom; called only if there is something to wait for.
+    """
+    if not horovod.poll(handle):
+        sleep_after = time.monotonic() + _spin(session.current().world.local_size)
+        with waiting(facts()) as wait:
+            while not horovod.poll(handle):
+                wait.check()
+                if time.monotonic() < sleep_after:
+                    os.sched_yield()
+                else:
+                    time.sleep(PAUSE)
+    return horovod.synchronize(handle)
+
+
+@lru_cache
+def _spin(ranks: int) -> float:
+    """Seconds without sleep, for so many ranks on this host."""
+    return SPIN if ranks <= (os.cpu_count() or 1) else SPIN_IF_CROWDED
+
+
+def countable(tensor: torch.Tensor, kind: str, name: object, *, rows: bool = False) -> torch.Tensor:
+    """The tensor, if Horovod can count its elements; otherwise an error with its kind and name.
+
+    With NCCL it can, unless it has to place the ``rows`` of several ranks.
+    """
+    if tensor.numel() > counting.MOST and (rows or tensor.is_cpu or not horovod.nccl_built()):
+        from gossip_hvd.torch.core.operations.refused import RefusedError
+
+        raise RefusedError(counting.too_many(f"{kind} {name!r}", tensor.numel()))
+    return tensor

@@ -1,0 +1,36 @@
+"""``barrier``: ranks wait for each other."""
+
+from __future__ import annotations
+
+import horovod.torch as horovod
+from horovod.common.exceptions import HorovodInternalError
+
+from gossip_hvd.errors import failing_as
+from gossip_hvd.job import session
+from gossip_hvd.torch.core.operations.process_sets import (
+    ProcessSet,
+    global_process_set,
+    horovod_set,
+    number_of,
+)
+
+
+def barrier(process_set: ProcessSet = global_process_set) -> None:
+    """Wait until every rank of the process set has called ``barrier`` or ``join``.
+
+    Args:
+        process_set: the ranks that wait for each other; by default all ranks.
+
+    Raises:
+        HorovodInternalError: if one of them does not come within ``GOSSIP_HVD_STALL_TIMEOUT``.
+
+    Example:
+        >>> hvd.barrier()
+    """
+    set_of_horovod = horovod_set(process_set)
+    if set_of_horovod is not None:
+        horovod.barrier(set_of_horovod)
+        return
+    operations = session.current().operations
+    with failing_as(HorovodInternalError):
+        operations.submit("barrier", None, members=number_of(process_set)).wait()

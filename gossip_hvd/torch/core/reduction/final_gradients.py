@@ -1,0 +1,123 @@
+"""Keeps the invariant that a gradient does not change while it is reduced.
+
+A parameter's hook does not prove that its gradient is final. A re-entrant checkpoint adds to it for
+every use of the parameter, a later hook may edit it, and an offloaded one may still be on its way.
+So a gradient is reduced during backward only after a pass in which it stayed as its hook saw it.
+All others are reduced when backward ends.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterable
+
+import torch
+
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.torch.core.operations.dtensors import is_dtensor, local
+
+
+class FinalGradients:
+    """Learns which gradients are final when their hook runs; parameters are known by their id."""
+
+    def __init__(self) -> None:
+        self._final: dict[int, bool] = {}  # without those that no pass has shown yet
+        self._seen: dict[int, tuple[torch.Tensor | None, int]] = {}
+        self._norms: dict[int, torch.Tensor] = {}
+        self._aliases: dict[int, weakref.ref[torch.Tensor]] = {}
+
+    def arrived(self, parameter: torch.Tensor) -> bool:
+        """Its hook runs; returns whether the gradient may be reduced now."""
+        key = id(parameter)
+        if key in self._seen:  # FSDP adds to a gradient without counting its version.
+            self._seen[key] = None, -1
+            return False
+        if (final := self._final.get(key)) is None or key in self._aliases:
+            self._separate(parameter)
+        self.accept(parameter)
+        if final is None and (norm := _norm(parameter)) is not None:
+            self._norms[key] = norm
+        return bool(final)
+
+    def _separate(self, parameter: torch.Tensor) -> None:
+        """Give a gradient that is a part of a larger tensor a version counter of its own.
+
+        After ``torch.cat`` of parameters, adding to one of their gradients counts for all.
+        """
+        key, gradient = id(parameter), parameter.grad
+        if type(gradient) is not torch.Tensor or gradient.is_sparse or gradient.requires_grad:
+            return
+        if key in self._aliases and self._aliases[key]() is gradient:
+            return
+        if gradient.untyped_storage().nbytes() > gradient.numel() * gradient.element_size():
+            parameter.grad = alias = gradient.data
+            self._aliases[key] = weakref.ref(alias)
+
+    def accept(self, parameter: torch.Tensor) -> None:
+        """The gradient is the one to keep, also if the reduction has written it."""
+        gradient = parameter.grad
+        self._seen[id(parameter)] = gradient, 0 if gradient is None else gradient._version
+
+    def changed(self, parameter: torch.Tensor) -> bool:
+        """Whether the program has changed the gradient since its hook has run in this pass."""
+        if (seen := self._seen.get(id(parameter))) is None:
+            return False
+        gradient = parameter.grad
+        return gradient is not seen[0] or seen[1] != (0 if gradient is None else gradient._version)
+
+    def learn(self, parameters: Iterable[torch.Tensor]) -> set[int]:
+        """Backward is over, and nothing else has been written; returns those that have changed."""
+        changed = set()
+        for parameter in parameters:
+            key = id(parameter)
+            if self.changed(parameter):
+                self._final[key] = False
+                changed.add(key)
+            elif key in self._seen and key not in self._final:
+                # Writes through ``.data``, and copies from a GPU, show in the values only.
+                then, now = self._norms.get(key), _norm(parameter)
+                if then is None or now is None or bool(then.isfinite()):
+                    same = then is None or now is None or bool(then == now)
+                    self._final[key] = same and not _is_offloaded(parameter)
+        self._norms.clear()
+        return changed
+
+    def is_late(self, parameter: torch.Tensor) -> bool:
+        """Whether its gradient has been seen to change after its hook."""
+        return not self._final.get(id(parameter), True)
+
+    def forget_pass(self) -> None:
+        """The gradients of this pass have been reduced, or its backward has raised."""
+        self._seen.clear()
+        self._norms.clear()
+
+    def drop(self, ids: set[int]) -> None:
+        """Forget these parameters; an id may be another one's later."""
+        for key in ids:
+            self._final.pop(key, None)
+            self._aliases.pop(key, None)
+
+
+def changed_while_reduced(name: str) -> ConfigError:
+    """The error for a gradient that has changed after Horovod was given it."""
+    return ConfigError(
+        f"the gradient of {name!r} has changed during backward while it was being averaged, which "
+        "it did not in earlier steps, so it is wrong now. Likely causes: a block that is used a "
+        "varying number of times inside re-entrant checkpoints (pass use_reentrant=False), a "
+        "backward() inside backward, or a hook that edits p.grad in some steps (return the new "
+        "gradient from a p.register_hook function, or edit it after backward)."
+    )
+
+
+def _norm(parameter: torch.Tensor) -> torch.Tensor | None:
+    gradient = parameter.grad
+    if gradient is None or gradient.layout != torch.strided:
+        return None
+    norm: torch.Tensor = torch.linalg.vector_norm(local(gradient).detach())
+    return norm
+
+
+def _is_offloaded(parameter: torch.Tensor) -> bool:
+    """FSDP's copy to the host may have ended in time by chance, in the pass that was compared."""
+    mesh = getattr(parameter, "device_mesh", None) if is_dtensor(parameter) else None
+    return mesh is not None and mesh.device_type != local(parameter).device.type

@@ -1,0 +1,243 @@
+"""What a reduction knows of gradients: which travel together, which are averaged and weighed."""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from gossip_hvd.failures.waits import Facts
+from gossip_hvd.torch.core.operations import compat
+from gossip_hvd.torch.core.operations.backend import horovod, watched
+from gossip_hvd.torch.core.operations.dtensors import is_dtensor
+from gossip_hvd.torch.core.reduction import sparse
+
+Named = tuple[str, torch.Tensor]
+Names = Mapping[torch.Tensor, str]
+
+BUNDLE = 1 << 20
+"""Bytes of neighbouring gradients that one operation reduces: each operation costs a hook's time
+and Horovod's, and a large one would start late."""
+
+BUCKET = 25 << 20
+"""The same under ``attach``, which has DDP's bucket size: gloo and NCCL fuse no operations."""
+
+FEWEST_BUCKETS = 8
+"""Into so many operations a smaller model is cut if its rounds start during backward."""
+
+
+@dataclass
+class Bundle:
+    """Parameters whose gradients are reduced by one Horovod operation.
+
+    Attributes:
+        asked: whether the user wants just these together.
+        launched: while it is under way, what each operation reduces.
+    """
+
+    members: list[Named]
+    asked: bool = False
+    ready: set[int] = field(default_factory=set)
+    launched: list[Launched] = field(default_factory=list)
+
+
+@dataclass
+class Launched:
+    """One operation under way.
+
+    Attributes:
+        handles: Horovod's; indices and values of a sparse gradient have one each, and a node of
+            one rank has none.
+        members: whose gradients it reduces.
+        prepared: of each, what is reduced in place and how it was compressed.
+        collected: whether its results are in ``grad``.
+        error: what it has raised during backward.
+    """
+
+    handles: tuple[Any, ...]
+    members: list[Named]
+    prepared: list[tuple[torch.Tensor, Any]]
+    collected: bool = False
+    error: Exception | None = None
+    _results: list[Any] | None = None
+    _lock: threading.Lock = field(default_factory=threading.Lock)  # A handle gives its result once.
+
+    def orders_streams(self) -> bool:
+        """Return whether a GPU's stream can wait for it while the host goes on, as with NCCL."""
+        orders = getattr(horovod, "orders_streams", None) if self.handles else None
+        return bool(orders and orders(self.prepared[0][0]))  # Horovod's own wait blocks the host.
+
+    def has_ended(self, *, in_stream: bool = False) -> bool:
+        """Whether it has succeeded; this never waits, and any thread may ask about CPU tensors.
+
+        Args:
+            in_stream: let the current stream wait for it instead; see ``orders_streams``.
+        """
+        if self._results is None and self.error is None and self._lock.acquire(blocking=False):
+            try:
+                if self._results is None and (in_stream or all(map(horovod.poll, self.handles))):
+                    self._results = [*map(horovod.synchronize, self.handles)]
+            except Exception as error:
+                self.error = error
+            finally:
+                self._lock.release()
+        return self._results is not None
+
+    def wait(self, facts: Callable[[], Facts]) -> list[Any]:
+        """What the handles give; ``facts`` says who waits for whom."""
+        with self._lock:
+            if self.error is not None:
+                raise self.error
+            if self._results is None:
+                self._results = [watched(handle, facts) for handle in self.handles]
+            return self._results
+
+
+def bundles_of(
+    named: Sequence[Named], groups: Sequence[Sequence[str]], nbytes: int
+) -> list[Bundle]:
+    """The user's groups, and all other parameters by neighbours of one dtype and device.
+
+    Neighbours share a bundle up to ``nbytes``. Frozen ones are by themselves: they would hold the
+    others back. So is each DTensor, whose gradient PyTorch reduces.
+    """
+    sharded = [Bundle([one]) for one in named if is_dtensor(one[1])]
+    named = [one for one in named if not is_dtensor(one[1])]
+    by_name = dict(named)
+    groups = [rest for group in groups if (rest := [name for name in group if name in by_name])]
+    bundles = [Bundle([(name, by_name[name]) for name in group], True) for group in groups]
+    grouped = {name for group in groups for name in group}
+    kind: object = None
+    room = 0
+    for name, parameter in sorted(named, key=lambda one: not one[1].requires_grad):
+        if name in grouped:
+            continue
+        before, kind = kind, (parameter.dtype, parameter.device, parameter.requires_grad)
+        room -= parameter.numel() * parameter.element_size()
+        if room < 0 or kind != before:
+            bundles.append(Bundle([]))
+            room = nbytes - parameter.numel() * parameter.element_size()
+        bundles[-1].members.append((name, parameter))
+    return bundles + sharded
+
+
+def gradients_of(members: Sequence[Named]) -> str:
+    """Which gradients these are, for a sentence."""
+    first, last = members[0][0], members[-1][0]
+    return f"gradient of {first!r}" if first == last else f"gradients of {first!r} to {last!r}"
+
+
+class AveragedGradients:
+    """What reductions have left in ``grad``, by the id of its parameter.
+
+    A program may change ``grad`` at any time: a penalty of its own, a parameter outside the graph,
+    an accumulated pass. A tensor that a reduction has left there is recognised; any other is new.
+
+    Args:
+        scales: says whether each gradient is multiplied by a factor, once.
+
+    Attributes:
+        weighed: parameters whose gradient has been multiplied, or whose hook has done so.
+        absent: parameters that this rank had no gradient of.
+        grown: whether a backward pass has added to them without averaging.
+    """
+
+    def __init__(self, scales: Callable[[], bool]) -> None:
+        self._scales = scales
+        self.weighed: set[int] = set()
+        self.absent: set[int] = set()
+        self.grown = False
+        self._left: dict[int, weakref.ref[torch.Tensor]] = {}
+        self._stepped: dict[int, tuple[weakref.ref[torch.Tensor], int]] = {}
+
+    @property
+    def any(self) -> bool:
+        """Whether there is any; a node of one rank usually has none, and need not look for them."""
+        return bool(self._left) or self.grown
+
+    def leave(self, key: int, gradient: torch.Tensor) -> None:
+        """A reduction has left this tensor."""
+        self.grown = False
+        self._left[key] = weakref.ref(gradient)
+        if key in self.absent:
+            self.absent.remove(key)
+            # No rank of the node had one, so one that the program sets later is new.
+            if self._scales() and sparse.is_zero(gradient):
+                self.weighed.discard(key)
+
+    def replaced(self, parameters: Iterable[torch.Tensor]) -> bool:
+        """Whether the program has put another gradient in the place of any of these."""
+        left = self._left
+        return any(
+            (gradient := p.grad) is not None and id(p) in left and left[id(p)]() is not gradient
+            for p in parameters
+        )
+
+    def stepped(self) -> None:
+        """The optimizer has used the gradients; a second step may use the same ones."""
+        self.grown = False
+        self._stepped.clear()
+        if self._scales():
+            for key, left in self._left.items():
+                if (gradient := left()) is not None:
+                    self._stepped[key] = left, gradient._version
+        self.weighed.clear()
+
+    def clear(self) -> None:
+        """All gradients to come are new."""
+        self.grown = False
+        self._left.clear()
+        self._stepped.clear()
+        self.weighed.clear()
+        self.absent.clear()
+
+    def drop(self, ids: set[int]) -> None:
+        """Forget these parameters; an id may be another one's later."""
+        self.weighed -= ids
+        self.absent -= ids
+        for known in (self._left, self._stepped):
+            for key in ids & known.keys():
+                del known[key]
+
+    def is_weighed(self, key: int, gradient: torch.Tensor) -> bool:
+        """Whether this gradient has been multiplied already."""
+        if key in self.weighed or not self._scales():
+            return True
+        if key not in self._stepped:
+            return False
+        stepped, version = self._stepped[key]
+        return stepped() is gradient and version == gradient._version
+
+
+class Weighing:
+    """Multiplies what backward adds to a parameter's ``grad``, and nothing else.
+
+    A hook on the parameter itself would also change what ``torch.autograd.grad`` returns.
+
+    Args:
+        parameter: it requires a gradient.
+        scale: gives the factor.
+        known: the parameter's id is added to it when a gradient has been multiplied.
+    """
+
+    def __init__(
+        self, parameter: torch.Tensor, scale: Callable[[], float], known: set[int]
+    ) -> None:
+        key = id(parameter)
+
+        def weigh(gradients: Sequence[torch.Tensor | None]) -> tuple[torch.Tensor | None, ...]:
+            known.add(key)
+            factor = scale()
+            return tuple(one if one is None or factor == 1.0 else one * factor for one in gradients)
+
+        # Whoever hooks this node must keep it, since the parameter does not.
+        self._node = compat.accumulator_of(parameter)
+        self._hook = self._node.register_prehook(weigh)
+
+    def remove(self) -> None:
+        """Multiply no more."""
+        self._hook.remove()

@@ -1,0 +1,132 @@
+"""Which ranks average their gradients and how, and the mean of the losses that they report."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.engine.backward import why_it_blocks
+from gossip_hvd.engine.choice import AUTO
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.failures.waits import Calls, Facts
+from gossip_hvd.methods import Method
+from gossip_hvd.methods.plan import BACKWARD
+from gossip_hvd.torch.core.operations.backend import horovod, watched
+
+
+@dataclass(frozen=True)
+class ReductionOptions:
+    """Horovod's own arguments, with Horovod's meaning, inside the node; the last two are DDP's."""
+
+    compression: Any
+    backward_passes_per_step: int
+    op: Any
+    gradient_predivide_factor: float = 1.0
+    sparse_as_dense: bool = False
+    groups: tuple[tuple[str, ...], ...] = ()
+    as_ddp: bool = False
+    find_unused_parameters: bool = False
+
+    @property
+    def arithmetic(self) -> dict[str, Any]:
+        """What Horovod's ``allreduce`` is to compute, as its arguments."""
+        factor = self.gradient_predivide_factor if self.op == horovod.Average else 1.0
+        return {"op": self.op, "prescale_factor": 1.0 / factor, "postscale_factor": factor}
+
+
+def may_overlap(method: Method, options: EngineOptions) -> bool:
+    """Return whether rounds may start during backward."""
+    return options.timing in (BACKWARD, AUTO) and not why_it_blocks(method)
+
+
+class Reducers:
+    """The ranks of this node, or all ranks where Horovod averages over the world.
+
+    Attributes:
+        process_set: Horovod's; None for a node of one rank, which has nothing to reduce.
+        weight: of this rank's samples.
+        sharded: whether PyTorch reduces some of the gradients.
+        shard_set: Horovod's set of this site's ranks with the same shards; None if there is one.
+        overlaps: whether rounds may start during backward, as soon as gradients are averaged.
+        prefix: makes operation names unique among optimizers.
+        calls: counts the reductions, for the watch.
+    """
+
+    def __init__(self, model: Model, op: Any) -> None:
+        session = self._session = model.session
+        self._ranks: Sequence[int] = session.node_ranks
+        self.process_set = session.process_sets["torch"]
+        summed = op == horovod.Sum
+        self._of_node = functools.partial(model.gradient_scale, summed=summed)
+        self._fixed = None if session.scale_changes(summed=summed) else self._of_node()
+        self.weight = session.sample_weight
+        self.sharded, self.shard_set = model.sharded, session.shard_set
+        if model.delegated:
+            self._ranks = range(session.world.size)
+            self.process_set = horovod.global_process_set
+        self.overlaps = may_overlap(model.method, model.options) and not session.stays_alone
+        self.prefix, self.calls = model.key, Calls(f"{model.key} gradients")
+        session.watch.activity.calls.add(self.calls)
+
+    def scale(self) -> float:
+        """What this rank's gradients are multiplied by now; see ``Model.gradient_scale``."""
+        return (self._fixed or self._of_node()) * self.weight.value
+
+    def scales(self) -> bool:
+        """Whether that may be other than 1."""
+        return self._fixed != 1.0 or bool(self.weight.user)
+
+    def refuse_weights(self) -> None:
+        """Raise ConfigError if ranks have weights of their own, which FSDP would not respect."""
+        if self.sharded and self.weight.user:
+            raise ConfigError(
+                f"{self.weight.user} does not work with a sharded model, whose gradients PyTorch "
+                "averages before they can be weighted. Give all ranks batches of one size."
+            )
+
+    def backward_ended(self) -> None:
+        """This rank has computed its gradients."""
+        self.weight.backward_ended(self._session.reports)
+
+    def awaited(self, what: str) -> Facts:
+        """Describe a wait of this rank for the others."""
+        return self._session.waits_for(self._ranks, what, calls=self.calls)
+
+
+class NodeLoss:
+    """One model's loss on the way from its ranks to their node.
+
+    It is reduced beside the gradients, so that a rank which is out of data, and takes part in every
+    reduction, takes part in this one too; it counts for nothing, as one that reported nothing.
+    """
+
+    def __init__(self, reducers: Reducers) -> None:
+        self._reducers, self._name = reducers, f"{reducers.prefix}.loss"
+        self._total = torch.zeros(2, dtype=torch.float64, device="cpu")
+        self._handle: int | None = None
+
+    def report(self, loss: float | torch.Tensor) -> None:
+        """Keep this rank's for the next reduction; a later one takes its place."""
+        self._total = torch.ones(2, dtype=torch.float64, device="cpu")
+        self._total[0] = torch.as_tensor(loss, dtype=torch.float64, device="cpu").detach()
+
+    def begin(self) -> None:
+        """Start to reduce what has been reported."""
+        if self._reducers.process_set is not None:
+            how = {"op": horovod.Sum, "process_set": self._reducers.process_set}
+            self._handle = horovod.allreduce_async_(self._total, name=self._name, **how)
+
+    def mean(self) -> float | None:
+        """Wait; None where no rank of the node has reported a loss since the last time."""
+        if self._handle is not None:
+            watched(self._handle, lambda: self._reducers.awaited("reduce the loss"))
+            self._handle = None
+        total, ranks = self._total.tolist()
+        self._total = torch.zeros_like(self._total)
+        return total / ranks if ranks else None

@@ -1,0 +1,549 @@
+"""Average a node's gradients with Horovod while backward runs, and say when that is complete."""
+
+from __future__ import annotations
+
+import functools
+import sys
+import threading
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, Protocol, cast
+
+import torch
+
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.failures.waits import Facts
+from gossip_hvd.torch.core.device import cuda
+from gossip_hvd.torch.core.hooks.outermost import at_end_of_backward
+from gossip_hvd.torch.core.hooks.wrapped import weakly
+from gossip_hvd.torch.core.operations import compat
+from gossip_hvd.torch.core.operations.backend import countable, watched
+from gossip_hvd.torch.core.operations.backend import horovod as hvd
+from gossip_hvd.torch.core.operations.dtensors import is_dtensor, local
+from gossip_hvd.torch.core.reduction import sparse
+from gossip_hvd.torch.core.reduction.final_gradients import FinalGradients, changed_while_reduced
+from gossip_hvd.torch.core.reduction.gradients import (
+    BUCKET,
+    BUNDLE,
+    FEWEST_BUCKETS,
+    AveragedGradients,
+    Bundle,
+    Launched,
+    Named,
+    Weighing,
+    bundles_of,
+    gradients_of,
+)
+from gossip_hvd.torch.core.reduction.reducers import Reducers, ReductionOptions
+
+NATIVE = {torch.float16, torch.float32, torch.float64}
+PAUSED = sys.maxsize
+"""As a number of backward passes to wait for: the reduction is paused."""
+
+
+class Listener(Protocol):
+    """Is told when a reduction begins and ends."""
+
+    def begins(self) -> None:
+        """A backward pass begins that ends with a reduction."""
+
+    def ready(self, parameters: Sequence[torch.Tensor], averaged: Callable[[], bool]) -> None:
+        """These gradients are the node's once ``averaged()``; in the order in which they began."""
+
+    def reducing(self) -> None:
+        """This rank's part of a reduction is under way; before any wait."""
+
+    def reduced(self) -> None:
+        """All gradients have been averaged over the node."""
+
+
+class NodeReduction:
+    """Hooks on parameters that reduce gradients as they appear.
+
+    Args:
+        named: every parameter with a name unique in the model, equal on all ranks.
+        options: Horovod's.
+        reducers: the ranks that take part.
+        listener: is told of every reduction, as long as somebody else keeps it.
+
+    Gradients are weighed as backward computes them, so that what was reduced before and is still
+    in ``grad`` is not weighed again; those that no hook has seen are weighed when they are reduced.
+
+    Attributes:
+        passes: backward passes that a reduction waits for.
+        hooked: by parameter, the handle of the hook that reduces its gradient.
+        weighing: by parameter, the handle of the hook that scales its gradient.
+    """
+
+    def __init__(
+        self,
+        named: Sequence[Named],
+        options: ReductionOptions,
+        reducers: Reducers,
+        listener: Listener,
+    ) -> None:
+        self.options, self._reducers = options, reducers
+        self._process_set = reducers.process_set
+        self._arguments = options.arithmetic
+        self._reduced: dict[int, torch.Tensor] = {}
+        self._averaged = AveragedGradients(reducers.scales)
+        self._final = FinalGradients()
+        self._complete = False  # whether what is in ``grad`` has been reduced
+        self.passes = options.backward_passes_per_step
+        self._listener = weakref.ref(listener)  # it keeps this
+        self._bundles = bundles_of(named, options.groups, self._bundle_bytes(named))
+        self._bundle_of = {id(p): b for b in self._bundles for _, p in b.members}
+        self._unhooked = [p for _, p in named]
+        self.hooked: dict[int, Any] = {}
+        self.weighing: dict[int, Any] = {}
+        self._done_passes, self._in_hook = 0, threading.Lock()
+        self._sparse: dict[int, int] = {}  # by parameter, the sparse dimensions of its gradient
+        # Whose gradient may yet turn out to be sparse: no rank of the node has had one.
+        self._unknown: set[int] = set()
+        self._under_way: deque[Launched] = deque()
+        self._begun = False  # whether the listener knows of this reduction
+        self._ending: Callable[[], object | None] = lambda: None
+        self._ends_last = reducers.sharded  # whether PyTorch ends a reduction of its own before
+        self.hook_new()
+        reducers.weight.hooked.add(self)
+
+    def _bundle_bytes(self, named: Sequence[Named]) -> int:
+        """Return how many bytes of gradients one operation reduces at most."""
+        if self._process_set is None or not self.options.as_ddp:
+            return BUNDLE
+        if not self._reducers.overlaps:
+            return BUCKET
+        total = sum(p.numel() * p.element_size() for _, p in named)
+        return min(max(BUNDLE, total // FEWEST_BUCKETS), BUCKET)
+
+    def add(self, named: Sequence[Named]) -> None:
+        """Reduce the gradients of these parameters too, from now on."""
+        for entry in named:
+            bundle = Bundle([entry])
+            self._bundles.append(bundle)
+            self._bundle_of[id(entry[1])] = bundle
+            self._unhooked.append(entry[1])
+        self.hook_new()
+
+    def hook_new(self) -> None:
+        """Hook parameters that want gradients and have no hook yet; cheap to call often."""
+        new = {id(p): p for p in self._unhooked if p.requires_grad}
+        if self._process_set is not None and not self.options.sparse_as_dense:
+            self._unknown.update(key for key, p in new.items() if not is_dtensor(p))
+        for key, p in new.items():
+            self.hooked[key] = compat.after_accumulating(p, weakly(self._on_gradient))
+        if self._reducers.scales() and len(self.weighing) < len(self.hooked):
+            self._reducers.refuse_weights()
+            for _, p in (member for bundle in self._bundles for member in bundle.members):
+                if p.requires_grad and id(p) not in self.weighing and not is_dtensor(p):
+                    self.weighing[id(p)] = Weighing(p, self._reducers.scale, self._averaged.weighed)
+        self._unhooked = [p for p in self._unhooked if id(p) not in self.hooked]
+
+    def drop(self, ids: set[int]) -> None:
+        """Leave these parameters alone from now on."""
+        self._forget()
+        self._averaged.drop(ids)
+        self._final.drop(ids)
+        for bundle in self._bundles:
+            bundle.members = [(n, p) for n, p in bundle.members if id(p) not in ids]
+        self._bundles = [bundle for bundle in self._bundles if bundle.members]
+        self._unhooked = [p for p in self._unhooked if id(p) not in ids]
+        self._unknown -= ids
+        for hooks in (self.hooked, self.weighing):
+            for key in ids & hooks.keys():
+                hooks.pop(key).remove()
+
+    def await_passes(self, passes: int | None = None) -> None:
+        """Count backward passes from 0 again; up to another number, where one is given."""
+        self.passes, self._done_passes = passes or self.passes, 0
+
+    def synchronize(self, *, again: bool = True) -> None:
+        """Reduce the gradients that no backward has reduced, as Horovod's ``synchronize`` does.
+
+        There are some after fewer backward passes than a reduction waits for, as at the end of an
+        epoch (they are not rescaled), and where the program has computed gradients by itself.
+        While the reduction is paused, nothing happens.
+
+        Args:
+            again: whether to average once more the gradients that the program has replaced since;
+                False if a rank of the node has joined.
+        """
+        if self.passes == PAUSED:
+            return
+        if 0 < self._done_passes < self.passes or not self._complete:
+            self._reduce()
+        elif again and self._averaged.any:
+            self._average_replaced()
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Backward passes inside accumulate gradients and count for nothing else."""
+        passes, done = self.passes, self._done_passes
+        self.passes = PAUSED
+        try:
+            yield
+        finally:
+            self.passes, self._done_passes = passes, done
+
+    def used(self, *, cleared: bool = False) -> None:
+        """The optimizer has stepped or cleared its gradients: the next ones are new."""
+        self._reduced.clear()
+        self._averaged.clear() if cleared else self._averaged.stepped()
+        self._complete = False
+
+    def follow(self) -> None:
+        """Take part in one reduction without data: with gradients of zero."""
+        for bundle in self._bundles:
+            for _, parameter in bundle.members:
+                if parameter.requires_grad:
+                    parameter.grad = self._zeros(parameter)
+        self._done_passes = self.passes - 1
+        self._at_end_of_backward()
+
+    def _on_gradient(self, parameter: torch.Tensor) -> None:
+        # A model on several devices, or partly on the CPU, has a backward thread for each.
+        with self._in_hook:
+            self._take_gradient(parameter)
+
+    def _take_gradient(self, parameter: torch.Tensor) -> None:
+        if parameter.is_cuda:
+            cuda.order_gradient(parameter.device)
+        if self._ending() is None:
+            # Runs once all gradients of this backward exist, as in PyTorch's own DDP. It belongs
+            # to the backward: where that raises it is gone, and what had begun is forgotten.
+            self._forget()
+            ending = functools.partial(self._at_end_of_backward)
+            self._ending = weakref.ref(ending)
+            # FSDP and DDP end their reductions in such a function, which may be queued later.
+            last = functools.partial(at_end_of_backward, ending)
+            at_end_of_backward(last if self._ends_last else ending)
+        if is_dtensor(parameter):  # It is weighed as a whole: the factor's mean over nodes is 1.
+            self._averaged.weighed.discard(id(parameter))
+        if self._done_passes + 1 < self.passes:
+            return
+        bundle = self._bundle_of[id(parameter)]
+        if self._final.arrived(parameter) and self._is_last_hook(parameter):
+            bundle.ready.add(id(parameter))
+        elif not bundle.launched:
+            bundle.ready.discard(id(parameter))
+        elif is_dtensor(parameter.grad):  # FSDP has added to it; a round may have read it.
+            compat.increment_versions([parameter.grad])
+        complete = len(bundle.ready) == len(bundle.members)
+        if is_dtensor(parameter) and (self._reducers.shard_set or self._reducers.scales()):
+            complete = False  # FSDP may add to it again after it has been weighed or sent.
+        if complete and not bundle.launched and not bundle.ready & self._unknown:
+            self._launch_early(bundle)
+        self._announce(wait=False)
+
+    def _launch_early(self, bundle: Bundle) -> None:
+        """These gradients are complete during backward."""
+        self._launch(bundle)
+
+    def _is_last_hook(self, parameter: torch.Tensor) -> bool:
+        """Whether no hook of the program follows, which may read or change the gradient."""
+        return compat.is_last(parameter, self.hooked.get(id(parameter)))
+
+    def _is_late(self, parameter: torch.Tensor) -> bool:
+        """Whether its gradient is not final before backward ends."""
+        return self._final.is_late(parameter) or not self._is_last_hook(parameter)
+
+    def _announce(self, *, wait: bool) -> None:
+        """Tell the listener which gradients are averaged; the order depends on no timing."""
+        listener, under_way = self._listener(), self._under_way
+        if listener is None:
+            return
+        if not self._begun:
+            self._begun = True
+            listener.begins()
+        while under_way:
+            launched, newest = under_way[0], under_way[-1]
+            # Hooks run ahead of a GPU, so they would hardly ever find an operation complete. The
+            # host waits for the newest one only, which names a stalled peer.
+            in_stream = launched is not newest and launched.orders_streams()
+            in_stream = in_stream and newest.orders_streams()
+            try:
+                if wait or (launched.error is None and launched.has_ended(in_stream=in_stream)):
+                    self._collect(launched)
+                elif not self._is_in_place(launched):
+                    return
+            except Exception as error:
+                if wait:
+                    raise
+                # Every rank must start all operations, whenever it learns that one has failed.
+                launched.error = error
+                return
+            under_way.popleft()
+            final = [p for _, p in launched.members if not self._is_late(p)]
+            listener.ready(final, launched.has_ended)
+
+    def _is_in_place(self, launched: Launched) -> bool:
+        """Whether its result can be sent when it arrives, without waiting for the next hook.
+
+        On a GPU the hooks run ahead of the device, and the result belongs to the program's stream.
+        """
+        return launched.error is None and all(
+            tensor is parameter.grad and tensor.is_cpu and id(parameter) not in self._sparse
+            for (_, parameter), (tensor, _) in zip(launched.members, launched.prepared, strict=True)
+        )
+
+    def _forget(self) -> None:
+        """Drop what a backward that raised has left behind."""
+        self._begun = False
+        self._final.forget_pass()
+        for launched in self._taken():
+            if not launched.collected and launched.error is None:
+                self._wait(launched)
+
+    def _at_end_of_backward(self) -> None:
+        self._ending = lambda: None
+        self._done_passes += 1
+        self._reducers.backward_ended()
+        if self._done_passes >= self.passes:
+            self._reduce()
+        else:
+            self._averaged.grown = self._complete and self._process_set is not None
+
+    def _reduce(self) -> None:
+        """Reduce every gradient, those under way included, and wait."""
+        self._done_passes = 0
+        self.hook_new()
+        changed = self._final.learn(p for bundle in self._bundles for _, p in bundle.members)
+        asked = self._ask_kinds()
+        self._launch_rest(but=self._unknown)
+        if (listener := self._listener()) is not None:
+            listener.reducing()
+        if asked is not None:
+            self._learn_kinds(*asked)
+            self._launch_rest(but=set())
+        self._announce(wait=True)
+        self._begun = False
+        for launched in self._taken():
+            self._finish(launched)
+            if changed:  # perhaps after its result had been collected
+                self._require_unchanged(launched)
+        self._final.forget_pass()
+        self._complete = True
+        if (listener := self._listener()) is not None:
+            listener.reduced()
+
+    def _average_replaced(self) -> None:
+        """Average again, if averaged gradients have grown, or the program has replaced them.
+
+        Those computed from averaged ones are equal in the node, and stay as they are. It is no
+        further round: other nodes count what ``_reduce`` does.
+        """
+        members = [p for bundle in self._bundles for _, p in bundle.members]
+        replaced = self.options.op == hvd.Average and self._averaged.replaced(members)
+        if not (replaced or self._averaged.grown):
+            return
+        dropped = [p for p in members if p.grad is None]
+        self._launch_rest(but=set())
+        for launched in self._taken():
+            self._finish(launched)
+        self._final.forget_pass()
+        for parameter in dropped:
+            parameter.grad = None
+
+    def _launch_rest(self, but: set[int]) -> None:
+        """Start what backward has not started, except where one of these parameters is."""
+        for bundle in self._waiting(but):
+            self._launch(bundle)
+
+    def _waiting(self, but: set[int]) -> Iterator[Bundle]:
+        for bundle in self._bundles:
+            wanted = {id(p) for _, p in bundle.members if p.requires_grad}
+            if wanted and not wanted & but and not bundle.launched:
+                yield bundle
+
+    def _ask_kinds(self) -> tuple[list[Named], torch.Tensor, Any] | None:
+        """Begin to learn which gradients are sparse, together with the node's other ranks.
+
+        A rank whose batch has not touched an embedding cannot know it, and must reduce rows too.
+
+        Returns:
+            The parameters, the greatest kind of each over the node, and Horovod's handle; None
+            where all kinds are known.
+        """
+        if not self._unknown:
+            return None
+        members = [entry for bundle in self._bundles for entry in bundle.members]
+        asked = [(n, p) for n, p in members if p.requires_grad and id(p) in self._unknown]
+        if not asked:
+            return None
+        mine = [sparse.kind_of(p.grad) for _, p in asked]
+        kinds = torch.tensor(mine, dtype=torch.int32, device="cpu")
+        how = {"op": hvd.Max, "process_set": self._process_set}
+        return (
+            asked,
+            kinds,
+            hvd.allreduce_async_(kinds, name=f"{self._reducers.prefix}.kinds", **how),
+        )
+
+    def _learn_kinds(self, asked: list[Named], kinds: torch.Tensor, handle: Any) -> None:
+        watched(handle, functools.partial(self._facts, asked))
+        for (_, parameter), kind in zip(asked, kinds.tolist(), strict=True):
+            key = id(parameter)
+            if kind > sparse.DENSE:
+                self._sparse[key] = kind - sparse.DENSE
+            if kind:
+                self._unknown.discard(key)
+
+    def _taken(self) -> Iterator[Launched]:
+        """What is under way, forgotten one by one: a wait that raises is not tried again."""
+        self._under_way.clear()
+        for bundle in self._bundles:
+            bundle.ready.clear()
+            while bundle.launched:
+                yield bundle.launched.pop(0)
+
+    def _launch(self, bundle: Bundle) -> None:
+        """Start to reduce; a gradient that this rank did not compute counts as zero."""
+        members = [(n, p) for n, p in bundle.members if p.requires_grad]
+        prepared = [self._prepare(*member) for member in members]
+        for _, parameter in members:
+            self._final.accept(parameter)
+        if any(tensor.is_sparse for tensor, _ in prepared):
+            parts = [([member], [one]) for member, one in zip(members, prepared, strict=True)]
+        else:
+            parts = [(members, prepared)]
+        for part in parts:
+            bundle.launched.append(Launched(self._begin(*part), *part))
+            self._under_way.append(bundle.launched[-1])
+
+    def _begin(
+        self, members: list[Named], prepared: list[tuple[torch.Tensor, Any]]
+    ) -> tuple[Any, ...]:
+        """Hand gradients to Horovod; returns its handles."""
+        if (ranks := self._set_of(members[0][1])) is None:
+            return ()
+        name, tensor = f"{self._reducers.prefix}.{members[0][0]}", prepared[0][0]
+        if tensor.is_sparse:
+            return sparse.begin(tensor, name, self._process_set)
+        # With version counters of their own, so that only the program's writes count as changes.
+        tensors = [tensor.data for tensor, _ in prepared]
+        how = {**self._arguments, "process_set": ranks}
+        if len(tensors) == 1:
+            return (hvd.allreduce_async_(tensors[0], name=name, **how),)
+        return (hvd.grouped_allreduce_async_(tensors, name=name, **how),)
+
+    def _set_of(self, parameter: torch.Tensor) -> Any:
+        """Horovod's set of the ranks that average this gradient; None if nobody else has it."""
+        if not is_dtensor(parameter):
+            return self._process_set
+        return self._reducers.shard_set if local(parameter).numel() else None
+
+    def _prepare(self, name: str, parameter: torch.Tensor) -> tuple[torch.Tensor, Any]:
+        """What Horovod reduces in place for one gradient."""
+        gradient = self._gradient(name, parameter)
+        if gradient.is_sparse:
+            bundle = self._bundle_of[id(parameter)]
+            if bundle.asked and len(bundle.members) > 1:
+                raise ValueError(
+                    f"the gradient of {name!r} is sparse, which a group cannot hold: leave it out "
+                    "of groups, or pass sparse_as_dense=True to DistributedOptimizer."
+                )
+            return gradient, None
+        if is_dtensor(parameter) and cast(Any, gradient).placements != parameter.placements:
+            # Partial sums, as under sequence parallelism; the optimizer would reduce them.
+            with torch.no_grad():
+                gradient = cast(Any, gradient).redistribute(placements=parameter.placements)
+            parameter.grad = gradient
+        if self._set_of(parameter) is None:
+            return gradient, None
+        gradient = local(gradient)
+        tensor = torch.view_as_real(gradient) if gradient.is_complex() else gradient
+        sums_bfloat16 = getattr(hvd, "sums_bfloat16", None)  # Horovod itself does not.
+        if tensor.dtype not in NATIVE and not (sums_bfloat16 and sums_bfloat16(tensor)):
+            tensor = tensor.float()
+        compressed, context = self.options.compression.compress(tensor)
+        return countable(compressed, "the gradient of", name).contiguous(), context
+
+    def _gradient(self, name: str, parameter: torch.Tensor) -> torch.Tensor:
+        """The gradient, weighed, and sparse where those of the node are."""
+        key, gradient = id(parameter), parameter.grad
+        if gradient is None:
+            gradient = parameter.grad = self._zeros(parameter)
+            self._averaged.absent.add(key)
+        elif not (gradient.is_sparse or gradient.is_contiguous()) and 0 in gradient.stride():
+            # Such as ``autograd.grad`` of a sum: one number for many, which cannot be changed.
+            gradient = parameter.grad = gradient.contiguous()
+        if self._reduced.get(key) is gradient:
+            raise ConfigError(
+                f"the gradient of {name!r} was summed already and has grown since: a second sum "
+                "would count its first part twice. Pass backward_passes_per_step to "
+                "DistributedOptimizer to accumulate several passes, and clear gradients by "
+                "optimizer.zero_grad()."
+            )
+        if not self._averaged.is_weighed(key, gradient):
+            with torch.no_grad():
+                gradient.mul_(self._reducers.scale())
+            self._averaged.weighed.add(key)
+        if gradient.is_sparse:
+            self._sparse[key] = gradient.sparse_dim()
+        if gradient.is_sparse and self.options.sparse_as_dense:
+            gradient = parameter.grad = gradient.to_dense()
+        elif not gradient.is_sparse and key in self._sparse and not self.options.sparse_as_dense:
+            gradient = parameter.grad = gradient.to_sparse(self._sparse[key])
+        return gradient
+
+    def _collect(self, launched: Launched) -> None:
+        """Wait for an operation, and put its results into ``grad``."""
+        if launched.error is not None:
+            raise launched.error
+        if launched.collected:
+            return
+        launched.collected = True
+        results = self._wait(launched)
+        self._require_unchanged(launched)
+        for (_, parameter), (tensor, context) in zip(
+            launched.members, launched.prepared, strict=True
+        ):
+            gradient: Any = parameter.grad
+            if launched.handles and tensor.is_sparse:
+                indices, values = results
+                divisor = self._process_set.size() if self.options.op == hvd.Average else 1
+                gradient = parameter.grad = sparse.added(indices, values, divisor, parameter)
+            elif launched.handles and tensor is not gradient:
+                shard = local(gradient)
+                target = torch.view_as_real(shard) if shard.is_complex() else shard
+                result = self.options.compression.decompress(tensor, context)
+                if result.data_ptr() != target.data_ptr():
+                    target.copy_(result)
+            dims = self._sparse.get(id(parameter))
+            if dims is not None and gradient is not None and not gradient.is_sparse:
+                # The optimizer may know no other kind.
+                parameter.grad = gradient.to_sparse(dims)
+            if launched.handles or dims is not None:
+                self._final.accept(parameter)
+
+    def _require_unchanged(self, launched: Launched) -> None:
+        """Raise ConfigError if the program has written to a gradient that Horovod was given."""
+        for name, parameter in launched.members if launched.handles else ():
+            if self._final.changed(parameter):
+                raise changed_while_reduced(name)
+
+    def _finish(self, launched: Launched) -> None:
+        self._collect(launched)
+        for _, parameter in launched.members:
+            gradient: Any = parameter.grad
+            if self.options.op == hvd.Sum:
+                self._reduced[id(parameter)] = gradient
+            if self._process_set is not None or self._reducers.scales():
+                self._averaged.leave(id(parameter), gradient)
+
+    def _zeros(self, parameter: torch.Tensor) -> torch.Tensor:
+        """A gradient of zero, of the kind that the others have."""
+        dims = self._sparse.get(id(parameter))
+        if dims is None or self.options.sparse_as_dense:
+            return torch.zeros_like(parameter)
+        return sparse.nothing(parameter, dims)
+
+    def _wait(self, launched: Launched) -> list[Any]:
+        """What the handles give."""
+        return launched.wait(functools.partial(self._facts, launched.members))
+
+    def _facts(self, members: Sequence[Named]) -> Facts:
+        """Who waits for whom; asked for only where there is something to wait for."""
+        return self._reducers.awaited(f"average the {gradients_of(members)}")

@@ -1,0 +1,136 @@
+"""Checks an optimizer and gives it its gossip, for ``DistributedOptimizer`` and for ``attach``."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+import torch
+
+from gossip_hvd.adapter.options import choose
+from gossip_hvd.advice import advise_for_attach
+from gossip_hvd.buffer.blocks import Segments
+from gossip_hvd.engine.collector import collector_paused
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.job import session
+from gossip_hvd.methods import Method
+from gossip_hvd.torch.core.hooks.wrapped import is_distributed
+from gossip_hvd.torch.core.operations import dtensors
+from gossip_hvd.torch.core.reduction.gradients import Named
+from gossip_hvd.torch.core.reduction.reducers import ReductionOptions
+from gossip_hvd.torch.core.step.prediction import why_unpredicted
+from gossip_hvd.torch.core.step.torch_front import TorchGossip
+
+Front = TypeVar("Front", bound=TorchGossip)
+
+
+def distribute(
+    front: type[Front],
+    optimizer: torch.optim.Optimizer,
+    named: Sequence[Named],
+    offered: Sequence[Named],
+    reduction: ReductionOptions,
+    method: str | Method | None,
+    segments: Segments,
+    weight_copies: str | Iterable[str] | None,
+    options: dict[str, Any],
+) -> Front:
+    """Make ``optimizer.gossip``; see ``TorchGossip`` for the arguments."""
+    current = session.current()
+    advise_for_attach(reduction.as_ddp)
+    chosen, engine, start = choose(method, options, partial(why_unpredicted, type(optimizer)))
+    _refuse_searches(optimizer, chosen, current.scope, len(current.cluster.nodes))
+    _refuse_ascent(optimizer, chosen)
+    if type(optimizer).__name__ != "SGD":
+        current.notices.uneven(current.cluster, chosen)
+    with collector_paused():
+        gossip = front(
+            current, optimizer, named, reduction, engine, chosen, segments, offered, weight_copies
+        )
+    current.notices.begins(start)
+    return gossip
+
+
+def require_plain(optimizer: torch.optim.Optimizer) -> None:
+    """Raise ConfigError for an optimizer whose steps cannot be followed, or are already."""
+    if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
+        raise ConfigError(
+            f"{type(optimizer).__name__} never calls torch.optim.Optimizer.__init__, so its steps "
+            "cannot be followed: it wraps another optimizer. Give that one to "
+            "DistributedOptimizer, and what it returns to "
+            f"{type(optimizer).__name__}."
+        )
+    if is_distributed(optimizer):
+        raise ConfigError("this optimizer is distributed already: wrap it once.")
+
+
+def named_of(
+    optimizer: torch.optim.Optimizer, named_parameters: Sequence[Named] | None
+) -> list[Named]:
+    """A unique name for every parameter of the optimizer, in the model's order."""
+    own = [p for group in optimizer.param_groups for p in group["params"]]
+    if named_parameters is None:
+        return _once(
+            (f"allreduce.noname.{i}.{j}", p)
+            for i, group in enumerate(optimizer.param_groups)
+            for j, p in enumerate(group["params"])
+        )
+    named = list(named_parameters)
+    if any(not isinstance(entry, tuple) for entry in named):
+        raise ValueError(
+            "named_parameters should be a sequence of tuples (name, parameter), usually produced "
+            "by model.named_parameters()."
+        )
+    counts = Counter(name for name, _ in named)
+    duplicates = sorted(name for name, count in counts.items() if count > 1)
+    if duplicates:
+        raise ValueError(
+            "Parameter names in named_parameters must be unique. Found duplicates: "
+            f"{', '.join(duplicates)}"
+        )
+    ids = {id(p) for _, p in named}
+    if any(id(p) not in ids for p in own):
+        raise ValueError(
+            "named_parameters was specified, but one or more model parameters were not named."
+            + f" {dtensors.OPTIMIZER_LAST}" * any(dtensors.is_dtensor(p) for _, p in named)
+        )
+    mine = {id(p) for p in own}
+    return _once((name, p) for name, p in named if id(p) in mine)
+
+
+def _once(named: Iterable[Named]) -> list[Named]:
+    """Every parameter under its first name: tied ones may have several."""
+    first: dict[int, Named] = {}
+    for name, p in named:
+        first.setdefault(id(p), (name, p))
+    return list(first.values())
+
+
+def _refuse_searches(
+    optimizer: torch.optim.Optimizer, method: Method, scope: str, nodes: int
+) -> None:
+    """Raise for an optimizer that evaluates its closure as often as it likes in one step.
+
+    Each evaluation is a backward, so each owes a round, and nodes would not make equally many.
+    """
+    delegated = method.by_horovod and scope == "world"
+    if isinstance(optimizer, torch.optim.LBFGS) and nodes > 1:
+        if delegated or not method.needs.exchanges:
+            return
+        raise ConfigError(
+            f"method {method.name!r} with LBFGS, which evaluates its closure several times in one "
+            "step: nodes would not make equally many evaluations, and their rounds would not "
+            "meet. It works with one node, with method='none', and with method='allreduce' in "
+            "init(horovod_scope='world'), which is Horovod's own."
+        )
+
+
+def _refuse_ascent(optimizer: torch.optim.Optimizer, method: Method) -> None:
+    """Raise ConfigError if the optimizer maximizes and the method expects that it minimizes."""
+    if method.early_rate and any(group.get("maximize") for group in optimizer.param_groups):
+        raise ConfigError(
+            f"method {method.name!r} computes with the step x − γ g, and an optimizer with "
+            "maximize=True takes x + γ g: minimize the negative loss, or use another method."
+        )

@@ -1,0 +1,419 @@
+"""What happens at every gradient reduction and at every step of one optimizer."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+import torch
+
+from gossip_hvd.adapter import iterations
+from gossip_hvd.adapter.checks.checks import Checks
+from gossip_hvd.adapter.model import Callbacks, Model
+from gossip_hvd.adapter.registry import Adapter, everywhere, register, running
+from gossip_hvd.adapter.skipped_steps import SkippedSteps
+from gossip_hvd.buffer.blocks import Segments
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.failures.deadlock import RETRAINING
+from gossip_hvd.job.session import current
+from gossip_hvd.torch.core.checks import mistakes
+from gossip_hvd.torch.core.checks.habits import OBSERVERS
+from gossip_hvd.torch.core.checks.local_parameters import replicate
+from gossip_hvd.torch.core.checks.observers import Observed, Observers
+from gossip_hvd.torch.core.hooks.steps import Closure, StepHooks, after_scaled_steps
+from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer, weakly
+from gossip_hvd.torch.core.reduction.ddp_reduction import DdpReduction
+from gossip_hvd.torch.core.reduction.gradients import Named
+from gossip_hvd.torch.core.reduction.reducers import NodeLoss, Reducers, ReductionOptions
+from gossip_hvd.torch.core.reduction.reduction import NodeReduction
+from gossip_hvd.torch.core.step.parameters import TrainedParameters
+from gossip_hvd.torch.core.step.projections import Projections
+from gossip_hvd.torch.core.step.ready import ReadyGradients
+from gossip_hvd.torch.core.step.shadows import LATER, SKIPPED, STEPPED, UNUSED, Shadows
+from gossip_hvd.torch.core.step.weight_copies import WeightCopies
+
+
+class Training:
+    """The adapter of PyTorch: tells a model about the reductions and steps of its optimizer.
+
+    Attributes:
+        model: runs the rounds.
+        optimizer: the program's.
+        parameters: those that the optimizer trains.
+        shadows: the ranks of this node that are out of data.
+        reduction: averages gradients over the node.
+        projections: the user's functions that follow steps and mixing.
+        loss: the mean of what the ranks of the node report.
+        checks: compare the steps with those of other ranks.
+    """
+
+    def __init__(
+        self,
+        model: Model,
+        optimizer: WrappedOptimizer,
+        named: Sequence[Named],
+        options: ReductionOptions,
+        segments: Segments,
+        copies: WeightCopies,
+    ) -> None:
+        self.model, self.optimizer = model, optimizer
+        self.parameters = TrainedParameters(model, optimizer, named, segments, copies)
+        layout = self.parameters.layout()  # It may be refused: then older optimizers lose nothing.
+        _take_over(self.parameters.names, "DistributedOptimizer")
+        self.checks = Checks(model)
+        self.parameters.build(layout)
+        self.shadows = Shadows(model, self.parameters, optimizer)
+        self.projections = Projections(model)
+        seen = Observed(model, optimizer, self.parameters, self.shadows, self.checks)
+        self._observers = Observers(OBSERVERS, seen)
+        replicate(self.parameters.names)
+        self._skipping = False
+        self._early: ReadyGradients | None = None  # if the last backward has used it
+        self._rates_before: list[float] = []  # learning rates when backward ended
+        self._number = 0  # of the latest reduction, counted over all models
+        self._reducers = Reducers(model, options.op)
+        self.loss = NodeLoss(self._reducers)
+        self.reduction = (
+            DdpReduction(named, options, self._reducers, self, model, weakly(self._any_joined))
+            if options.as_ddp or options.find_unused_parameters
+            else NodeReduction(named, options, self._reducers, self)
+        )
+        self._steps = StepHooks(self)
+        model.adapter = Callbacks(
+            step_is_over=weakly(self._step_is_over),
+            keeps_weights=weakly(self._keeps_weights),
+            before_rounds=weakly(self._before_rounds),
+            after_rounds=weakly(self._after_rounds),
+        )
+        model.skipped_steps = SkippedSteps(model, weakly(self._allows_background_round))
+        after_scaled_steps(_end_scaled_step)
+        register(self)
+
+    # The events of a step, in their order ------------------------------------------------------
+
+    def begins(self) -> None:
+        """A backward pass begins that ends with a reduction."""
+        self.model.reclaim()
+        self._observers.tell("begins")
+        parameters = self.parameters
+        unusual = self.shadows.following or parameters.resting or parameters.changed
+        self._early = self._observers.seen.early = None if unusual else parameters.early
+        if self._early:
+            parameters.notice_load()  # Later it would discard the round that begins now.
+            self._early.begin()
+
+    def ready(self, parameters: Sequence[torch.Tensor], averaged: Callable[[], bool]) -> None:
+        """The round may send the chunks of these gradients, once the node has averaged them."""
+        if self._early:
+            self.model.ready(self._early.add(parameters, averaged), self._early)
+
+    def reducing(self) -> None:
+        """This rank's gradients are on their way to the node; before any wait."""
+        model = self.model
+        model.engine.record.mark("reduce")
+        self.shadows.skip(UNUSED)
+        if not self.shadows.following and (others := _undecided()):
+            others[min(others)].shadows.word(LATER)
+        if not model.delegated:  # Those steps are Horovod's to follow; not all ranks make them.
+            self._number = model.session.operations.step(model.key)
+        # Before the wait for the node: a rank that trains other parameters sends other gradients.
+        self.parameters.rebuild()
+        self._reducers.calls.begun += 1
+        if model.method.needs_loss and not self.parameters.resting:
+            self.loss.begin()
+
+    def reduced(self) -> None:
+        """The node has averaged its gradients."""
+        self.model.end_of_backward()
+        if self._early:
+            self._early.end()
+        if self.parameters.resting:
+            return
+        self._find_leader()
+        self._inform_engine()
+        self._observers.tell("reduced_in_node")
+        self.model.reduced()
+        self._observers.tell("reduced")
+        self.shadows.pending = self.shadows.leader is not None
+        iterations.reduced(self.model)
+
+    def before_step(self, closure: Closure | None) -> Closure | None:
+        """The optimizer is about to step; returns the closure that it is to call."""
+        model = self.model
+        model.reclaim()
+        self._refuse_wrong_step(closure)
+        self._observers.tell("called")
+        if closure is None and not self._skipping:
+            self._synchronize()
+        # The learning rates may have changed since backward.
+        rates = self._rates() if model.method.needs_rate else []
+        if not (model.engine.alone or self.shadows.following):
+            mistakes.refuse_late_changes(model.method, self._rates_before, rates)
+        if rates:
+            model.engine.learn(rates)
+        self._rates_before = []
+        if not self.parameters.resting:
+            self._observers.tell("before_step")
+            if self._early:
+                self._early.before_step()
+            self.projections.before_step()
+            model.before_step(closure=closure is not None)
+            self.parameters.share()
+            self._observers.tell("prepared")
+        return None if closure is None else self._synchronizing(closure)
+
+    def _after_update(self) -> None:
+        """Add the lead before the program's hooks, whose edits are no move of the optimizer."""
+        if not self.shadows.pending:  # Ranks that have joined must first get the plain move.
+            self.model.engine.after_update()
+
+    def after_step(self) -> None:
+        """The optimizer has stepped."""
+        self._observers.tell("after_step")
+        if self._early:
+            self._early.after_step()
+        self.reduction.used()
+        self.shadows.agree_on(STEPPED)
+        if not self.parameters.resting:
+            self.parameters.copies.require_named()
+            self.projections.after_step(self.parameters.names)
+        self._mix()
+
+    def _mix(self) -> None:
+        self.projections.due = not self.parameters.resting
+        iterations.stepped(self.model)
+        self.model.after_step()
+        self.model.count_step()
+
+    def step_failed(self) -> None:
+        """The step has raised; its round is run as that of a step that was skipped."""
+        if self.model.engine.step_failed():
+            self.model.break_off(
+                f"optimizer.step() raised after method {self.model.method.name!r} had prepared the "
+                "weights for it"
+            )
+
+    def end_skipped_step(self) -> None:
+        """No step will use the last gradients: run their round, if no step has done so."""
+        if self.model.run_overdue():
+            self.model.count_step()
+
+    def follow(self) -> None:
+        """Repeat a step of ranks that still have data, with gradients of zero; see ``join``."""
+        optimizer, shadows = self.optimizer.found(), self.shadows
+        if optimizer is None:
+            return
+        shadows.following = True
+        try:
+            self.reduction.follow()
+            if not shadows.led:
+                optimizer.step()
+                optimizer.zero_grad()
+        finally:
+            shadows.following = False
+        follow_leader()
+
+    def repeat(self, what: int) -> None:
+        """Do with the last gradient what the leader has done."""
+        self.shadows.following, self.shadows.heard = True, what
+        try:
+            if self.shadows.skip(what) == STEPPED:
+                self.reduction.used()
+                self._mix()
+        finally:
+            self.shadows.following = False
+
+    def _synchronizing(self, closure: Closure) -> Closure:
+        """The closure of a step; it may compute the rest of a window of passes, or a short one."""
+        skipping = self._skipping
+
+        def both() -> Any:
+            loss = closure()
+            if not skipping:
+                self._synchronize()
+            if self._early:
+                self._early.before_step()
+            if self.model.method.needs.lead and not self.parameters.resting:
+                self.model.engine.before_update()
+                self.parameters.share()
+            return loss
+
+        return both
+
+    def _synchronize(self) -> None:
+        # If a rank of the node has joined, the node takes the leader's step.
+        self.reduction.synchronize(again=self.shadows.leader is None)
+
+    def _rates(self) -> list[float]:
+        """The learning rate of every field."""
+        groups = self.optimizer.groups
+        if any(group.get("lr") is None for group in groups):
+            raise ConfigError(
+                f"method {self.model.method.name!r} computes with the learning rate, and this "
+                f"{self.optimizer.kind.__name__} has none (lr=None): give it one, or use a "
+                "method that needs none, such as 'crossover'."
+            )
+        by_id = {id(p): float(group["lr"]) for group in groups for p in group["params"]}
+        # Zero for one that the program has taken out of the groups: it is not trained.
+        return [by_id.get(id(p), 0.0) for p in self.parameters.of_fields]
+
+    def _any_joined(self) -> bool:
+        """Whether a rank of the job has only followed the last reduction, in ``join``."""
+        job = self.model.session
+        return job.operations.shadowed(self._number, range(job.world.size))
+
+    def _find_leader(self) -> None:
+        if not self.model.delegated:
+            overdue = not self._steps.in_step() and self.model.engine.overdue
+            self.shadows.find_leader(self._number, overdue)
+
+    def _inform_engine(self) -> None:
+        """Of what the method needs for its round, and of weights that the program has loaded."""
+        if self.model.method.needs_rate:
+            self._rates_before = self._rates()
+            self.model.engine.learn(self._rates_before)
+        if self.model.method.needs_loss:
+            self._hear_loss()
+        self.parameters.notice_load()
+
+    def _hear_loss(self) -> None:
+        engine, loss = self.model.engine, self.loss.mean()
+        if loss is None and engine.loss is None and self.shadows.following:
+            loss = math.nan  # A node that has never had data has no loss.
+        if loss is not None:
+            engine.loss = loss
+
+    def _refuse_wrong_step(self, closure: Closure | None) -> None:
+        mistakes.refuse_nesting(self.model.method, closure=closure is not None)
+        mistakes.refuse_unknown(self.optimizer.groups, self.parameters.known)
+        if len(self.parameters.known) > len(self.parameters.names):
+            trained = {id(p) for one in trainings(running()) for p in one.parameters.names}
+            mistakes.refuse_abandoned(self.optimizer.groups, trained)
+
+    # What the model asks -----------------------------------------------------------------------
+
+    def _step_is_over(self) -> bool:
+        """A step that is under way may compute gradients itself; a led rank asks its leader."""
+        return self.shadows.overdue if self.shadows.led else not self._steps.in_step()
+
+    def _keeps_weights(self) -> bool:
+        """Outside of a step, a forward may have used them already."""
+        return not self._steps.in_step()
+
+    def _allows_background_round(self) -> bool:
+        """Not during a step, nor while ranks of the node follow each other's steps in ``join``."""
+        shadows, model = self.shadows, self.model
+        return not (self._steps.begun or shadows.pending or shadows.following or model.broken)
+
+    def _before_rounds(self) -> None:
+        self.shadows.agree_on(SKIPPED)
+        self.parameters.notice_load()
+        self.projections.before_rounds(self.parameters.exchanged)
+
+    def _after_rounds(self) -> None:
+        self.parameters.share()
+        self.projections.after_rounds(self.parameters.exchanged)
+        self.parameters.remember()
+
+    # What the optimizer is given ---------------------------------------------------------------
+
+    def attach(self, front: object) -> None:
+        """Give the optimizer Horovod's methods, and this front as ``optimizer.gossip``."""
+        optimizer, reduction = self.optimizer, self.reduction
+        attributes = {
+            "gossip": front,
+            "zero_grad": optimizer.extended("zero_grad", before=self._before_zero_grad),
+            "add_param_group": optimizer.extended("add_param_group", after=self._adopt_last_group),
+            # Horovod's names; after all its passes a gradient is complete when backward returns.
+            "synchronize": reduction.synchronize,
+            "skip_synchronize": self._skip_synchronize,
+            "set_backward_passes_per_step": reduction.await_passes,
+            # Private there, yet Horovod's own tests read it.
+            "_parameter_names": self.parameters.names,
+        }
+        on_parameters = (self.parameters.polling, reduction.hooked, reduction.weighing)
+        optimizer.attach(
+            self._steps, self._after_load, attributes, self.model.number, on_parameters
+        )
+        if self.model.method.needs.lead:
+            optimizer.after_update(self._after_update)
+
+    @contextlib.contextmanager
+    def _skip_synchronize(self) -> Iterator[None]:
+        """Within it, a step reduces no gradients: ``synchronize`` has been called before."""
+        before, self._skipping = self._skipping, True
+        try:
+            yield
+        finally:
+            self._skipping = before
+
+    def _after_load(self, _: object) -> None:
+        """The program has loaded an older state of the optimizer, and perhaps older weights."""
+        self.reduction.await_passes()
+        if not self.shadows.copying:
+            self.parameters.state_loaded = True
+
+    def _before_zero_grad(self) -> None:
+        self.end_skipped_step()
+        self.reduction.used(cleared=True)
+
+    def _adopt_last_group(self) -> None:
+        given = self.optimizer.groups[-1]["params"]
+        new = [p for p in given if p not in self.parameters.names]
+        _take_over(new, f"add_param_group, with more {RETRAINING}")
+        self.reduction.add(self.parameters.add(new))
+        replicate(new)
+
+    def hand_over(self, ids: set[int], *, together: bool) -> None:
+        """Train these parameters no more, since another optimizer does.
+
+        Args:
+            ids: of the parameters.
+            together: whether all ranks call; else this rank alone still has this optimizer.
+        """
+        if together:
+            self.model.drain()
+        self.reduction.drop(ids)
+        self.parameters.drop(ids)
+        if together and any(p.requires_grad for p in self.parameters.names):
+            self.parameters.build(self.parameters.layout())
+            return
+        self.optimizer.detach()
+        self.model.engine.close()
+
+
+def trainings(adapters: Iterable[Adapter]) -> list[Training]:
+    """Those of PyTorch's optimizers."""
+    return [adapter for adapter in adapters if isinstance(adapter, Training)]
+
+
+def _end_scaled_step(optimizer: object) -> None:
+    """``GradScaler.step`` has returned, and may have skipped the optimizer's step."""
+    for training in trainings(running()):
+        if training.optimizer.found() is optimizer:
+            training.end_skipped_step()
+
+
+def follow_leader() -> None:
+    """On a rank that has joined: repeat the leader's steps in its order, up to a reduction."""
+    while undecided := _undecided():
+        number, what = undecided[min(undecided)].shadows.word(UNUSED)
+        if what == LATER:
+            return
+        undecided[number].repeat(what)
+
+
+def _undecided() -> dict[int, Training]:
+    """By their models' numbers, those of whose last gradient the leader has said nothing yet."""
+    return {one.model.number: one for one in trainings(running()) if one.shadows.pending}
+
+
+def _take_over(parameters: Iterable[torch.Tensor], call: str) -> None:
+    """Take parameters over from optimizers that were wrapped before; on all ranks at once."""
+    together = everywhere(current().world, call)
+    mine = set(map(id, parameters))
+    for older in trainings(running()):
+        if ids := mine.intersection(map(id, older.parameters.names)):
+            older.hand_over(ids, together=older in together)

@@ -1,0 +1,302 @@
+"""Which parameters an optimizer trains now, on all ranks alike, and whether others were loaded."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any
+
+import torch
+
+from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.saved_layout import layout_of_state
+from gossip_hvd.buffer.blocks import (
+    BlockFinder,
+    Segments,
+    blocks_of,
+    blocks_of_whole_names,
+    layout_of,
+)
+from gossip_hvd.buffer.layout import Layout
+from gossip_hvd.engine.backward import why_it_blocks
+from gossip_hvd.engine.choice import AUTO
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.failures.deadlock import RETRAINING
+from gossip_hvd.job.agreement import require_agreement
+from gossip_hvd.job.context import Session
+from gossip_hvd.methods.plan import BACKWARD
+from gossip_hvd.torch.core.device import cuda
+from gossip_hvd.torch.core.device.device_memory import NodeGroup, memory_for
+from gossip_hvd.torch.core.device.tensor_memory import (
+    COMPLEX,
+    NAMES,
+    field_of,
+    require_apart,
+    whole,
+)
+from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer, weakly
+from gossip_hvd.torch.core.operations import compat, dtensors
+from gossip_hvd.torch.core.operations.backend import horovod
+from gossip_hvd.torch.core.reduction.gradients import Named
+from gossip_hvd.torch.core.step.prediction import Predictions, why_unpredicted
+from gossip_hvd.torch.core.step.ready import ReadyGradients
+from gossip_hvd.torch.core.step.sharding import Sharding
+from gossip_hvd.torch.core.step.weight_copies import MemoryWithCopies, WeightCopies, with_copies
+
+SAMPLED, VALUES = 4, 64
+"""How many parameters show a load, from the first layer to the last, and how much of each."""
+
+NAMED = 6
+"""How many parameters an error names."""
+
+SAME_LAYERS = "Freeze and unfreeze the same ones on all ranks: hvd.broadcast_object your choice."
+
+
+class TrainedParameters:
+    """The parameters of one optimizer, from which its model's engine is built.
+
+    Attributes:
+        names: the name of every parameter that it trains now.
+        offered: all names that the user gave, also of parameters that the optimizer may yet get.
+        known: ids of all parameters that it trains, and of those that another one has taken over.
+        exchanged: those that required a gradient when the engine was built.
+        resting: whether there are none; then steps make no rounds.
+        copies: those that the optimizer keeps of them.
+        sharding: which part of each this rank exchanges; None if the model is not sharded.
+        of_fields: for every field of the layout, the parameter that it holds or is a copy of.
+        early: what rounds send during backward; None if they send nothing.
+        polling: by a parameter's id, the hook that moves the exchange, with ``progress="hooks"``.
+        state_loaded: whether the program has loaded a state of the optimizer since ``notice_load``.
+    """
+
+    offered: Sequence[Named] = ()
+
+    def __init__(
+        self,
+        model: Model,
+        optimizer: WrappedOptimizer,
+        named: Sequence[Named],
+        segments: Segments,
+        copies: WeightCopies,
+    ) -> None:
+        self._model, self._segments, self.copies = model, segments, copies
+        self._optimizer = optimizer
+        self.names = {p: name for name, p in named}
+        self.known = set(map(id, self.names))
+        self.sharding = Sharding(model, named, optimizer.itself) if model.sharded else None
+        self._part = self.sharding.part if self.sharding else whole
+        ranks = None if model.sharded else model.session.process_sets["torch"]
+        self._node = None if ranks is None else NodeGroup(ranks, model.key)
+        self.polling: dict[int, Any] = {}
+        self._polls = threading.Lock()
+
+    def layout(self) -> Layout:
+        """Order and segments of the parameters that require gradients now, and of their copies."""
+        return with_copies(self._cut(blocks_of), self.copies.of(self._laid_out()))
+
+    def _cut(self, finder: BlockFinder) -> Layout:
+        fields = [field_of(name, self._part(p, p)) for name, p in self._laid_out().items()]
+        if not fields:
+            raise ConfigError("no parameter of this optimizer can have a gradient.")
+        unnamed = fields[0].name.startswith("allreduce.noname")
+        return layout_of(fields, self._segments, None if unnamed else finder)
+
+    def _laid_out(self) -> dict[str, torch.Tensor]:
+        """Those that are trained; while none is, all that could be, since an engine needs some."""
+        trained = {name: p for p, name in self.names.items() if p.requires_grad}
+        return trained or {n: p for p, n in self.names.items() if p.dtype in (*NAMES, *COMPLEX)}
+
+    def build(self, layout: Layout, state: Mapping[str, Any] | None = None) -> None:
+        """Make memory and engine for the parameters of a layout; see ``Model.build``."""
+        model, by_name = self._model, self._laid_out()
+        names, copies = [field.name for field in layout.fields], self.copies.of(by_name)
+        tensors = [copies[n].tensor if n in copies else by_name[n] for n in names]
+        if len(model.session.cluster.nodes) > 1 and model.method.needs.drifts:
+            require_apart(names, [*map(self._part, tensors, tensors)])
+        held = (layout, tensors, model.slots, self._optimizer.history)
+        sent = [copies[n] for n in names if n in copies]
+        memory = (
+            MemoryWithCopies(*held, sent)
+            if sent
+            else memory_for(model.method, *held, self._part, self._node)
+        )
+        model.build(layout, memory, state)
+        self._memory = memory
+        self._unfrozen = [p.requires_grad for p in self.names]
+        self._lacks_copies = len(sent) < len(copies)
+        self.of_fields = [copies[n].parameter if n in copies else by_name[n] for n in names]
+        self.early: ReadyGradients | None = None
+        unable = why_it_blocks(model.method) or why_unpredicted(self._optimizer.kind, model.method)
+        idle = model.delegated or model.session.stays_alone
+        if model.options.timing in (BACKWARD, AUTO) and not (unable or idle):
+            self.early = (
+                ReadyGradients(memory, self.of_fields)
+                if model.method.needs.replicated
+                else Predictions(self._optimizer, memory, self.of_fields)
+            )
+        parameters = [by_name[n] for n in names if n in by_name]
+        self.exchanged = {p for p in parameters if p.requires_grad}
+        self.resting = not self.exchanged
+        places = {(len(parameters) - 1) * i // (SAMPLED - 1) for i in range(SAMPLED)}
+        self._sampled, self.state_loaded = [parameters[i] for i in sorted(places)], False
+        self.remember()
+        for p in self.exchanged if model.options.progress == "hooks" else ():
+            if id(p) not in self.polling:
+                self.polling[id(p)] = compat.after_accumulating(p, weakly(self._poll))
+
+    def share(self) -> None:
+        """Let the node's ranks agree on what rounds have changed of a sharded model; all call."""
+        if self.sharding:
+            saved, self._memory.saved = self._memory.saved, set()
+            self.sharding.share(saved, self.of_fields, self._memory.find)
+
+    @property
+    def changed(self) -> bool:
+        """Whether parameters were added, frozen or unfrozen since the engine was built."""
+        return self._unfrozen != [p.requires_grad for p in self.names] or self._lacks_copies
+
+    def rebuild(self) -> None:
+        """Make the engine anew if parameters were added, frozen or unfrozen; on all ranks."""
+        if not self.changed:
+            return
+        self._model.session.before_rebuilding(self._model.drain)
+        facts = {f"parameter {n!r}": p.requires_grad for p, n in self.names.items()}
+        require_agreement(self._model.session.world, self._changes(), facts, SAME_LAYERS)
+        self.build(self.layout())
+
+    def _changes(self) -> str:
+        """What this rank has frozen and unfrozen, for the error if others have not."""
+        changed = [
+            f"{'trains' if p.requires_grad else 'freezes'} {name!r}"
+            for p, name in self.names.items()
+            if p.requires_grad != (p in self.exchanged)
+        ]
+        more = f" and {len(changed) - NAMED} more" if len(changed) > NAMED else ""
+        listed = ", ".join(changed[:NAMED]) or "trains the same"
+        return f"{RETRAINING} (rank {self._model.session.world.rank} now {listed}{more})"
+
+    def take_layout_of(self, state: Mapping[str, Any]) -> bool:
+        """Change to the layout of a saved state, if a version has cut this model so; all call.
+
+        Older segments stay, so the run goes on as it would have. The optimizer's copies of the
+        weights are added by the next ``rebuild``.
+        """
+        known = self.layout(), self._cut(blocks_of_whole_names)
+        if (layout := layout_of_state(self._model, state, known)) is not None:
+            self.build(layout, state)
+        return layout is not None
+
+    def add(self, new: Sequence[torch.Tensor]) -> list[Named]:
+        """Name more parameters; they are exchanged from the next ``rebuild`` on."""
+        names = {id(p): name for name, p in self.offered}
+        named = [(names.get(id(p), f"added.{i}"), p) for i, p in enumerate(new, len(self.names))]
+        if self.sharding:
+            self.sharding.update([*((name, p) for p, name in self.names.items()), *named])
+        elif any(map(dtensors.is_dtensor, new)):
+            raise ConfigError(
+                "add_param_group: these parameters are sharded (DTensor), and the optimizer had "
+                "none such when it was wrapped. Wrap a new optimizer for all parameters."
+            )
+        self.names.update((p, name) for name, p in named)
+        self.known.update(map(id, new))
+        self.copies.find()
+        return named
+
+    def drop(self, ids: set[int]) -> None:
+        """Train these parameters no more."""
+        for key in ids & self.polling.keys():
+            self.polling.pop(key).remove()
+        for parameter in [p for p in self.names if id(p) in ids]:
+            del self.names[parameter]
+
+    def lie_in(self, places: Collection[int]) -> bool:
+        """Whether every parameter that is exchanged has one of these results of ``data_ptr()``."""
+        return all(p.data_ptr() in places for p in self.exchanged if p.numel())
+
+    def remember(self) -> None:
+        """Take a sample of the weights as gossip leaves them."""
+        self._seen = [part.clone() for part in self._sample()]
+
+    def notice_load(self) -> None:
+        """Forget the exchange in flight if other weights came with a state of the optimizer.
+
+        If a program saves and loads the same weights, the exchange must be merged.
+        """
+        if not self.state_loaded:
+            return
+        self.state_loaded = False
+        pairs = zip(self._sample(), self._seen, strict=True)
+        # The model may have moved to another device meanwhile.
+        if any(not torch.equal(now.to(seen.device), seen) for now, seen in pairs):
+            self._model.replaced()
+
+    def _sample(self) -> list[torch.Tensor]:
+        return [_first_values(dtensors.local(parameter).detach()) for parameter in self._sampled]
+
+    def _poll(self, _: torch.Tensor) -> None:
+        # A model on several devices has a backward thread for each.
+        if self._polls.acquire(blocking=False):
+            try:
+                self._model.engine.poll()
+            finally:
+                self._polls.release()
+
+
+def compared(named: Sequence[Named], segments: Segments) -> dict[str, object]:
+    """Facts of the parameters by name, each of which must have the same text on every rank."""
+    facts: dict[str, object] = {
+        "segments": segments if not callable(segments) else "a function",
+        "the number of parameters": len(named),
+        "the devices of parameters": _devices(p for _, p in named),
+    }
+    for name, p in named:
+        kind = " sharded (DTensor)" * dtensors.is_dtensor(p)
+        facts[f"parameter {name!r}"] = f"{tuple(p.shape)} {p.dtype} grad={p.requires_grad}{kind}"
+    # What is matched by place (an optimizer's state, bundles, the address space) needs it.
+    return facts | {f"the name of parameter {i}": name for i, (name, _) in enumerate(named)}
+
+
+def _devices(parameters: Iterable[torch.Tensor]) -> str:
+    """How parameters are spread, whatever a rank's devices are called: ``"0 0 1"`` over two."""
+    seen: dict[torch.device, int] = {}
+    places = [seen.setdefault(p.device, len(seen)) for p in parameters]
+    return " ".join(map(str, places)) if len(seen) > 1 else "one"
+
+
+def require_own_cards(current: Session, parameters: Iterable[torch.Tensor], *, world: bool) -> None:
+    """Compare the cards of the ranks whose gradients Horovod averages; all ranks must call.
+
+    NCCL takes a card once, or hangs.
+
+    Args:
+        current: the running session.
+        parameters: of this rank.
+        world: whether it averages those of all ranks, and not those of each node.
+
+    Raises:
+        ConfigError: on every rank; names two ranks and their card.
+    """
+    if not world and max(current.cluster.node_sizes) == 1:
+        return
+    devices = dict.fromkeys(parameter.device for parameter in parameters)
+    mine = "\n".join(map(cuda.name_of, devices)) if horovod.nccl_built() else ""
+    what = "comparing the GPUs of DistributedOptimizer"
+    every = current.with_same_ranks(lambda ranks: ranks.allgather(mine.encode(), what))
+    for ranks in (tuple(range(len(every))),) if world else current.cluster.nodes:
+        users: dict[tuple[int, str], int] = {}
+        for rank in ranks:
+            # A model on several cards is averaged card by card.
+            for place, card in enumerate(every[rank].decode().splitlines()):
+                if card and (other := users.setdefault((place, card), rank)) != rank:
+                    raise ConfigError(
+                        f"DistributedOptimizer: ranks {other} and {rank} average their gradients "
+                        f"with NCCL, which refuses two ranks on one GPU, and both use {card}. Call "
+                        "torch.cuda.set_device(hvd.local_rank()) before the model is made. To "
+                        'share a GPU, call hvd.init(node_size=1, horovod_scope="node").'
+                    )
+
+
+def _first_values(tensor: torch.Tensor) -> torch.Tensor:
+    if not tensor.is_contiguous():  # ``reshape`` would copy all of it, as with channels_last
+        tensor = tensor[: VALUES // tensor[0].numel() + 1]
+    return tensor.reshape(-1)[:VALUES]

@@ -1,0 +1,359 @@
+"""Predicts the weights after the next step, so that gossip can send them during backward.
+
+    ŷ = step(x, c·g)
+
+``step`` is the optimizer's, to the bit (see ``predicted_step``). Gradient clipping and loss scaling
+multiply all gradients by one number after backward; c is that of the last step.
+
+A wrong prediction moves the nodes apart, so a step is predicted only after a *regular* one, which
+did what a prediction would have said. A loop that edits weights, single gradients or the learning
+rate between backward and step, or leaves steps out, sends after the step, like ``"blocking"``. So
+does the rest of a gradient that is not finite, or far larger than the last ones.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import weakref
+from collections.abc import Mapping, Sequence
+from dataclasses import astuple, dataclass, replace
+from typing import Any
+
+import torch
+
+from gossip_hvd.buffer.device import Event, joined
+from gossip_hvd.buffer.layout import Chunk
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.engine.backward import DECAY, SPIKE, rounded_scale
+from gossip_hvd.methods import Method
+from gossip_hvd.torch.core.device.tensor_memory import TorchMemory, flat
+from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer
+from gossip_hvd.torch.core.operations import compat
+from gossip_hvd.torch.core.step.predicted_step import (
+    Inputs,
+    PredictedStep,
+    cloned,
+    copied_together,
+    is_elementwise,
+)
+from gossip_hvd.torch.core.step.ready import ReadyGradients
+
+log = logging.getLogger("gossip_hvd")
+
+PREDICTED = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
+"""Their steps work element by element. A subclass may do anything."""
+
+ALIKE = 0.02
+"""Relative difference that rounding may cause, if gradients are multiplied after backward."""
+
+RARE = 100
+"""Regular steps after which one that is not regular is taken for an exception."""
+
+TURNS = 8
+"""Steps in which each gradient and probe is compared once, in a loop that has been regular."""
+
+PROBED, VALUES = 4, 256
+"""Tensors whose step is compared with its prediction, beside one of each group; values of each."""
+
+BLOCK = 1 << 18
+"""Values whose squares are summed in float32; a longer sum loses more than ``ALIKE`` allows."""
+
+UNPREDICTABLE = "steps of complex weights, or of 16-bit weights on the CPU, are not predicted"
+
+
+def why_unpredicted(kind: type[torch.optim.Optimizer], method: Method) -> str:
+    """Why this optimizer's steps cannot overlap with backward; empty if they can."""
+    if method.needs.replicated or kind in PREDICTED:
+        return ""
+    return f"only steps of SGD, Adam and AdamW are predicted, not of {kind.__name__}"
+
+
+@dataclass
+class Trust:
+    """What the last steps say of the next one; a part of the checkpoint.
+
+    Attributes:
+        scale: c.
+        norm: the recent largest norm of this rank's gradients, as the optimizer got them.
+        regular: steps in a row that were regular.
+        needed: how many make the next one predictable.
+    """
+
+    scale: float = 1.0
+    norm: float = 0.0
+    regular: float = 0
+    needed: float = 1
+
+    def broken(self) -> bool:
+        """Count a step that is not regular; returns whether it had been predicted."""
+        predicted = self.regular >= self.needed
+        if predicted and self.regular < RARE:  # The loop may do this every few steps.
+            self.needed = self.regular + 2
+        self.regular = 0
+        return predicted
+
+    def overflowed(self) -> None:
+        """Let the next step block, which shows the new loss scale."""
+        self.regular = min(self.regular, self.needed - 1)
+
+
+class Predictions(ReadyGradients):
+    """The ``Source`` of gossip; see ``ReadyGradients`` for the arguments after ``optimizer``."""
+
+    def __init__(
+        self, optimizer: WrappedOptimizer, memory: TorchMemory, parameters: Sequence[torch.Tensor]
+    ) -> None:
+        super().__init__(memory, parameters)
+        self.trust, self._optimizer = Trust(), optimizer
+        self._step = PredictedStep(optimizer.kind)
+        self._groups: dict[int, Mapping[str, Any]] = {}
+        self._norms: dict[int, float] = {}
+        self._measured: dict[int, float] = {}  # the norms that a GPU has reported
+        self._probes: dict[int, Inputs] = {}
+        self._scale: float | None = None
+        self._versions: list[tuple[weakref.ref[torch.Tensor], int]] = []
+        self._used: tuple[weakref.ref[torch.Tensor], int] | None = None
+        self._square, self._awaits_step = 0.0, False
+        self._irregularity = ""  # of the last step that was not regular; empty for an overflow
+
+    def saved(self) -> list[float]:
+        """The trust, as plain numbers."""
+        trust = replace(self.trust)
+        if self._awaits_step:  # As the next backward would count it.
+            trust.broken() if math.isfinite(self._square) else trust.overflowed()
+        return [float(number) for number in astuple(trust)]
+
+    def restore(self, saved: object) -> None:
+        """Go on from the result of ``saved``; after anything else the next step blocks."""
+        fits = isinstance(saved, list) and [*map(type, saved)] == [float] * 4
+        self.trust = Trust(*saved) if fits else Trust()  # type: ignore[misc]
+        self._awaits_step = False
+
+    # During backward ---------------------------------------------------------------------------
+
+    def begin(self) -> None:
+        """See ``ReadyGradients.begin``."""
+        super().begin()
+        if self._awaits_step and math.isfinite(self._square):
+            self._irregular("a backward pass had no step")
+        elif self._awaits_step:  # A loss scaler has skipped it, and changes its scale.
+            self.trust.overflowed()
+        if self._adds_to_used():
+            self.trust.regular = 0
+            self._irregularity = "backward adds to the gradients of the last step, as in a GAN"
+        self._norms, self._square, self._awaits_step = {}, 0.0, False
+        groups = self._optimizer.groups
+        self._groups = {id(p): group for group in groups for p in group["params"]}
+
+    def _adds_to_used(self) -> bool:
+        """Whether gradients have not been cleared: a GAN's generator passes through its critic."""
+        used, version = self._used or (lambda: None, 0)
+        if (gradient := used()) is None or gradient._version != version or not self._norms:
+            return False
+        parameter = self._parameters[min(self._norms)]
+        return parameter.grad is gradient and bool(self._memory.part(parameter, gradient).any())
+
+    def accepts(self, field: int) -> bool:
+        """Whether its step can be predicted, and the gradient so far is of the usual size."""
+        parameter, trust = self._parameters[field], self.trust
+        nbytes = self._memory.layout.fields[field].nbytes
+        if not self._predictable(field, parameter):
+            self._refused[UNPREDICTABLE] += nbytes
+            return False
+        norm = self._measured[field] if self._device else _norm(self._gradients[field][0])
+        self._norms[field] = norm
+        self._square += norm * norm
+        usual = trust.scale * math.sqrt(self._square) <= SPIKE * trust.norm
+        if trust.regular < trust.needed:
+            self._refused[self._irregularity] += nbytes
+        return usual and trust.regular >= trust.needed
+
+    def _predictable(self, field: int, parameter: torch.Tensor) -> bool:
+        group = self._groups.get(id(parameter))
+        if group is None or group.get("differentiable") or parameter.is_complex():
+            return False
+        # The CPU's kernels round 16-bit values differently at the end of a slice.
+        if parameter.device.type == "cpu" and parameter.element_size() == 2:
+            return False
+        return all(self._memory.fits(field, one) for one in self._elementwise(parameter).values())
+
+    def _elementwise(self, parameter: torch.Tensor) -> dict[str, torch.Tensor]:
+        """This rank's part of each tensor in a parameter's state."""
+        return {
+            name: self._memory.part(parameter, value)
+            for name, value in self._optimizer.state_of(parameter).items()
+            if is_elementwise(name, value)
+        }
+
+    def read(self, chunk: Chunk, out: Bytes) -> None:
+        """Write ŷ."""
+        pieces = [(self._inputs(i, where), host) for i, where, host in self._pieces(chunk, out)]
+        self._step.write(pieces, self.trust.scale)
+
+    def packed(self, chunks: Sequence[Chunk]) -> torch.Tensor:
+        """Return ŷ of a batch on a GPU."""
+        assert self._device is not None
+        layout, inputs = self._memory.layout, []
+        for chunk in joined(chunks):
+            for i, a, b in layout.pieces(chunk.start, chunk.stop):
+                offset, size = layout.offsets[i], layout.fields[i].itemsize
+                inputs.append(self._inputs(i, slice((a - offset) // size, (b - offset) // size)))
+        weights = self._device.scattered(chunks, self._weights)
+        found = weights.pack()
+        views = [found[start : start + len(part)] for start, part in weights.parts]
+        self._step.in_place(copied_together(inputs, views), self.trust.scale)
+        return found
+
+    def _measure(self, fields: list[int]) -> Event:
+        """Let the GPU compute the norms of these gradients."""
+        gradients = [self._gradients[i][0] for i in fields]
+        return self._queue_norms(gradients).then(
+            lambda norms: self._measured.update(zip(fields, norms.tolist(), strict=True))
+        )
+
+    def end(self) -> None:
+        """Keep a few values, to see after the step whether it was regular."""
+        measured, groups = sorted(self._norms), self._groups
+        spread = measured[:: max(1, len(measured) // PROBED)]
+        firsts = {id(groups[id(self._parameters[i])]): i for i in measured}
+        self._probes = {}
+        self._versions = [
+            (weakref.ref(g), v) for _, g, v in map(self._gradients.__getitem__, measured)
+        ]
+        for i in self._in_turn(sorted({*spread, *firsts.values()})):
+            one = self._inputs(i, slice(VALUES)).copied()
+            self._probes[i] = one._replace(gradient=one.gradient.clone(), group=cloned(one.group))
+        self._awaits_step, self._scale = True, None
+        super().end()
+
+    def _in_turn(self, fields: list[int]) -> list[int]:
+        """All of them, until the loop has proved regular; then other ones in each step."""
+        trust = self.trust
+        turns = min(TURNS, len(fields)) if trust.regular > trust.needed + 1 else 1
+        return fields[int(trust.regular) % turns :: turns] if fields else []
+
+    # During the step ---------------------------------------------------------------------------
+
+    def before_step(self) -> None:
+        """Find the number by which the program has multiplied the gradients, if there is one."""
+        fields, part = sorted(self._norms), self._memory.part
+        if self._awaits_step and self.trust.scale == 1 and self._seem_unchanged(fields):
+            fields = self._in_turn(fields)  # A change through ``.data`` leaves the versions.
+        measured = [self._parameters[i] for i in fields]
+        present = [part(p, p.grad) for p in measured if p.grad is not None and not p.grad.is_sparse]
+        if not (self._awaits_step and present and len(present) == len(measured)):
+            return
+        before, now = [self._norms[i] for i in fields], self._norms_of(present)
+        scale = math.hypot(*now) / math.hypot(*before) if any(before) else self.trust.scale
+        if (used := self._parameters[min(self._norms)].grad) is not None:
+            self._used = weakref.ref(used), used._version
+        if _is_one_factor(before, now, scale, max(torch.finfo(g.dtype).eps for g in present)):
+            # A fused optimizer divides by the loss scale itself.
+            self._scale = scale / float(getattr(self._optimizer.itself, "grad_scale", None) or 1)
+
+    def _seem_unchanged(self, fields: list[int]) -> bool:
+        return all(
+            (gradient := self._parameters[i].grad) is not None
+            and (gradient is known() and gradient._version == version)
+            for i, (known, version) in zip(fields, self._versions, strict=True)
+        )
+
+    def after_step(self) -> None:
+        """Decide whether the next step is predicted."""
+        awaited, self._awaits_step, trust, scale = self._awaits_step, False, self.trust, self._scale
+        if not (awaited and self._norms):
+            return
+        if not math.isfinite(self._square):
+            trust.overflowed()
+        elif scale is None:
+            self._irregular(
+                "gradients were changed after backward, and not by one factor as in clipping by "
+                "norm"
+            )
+        elif not self._as_predicted(scale):
+            self._irregular(
+                "the learning rate, the weights or the optimizer's state were changed between "
+                "backward and step"
+            )
+        else:
+            trust.norm = max(DECAY * trust.norm, scale * math.sqrt(self._square))
+            trust.scale, trust.regular = rounded_scale(scale), trust.regular + 1
+            if trust.regular > trust.needed:
+                self._irregularity = ""
+
+    def _as_predicted(self, scale: float) -> bool:
+        probes = list(self._probes.values())
+        before = _joined([one.weights for one in probes])
+        unchanged = abs(scale - 1) < 1e-6
+        self._step.in_place(probes, 1.0 if unchanged else scale)
+        expected = _joined([one.weights for one in probes])
+        found = _joined([flat(self._weights(i))[:VALUES] for i in self._probes])
+        if unchanged:
+            return torch.equal(expected, found)
+        rounding = max(torch.finfo(one.weights.dtype).eps for one in probes) * before.abs()
+        error = torch.where(found == expected, 0, ((found - expected).abs() - rounding).clamp(0))
+        return bool(error.norm() <= ALIKE * (expected - before).nan_to_num(0, 0, 0).norm())
+
+    def _irregular(self, why: str) -> None:
+        self._irregularity = why
+        if self.trust.broken():
+            log.info(
+                "gossip_hvd: timing='backward' has mispredicted a step, since %s. The mean over "
+                "nodes is exact, and the next steps block; timing='blocking' never predicts.",
+                why,
+            )
+
+    # The program's tensors ---------------------------------------------------------------------
+
+    def _inputs(self, field: int, where: slice) -> Inputs:
+        """Views of the program's own tensors."""
+        parameter = self._parameters[field]
+        some = {name: flat(tensor)[where] for name, tensor in self._elementwise(parameter).items()}
+        return Inputs(
+            flat(self._weights(field))[where],
+            flat(self._gradients[field][0])[where],
+            {**self._optimizer.state_of(parameter), **some},
+            self._groups[id(parameter)],
+        )
+
+    def _norms_of(self, gradients: Sequence[torch.Tensor]) -> list[float]:
+        if self._device is None:
+            return [*map(_norm, gradients)]
+        return [*self._queue_norms(gradients).wait().tolist()]
+
+    def _queue_norms(self, gradients: Sequence[torch.Tensor]) -> Event:
+        assert self._device is not None
+        values = [*map(flat, gradients)]
+        return self._device.streams.here(lambda: compat.norms(values).to("cpu", non_blocking=True))
+
+
+def _is_one_factor(before: list[float], now: list[float], scale: float, eps: float) -> bool:
+    """Whether all norms are ``scale`` times what they were; one factor changes all or none."""
+    pairs = list(zip(before, now, strict=True))
+    if any(0 < a == b for a, b in pairs) and eps < 1e-6:
+        return before == now
+    rounding = min(ALIKE, max(1e-4, 16 * eps))
+    return all(abs(b - scale * a) <= rounding * (b + rounding * max(now)) for a, b in pairs)
+
+
+def _norm(gradient: torch.Tensor) -> float:
+    """Return the norm of a gradient on the CPU."""
+    torch.get_num_threads()  # A new thread takes over this number, and so sums alike.
+    return math.sqrt(_square(gradient).item())
+
+
+def _square(gradient: torch.Tensor) -> torch.Tensor:
+    """Of its norm."""
+    values = gradient.detach()
+    if values.numel() > BLOCK and values.is_contiguous():
+        return torch.stack([*map(_square, torch.split(values.view(-1), BLOCK))]).double().sum()
+    if values.dtype == torch.float32 and values.is_contiguous():
+        return torch.dot(line := values.view(-1), line)  # several times as fast
+    wide = torch.promote_types(values.dtype, torch.float32)
+    norm: torch.Tensor = torch.linalg.vector_norm(values, dtype=wide)
+    return norm.double().square()
+
+
+def _joined(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    return torch.cat([tensor.detach().double() for tensor in tensors])

@@ -1,0 +1,27 @@
+"""Gossip for a script with ``DistributedDataParallel``, without Horovod and MPI.
+
+See docs/from-ddp.md.
+"""
+
+from gossip_hvd.adapter.observing import observe
+from gossip_hvd.job.session import end_of_iteration, on_terminate, shutdown
+from gossip_hvd.torch.core.model.recalibration import recalibrate_batch_norm
+from gossip_hvd.torch.ddp.attaching import Attached, attach
+from gossip_hvd.torch.ddp.job import init, node_mesh, rank, size
+from gossip_hvd.torch.ddp.samplers import DistributedSampler, endless
+
+__all__ = [
+    "Attached",
+    "DistributedSampler",
+    "attach",
+    "end_of_iteration",
+    "endless",
+    "init",
+    "node_mesh",
+    "observe",
+    "on_terminate",
+    "rank",
+    "recalibrate_batch_norm",
+    "shutdown",
+    "size",
+]

@@ -1,0 +1,217 @@
+"""``attach``: lets a model and its optimizer train by gossip, without Horovod and MPI."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from gossip_hvd.adapter.options import choose, specified
+from gossip_hvd.adapter.registry import running
+from gossip_hvd.buffer.blocks import Segments
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.job import session
+from gossip_hvd.job.agreement import gather_values
+from gossip_hvd.job.horovod import counterparts
+from gossip_hvd.methods import Method
+from gossip_hvd.settings import setting
+from gossip_hvd.topology.sites import Sites
+from gossip_hvd.torch.core.groups import torchrun
+from gossip_hvd.torch.core.groups.torchrun import warn
+from gossip_hvd.torch.core.hooks.compiler import keep_compiler_out
+from gossip_hvd.torch.core.model import averaging, checkpoint
+from gossip_hvd.torch.core.model.broadcasting import broadcast_differing
+from gossip_hvd.torch.core.model.resuming import Steps
+from gossip_hvd.torch.core.operations import dtensors
+from gossip_hvd.torch.core.operations.backend import horovod
+from gossip_hvd.torch.core.reduction.reducers import ReductionOptions, may_overlap
+from gossip_hvd.torch.core.step.distributing import distribute, named_of, require_plain
+from gossip_hvd.torch.core.step.events import trainings
+from gossip_hvd.torch.core.step.prediction import why_unpredicted
+from gossip_hvd.torch.core.step.torch_front import TorchGossip
+from gossip_hvd.torch.ddp.equal_data import EqualDataCheck
+from gossip_hvd.torch.ddp.job import init
+from gossip_hvd.torch.ddp.wrappers import Follower, follower_of
+
+Module = torch.nn.Module
+
+
+def attach(
+    model: Module | Sequence[Module] | Mapping[str, Module],
+    optimizer: torch.optim.Optimizer,
+    *,
+    node_size: int | None = None,
+    sites: Sites | None = None,
+    backward_passes_per_step: int = 1,
+    method: str | Method | None = None,
+    segments: Segments = "blocks",
+    weight_copies: str | Iterable[str] | None = None,
+    **options: Any,
+) -> Attached:
+    """Average gradients inside each node only, and let the nodes gossip; all ranks must call.
+
+    Args:
+        model: a ``DistributedDataParallel``, also a compiled one, or a model that is sharded on
+            ``node_mesh()``; or several, if the optimizer trains several.
+        optimizer: it gets the result as ``optimizer.gossip``. Call ``attach`` for each optimizer.
+        node_size: see ``init``.
+        sites: see ``init``.
+        backward_passes_per_step: how many backward passes outside of ``no_sync`` accumulate
+            before gradients are averaged.
+        method: as for ``DistributedOptimizer``.
+        segments: as for ``DistributedOptimizer``.
+        weight_copies: as for ``DistributedOptimizer``.
+        options: its other keyword-only arguments, such as ``recipe`` and ``timing``.
+
+    Raises:
+        ConfigError: for unknown options, settings that differ between ranks, and options of DDP
+            that cannot be kept.
+    """
+    init(node_size=node_size, sites=sites)
+    current = session.current()
+    keep_compiler_out()
+    require_plain(optimizer)
+    if not (hasattr(backward_passes_per_step, "__index__") and backward_passes_per_step > 0):
+        raise ConfigError(
+            f"backward_passes_per_step={backward_passes_per_step!r}: expected a whole number, at "
+            "least 1."
+        )
+    given = {"": model} if isinstance(model, Module) else model
+    given = given if isinstance(given, Mapping) else {f"{i}": one for i, one in enumerate(given)}
+    wrappers: list[Any] = [m for one in given.values() for m in one.modules() if _is_ddp(m)]
+    models = {name: _unwrapped(one) for name, one in given.items()}
+    whole = models[""] if "" in models else torch.nn.ModuleDict(models)
+    dtensors.reshard(dtensors.fsdp_modules())
+    offered: list[tuple[str, torch.Tensor]] = [*whole.named_parameters()]
+    known = {p for _, p in offered}
+    outside = [p for group in optimizer.param_groups for p in group["params"] if p not in known]
+    offered += [(f"outside.{i}", p) for i, p in enumerate(outside)]
+    named = named_of(optimizer, offered)
+    unused = bool(options.pop("find_unused_parameters", False))
+    options = specified(**options)
+    chosen, engine, _ = choose(method, {**options}, partial(why_unpredicted, type(optimizer)))
+    followers = [follower_of(one, overlaps=may_overlap(chosen, engine)) for one in wrappers]
+    unused |= not followers or any(one.finds_unused for one in followers)
+    if current.own_job:
+        unused = any(gather_values(current.world, unused, "attach"))  # Some may have no DDP.
+        _begin_alike(whole, unused and chosen.needs.replicated)
+    if isinstance(session.started("torch"), torchrun.Backend):
+        # Groups of its own, since ranks may order the operations of two optimizers differently.
+        current.process_sets["torch"] = torchrun.own_set(current.cluster.nodes)
+        if len(current.cluster.flat.nodes) > len(current.cluster.nodes) and any(
+            dtensors.is_dtensor(p) for _, p in named
+        ):
+            current.shard_set = torchrun.own_set(counterparts(current) or current.cluster.nodes)
+    reduction = ReductionOptions(
+        NoneCompressor,
+        backward_passes_per_step,
+        horovod.Average,
+        as_ddp=True,
+        find_unused_parameters=unused,
+    )
+    how = reduction, method, segments, weight_copies, options
+    gossip = distribute(Attached, optimizer, named, offered, *how)
+    gossip._follow(whole, followers)
+    if current.own_job:
+        gossip._check_data([p for _, p in named], optimizer)
+    return gossip
+
+
+def _begin_alike(model: Module, agrees_on_unused: bool) -> None:
+    """Give all machines the weights of the first, as DDP's constructor does inside one."""
+    session.current().require_equal({"find_unused_parameters": agrees_on_unused})
+    trained = [one.parameters.names for one in trainings(running())]
+    if not any(p in names for p in model.parameters() for names in trained):
+        broadcast_differing(model.state_dict(), 0)
+
+
+class Attached(TorchGossip):
+    """What ``attach`` returns: ``optimizer.gossip``, which also knows the model."""
+
+    _has_warned = False
+
+    def _follow(self, module: Module, followers: Sequence[Follower]) -> None:
+        self._module, self._model.merging = module, "gossip.average_parameters()"
+        for follower in followers:
+            follower.add(self._training.reduction)
+
+    def _check_data(self, trained: list[torch.Tensor], optimizer: torch.optim.Optimizer) -> None:
+        if setting("CHECKS") == "on":
+            self._data_check = EqualDataCheck(
+                session.current(), self._model.number, trained, optimizer
+            )
+
+    def steps(self, stop: int, start: int = 0, **state: Any) -> Steps:
+        """Return the steps of the training loop, as ``range(start, stop)`` does; all ranks call.
+
+        With ``GOSSIP_HVD_MEET``, a machine that has been lost and is started again joins between
+        two steps. There this call waits for the others, loads their model, optimizer and ``state``,
+        and begins at their step, which is the result's ``start``. Call it right before the loop.
+
+        Args:
+            stop: the step after the last one.
+            start: the first step of a new job, such as the one after a checkpoint.
+            state: further objects with a ``state_dict``, such as ``schedule=schedule``.
+
+        Raises:
+            ConfigError: if the schedule is missing, or the running job has another model.
+        """
+        return Steps(start, stop, self._saved() | state)
+
+    def broadcast_parameters(self, root_rank: int = 0) -> None:
+        """Give all ranks the weights and buffers of one; all ranks must call.
+
+        Only tensors whose hashes differ are sent. So after ``DistributedDataParallel(model,
+        init_sync=False)``, a pretrained model that every machine has loaded does not travel.
+        """
+        broadcast_differing(self._module.state_dict(), root_rank)
+
+    def average_parameters(self, *, buffers: Any = "auto", **options: Any) -> None:
+        """Give all ranks the same model; arguments as for ``hvd.average_parameters``. All call."""
+        if not {*self._module.parameters()}.issuperset(self._training.parameters.names):
+            super().average_parameters(**options)
+        averaging.average_parameters(self._module, buffers=buffers, **options)
+
+    def save_checkpoint(self, directory: str | Path, **options: Any) -> Path:
+        """``hvd.save_checkpoint`` with this model and optimizer; all ranks must call."""
+        if "optimizer" not in options and self._shares_model() and not self._has_warned:
+            self._has_warned = True
+            warn(
+                "save_checkpoint saves one of this model's optimizers. For all, give it and "
+                'restore optimizer={"first": first, "second": second}.'
+            )
+        return checkpoint.save_checkpoint(directory, **self._saved() | options)
+
+    def restore(self, directory: str | Path, **options: Any) -> checkpoint.Restored | None:
+        """``hvd.restore`` with this model and optimizer; all ranks must call."""
+        return checkpoint.restore(directory, **self._saved() | options)
+
+    def _shares_model(self) -> bool:
+        others = [one for one in trainings(running()) if one is not self._training]
+        return any(p in one.parameters.names for one in others for p in self._module.parameters())
+
+    def _saved(self) -> dict[str, Any]:
+        return {"model": self._module, "optimizer": self._training.optimizer.itself}
+
+
+class NoneCompressor:
+    """Leaves gradients as they are, like Horovod's class of this name."""
+
+    compress = staticmethod(lambda tensor: (tensor, None))
+    decompress = staticmethod(lambda tensor, _: tensor)
+
+
+def _is_ddp(module: Module) -> bool:
+    return isinstance(module, DistributedDataParallel)
+
+
+def _unwrapped(module: Any) -> Module:
+    """The model without DDP and ``torch.compile``, so that its names are those of a plain one."""
+    while _is_ddp(module) or "_orig_mod" in module._modules:
+        module = module.module if _is_ddp(module) else module._orig_mod
+    inner: Module = module
+    return inner

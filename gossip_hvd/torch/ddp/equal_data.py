@@ -1,0 +1,96 @@
+"""Warns if machines that meet by address train on the same batches."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch.utils import data
+
+from gossip_hvd.job.agreement import digest
+from gossip_hvd.job.context import Session
+from gossip_hvd.torch.core.operations.dtensors import is_dtensor
+
+SAMPLED = 64
+"""Values of each gradient that are compared."""
+
+EVIDENCE = {
+    "gradients": "have computed equal gradients",
+    "samplers": "have equal samplers that divide the data among their own ranks only",
+}
+
+
+class EqualDataCheck:
+    """Warns at an optimizer's first step if two nodes train on the same batches.
+
+    Each node's first rank sends rank 0 hashes of its first gradients, and of its samplers if these
+    know one machine only. The samplers show it also where dropout makes the gradients differ.
+
+    Args:
+        current: the session.
+        number: of the model.
+        parameters: those that are trained.
+        optimizer: trains them.
+    """
+
+    def __init__(
+        self,
+        current: Session,
+        number: int,
+        parameters: Sequence[Any],
+        optimizer: torch.optim.Optimizer,
+    ) -> None:
+        assert current.reports is not None
+        self._session, self._reports, self._key = current, current.reports, -2 - number
+        self._samples: dict[int, torch.Tensor] = {}
+        self._senders: dict[tuple[str, str], int] = {}
+        self._hooks: list[Any] = []
+        self._reports.listen(self._key, self)
+        if current.world.rank == current.node_ranks[0]:
+            for i, parameter in enumerate(parameters):
+                if parameter.requires_grad and not is_dtensor(parameter):
+                    hook = parameter.register_hook(lambda gradient, i=i: self._keep(i, gradient))
+                    self._hooks.append(hook)
+            self._is_due = True
+            optimizer.register_step_post_hook(self._report)
+
+    def _keep(self, index: int, gradient: torch.Tensor | None) -> None:
+        if gradient is not None and not gradient.is_sparse and index not in self._samples:
+            flat = gradient.detach().reshape(-1)
+            self._samples[index] = flat[:: max(1, len(flat) // SAMPLED)].abs().float()
+
+    def _report(self, *_: object) -> None:
+        if not self._is_due:
+            return
+        self._is_due = False
+        while self._hooks:
+            self._hooks.pop().remove()
+        samples = [self._samples.pop(index).cpu() for index in sorted(self._samples)]
+        found = {"samplers": self._local_samplers()}
+        if any(one.any() for one in samples) and all(one.isfinite().all() for one in samples):
+            found["gradients"] = digest(one.numpy().tobytes() for one in samples)
+        self._reports.send([0], self._key, "data", hashes=found)
+
+    def _local_samplers(self) -> str:
+        """Hash the program's samplers; empty if it has none, or one that knows the whole job."""
+        every = [one for one in gc.get_objects() if issubclass(type(one), data.DistributedSampler)]
+        if any(one.num_replicas != len(self._session.node_ranks) for one in every):
+            return ""
+        described = sorted(f"{len(one.dataset)} {one.seed}".encode() for one in every)
+        return digest(described) if every else ""
+
+    def hear(self, sender: int, message: dict[str, Any]) -> None:
+        """Compare a node's hashes with those of the nodes before it."""
+        for kind, evidence in EVIDENCE.items():
+            hashed = message["hashes"].get(kind)
+            if hashed and (other := self._senders.setdefault((kind, hashed), sender)) != sender:
+                a, b = sorted(map(self._session.cluster.node_of, (other, sender)))
+                self._reports.warn(
+                    "equal data",
+                    f"machines {a} and {b} {evidence}, so they seem to train on the same batches. "
+                    "With GOSSIP_HVD_MEET, torch.distributed counts the ranks of one machine. Use "
+                    "ddp.DistributedSampler, or divide the data by ddp.rank() and ddp.size(); with "
+                    "Hugging Face's trainers, use gossip_hvd.torch.transformers.GlobalDataMixin.",
+                )

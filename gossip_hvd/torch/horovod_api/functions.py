@@ -1,0 +1,147 @@
+"""Makes models, optimizer states and other objects equal on all ranks, or gathers them."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+import cloudpickle  # type: ignore[import-untyped]  # Horovod needs it too
+import numpy as np
+import torch
+
+from gossip_hvd.job import session
+from gossip_hvd.job.agreement import Gatherer
+from gossip_hvd.torch.core.model.broadcasting import Tensors, broadcast_differing
+from gossip_hvd.torch.core.operations.handles import begin, synchronize
+from gossip_hvd.torch.core.operations.optimizer_state import (
+    broadcast_bytes,
+    broadcast_state,
+    broadcast_tensors,
+)
+from gossip_hvd.torch.core.operations.process_sets import ProcessSet, global_process_set
+
+T = TypeVar("T")
+
+
+def broadcast_object(
+    obj: T,
+    root_rank: int = 0,
+    name: str | None = None,
+    process_set: ProcessSet = global_process_set,
+) -> T:
+    """Return one rank's object on every rank.
+
+    The object is pickled: use it only among ranks that you trust.
+
+    Args:
+        obj: anything that cloudpickle can pickle; only that of the root is used.
+        root_rank: the rank that sends, counted in the world, also within a process set.
+        name: matches the calls of the ranks.
+        process_set: the ranks that take part; by default all ranks.
+
+    Returns:
+        On the root ``obj`` itself, on other ranks a copy.
+
+    Example:
+        >>> settings = {"lr": 0.1} if hvd.rank() == 0 else None
+        >>> hvd.broadcast_object(settings)
+        {'lr': 0.1}
+    """
+    current = session.current()
+    with current.steady():
+        is_root = current.world.rank == root_rank
+        data = cloudpickle.dumps(obj) if is_root else b""
+        received = broadcast_bytes(data, root_rank, name or "broadcast_object", process_set)
+    return obj if is_root else cloudpickle.loads(received)
+
+
+def allgather_object(obj: T, name: str | None = None) -> list[T]:
+    """Return the objects of all ranks on every rank.
+
+    The objects are pickled: use it only among ranks that you trust.
+
+    Args:
+        obj: anything that cloudpickle can pickle.
+        name: matches the calls of the ranks.
+
+    Returns:
+        A list with one object for each rank, in the order of ranks; all are copies.
+
+    Example:
+        >>> hvd.allgather_object({"rank": hvd.rank()})
+        [{'rank': 0}]
+    """
+    gathered = _all_ranks().allgather(cloudpickle.dumps(obj), name or "allgather_object")
+    return [cloudpickle.loads(data) for data in gathered]
+
+
+def broadcast_parameters(params: Tensors, root_rank: int) -> None:
+    """Overwrite a model's tensors with those of one rank, so that all ranks start equal.
+
+    Ranks compare hashes first, and a tensor that is equal on all of them is not sent.
+    During training, what other nodes have learned since their last exchange is lost. The method's
+    state goes on, unless the root's weights have been loaded or edited (see docs/methods.md).
+    Of a sharded tensor (DTensor), every node gets the shards of the root's node.
+
+    Args:
+        params: a ``state_dict()``, or an iterable of tensors or of (name, tensor). Names, shapes
+            and dtypes must be the same on all ranks.
+        root_rank: the world rank whose values are sent.
+
+    Raises:
+        ConfigError: on every rank, if names, shapes or dtypes differ between ranks.
+        ValueError: if ``params`` is no such collection.
+
+    Example:
+        >>> model = torch.nn.Linear(3, 2)
+        >>> hvd.broadcast_parameters(model.state_dict(), root_rank=0)
+    """
+
+    def send(tensors: list[torch.Tensor], root: int) -> None:
+        broadcast_tensors(tensors, root, "broadcast_parameters", global_process_set)
+
+    broadcast_differing(params, root_rank, _all_ranks(), send)
+
+
+def broadcast_optimizer_state(
+    optimizer: torch.optim.Optimizer, root_rank: int, model: torch.nn.Module | None = None
+) -> None:
+    """Load the optimizer state of one rank on every rank.
+
+    Nothing is pickled, and no step is taken to create missing state.
+
+    Args:
+        optimizer: any optimizer, wrapped or not, also L-BFGS.
+        root_rank: the world rank whose state is sent.
+        model: Horovod's argument; not needed.
+
+    Raises:
+        ConfigError: on every rank, for a value whose type could not be restored; the message names
+            its place in the state. See docs/checkpoints.md, "Values".
+
+    Example:
+        >>> model = torch.nn.Linear(3, 2)
+        >>> optimizer = torch.optim.Adam(model.parameters())
+        >>> hvd.broadcast_optimizer_state(optimizer, root_rank=0)
+    """
+    broadcast_state(optimizer, root_rank, global_process_set, "broadcast_optimizer_state")
+
+
+def _all_ranks() -> Gatherer:
+    return session.current().gatherer(_NamedGatherer())
+
+
+class _NamedGatherer:
+    """Gathers bytes by operations matched by name; has what ``require_agreement`` needs."""
+
+    def __init__(self) -> None:
+        self.rank = session.current().world.rank
+
+    def allgather(self, data: bytes, what: str) -> list[bytes]:
+        """The data of all ranks, in the order of ranks."""
+        content = torch.from_numpy(np.frombuffer(bytearray(data), np.uint8))
+        length = torch.tensor([len(data)], dtype=torch.int64, device="cpu")
+        lengths = begin("allgather", [length], f"{what}.sz", global_process_set)
+        contents = begin("allgather", [content], f"{what}.t", global_process_set)
+        stops = np.cumsum(synchronize(lengths).numpy()).tolist()
+        joined = synchronize(contents).numpy()
+        return [joined[a:b].tobytes() for a, b in zip([0, *stops], stops, strict=False)]

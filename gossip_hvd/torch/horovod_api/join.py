@@ -1,0 +1,125 @@
+"""``join``: a rank that is out of data waits for the others, and helps.
+
+A rank that has joined follows every step that others still make: with a gradient of zero, as
+Horovod counts it, but with the optimizer's own step and its part of the gossip, so that its node
+and its partners go on undisturbed and its weights stay those of its node. See ``joining``.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Any
+
+import horovod.torch as horovod
+import torch
+from horovod.common.exceptions import HorovodInternalError
+from horovod.torch import mpi_ops
+
+from gossip_hvd.adapter.iterations import STOP
+from gossip_hvd.adapter.registry import running
+from gossip_hvd.errors import ConfigError, failing_as
+from gossip_hvd.job import session
+from gossip_hvd.torch.core.operations.process_sets import global_process_set
+from gossip_hvd.torch.core.step.events import Training, follow_leader, trainings
+from gossip_hvd.torch.core.step.shadows import SKIPPED
+
+
+def join(device: int = -1) -> int:
+    """Say that this rank is out of data, and go on helping until every rank has said so.
+
+    Until then this rank follows the optimizer steps of the others, and takes part in their
+    world-wide operations with values that change nothing. At the end every rank has made equally
+    many steps, and the ranks of a node have the weights of the one of them that joined last.
+    Where Horovod reduces gradients over the world itself, Horovod's own ``join`` does the same,
+    but that joined ranks make no steps; afterwards all have the last one's weights.
+
+    A node without any data still moves by momentum and weight decay. It does not advance its
+    schedule, and steps several optimizers last layers first; another order elsewhere may raise
+    ``OrderError``. In scope ``world``, ``join`` cannot follow both an optimizer that gossips and
+    one that all-reduces.
+
+    Args:
+        device: number of a GPU, as for Horovod's own ``join``; -1 for the CPU.
+
+    Returns:
+        The rank that joined last.
+
+    Raises:
+        HorovodInternalError: where one of the ranks can no longer join.
+
+    Example:
+        >>> hvd.join()
+        0
+    """
+    current = session.current()
+    if any(one.model.sharded for one in running()):
+        raise ConfigError(
+            "join cannot be used with a sharded model (DTensor), whose forward and backward need "
+            "all ranks of a node. Give every rank equally many batches."
+        )
+    if _is_horovods():
+        last = int(horovod.join(device))
+        current.operations.renumber()
+        # Horovod leaves every rank with the weights of its own last step.
+        for training in trainings(running()):
+            training.shadows.equalize(last, global_process_set)
+            training.checks.joined()
+        return last
+    horovods = _join_horovod(device) if current.scope == "world" else None
+    by_key = {training.model.key: training for training in trainings(running())}
+    for training in by_key.values():
+        if training.shadows.leader == current.world.rank:
+            training.shadows.skip(SKIPPED)
+    follow_leader()
+    with failing_as(HorovodInternalError), ExitStack() as stack:
+        for training in by_key.values():
+            if not training.shadows.pending:
+                stack.enter_context(training.model.overdue_aside())
+        order = current.operations.join(lambda key: _follow(by_key, key))
+    last = order[-1]
+    if horovods is not None:
+        # Horovod's answer counts: it orders joins among its own operations.
+        last = int(horovod.synchronize(horovods))
+    for training in by_key.values():
+        training.model.drain()
+        training.shadows.part([rank for rank in order if rank in current.node_ranks][-1])
+        training.checks.joined()
+    return last
+
+
+def _follow(by_key: dict[str, Training], key: str) -> None:
+    """One step of an optimizer that some other rank still steps."""
+    terminator = session.current().terminator
+    terminator.has_loop = True  # that of the others, who find the end of its iteration
+    if key == STOP:
+        terminator.leave()
+    if key not in by_key:
+        raise ConfigError(
+            f"join: another rank still trains {key!r}, whose optimizer is gone on this rank. Keep "
+            "optimizers until join() has returned, and call it before going on to another model."
+        )
+    by_key[key].follow()
+
+
+def _is_horovods() -> bool:
+    """Whether Horovod reduces gradients over the world, so that its own ``join`` serves."""
+    current = session.current()
+    if current.scope == "node":
+        return False
+    if len(current.cluster.nodes) == 1:
+        return True
+    delegated = {training.model.delegated for training in running()}
+    if len(delegated) > 1:
+        raise ConfigError(
+            "join: some optimizers gossip and others reduce over the world, in scope 'world': a "
+            "rank out of data cannot follow both. Use init(horovod_scope='node')."
+        )
+    return True in delegated
+
+
+def _join_horovod(device: int) -> Any:
+    """Begin Horovod's own ``join``, so that others' world operations do not wait for this rank."""
+    output = torch.tensor(-1, dtype=torch.int, device="cpu")
+    handle = mpi_ops.mpi_lib.horovod_torch_join(output, device)
+    mpi_ops._handle_map[handle] = (None, output)
+    return handle

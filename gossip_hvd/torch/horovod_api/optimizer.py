@@ -1,0 +1,184 @@
+"""``DistributedOptimizer``: lets an ordinary optimizer average gradients and gossip weights."""
+
+from __future__ import annotations
+
+import itertools
+import warnings
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import horovod.torch as horovod
+import torch
+
+from gossip_hvd.adapter.options import (
+    NanPolicy,
+    RecipeName,
+    Timing,
+    WireDtype,
+    require_reducible,
+    specified,
+)
+from gossip_hvd.buffer.blocks import Segments
+from gossip_hvd.job import session
+from gossip_hvd.methods import Method
+from gossip_hvd.torch.core.hooks.compiler import keep_compiler_out
+from gossip_hvd.torch.core.operations import dtensors
+from gossip_hvd.torch.core.operations.process_sets import is_world
+from gossip_hvd.torch.core.reduction.gradients import Named
+from gossip_hvd.torch.core.reduction.reducers import ReductionOptions
+from gossip_hvd.torch.core.step.distributing import distribute, named_of, require_plain
+from gossip_hvd.torch.core.step.torch_front import TorchGossip
+
+
+def DistributedOptimizer(  # noqa: N802 - Horovod's name
+    optimizer: torch.optim.Optimizer,
+    named_parameters: Iterable[Named] | None = None,
+    compression: Any = horovod.Compression.none,
+    backward_passes_per_step: int = 1,
+    op: Any = horovod.Average,
+    gradient_predivide_factor: float = 1.0,
+    num_groups: int = 0,
+    groups: Any = None,
+    sparse_as_dense: bool = False,
+    process_set: Any = None,
+    *,
+    method: str | Method | None = None,
+    segments: Segments = "blocks",
+    weight_copies: str | Iterable[str] | None = None,
+    find_unused_parameters: bool = False,
+    recipe: RecipeName | None = None,
+    timing: Timing | None = None,
+    wire_dtype: WireDtype | None = None,
+    bits: int | None = None,
+    staleness: int | None = None,
+    nan_policy: NanPolicy | None = None,
+    seed: int | None = None,
+    **options: Any,
+) -> torch.optim.Optimizer:
+    """Let an optimizer train together with those of all other ranks.
+
+    From now on ``backward`` averages gradients over the ranks of a node, and ``step`` mixes the
+    weights with other nodes. If another distributed optimizer trained the same parameters, this one
+    replaces it there; one that has lost all its parameters must be wrapped again before it steps.
+
+    Args:
+        optimizer: an optimizer of PyTorch; it gets the attribute ``gossip``, a ``TorchGossip``.
+        named_parameters: usually ``model.named_parameters()``. The names define the segments of the
+            model, and are used in errors.
+        compression: how gradients are sent inside the node. With ``method="allreduce"``,
+            ``hvd.Compression.fp16`` also halves the bytes between nodes.
+        backward_passes_per_step: how many backward passes accumulate before gradients are averaged.
+        op: ``hvd.Average`` or ``hvd.Sum``, for gradients inside the node.
+        gradient_predivide_factor: f splits the division by n ranks: gradients are divided by f
+            before they are summed, and by n / f afterwards.
+        num_groups: Horovod's deprecated argument; use ``groups``.
+        groups: which gradients are averaged in one operation: a number of groups, or lists of
+            parameters.
+        sparse_as_dense: whether to convert sparse gradients to dense ones.
+        process_set: Horovod's argument; only all ranks are accepted. ``init(node_size=…)`` says
+            which ranks form a node.
+        method: ``"crossover"``, ``"gossip"``, ``"allreduce"``, the name of another method, or a
+            ``Method``. By default ``GOSSIP_HVD_METHOD``, else ``"crossover"``.
+        segments: the parts of the model that each get a peer of their own: ``"blocks"`` (the
+            model's own blocks), ``"one"``, a number of equal parts, a function that maps a
+            parameter's name to that of its segment, or a dictionary of lists of names.
+        weight_copies: the keys of ``optimizer.state[parameter]`` that hold copies of the weights,
+            such as master weights; they are sent and mixed too. By default new optimizers of the
+            same class take some steps on a small matrix to find them; ``()`` says there are none.
+        find_unused_parameters: as in DDP, a gradient stays None if no rank of the node has computed
+            it (under all-reduce, no rank at all). By default it becomes zero, as in Horovod.
+        recipe: a tested combination, in place of ``method``. ``"accurate"`` is an all-reduce of
+            gradients quantized to 7 bits, so all nodes keep equal weights. With
+            ``timing="delayed"``, also if ``"auto"`` chooses that, it sends 4 bits instead of 7.
+            ``"decentralized"`` is gossip with three peers in 4 bits, after 25 steps of all-reduce.
+            ``"sparse"`` sends 250 times fewer bytes, or as its option ``compression_ratio`` says.
+        timing: when nodes communicate. ``"backward"``, the default, overlaps communication with
+            the backward pass; if method or optimizer do not allow that, the job blocks, and its
+            first log line says why. ``"blocking"`` (``"atc"``) communicates inside ``step``.
+            ``"delayed"`` (``"awc"``) overlaps it with the whole next step, and mixes one step late.
+            ``"auto"`` measures the first steps and chooses.
+        wire_dtype: quantization of the weights that gossip sends: ``"int8"``, ``"int6"``,
+            ``"int4"``, ``"bfloat16"``, ``"float16"``, or ``"auto"`` to measure and choose. By
+            default they travel as they are. ``"int4+int8"`` is for weights and optimizer state.
+        bits: bit width of a quantized all-reduce, such as ``recipe="accurate"``: 2 to 8.
+        staleness: with ``timing="delayed"``, how many steps an exchange may be late before a step
+            waits for it; by default 0. It helps against stragglers, and nodes mix more slowly.
+        nan_policy: for a NaN or an infinity in a node's weights: ``"raise"`` (the default) ends
+            the job, ``"skip"`` leaves that part out of the exchange, ``"ignore"`` sends it.
+        seed: of the random peers and rounding. By default ``GOSSIP_HVD_SEED``, else 0.
+        options: those of the method, such as ``peers``, ``topology`` and ``period``, and those of
+            the transport: ``chunk_bytes``, ``asks`` and ``progress``.
+
+    Returns:
+        The same optimizer.
+
+    Raises:
+        ConfigError: for unknown names and options, and on every rank for settings that differ
+            between ranks.
+        ValueError: for arguments that Horovod refuses too.
+
+    Example:
+        >>> model = torch.nn.Linear(3, 2)
+        >>> sgd = torch.optim.SGD(model.parameters(), lr=0.1)
+        >>> optimizer = hvd.DistributedOptimizer(sgd, model.named_parameters(), method="crossover")
+        >>> model(torch.ones(8, 3)).sum().backward()
+        >>> optimizer.step()
+    """
+    session.current()
+    keep_compiler_out()
+    require_plain(optimizer)
+    # Horovod's arguments concern the node.
+    world = is_world(process_set)
+    require_reducible(horovod, op, gradient_predivide_factor, backward_passes_per_step, world=world)
+    dtensors.reshard(dtensors.fsdp_modules())
+    given_names = None if named_parameters is None else list(named_parameters)
+    named = named_of(optimizer, given_names)
+    reduction = ReductionOptions(
+        compression,
+        backward_passes_per_step,
+        op,
+        gradient_predivide_factor,
+        sparse_as_dense,
+        _groups_of(named, num_groups, groups),
+        find_unused_parameters=bool(find_unused_parameters),
+    )
+    # Ours concern what happens between nodes; the method must suit the optimizer.
+    options |= specified(
+        recipe=recipe,
+        timing=timing,
+        wire_dtype=wire_dtype,
+        bits=bits,
+        staleness=staleness,
+        nan_policy=nan_policy,
+        seed=seed,
+    )
+    offered = given_names or []
+    distribute(
+        TorchGossip, optimizer, named, offered, reduction, method, segments, weight_copies, options
+    )
+    return optimizer
+
+
+def _groups_of(named: Sequence[Named], num_groups: int, groups: Any) -> tuple[tuple[str, ...], ...]:
+    """Horovod's groups as names; as there, without parameters that the optimizer does not have."""
+    if num_groups != 0:
+        replaced = "Parameter `num_groups` has been replaced by `groups`."
+        warnings.warn(replaced, DeprecationWarning, stacklevel=3)
+    if groups is None:
+        groups = num_groups
+    if isinstance(groups, int):
+        if groups < 0:
+            raise ValueError("groups should be a non-negative integer or a list of lists.")
+        names = [name for name, p in named if p.requires_grad]
+        cuts = [i * len(names) // groups for i in range(groups + 1)] if groups else []
+        return tuple(tuple(names[a:b]) for a, b in itertools.pairwise(cuts) if b > a)
+    groups = [list(group) for group in groups]  # ``parameters()`` can be read only once.
+    if not all(isinstance(p, torch.Tensor) for group in groups for p in group):
+        raise ValueError("groups must consist of torch.Tensor.")
+    names_by_id = {id(p): name for name, p in named}
+    own = (tuple(names_by_id[id(p)] for p in group if id(p) in names_by_id) for group in groups)
+    named_groups = tuple(group for group in own if group)
+    flat = [name for group in named_groups for name in group]
+    if len(flat) != len(set(flat)):
+        raise ValueError("A parameter can only appear once in groups.")
+    return named_groups

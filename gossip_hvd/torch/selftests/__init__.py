@@ -1,0 +1,1 @@
+"""The training runs of ``python -m gossip_hvd info --check``, with and without Horovod."""

@@ -1,0 +1,1 @@
+"""The adapters for Hugging Face's trainers, Lightning and Accelerate; each builds on ``ddp``."""

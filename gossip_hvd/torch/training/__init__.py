@@ -1,5 +1,0 @@
-"""An optimizer's part in the gossip.
-
-The optimizer keeps its type, its state and its schedulers, and its parameters their memory. Weights
-change inside its ``step`` only. All that is hung on it comes off when it is dropped.
-"""
