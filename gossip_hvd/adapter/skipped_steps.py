@@ -25,6 +25,7 @@ from typing import Any, ClassVar, Protocol
 
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.failures import output
+from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.failures.waits import current_waits, facts_of, waiting
 from gossip_hvd.job.context import Session
 
@@ -126,10 +127,7 @@ class SkippedSteps:
                         self._blocked.clear()
                         self._send(node, "run", number)
                 case "run" if self.engaged and number == self._offered:
-                    self._thread = threading.Thread(
-                        target=self._run, args=(model,), name="gossip-skipped", daemon=True
-                    )
-                    self._thread.start()
+                    self._thread = start_thread("skipped", self._run, model)
                 case "resumed":
                     self._blocked.pop(sender, None)
                     self._send([sender], "released", number)

@@ -48,6 +48,7 @@ from gossip_hvd.errors import OperationError
 from gossip_hvd.failures import output
 from gossip_hvd.failures.exits import end_with
 from gossip_hvd.failures.interrupts import put_off
+from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.failures.watch import Watch
 from gossip_hvd.transport.mpi import Post
 from gossip_hvd.transport.world import World
@@ -97,8 +98,7 @@ class Operations(NamedOperations):
         self._lock = threading.Lock()
         self._turn = threading.Lock()
         self._work = threading.Event()  # wakes our thread up
-        self._thread = threading.Thread(target=self._run, name="gossip-operations", daemon=True)
-        self._thread.start()
+        self._thread = start_thread("operations", self._run)
 
     def _submit(
         self, request: Request, inputs: Sequence[Array], outputs: list[Array], awaited: bool

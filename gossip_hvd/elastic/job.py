@@ -26,6 +26,7 @@ from gossip_hvd.elastic.view import View
 from gossip_hvd.errors import ConfigError, NodeLostError, OperationError
 from gossip_hvd.failures.memberships import Change, write_change
 from gossip_hvd.failures.output import say
+from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.failures.waits import current_waits
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.support import why_no_node_loss
@@ -83,8 +84,7 @@ class LastingJob:
         self._has_model = False
         self._wire: SocketWire | None = None
         self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="gossip-membership", daemon=True)
-        self._thread.start()
+        self._thread = start_thread("membership", self._run)
 
     def new_wire(self, view: View) -> SocketWire:
         """Make the wire for the rounds of a view, and close the wire of the previous view."""

@@ -21,6 +21,7 @@ from typing import Any
 from gossip_hvd.elastic.service import Membership, Pace
 from gossip_hvd.elastic.view import View
 from gossip_hvd.errors import NoJobError, PeerLostError
+from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.rendezvous.arrival import Arrival
 from gossip_hvd.rendezvous.connectivity import GRACE, cannot_connect
 from gossip_hvd.rendezvous.meeting import (
@@ -81,7 +82,7 @@ class Connector:
             self.shard_count, links.far = job["shards"], job["far"]
             self._learn(job)
         self._answer_of_meeting, links.answer_others = links.answer_others, self._answer
-        threading.Thread(target=self._invite, name="gossip-invite", daemon=True).start()
+        start_thread("invite", self._invite)
 
     def close(self) -> None:
         """Stop calling the meeting addresses."""

@@ -15,6 +15,7 @@ from typing import Protocol
 
 from gossip_hvd.engine.collector import collector_paused
 from gossip_hvd.failures.interrupts import put_off
+from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.failures.waits import Facts, Subject, waiting
 
 Steps = Iterator[Subject]
@@ -118,8 +119,7 @@ class ThreadProgress:
         self._error: BaseException | None = None
         self._closed = self._retired = False
         self._since = 0.0
-        self._thread = threading.Thread(target=self._run, name="gossip-progress", daemon=True)
-        self._thread.start()
+        self._thread = start_thread("progress", self._run)
         _threads.add(self)
 
     def take(self, flight: Polled) -> None:

@@ -22,6 +22,7 @@ from gossip_hvd.failures.output import (
     write_to_real_stderr,
 )
 from gossip_hvd.failures.signals import is_free, signals_heard, take
+from gossip_hvd.failures.threads import on_thread_failure, start_thread
 
 RAISED = 1
 """Exit code of a job in which a rank raised."""
@@ -131,6 +132,7 @@ def end_on_errors(rank: int, end: End, what: str = "the job") -> None:
         sys.excepthook = _hook = _Hook(rank, end, sys.excepthook, what)
     if not isinstance(threading.excepthook, _ThreadHook):
         threading.excepthook = _ThreadHook(threading.excepthook)
+    on_thread_failure(end_with)
 
 
 def end_with(error: BaseException) -> None:
@@ -165,6 +167,7 @@ def end_after_uncaught(rank: int, end: End) -> None:
 @off_in_children
 def leave_errors_alone() -> None:
     """Restore the previous excepthook."""
+    on_thread_failure(None)
     if isinstance(sys.excepthook, _Hook):
         sys.excepthook = sys.excepthook.before
 
@@ -202,4 +205,4 @@ def record_on_sigterm(write: Callable[[str, str], bool]) -> None:
         os._exit(128 + signal.SIGTERM)
 
     take(signal.SIGTERM, leave)
-    threading.Thread(target=listen, name="gossip-signals", daemon=True).start()
+    start_thread("signals", listen)

@@ -20,6 +20,7 @@ from gossip_hvd.failures.children import delayed_by_fork, off_in_children
 from gossip_hvd.failures.exits import RAISED, End
 from gossip_hvd.failures.output import say_fatal
 from gossip_hvd.failures.signals import is_free, signals_heard, take
+from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.failures.waits import Wait, current_waits, facts_of
 
 UNHEARD = 2.0
@@ -88,7 +89,7 @@ def end_on_unheard_interrupts(rank: int, end: End) -> None:
                 with suppress(OSError):  # The previous listener still gets the signal.
                     os.write(before, said)
             if signal.SIGINT in said and signal.getsignal(signal.SIGINT) is hear:
-                threading.Thread(target=look, args=[current_waits()], daemon=True).start()
+                start_thread("interrupted", look, current_waits())
 
     def look(stood: Sequence[Wait]) -> None:
         time.sleep(UNHEARD)
@@ -106,7 +107,7 @@ def end_on_unheard_interrupts(rank: int, end: End) -> None:
     take(signal.SIGINT, hear)
     # asyncio.run cancels its task on Ctrl-C only if it finds the handler of this name in place.
     vars(signal)["default_int_handler"] = hear
-    threading.Thread(target=listen, name="gossip-interrupts", daemon=True).start()
+    start_thread("interrupts", listen)
 
 
 @off_in_children

@@ -32,6 +32,7 @@ from gossip_hvd.failures.inquiry import NOBODY, Inquiry
 from gossip_hvd.failures.messages import Mailbox, Transport
 from gossip_hvd.failures.record import Recording
 from gossip_hvd.failures.sigterm import Terminator
+from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.failures.waits import Facts, Wait, current_waits, facts_of
 
 TICK = 0.5
@@ -114,8 +115,7 @@ class Watch:
         self._tick = max(LEAST, min(TICK, patience.warn_after / 4, patience.stop_after / 4))
         self.clock = 0.0
         self.awaited: tuple[int, ...] = ()
-        self._thread = threading.Thread(target=self._run, name="gossip-watch", daemon=True)
-        self._thread.start()
+        self._thread = start_thread("watch", self._run)
 
     @property
     def ask_after(self) -> float:

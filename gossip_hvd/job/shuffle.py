@@ -35,6 +35,7 @@ from numpy.typing import NDArray
 from gossip_hvd import draws
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.failures.waits import Facts, waiting
 from gossip_hvd.transport import PAUSE, Wire
 
@@ -195,8 +196,7 @@ class RingShuffle:
 
     def start(self) -> None:
         """Start a thread that polls, so that samples move while the caller computes."""
-        self._thread = threading.Thread(target=self._run, name="gossip-shuffle", daemon=True)
-        self._thread.start()
+        self._thread = start_thread("shuffle", self._run)
 
     def close(self) -> None:
         """End the epoch, and stop the thread; all ranks must call."""

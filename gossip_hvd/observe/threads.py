@@ -6,8 +6,7 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-PREFIX = "gossip-"
-"""How the names of our threads begin."""
+from gossip_hvd.failures.threads import PREFIX
 
 
 def processor_seconds() -> dict[str, float]:

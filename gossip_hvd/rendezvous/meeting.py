@@ -19,6 +19,7 @@ from typing import Any
 
 from gossip_hvd.errors import ConfigError, GossipError, NoJobError
 from gossip_hvd.failures.output import say
+from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.transport.sockets.channel import (
     Address,
     CallError,
@@ -88,7 +89,7 @@ class Meeting:
         if self._nodes == 1:
             self._finish({"roster": [self._own]})
         for address in self._addresses:
-            threading.Thread(target=self._apply, args=[address], daemon=True).start()
+            start_thread("meeting", self._apply, address)
         while not self._over.wait(INTERVAL):
             now, status = time.monotonic(), self._status()
             is_due = status != reported or now > reported_at + REPORT_INTERVAL

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.rendezvous.arrival import configured_tls
 from gossip_hvd.rendezvous.launching.attendant import MARK
 from gossip_hvd.rendezvous.launching.hosts import Host, for_another_host
@@ -168,7 +169,7 @@ class Site(Node):
             without = f", without {_names(self.missing)}" * bool(self.missing)
             say(f"{self} starts again{without}.")
         super().start()
-        threading.Thread(target=self._follow, args=[self._start], daemon=True).start()
+        start_thread("site", self._follow, self._start)
 
     @property
     def code(self) -> int | None:
@@ -235,8 +236,7 @@ class Site(Node):
             return ()
         if time.monotonic() > self._searched_at + SEARCH + self._patience * bool(self._found):
             self._found, self._searched_at = (), time.monotonic()
-            self._search = threading.Thread(target=self._find, args=[wanted], daemon=True)
-            self._search.start()
+            self._search = start_thread("search", self._find, wanted)
             return ()
         return self._found
 

@@ -16,6 +16,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.rendezvous.arrival import configured_tls
 from gossip_hvd.rendezvous.connectivity import STATUS
 from gossip_hvd.rendezvous.launching import relay
@@ -63,7 +64,7 @@ class Startup:
         """Add the next node, whose ranks listen at these addresses."""
         self._ranks[node] = range(self._size, self._size + len(addresses))
         self._size, self._stopped[node] = self._ranks[node].stop, threading.Event()
-        threading.Thread(target=self._run, args=[node, host, addresses], daemon=True).start()
+        start_thread("startup", self._run, node, host, addresses)
 
     def report_end(self, node: int, is_certain: bool, failure: Failure | None) -> None:
         """Note that a node has ended.

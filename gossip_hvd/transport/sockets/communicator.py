@@ -23,6 +23,7 @@ from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import PeerLostError
 from gossip_hvd.failures.children import refuse_in_child
 from gossip_hvd.failures.exits import end_with
+from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.transport import EAGER, FAR, PAUSE
 from gossip_hvd.transport.sockets.links import Links, SocketMessage, SocketPost
 from gossip_hvd.transport.world import SHUTDOWN, Part, World
@@ -245,8 +246,7 @@ class Network:
         self.links, self.host, self._closed = links, host, threading.Event()
         self.COMM_WORLD = Communicator(self, range(len(links.peers) + 1), 1)
         self._goodbyes = _Post(links, 2)
-        self._thread = threading.Thread(target=self._run, name="gossip-sockets", daemon=True)
-        self._thread.start()
+        self._thread = start_thread("sockets", self._run)
 
     @classmethod
     def alone(cls) -> Network:

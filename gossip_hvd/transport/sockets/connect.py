@@ -14,13 +14,13 @@ import logging
 import resource
 import secrets
 import socket
-import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
 from gossip_hvd.errors import ConfigError, PeerLostError
+from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.transport.sockets.channel import (
     TIMEOUT,
     WELCOME,
@@ -197,9 +197,7 @@ class Mesh(Links):
             if self._lacks(peer, stream) and (peer, stream) not in self._calling:
                 # Python 3.12 may start no thread at exit; the peer then counts as silent.
                 with suppress(RuntimeError):
-                    threading.Thread(
-                        target=self._call, args=(peer, stream), name="gossip-connect", daemon=True
-                    ).start()
+                    start_thread("connect", self._call, peer, stream)
                     self._calling.add((peer, stream))
 
     def _lacks(self, peer: int, stream: int) -> bool:

@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from gossip_hvd.failures.children import off_in_children
+from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.transport.sockets.channel import MAX_REQUEST, PREAMBLE, Channel, Tls, preamble
 from gossip_hvd.transport.sockets.channel import TIMEOUT as TIMEOUT
 from gossip_hvd.transport.sockets.channel import WELCOME as WELCOME
@@ -119,8 +120,7 @@ class Server:
             one.setblocking(False)
         self._selector.register(listener, selectors.EVENT_READ)
         _open.add(self)
-        self._thread = threading.Thread(target=self._run, name="gossip-server", daemon=True)
-        self._thread.start()
+        self._thread = start_thread("server", self._run)
 
     def close(self) -> None:
         """Stop answering requests."""

@@ -1,0 +1,65 @@
+"""No thread of the package dies unnoticed."""
+
+from __future__ import annotations
+
+import ast
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+from launch import ROOT, SLOWER
+
+import gossip_hvd
+from gossip_hvd.failures import threads
+
+RANK = """
+import os, threading, time
+from gossip_hvd.failures.exits import end_on_errors
+from gossip_hvd.failures.threads import start_thread
+end_on_errors(3, lambda why, code: os._exit(40 + code))
+threading.excepthook = lambda failure: None
+start_thread("heartbeats", divmod, 1, 0)
+time.sleep(600)
+"""
+
+OWN_THREADS = {
+    "failures/threads.py",
+    "failures/output.py",  # Prints the error of a thread.
+    "rendezvous/launching/attendant.py",  # These two run without the package.
+    "transport/sockets/exit_notifier.py",
+}
+
+
+@pytest.mark.slow
+def test_an_error_in_a_thread_ends_the_job_whatever_hook_the_program_has() -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", RANK], cwd=ROOT, capture_output=True, text=True, timeout=60 * SLOWER
+    )
+    assert done.returncode == 41
+    assert "rank 3 raised; the job ends" in done.stderr
+    assert "the thread gossip-heartbeats has failed with ZeroDivisionError" in done.stderr
+
+
+def test_outside_a_job_python_gets_the_error(monkeypatch) -> None:
+    failures = []
+    monkeypatch.setattr(threads, "_end_job", None)
+    monkeypatch.setattr(threading, "excepthook", failures.append)
+    threads.start_thread("search", divmod, 1, 0).join()
+    assert [(one.thread.name, one.exc_type) for one in failures] == [
+        ("gossip-search", ZeroDivisionError)
+    ]
+
+
+def test_the_package_starts_its_threads_by_start_thread() -> None:
+    package = Path(gossip_hvd.__file__).parent
+    starting = {
+        f"{path.relative_to(package)}"
+        for path in package.rglob("*.py")
+        if "Thread(" in (text := path.read_text())
+        for node in ast.walk(ast.parse(text))
+        if isinstance(node, ast.Call) and ast.unparse(node.func) in ("threading.Thread", "Thread")
+        if node.args or node.keywords
+    }
+    assert starting == OWN_THREADS
