@@ -1,41 +1,30 @@
-"""Adapts the advice in errors and warnings to scripts that use ``attach`` in place of Horovod.
+"""Lets a message name an operation as the running script would call it.
 
-Messages are written with the names of ``gossip_hvd.torch``, most of which need Horovod. Every
-``GossipError`` and every record of the logger ``gossip_hvd`` passes through ``for_this_job``.
+A script uses either Horovod's interface (``hvd.allreduce``) or ``attach`` (``ddp.all_reduce``).
+Code that serves both asks ``name_of`` or ``either`` when it makes a message, never at import.
 """
 
 from __future__ import annotations
 
-import logging
-import re
-
-UNDER_ATTACH = {
-    # Advice that has no counterpart.
-    r", or in Keras [^.]*": "",
-    r" A (?:rank|node) in hvd\.join\(\)[^.]*\.": "",
-    r" To send only the rows, as Horovod does, use .*?\"allreduce\"\.": "",
-    r", with method='none', and with .*?Horovod's own": ", and with method='none'",
-    r"compression=hvd\.Compression\.fp16, or ": "",
-    r"; hvd\.rank\(\) now counts them from 0": "",
-    r", horovod_scope=\"node\"": "",
-    r"horovodrun -np (\d+) python": r"torchrun --nproc-per-node \1",
-    # Functions of torch.distributed.
-    r"hvd\.allreduce\((\w+)\)": r"torch.distributed.all_reduce(\1)",
-    r"hvd\.broadcast_object\((\w+)\)": r"torch.distributed.broadcast_object_list([\1])",
-    r"hvd\.broadcast_object\b": "broadcast",
-    r"hvd\.broadcast_parameters\((model\.\w+\(\)), root_rank=0\)": (
-        r"torch.distributed.broadcast(tensor, 0) for each tensor of \1"
-    ),
-    r"hvd\.local_rank\(\)": 'int(os.environ["LOCAL_RANK"])',
-    # Functions of gossip_hvd.torch.ddp, and of what attach returns.
-    r"hvd\.average_parameters\(model\)": "gossip.average_parameters()",
-    r"hvd\.(average_parameters|save_checkpoint|restore)\b": r"gossip.\1",
-    r"hvd\.(init|shutdown|node_mesh|observe|end_of_iteration)\b": r"ddp.\1",
-    r"wrap that optimizer in DistributedOptimizer": "attach that optimizer",
-    r"DistributedOptimizer, and what it returns to": "attach, and then to",
-    r"DistributedOptimizer\b": "attach",
+ATTACH_NAMES = {
+    "DistributedOptimizer": "attach",
+    "hvd.average_parameters": "gossip.average_parameters",
+    "hvd.broadcast_object": "ddp.broadcast",
+    "hvd.end_of_iteration": "ddp.end_of_iteration",
+    "hvd.init": "ddp.init",
+    "hvd.node_mesh": "ddp.node_mesh",
+    "hvd.observe": "ddp.observe",
+    "hvd.rank": "ddp.rank",
+    "hvd.restore": "gossip.restore",
+    "hvd.save_checkpoint": "gossip.save_checkpoint",
+    "hvd.shutdown": "ddp.shutdown",
+    "hvd.size": "ddp.size",
 }
-"""Regular expressions and their replacements, applied in this order."""
+"""Names of Horovod's interface, and their counterparts under ``attach``.
+
+``ddp`` is ``gossip_hvd.torch.ddp``, and ``gossip`` is what ``attach`` returns. The collectives of
+``torch.distributed`` are no counterparts: where machines meet by address, they span one machine.
+"""
 
 _attached = False
 
@@ -44,19 +33,13 @@ def advise_for_attach(attached: bool) -> None:
     """Say whether the script uses ``gossip_hvd.torch.ddp``; messages follow the latest call."""
     global _attached
     _attached = attached
-    logging.getLogger("gossip_hvd").addFilter(_rewrite_record)
 
 
-def for_this_job(text: str) -> str:
-    """The text of a message, with advice that works in the running script."""
-    for pattern, replacement in UNDER_ATTACH.items() if _attached else ():
-        # A name within a longer one, or within a path or quotes, is the user's.
-        start = r"(?<![\w/.'\"])" if pattern.startswith(("hvd", "Distributed")) else ""
-        text = re.sub(start + pattern, replacement, text)
-    return text
+def name_of(operation: str) -> str:
+    """What the running script calls an operation, given its name in Horovod's interface."""
+    return either(horovod=operation, attach=ATTACH_NAMES[operation])
 
 
-def _rewrite_record(record: logging.LogRecord) -> bool:
-    if _attached:
-        record.msg, record.args = for_this_job(record.getMessage()), None
-    return True
+def either(*, horovod: str, attach: str) -> str:
+    """The phrase for the running script, where the advice differs in more than a name."""
+    return attach if _attached else horovod

@@ -5,17 +5,12 @@ from __future__ import annotations
 import difflib
 from collections.abc import Iterable
 
-from gossip_hvd.advice import for_this_job
-
 
 class GossipError(Exception):
     """Base class of all errors of this library.
 
     Catch it to catch any of them. Each error says what happened, where, and what to do.
     """
-
-    def __str__(self) -> str:
-        return for_this_job(super().__str__())
 
 
 class ConfigError(GossipError, ValueError):

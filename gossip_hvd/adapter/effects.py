@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.advice import either
 from gossip_hvd.engine.choice import AUTO
 from gossip_hvd.engine.chunks import narrow_slots
 from gossip_hvd.methods import Method
@@ -124,7 +125,10 @@ def _width_of_means(method: Method) -> str:
     if needs.quantized:
         return "its option bits says how gradients are quantized"
     if GRADIENTS in needs.averages:
-        return "for fewer bytes use compression=hvd.Compression.fp16, or recipe='accurate'"
+        return either(
+            horovod="for fewer bytes use compression=hvd.Compression.fp16, or recipe='accurate'",
+            attach="for fewer bytes use recipe='accurate'",
+        )
     if needs.averages:
         return "it averages in full precision; method 'gossip_diloco' takes a wire_dtype"
     return "it sends nothing"

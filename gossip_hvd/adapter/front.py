@@ -10,6 +10,7 @@ from typing import Any
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.registry import run_all_pending
+from gossip_hvd.advice import name_of
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.compat.old_members import Rounds
 from gossip_hvd.engine.consensus import copy_of_weights, mean_over_nodes, squared_distance
@@ -152,7 +153,9 @@ class Gossip(Rounds):
         model = self._resuming()
         model.session.require_reachable(number)
         if not model.ended:
-            advice = "Give all ranks the number of rank 0: hvd.broadcast_object(number)."
+            advice = (
+                f"Give all ranks the number of rank 0: {name_of('hvd.broadcast_object')}(number)."
+            )
             require_agreement(model.session.world, "begin_at", {"the round": number}, advice)
         model.run(model.engine.discard())
         begin_at(model.engine, number)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Mapping, Sequence
 
+from gossip_hvd.advice import either
 from gossip_hvd.job.context import Session
 
 log = logging.getLogger("gossip_hvd")
@@ -35,10 +36,12 @@ def warn_of_local(current: Session, call: str, digests: Sequence[Mapping[str, st
     names = set[str]().union(*digests)
     differing = [name for name in names if len({one.get(name) for one in digests}) > 1]
     if differing and current.reports is not None and current.world.rank == 0:
+        distribute = either(
+            horovod="wrap that optimizer in DistributedOptimizer", attach="attach that optimizer"
+        )
         current.reports.warn(
             "local parameters",
             f"{call} leaves {listed(differing)} as each rank has trained it: its optimizer is not "
             "distributed, so it counts as local to a rank, like a sharded embedding table. If it "
-            f"is a replica, wrap that optimizer in DistributedOptimizer, or call {call} with that "
-            "layer alone.",
+            f"is a replica, {distribute}, or call {call} with that layer alone.",
         )

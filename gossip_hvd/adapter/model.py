@@ -19,6 +19,7 @@ from gossip_hvd.adapter.first_meeting import FirstMeeting
 from gossip_hvd.adapter.first_rounds import FirstRounds
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.skipped_steps import SkippedSteps
+from gossip_hvd.advice import either, name_of
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.engine.backward import Source
@@ -90,7 +91,6 @@ class Model:
     skipped_steps: SkippedSteps | None = None
     _built: Engine | None = None
     ended = sharded = in_rounds = False
-    merging = "hvd.average_parameters(model)"
 
     def __init__(
         self,
@@ -102,6 +102,9 @@ class Model:
         self.session, self.method, self.options = current, method, options
         self._arguments = arguments or effects.Arguments()
         self.number, self.skipped = next(_counter), 0
+        self.merging = either(
+            horovod="hvd.average_parameters(model)", attach="gossip.average_parameters()"
+        )
         self.key = f"gossip_hvd.{self.number}"
         self._new_engine = current.add_model(method, options.nan_policy)
         self._unfinished: Operation | None = None
@@ -387,8 +390,9 @@ class Model:
         """
         if self.ended and not self.engine.alone:
             raise ConfigError(
-                "this optimizer was wrapped in a job that hvd.shutdown() has ended, so it reaches "
-                "no other node: call DistributedOptimizer again after hvd.init()."
+                f"this optimizer was wrapped in a job that {name_of('hvd.shutdown')}() has ended, "
+                f"so it reaches no other node: call {name_of('DistributedOptimizer')} again after "
+                f"{name_of('hvd.init')}()."
             )
         self.reclaim()
         self.adapter.before_rounds()

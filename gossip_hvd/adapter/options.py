@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, fields, replace
 from typing import Any, Literal
 
+from gossip_hvd.advice import name_of
 from gossip_hvd.buffer.layout import require_aligned
 from gossip_hvd.collectives.reductions import OF_A_NODE, reduction
 from gossip_hvd.compression.codec import CODECS
@@ -206,7 +207,7 @@ def require_reducible(hvd: Any, op: Any, predivide: float, passes: int, *, world
     try:
         reduction(hvd, op, OF_A_NODE, "the gradients of a node")
     except ValueError as error:
-        raise ConfigError(f"DistributedOptimizer: {error}") from None
+        raise ConfigError(f"{name_of('DistributedOptimizer')}: {error}") from None
     if predivide != 1.0 and op != hvd.Average:
         raise ValueError("gradient_predivide_factor not supported with op != Average")
     if passes < 1:

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from gossip_hvd.advice import name_of
 from gossip_hvd.checkpoint import folder
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.topology.nodes import Cluster
@@ -116,6 +117,6 @@ def _named_by_host(first: Directory, other: Directory) -> bool:
 def _refused(difference: str) -> CheckpointError:
     return CheckpointError(
         f"{difference}, so no directory would hold a whole checkpoint. Give all ranks one absolute "
-        "path, for example by hvd.broadcast_object(directory). On each host it may be a link to a "
-        "local disk."
+        f"path, for example by {name_of('hvd.broadcast_object')}(directory). On each host it may "
+        "be a link to a local disk."
     )

@@ -21,6 +21,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import ExitStack
 from typing import Any
 
+from gossip_hvd.advice import name_of
 from gossip_hvd.checkpoint.content import Tensor, parts, read
 from gossip_hvd.checkpoint.folder import Reader
 from gossip_hvd.checkpoint.job import Found
@@ -84,7 +85,8 @@ class Merge:
             raise CheckpointError(
                 f"nodes of {self._sizes} ranks have saved it, and the model is sharded over "
                 f"{node_size}. Restore on nodes of as many ranks; to change that, call "
-                "hvd.average_parameters and save the model with torch.distributed.checkpoint."
+                f"{name_of('hvd.average_parameters')} and save the model with "
+                "torch.distributed.checkpoint."
             )
         one = copy.copy(self)
         one._ranks, one._sizes = self._ranks[index::node_size], [1] * len(self._sizes)

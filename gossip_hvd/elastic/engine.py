@@ -36,6 +36,7 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Any
 
+from gossip_hvd.advice import either
 from gossip_hvd.buffer.device import cut_grains
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.buffer.mixing import mean
@@ -241,11 +242,14 @@ class ElasticNodes(FixedNodes):
             ConfigError: if this node is to join a running job, and has not joined yet.
         """
         if self._membership.joining:
+            remedy = either(
+                horovod="train in a function with @hvd.elastic.run, and call "
+                "state.check_host_updates() after each step",
+                attach="loop over gossip.steps(…) after attach",
+            )
             raise ConfigError(
                 "this node was started to join a running job, but trains before it has joined. On "
-                "all nodes, train in a function with @hvd.elastic.run, and call "
-                "state.check_host_updates() after each step; or after attach, loop over "
-                "gossip.steps(…)."
+                f"all nodes, {remedy}."
             )
         with self._membership.lock:
             self.engine.continue_at(self.reductions + 1, begun=self._control.method_has_begun)

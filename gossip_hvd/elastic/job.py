@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip_hvd import __version__
-from gossip_hvd.advice import for_this_job
+from gossip_hvd.advice import either
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.collectives.named import Handle
 from gossip_hvd.collectives.request import Response
@@ -169,8 +169,8 @@ def _report(previous: View, view: View) -> None:
     lost, joined = sorted(previous.ranks - view.ranks), sorted(view.ranks - previous.ranks)
     nodes, start = len(view.nodes), view.start.rounds
     change = Change(view.number, start, nodes, tuple(lost), tuple(joined), time.time())
-    line = f"{change}. Ranks {sorted(view.ranks)} take part; hvd.rank() now counts them from 0."
-    say(f"gossip_hvd: {for_this_job(line)}\n")
+    renumbered = either(horovod="; hvd.rank() now counts them from 0", attach="")
+    say(f"gossip_hvd: {change}. Ranks {sorted(view.ranks)} take part{renumbered}.\n")
     if folder := setting("RECORD_DIR"):
         write_change(Path(folder), min(view.ranks), change)
 
@@ -292,8 +292,11 @@ def start_lasting(mpi: Any, comm: MPI.Intracomm, arguments: dict[str, Any]) -> L
     """
     if arguments["horovod_scope"] != "node" or arguments["node_size"] or arguments["comm"]:
         raise ConfigError(
-            "on_node_loss='continue' needs horovod_scope='node', and does not work with node_size "
-            "or comm."
+            either(
+                horovod="on_node_loss='continue' needs horovod_scope='node', and does not work "
+                "with node_size or comm.",
+                attach="on_node_loss='continue' does not work with node_size.",
+            )
         )
     if not (setting("NODE_RANKS") or isinstance(arguments["sites"], str)):
         raise ConfigError(

@@ -13,6 +13,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from gossip_hvd.advice import either, name_of
+
 RETRAINING = "parameters that require gradients"
 """Names the call in which ranks agree on other parameters to train."""
 
@@ -89,10 +91,15 @@ def sentence(cycle: Sequence[int], waiters: Mapping[int, Waiter]) -> str:
     """What is wrong, on which ranks, and what to do."""
     if not all(_is_model(waiters[rank].key) for rank in cycle):
         texts = "; ".join(waiters[rank].text for rank in cycle)
+        joined = either(
+            horovod=" A rank in hvd.join() may not follow such a change: give all ranks data for "
+            "that step.",
+            attach="",
+        )
         advice = (
             "The ranks differ in parameters that they train: freeze, unfreeze and add the same "
-            "ones in the same step on all ranks. Let one rank decide, and hvd.broadcast_object it. "
-            "A rank in hvd.join() may not follow such a change: give all ranks data for that step."
+            "ones in the same step on all ranks. Let one rank decide, and "
+            f"{name_of('hvd.broadcast_object')} it.{joined}"
             if RETRAINING in texts
             else "All ranks must take the same steps and make the same calls in the same order: "
             f"look for a rank that has less data, or skips a step. {OWN_DECISION}"
@@ -105,10 +112,14 @@ def sentence(cycle: Sequence[int], waiters: Mapping[int, Waiter]) -> str:
         f"rank {rank} waits in the step of {_named(waiters[rank].key)} for rank {other}"
         for rank, other in zip(cycle, [*cycle[1:], cycle[0]], strict=True)
     ]
+    joined = either(
+        horovod=" A node in hvd.join() steps them in the order of backward: that of the last "
+        "layers first.",
+        attach="",
+    )
     return (
         f"ranks step their optimizers in different orders: {', and '.join(waits)}. None of these "
-        "waits can end. Step the optimizers in the same order on every rank. A node in "
-        "hvd.join() steps them in the order of backward: that of the last layers first."
+        f"waits can end. Step the optimizers in the same order on every rank.{joined}"
     )
 
 

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
+from gossip_hvd.advice import name_of
 from gossip_hvd.failures import output
 from gossip_hvd.failures.messages import Mailbox
 from gossip_hvd.failures.signals import give_back, take
@@ -141,7 +142,7 @@ class Terminator:
         if doubt and self._rank == 0:
             output.warn(
                 f"SIGTERM: the job stops {doubt}. A resumed job may repeat or miss a part of an "
-                "iteration: call hvd.end_of_iteration() where the job may stop."
+                f"iteration: call {name_of('hvd.end_of_iteration')}() where the job may stop."
             )
         self._leaving = True
         try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from typing import NamedTuple
 
+from gossip_hvd.advice import either, name_of
 from gossip_hvd.failures.output import say
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import plain_name
@@ -16,14 +17,15 @@ log = logging.getLogger("gossip_hvd")
 def one_node(ranks: int) -> str:
     """What a job of one node is told, with what to type."""
     if ranks == 1:
+        launcher = either(horovod="horovodrun -np 4 python", attach="torchrun --nproc-per-node 4")
         return (
             "one rank: there is nobody to gossip with. To try gossip on this machine: "
-            "GOSSIP_HVD_NODE_SIZE=1 horovodrun -np 4 python your_script.py"
+            f"GOSSIP_HVD_NODE_SIZE=1 {launcher} your_script.py"
         )
     return (
         f"one node of {ranks} ranks: they average their gradients as with Horovod, and there is "
         "nobody to gossip with. To make each rank a node, put GOSSIP_HVD_NODE_SIZE=1 before your "
-        "command, or call hvd.init(node_size=1)."
+        f"command, or call {name_of('hvd.init')}(node_size=1)."
     )
 
 
@@ -143,10 +145,12 @@ class Notices:
         log.warning(
             "gossip_hvd: this optimizer has taken %s steps before, and method %r, whose rounds "
             "follow a schedule, begins at round 0 again. Save and load "
-            "optimizer.gossip.state_dict() on every rank too, or use hvd.save_checkpoint and "
-            "hvd.restore; or call optimizer.gossip.begin_at(%s) on all ranks after the broadcasts.",
+            "optimizer.gossip.state_dict() on every rank too, or use %s and %s; or call "
+            "optimizer.gossip.begin_at(%s) on all ranks after the broadcasts.",
             steps or "some",
             method,
+            name_of("hvd.save_checkpoint"),
+            name_of("hvd.restore"),
             steps or "round",
         )
 
@@ -174,8 +178,11 @@ class Notices:
             log.warning(
                 "gossip_hvd: state_dict() of a sharded model whose nodes have different weights: "
                 "if torch.distributed.checkpoint saves it, each shard comes from any one node, so "
-                "this checkpoint mixes their models. Call "
-                "hvd.average_parameters(model) first, or resume by hvd.save_checkpoint."
+                "this checkpoint mixes their models. Call %s first, or resume by %s.",
+                either(
+                    horovod="hvd.average_parameters(model)", attach="gossip.average_parameters()"
+                ),
+                name_of("hvd.save_checkpoint"),
             )
 
     def knows(self) -> None:

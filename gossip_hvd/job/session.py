@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip_hvd import __version__
+from gossip_hvd.advice import name_of
 from gossip_hvd.collectives.operations import Operations
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.failures.children import in_child, off_in_children, refuse_in_child
@@ -74,7 +75,9 @@ def current() -> Session:
     """
     if _session is None:
         refuse_in_worker()
-        raise ConfigError("gossip_hvd has not been initialised: call hvd.init() first.")
+        raise ConfigError(
+            f"gossip_hvd has not been initialised: call {name_of('hvd.init')}() first."
+        )
     return _session
 
 

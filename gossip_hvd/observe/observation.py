@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from gossip_hvd.advice import name_of
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.activity import Activity
@@ -86,7 +87,7 @@ class Observation:
         self._lines: Lines | None = None
         self._scalars: Scalars | None = None
         self._board = SideJob(f"writing for TensorBoard in {wanted.folder}")
-        self._calling = SideJob("the callback of hvd.observe")
+        self._calling = SideJob(f"the callback of {name_of('hvd.observe')}")
         self._models: dict[str, ObservedModel] = {}
         self._latest: dict[str, float] = {}
         self._number = self._steps = 0

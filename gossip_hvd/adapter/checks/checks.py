@@ -17,6 +17,7 @@ from gossip_hvd.adapter.checks.replicas import START, Replicas, Sketch
 from gossip_hvd.adapter.checks.sampling import Sample, is_sampled
 from gossip_hvd.adapter.checks.shared_updates import Probe, SharedUpdates
 from gossip_hvd.adapter.model import Model
+from gossip_hvd.advice import either
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.context import Session
 from gossip_hvd.settings import setting
@@ -236,14 +237,18 @@ class Checks:
         self, other: int, what: str, mine: object, theirs: object, count: int
     ) -> None:
         (a, first), (b, second) = sorted({self._reports.rank: mine, other: theirs}.items())
+        mean = either(
+            horovod="hvd.allreduce(value), or in Keras MetricAverageCallback before the other "
+            "callbacks",
+            attach='ddp.all_reduce(value, op="mean")',
+        )
         self.warn(
             "hyperparameters",
             f"ranks differ in {what}: rank {a} has {first} and rank {b} has {second}, after "
             f"{count} gradient reductions. Under gossip each node has its own weights, gradients "
             "and losses, so decisions that are equal on all ranks with Horovod (ReduceLROnPlateau, "
             "early stopping, skipping a step) can differ. Run schedulers on every rank, and give "
-            "them a value that is averaged over all ranks: hvd.allreduce(value), or in Keras "
-            "MetricAverageCallback before the other callbacks. After a resume, broadcast the "
+            f"them a value that is averaged over all ranks: {mean}. After a resume, broadcast the "
             "optimizer's state.",
         )
 

@@ -14,6 +14,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip_hvd.advice import either, name_of
+
 STEPS = 8
 """So many of the first reductions are looked at."""
 
@@ -98,12 +100,16 @@ class RareRows:
             f"With {optimizer} and method {self._method!r} such rare rows learn more slowly than "
             "with Horovod: an optimizer that normalizes gradients moves a row by one step on the "
             "node that has used it, and mixing divides this step by the number of nodes. Pass "
-            'recipe="accurate" to DistributedOptimizer, or train the table with SGD.'
+            f'recipe="accurate" to {name_of("DistributedOptimizer")}, or train the table with SGD.'
         )
 
     def _traffic(self) -> str:
+        remedy = either(
+            horovod=' To send only the rows, as Horovod does, use hvd.init(horovod_scope="world") '
+            'and give the table a DistributedOptimizer with method="allreduce".',
+            attach="",
+        )
         return (
             f"Its gradient is sparse, but method {self._method!r} sends the whole table between "
-            'nodes. To send only the rows, as Horovod does, use hvd.init(horovod_scope="world") '
-            'and give the table a DistributedOptimizer with method="allreduce".'
+            f"nodes.{remedy}"
         )

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gossip_hvd.adapter.checks.sampling import Floats, Sample
+from gossip_hvd.advice import either
 
 GROUPS, PROJECTIONS = 20, 8
 """Consecutive tensors form at most so many groups, of so many numbers each: 1.7 kB as text."""
@@ -134,24 +135,29 @@ def tolerance_after(reductions: int) -> float:
 
 def began_apart(first: int, second: int, where: str) -> str:
     """The warning for replicas that were different at their first step."""
+    broadcast = either(
+        horovod="hvd.broadcast_parameters(model.state_dict(), root_rank=0), or in Keras "
+        "BroadcastGlobalVariablesCallback(0)",
+        attach="ddp.broadcast(tensor) for each tensor of model.state_dict()",
+    )
     return (
         f"ranks {first} and {second} began training with different weights ({where}), and gossip "
         "mixes them: the mean of two random initializations is too small, and learns worse. "
         "Broadcast before their first step, as DDP's constructor does: "
-        "hvd.broadcast_parameters(model.state_dict(), root_rank=0), or in Keras "
-        "BroadcastGlobalVariablesCallback(0). If each node resumes a replica of its own, load "
+        f"{broadcast}. If each node resumes a replica of its own, load "
         "optimizer.gossip's state too, or call its begin_at."
     )
 
 
 def drifted(first: int, second: int, where: str, count: int) -> str:
     """The warning for ranks that step with the same gradients and have different weights."""
+    mean = either(horovod="hvd.allreduce(loss)", attach='ddp.all_reduce(loss, op="mean")')
     return (
         f"ranks {first} and {second} average their gradients, and still have different weights "
         f"({where}) after {count} gradient reductions. Likely causes: the weights or the "
         "optimizer's state were not broadcast at the start, after a resume or after join; a "
         "learning rate or another hyperparameter differs, as when a scheduler runs on one rank or "
-        "follows a rank's own loss (give it hvd.allreduce(loss)); a rank skips steps; a hook or a "
+        f"follows a rank's own loss (give it {mean}); a rank skips steps; a hook or a "
         "layer updates weights outside optimizer.step(), from its rank's own gradient or batch; "
         "gradients or the optimizer use a rank's own random numbers."
     )

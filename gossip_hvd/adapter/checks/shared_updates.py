@@ -20,6 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip_hvd.adapter.checks.sampling import VALUES, Floats, places_in, spread
+from gossip_hvd.advice import name_of
 
 T = TypeVar("T")
 
@@ -123,7 +124,7 @@ class SharedUpdates:
                 f"have the same gradient. With method {self._method!r} gradients are averaged "
                 "within a node only, so an update that one rank computes for all is made from one "
                 'node\'s data. Pass recipe="accurate" (or method="allreduce") to '
-                "DistributedOptimizer: then all ranks have the same gradient.",
+                f"{name_of('DistributedOptimizer')}: then all ranks have the same gradient.",
             )
         self._suspected = bool(sign)
         return samples[:, :, GRADIENT]

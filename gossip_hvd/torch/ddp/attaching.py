@@ -135,7 +135,7 @@ class Attached(TorchGossip):
     _has_warned = False
 
     def _follow(self, module: Module, followers: Sequence[Follower]) -> None:
-        self._module, self._model.merging = module, "gossip.average_parameters()"
+        self._module = module
         for follower in followers:
             follower.add(self._training.reduction)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import logging
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,37 +10,25 @@ from pathlib import Path
 import pytest
 
 import gossip_hvd
-from gossip_hvd.advice import UNDER_ATTACH, advise_for_attach, for_this_job
-from gossip_hvd.errors import ConfigError, StallError
+from gossip_hvd.adapter.checks.replicas import began_apart, drifted
+from gossip_hvd.advice import ATTACH_NAMES, advise_for_attach, name_of
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.job.notices import one_node
 from gossip_hvd.torch import ddp
 
 PACKAGE = Path(gossip_hvd.__file__).parent
 REACHED = (
-    *("adapter", "checkpoint", "engine", "failures", "job", "methods", "observe", "topology"),
-    *(
-        *(f"torch/core/{name}" for name in ("step", "checks", "reduction", "device", "hooks")),
-        "torch/core/operations/dtensors.py",
-        "torch/core/groups/mesh.py",
-        "torch/core/model/averaging.py",
-    ),
-    *(
-        "torch/core/model/checkpoint.py",
-        "torch/core/model/recalibration.py",
-        "torch/core/groups/torchrun.py",
-        "elastic/job.py",
-    ),
+    *("adapter/", "checkpoint/", "collectives/", "elastic/", "engine/", "failures/", "job/"),
+    *("methods/", "observe/", "topology/", "torch/core/", "torch/ddp/"),
 )
 ONLY_WITH_HOROVOD = (
-    *("adapter/elastic.py", "adapter/variables", "job/direct_calls.py", "job/environment.py"),
-    *("job/horovod.py", "job/sample_weight.py", "methods/support.py", "torch/horovod_api/join.py"),
-    "adapter/saved_layout.py",
+    *("adapter/elastic.py", "adapter/saved_layout.py", "adapter/variables", "methods/support.py"),
+    *("collectives/reductions.py", "job/direct_calls.py", "job/environment.py", "job/horovod.py"),
+    *("job/sample_weight.py", "torch/core/operations/process_sets.py"),
 )
-AFTER_OPTIONS_OF_HOROVOD = (
-    "on_node_loss='continue' needs",
-    "op=hvd.Sum",
-    "method='allreduce' in horovod_scope='world'",
-)
+AFTER_OPTIONS_OF_HOROVOD = ("op=hvd.Sum", "method='allreduce' in horovod_scope='world'")
 OF_HOROVOD = re.compile(r"(?<!\w)hvd\.|DistributedOptimizer|horovodrun -|horovod_scope=")
+INSIDE_ONE_MACHINE = re.compile(r"torch\.distributed\.(all_reduce|broadcast|barrier)\w*\(")
 
 
 @pytest.fixture
@@ -51,39 +38,56 @@ def attached() -> Iterator[None]:
     advise_for_attach(False)
 
 
+def strings_under_attach(node: ast.AST) -> Iterator[str]:
+    """The strings, other than docstrings, as ``name_of`` and ``either`` choose them."""
+    called = getattr(node.func, "id", "") if isinstance(node, ast.Call) else ""
+    if called == "name_of" and isinstance(node.args[0], ast.Constant):
+        yield ATTACH_NAMES[node.args[0].value]
+    elif isinstance(node, ast.Constant):
+        yield from [node.value] if isinstance(node.value, str) else []
+    elif not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)):
+        for child in ast.iter_child_nodes(node):
+            if not (called == "either" and getattr(child, "arg", "") == "horovod"):
+                yield from strings_under_attach(child)
+
+
 @pytest.fixture(scope="module")
-def messages() -> list[str]:
-    """The strings, other than docstrings, of the modules that a job under ``attach`` runs."""
-    found = []
-    for path in PACKAGE.rglob("*.py"):
-        name = f"{path.relative_to(PACKAGE)}"
-        if name.startswith(REACHED) and not name.startswith(ONLY_WITH_HOROVOD):
-            nodes = list(ast.walk(ast.parse(path.read_text())))
-            docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
-            texts = (n.value for n in nodes if isinstance(n, ast.Constant) and n not in docstrings)
-            found += [text for text in texts if isinstance(text, str)]
-    return [text for text in found if not text.startswith(AFTER_OPTIONS_OF_HOROVOD)]
+def messages() -> list[tuple[str, str]]:
+    """File and text of every string in the modules that a job under ``attach`` runs."""
+    files = {f"{path.relative_to(PACKAGE)}": path for path in PACKAGE.rglob("*.py")}
+    return [
+        (name, text)
+        for name, path in files.items()
+        if name.startswith(REACHED) and not name.startswith(ONLY_WITH_HOROVOD)
+        for text in strings_under_attach(ast.parse(path.read_text()))
+        if not text.startswith(AFTER_OPTIONS_OF_HOROVOD)
+    ]
 
 
-@pytest.mark.usefixtures("attached")
-def test_every_message_names_only_what_attach_offers(messages: list[str]) -> None:
-    rewritten = [for_this_job(text) for text in messages]
-    assert [text for text in rewritten if OF_HOROVOD.search(text)] == []
-    for owner, name in re.findall(r"(?<![\w./-])(ddp|gossip)\.(\w+)", " ".join(rewritten)):
-        assert hasattr(ddp if owner == "ddp" else ddp.Attached, name), f"{owner}.{name}"
+def test_no_message_names_horovods_interface(messages: list[tuple[str, str]]) -> None:
+    assert [(file, text) for file, text in messages if OF_HOROVOD.search(text)] == []
 
 
-def test_every_replacement_is_needed(messages: list[str]) -> None:
-    assert [one for one in UNDER_ATTACH if not any(re.search(one, m) for m in messages)] == []
+def test_no_message_advises_a_collective_of_one_machine(messages: list[tuple[str, str]]) -> None:
+    assert [(file, text) for file, text in messages if INSIDE_ONE_MACHINE.search(text)] == []
 
 
-@pytest.mark.usefixtures("attached")
-def test_errors_and_warnings_are_rewritten(caplog: pytest.LogCaptureFixture) -> None:
-    assert f"{ConfigError('use hvd.node_mesh()')}" == "use ddp.node_mesh()"
-    assert f"{StallError('hvd.init')}" == "ddp.init"
-    logging.getLogger("gossip_hvd").warning("call %s on 100 %% of ranks", "hvd.save_checkpoint")
-    assert caplog.messages == ["call gossip.save_checkpoint on 100 % of ranks"]
-    of_the_user = "'hvd.init.weight' in /runs/DistributedOptimizer"
-    assert for_this_job(of_the_user) == of_the_user
+def test_every_advised_name_exists(messages: list[tuple[str, str]]) -> None:
+    texts = " ".join([*(text for _, text in messages), *ATTACH_NAMES.values()])
+    advised = set(re.findall(r"(?<![\w./-])(ddp|gossip)\.(\w+)", texts))
+    owners = {"ddp": ddp, "gossip": ddp.Attached}
+    assert {(owner, name) for owner, name in advised if not hasattr(owners[owner], name)} == set()
+
+
+def test_messages_follow_the_script(attached: None) -> None:
+    assert name_of("hvd.node_mesh") == "ddp.node_mesh"
+    assert "torchrun --nproc-per-node 4 your_script.py" in one_node(1)
+    assert 'ddp.all_reduce(loss, op="mean")' in drifted(0, 1, "weight", 5)
+    assert "ddp.broadcast(tensor)" in began_apart(0, 1, "weight")
     advise_for_attach(False)
-    assert f"{ConfigError('use hvd.node_mesh()')}" == "use hvd.node_mesh()"
+    assert name_of("hvd.node_mesh") == "hvd.node_mesh"
+    assert "hvd.allreduce(loss)" in drifted(0, 1, "weight", 5)
+
+
+def test_a_users_own_text_is_not_rewritten(attached: None) -> None:
+    assert f"{ConfigError('no parameter hvd.init')}" == "no parameter hvd.init"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from torch import distributed
 from torch.nn.parallel import DistributedDataParallel
 
+from gossip_hvd.advice import name_of
 from gossip_hvd.torch.core.checks.checked_steps import CheckedSteps
 from gossip_hvd.torch.core.checks.local_parameters import GradientMarks
 from gossip_hvd.torch.core.checks.observers import Observer
@@ -41,8 +42,8 @@ class SurplusRounds(Observer):
                 "surplus rounds",
                 f"{n} backward passes for one optimizer.step() make {n} rounds, so a step sends "
                 f"{n} times the bytes. To accumulate gradients, pass backward_passes_per_step={n} "
-                "to DistributedOptimizer; or run the passes that need no exchange within "
-                "optimizer.gossip.no_sync().",
+                f"to {name_of('DistributedOptimizer')}; or run the passes that need no exchange "
+                "within optimizer.gossip.no_sync().",
             )
 
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 import torch
 
+from gossip_hvd.advice import either
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import digest, gather_values
@@ -31,12 +32,16 @@ def require_equal_masks(tensors: Mapping[str, torch.Tensor], shapes: set[torch.S
     )
     for rank, masks in enumerate(every):
         if differing := masks.items() ^ every[0].items():
+            remedy = either(
+                horovod="Call hvd.average_parameters(model) before you prune, or take one rank's "
+                "masks: hvd.broadcast_parameters(model.named_buffers(), root_rank=0).",
+                attach="Call gossip.average_parameters() before you prune, or take one rank's "
+                "masks: ddp.broadcast(tensor) for each tensor of model.buffers().",
+            )
             raise ConfigError(
                 f"average_parameters: rank {rank} and rank 0 differ in the mask "
                 f"{min(differing)[0]!r}, and the mean of models that were pruned differently is "
-                "no pruned model. Call hvd.average_parameters(model) before you prune, or take one "
-                "rank's masks: hvd.broadcast_parameters(model.named_buffers(), root_rank=0). "
-                "If it is no mask, pass check_masks=False."
+                f"no pruned model. {remedy} If it is no mask, pass check_masks=False."
             )
 
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from gossip_hvd.advice import name_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import Method
 from gossip_hvd.torch.core.hooks.callers import objects_in
@@ -46,8 +47,8 @@ def refuse_unknown(groups: Sequence[Mapping[str, Any]], known: set[int]) -> None
             if id(p) not in known:
                 raise ConfigError(
                     f"parameter {i} of group {g}, {tuple(p.shape)}, came into param_groups after "
-                    "DistributedOptimizer: its gradient is not averaged, its weights are not "
-                    "gossiped. Use optimizer.add_param_group, or wrap a new optimizer."
+                    f"{name_of('DistributedOptimizer')}: its gradient is not averaged, its weights "
+                    "are not gossiped. Use optimizer.add_param_group, or wrap a new optimizer."
                 )
 
 
@@ -65,9 +66,10 @@ def refuse_abandoned(groups: Sequence[Mapping[str, Any]], trained: set[int]) -> 
         for i, p in enumerate(group["params"]):
             if p.grad is not None and id(p) not in trained:
                 raise ConfigError(
-                    f"parameter {i} of group {g}, {tuple(p.shape)}: a later DistributedOptimizer "
-                    "had taken it over, and is gone, so its gradient is not averaged and its "
-                    "weights are not gossiped. Wrap a new optimizer for all parameters."
+                    f"parameter {i} of group {g}, {tuple(p.shape)}: a later "
+                    f"{name_of('DistributedOptimizer')} had taken it over, and is gone, so its "
+                    "gradient is not averaged and its weights are not gossiped. Wrap a new "
+                    "optimizer for all parameters."
                 )
 
 

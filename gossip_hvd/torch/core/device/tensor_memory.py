@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from gossip_hvd.advice import name_of
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import Bytes, FieldMemory
 from gossip_hvd.buffer.mixing import Array, dtype_of
@@ -288,7 +289,7 @@ class TorchMemory(FieldMemory):
             raise ConfigError(
                 f"parameter {name!r} became {tensor.dtype} {tuple(tensor.shape)}; it was "
                 f"{form.dtype} {tuple(form.shape)} when the optimizer was wrapped. Convert the "
-                "model first, then call DistributedOptimizer."
+                f"model first, then call {name_of('DistributedOptimizer')}."
             )
 
 

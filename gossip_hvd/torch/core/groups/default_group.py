@@ -20,6 +20,7 @@ from typing import Any
 
 import torch
 
+from gossip_hvd.advice import name_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
@@ -65,8 +66,9 @@ def init_process_group(on_resize: Callable[[], None] | None = None) -> None:
         raise ConfigError(
             f"torch.distributed counts this process as rank {dist.get_rank()} of "
             f"{dist.get_world_size()}, and the job as rank {place[0]} of {place[1]}: metrics and "
-            "samplers would use the wrong ranks. Give init_process_group rank=hvd.rank() and "
-            "world_size=hvd.size(), or leave that call out."
+            "samplers would use the wrong ranks. Give init_process_group "
+            f"rank={name_of('hvd.rank')}() and world_size={name_of('hvd.size')}(), or leave that "
+            "call out."
         )
     if current.world.size > 1:  # Not without a group: then Accelerate would try to make one.
         _export(current, {"LOCAL_RANK": current.world.local_rank})

@@ -7,14 +7,13 @@ from typing import Any
 
 import torch
 
+from gossip_hvd.advice import name_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.environment import variables
 from gossip_hvd.torch.core.groups import torchrun
 from gossip_hvd.torch.core.groups.default_group import init_process_group
 from gossip_hvd.torch.core.operations import compat, dtensors
-
-NAME = "hvd.node_mesh"
 
 BACKENDS = {"cpu": "gloo", "cuda": "cpu:gloo,cuda:nccl"}
 """By the mesh's devices. With CPU offload a GPU's shards are on the host, where ``clip_grad_norm_``
@@ -53,17 +52,17 @@ def node_mesh(device_type: str | None = None) -> Any:
         ...     for block in (*model.blocks, model):
         ...         fully_shard(block, mesh=hvd.node_mesh())
     """
-    current = session.current()
+    current, call = session.current(), name_of("hvd.node_mesh")
     if not compat.HAS_FSDP2:
         raise ConfigError(
-            f"{NAME}: PyTorch {torch.__version__} has no FSDP2 (torch.distributed.fsdp."
+            f"{call}: PyTorch {torch.__version__} has no FSDP2 (torch.distributed.fsdp."
             "fully_shard). Install PyTorch 2.6 or newer, or train without sharding."
         )
     device_type = device_type or ("cuda" if torch.cuda.is_available() else "cpu")
     if device_type not in ("cpu", "cuda") or not getattr(torch, device_type).is_available():
-        raise ConfigError(f"{NAME}({device_type!r}): expected 'cpu', or 'cuda' if there is a GPU.")
+        raise ConfigError(f"{call}({device_type!r}): expected 'cpu', or 'cuda' if there is a GPU.")
     if (device_type, dist.group.WORLD) not in _meshes:
-        dtensors.require_node_meshes(NAME, ())
+        dtensors.require_node_meshes(call, ())
         if not torchrun.group_is_node():
             init_process_group()
         _name_groups_by_ranks()
@@ -76,7 +75,7 @@ def node_mesh(device_type: str | None = None) -> Any:
             )
         mesh = dist.DeviceMesh.from_group(group, device_type, mesh_dim_names=("node",))
         _meshes[device_type, dist.group.WORLD] = mesh
-        current.closers[NAME] = _meshes.clear
+        current.closers["node_mesh"] = _meshes.clear
     return _meshes[device_type, dist.group.WORLD]
 
 

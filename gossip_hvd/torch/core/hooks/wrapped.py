@@ -16,6 +16,7 @@ from typing import Any, TypeVar, cast
 import torch
 
 from gossip_hvd.adapter.registry import forget
+from gossip_hvd.advice import name_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods.plan import MOMENTUM, VARIANCE
@@ -26,9 +27,6 @@ T = TypeVar("T")
 
 HISTORY = {MOMENTUM: ("momentum_buffer", "exp_avg"), VARIANCE: ("exp_avg_sq",)}
 """Where PyTorch's optimizers keep a payload slot's values."""
-
-TAKEN_OVER = "a later DistributedOptimizer has taken over all parameters of this optimizer"
-ENDED = "this optimizer was wrapped in a job that hvd.shutdown() has ended"
 
 _retired: weakref.WeakKeyDictionary[torch.optim.Optimizer, Any] = weakref.WeakKeyDictionary()
 """Optimizers that are distributed no more, with the hook that refuses their steps."""
@@ -135,7 +133,7 @@ class WrappedOptimizer:
         self._hooks.append(handle := optimizer.register_step_post_hook(lambda *_: weak()))
         optimizer._optimizer_step_post_hooks.move_to_end(handle.id, last=False)
 
-    def detach(self, why: str = TAKEN_OVER) -> None:
+    def detach(self, *, job_ended: bool = False) -> None:
         """Make the optimizer a plain one again, whose steps are refused until it is wrapped."""
         _attached.discard(self)
         self._end()
@@ -145,8 +143,9 @@ class WrappedOptimizer:
         if optimizer is None:
             return
         if optimizer not in _retired:
-            _retired[optimizer] = optimizer.register_step_pre_hook(functools.partial(_refuse, why))
-        if why == ENDED:
+            refuse = functools.partial(_refuse, job_ended)
+            _retired[optimizer] = optimizer.register_step_pre_hook(refuse)
+        if job_ended:
             del self._ours["gossip"]  # Programs read its counts in the end.
         for name, ours in self._ours.items():
             if id(vars(optimizer).get(name)) == ours:  # else somebody has replaced it since
@@ -217,12 +216,18 @@ def _off(number: int, on_parameters: Iterable[dict[int, Any]]) -> None:
 
 def _detach_all() -> None:
     for optimizer in list(_attached):
-        optimizer.detach(ENDED)
+        optimizer.detach(job_ended=True)
 
 
-def _refuse(why: str, *_: Any) -> None:
+def _refuse(job_ended: bool, *_: Any) -> None:
     if session.is_initialized():
+        why = (
+            f"this optimizer was wrapped in a job that {name_of('hvd.shutdown')}() has ended"
+            if job_ended
+            else f"a later {name_of('DistributedOptimizer')} has taken over all parameters of this "
+            "optimizer"
+        )
         raise ConfigError(
             f"{why}, so its steps would neither average gradients nor gossip. Call "
-            "DistributedOptimizer with it again before it steps, or step a later one."
+            f"{name_of('DistributedOptimizer')} with it again before it steps, or step a later one."
         )

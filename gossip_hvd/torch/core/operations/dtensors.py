@@ -16,6 +16,7 @@ from typing import Any, TypeGuard
 
 import torch
 
+from gossip_hvd.advice import name_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import digest, gather_values, require_agreement
@@ -24,17 +25,27 @@ from gossip_hvd.transport.world import Part
 
 MODULE = "torch.distributed.tensor"
 
-WAY_OUT = "Shard with fully_shard(model, mesh=hvd.node_mesh()), on nodes of equally many ranks."
-
 OPTIMIZER_LAST = (
     "Make the optimizer after the model has been sharded, and after model.reshard() if a forward "
     "has run."
 )
 
-RESHARDING = (
-    "Shard the model as before; to change that, call hvd.average_parameters and save it with "
-    "torch.distributed.checkpoint."
-)
+
+def _how_to_shard() -> str:
+    """The advice for a model that is sharded in a way that gossip cannot use."""
+    return (
+        f"Shard with fully_shard(model, mesh={name_of('hvd.node_mesh')}()), on nodes of equally "
+        "many ranks."
+    )
+
+
+def _how_to_reshard() -> str:
+    """The advice for a saved state whose model was sharded in another way."""
+    return (
+        f"Shard the model as before; to change that, call {name_of('hvd.average_parameters')} and "
+        "save it with torch.distributed.checkpoint."
+    )
+
 
 SHARDING = "DTensor sharding"
 """The key by which a saved shard is recognised."""
@@ -94,7 +105,7 @@ def refuse_fsdp1(parameters: Iterable[torch.Tensor]) -> None:
     if any(hasattr(p, "_is_flat_param") or hasattr(p, "_fsdp_flattened") for p in parameters):
         raise ConfigError(
             "FullyShardedDataParallel (FSDP 1) is not supported: its flat parameters do not say "
-            f"how they are sharded. Use FSDP2, of PyTorch 2.6 or newer. {WAY_OUT}"
+            f"how they are sharded. Use FSDP2, of PyTorch 2.6 or newer. {_how_to_shard()}"
         )
 
 
@@ -108,7 +119,8 @@ def require_node_meshes(what: str, named: Iterable[tuple[str, torch.Tensor]]) ->
     if current.arguments["on_node_loss"] == "continue":
         raise ConfigError(
             f"{what}: a sharded model (DTensor) cannot be used with on_node_loss='continue'. Use "
-            "on_node_loss='abort' and resume from hvd.save_checkpoint, or do not shard."
+            f"on_node_loss='abort' and resume from {name_of('hvd.save_checkpoint')}, or do "
+            "not shard."
         )
     sharded: dict[str, Any] = {name: tensor for name, tensor in named if is_dtensor(tensor)}
     # The program's own torch.distributed may number the ranks in another way.
@@ -126,11 +138,11 @@ def require_node_meshes(what: str, named: Iterable[tuple[str, torch.Tensor]]) ->
         wrong.append(f"{kind}s of {list(sizes)} ranks have different meshes")
     for rank, theirs in enumerate(gather_values(current.world, wrong[:1], what)):
         if theirs:
-            raise ConfigError(f"{what}: DTensor on rank {rank}: {theirs[0]}. {WAY_OUT}")
+            raise ConfigError(f"{what}: DTensor on rank {rank}: {theirs[0]}. {_how_to_shard()}")
     indices = gather_values(current.machine, [*map(shard_index, sharded.values())], what)
     facts = {f"the device mesh of {name!r}": _sharding(t) for name, t in sharded.items()}
     facts["the order of ranks in the device meshes"] = digest([repr(indices).encode()])
-    require_agreement(current.world, what, facts, WAY_OUT)
+    require_agreement(current.world, what, facts, _how_to_shard())
 
 
 def _sharding(tensor: Any) -> Any:
@@ -232,7 +244,7 @@ def as_dtensors(saved: Any, like: object) -> Any:
         return found if isinstance(saved, dict) else list(found.values())
     about, api = json.loads(saved[SHARDING]), sys.modules.get(MODULE)
     if not (api and is_dtensor(like)) or about["mesh"] != [*like.device_mesh.shape]:
-        raise ValueError(f"it was sharded on a mesh of {about['mesh']} ranks. {RESHARDING}")
+        raise ValueError(f"it was sharded on a mesh of {about['mesh']} ranks. {_how_to_reshard()}")
     known = [*like.placements, api.Replicate(), *map(api.Shard, range(like.dim()))]
     by_name = {repr(one): one for one in (*known, api.Partial(), api.Partial("avg"))}
     how = {"shape": torch.Size(about["shape"]), "stride": tuple(about["stride"])}

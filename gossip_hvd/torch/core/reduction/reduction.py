@@ -13,6 +13,7 @@ from typing import Any, Protocol, cast
 
 import torch
 
+from gossip_hvd.advice import name_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.torch.core.device import cuda
@@ -442,7 +443,7 @@ class NodeReduction:
             if bundle.asked and len(bundle.members) > 1:
                 raise ValueError(
                     f"the gradient of {name!r} is sparse, which a group cannot hold: leave it out "
-                    "of groups, or pass sparse_as_dense=True to DistributedOptimizer."
+                    f"of groups, or pass sparse_as_dense=True to {name_of('DistributedOptimizer')}."
                 )
             return gradient, None
         if is_dtensor(parameter) and cast(Any, gradient).placements != parameter.placements:
@@ -473,8 +474,8 @@ class NodeReduction:
             raise ConfigError(
                 f"the gradient of {name!r} was summed already and has grown since: a second sum "
                 "would count its first part twice. Pass backward_passes_per_step to "
-                "DistributedOptimizer to accumulate several passes, and clear gradients by "
-                "optimizer.zero_grad()."
+                f"{name_of('DistributedOptimizer')} to accumulate several passes, and clear "
+                "gradients by optimizer.zero_grad()."
             )
         if not self._averaged.is_weighed(key, gradient):
             with torch.no_grad():

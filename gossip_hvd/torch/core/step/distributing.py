@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import torch
 
 from gossip_hvd.adapter.options import choose
-from gossip_hvd.advice import advise_for_attach
+from gossip_hvd.advice import advise_for_attach, either
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.engine.collector import collector_paused
 from gossip_hvd.errors import ConfigError
@@ -56,10 +56,13 @@ def distribute(
 def require_plain(optimizer: torch.optim.Optimizer) -> None:
     """Raise ConfigError for an optimizer whose steps cannot be followed, or are already."""
     if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
+        order = either(
+            horovod="DistributedOptimizer, and what it returns to", attach="attach, and then to"
+        )
         raise ConfigError(
             f"{type(optimizer).__name__} never calls torch.optim.Optimizer.__init__, so its steps "
             "cannot be followed: it wraps another optimizer. Give that one to "
-            "DistributedOptimizer, and what it returns to "
+            f"{order} "
             f"{type(optimizer).__name__}."
         )
     if is_distributed(optimizer):
@@ -119,11 +122,15 @@ def _refuse_searches(
     if isinstance(optimizer, torch.optim.LBFGS) and nodes > 1:
         if delegated or not method.needs.exchanges:
             return
+        working = either(
+            horovod="with one node, with method='none', and with method='allreduce' in "
+            "init(horovod_scope='world'), which is Horovod's own",
+            attach="with one node, and with method='none'",
+        )
         raise ConfigError(
             f"method {method.name!r} with LBFGS, which evaluates its closure several times in one "
             "step: nodes would not make equally many evaluations, and their rounds would not "
-            "meet. It works with one node, with method='none', and with method='allreduce' in "
-            "init(horovod_scope='world'), which is Horovod's own."
+            f"meet. It works {working}."
         )
 
 

@@ -14,6 +14,7 @@ from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.model import Callbacks, Model
 from gossip_hvd.adapter.registry import Adapter, everywhere, register, running
 from gossip_hvd.adapter.skipped_steps import SkippedSteps
+from gossip_hvd.advice import name_of
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.deadlock import RETRAINING
@@ -61,7 +62,7 @@ class Training:
         self.model, self.optimizer = model, optimizer
         self.parameters = TrainedParameters(model, optimizer, named, segments, copies)
         layout = self.parameters.layout()  # It may be refused: then older optimizers lose nothing.
-        _take_over(self.parameters.names, "DistributedOptimizer")
+        _take_over(self.parameters.names, name_of("DistributedOptimizer"))
         self.checks = Checks(model)
         self.parameters.build(layout)
         self.shadows = Shadows(model, self.parameters, optimizer)

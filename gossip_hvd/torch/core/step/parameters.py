@@ -10,6 +10,7 @@ import torch
 
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.saved_layout import layout_of_state
+from gossip_hvd.advice import either, name_of
 from gossip_hvd.buffer.blocks import (
     BlockFinder,
     Segments,
@@ -49,7 +50,12 @@ SAMPLED, VALUES = 4, 64
 NAMED = 6
 """How many parameters an error names."""
 
-SAME_LAYERS = "Freeze and unfreeze the same ones on all ranks: hvd.broadcast_object your choice."
+
+def _same_layers_advice() -> str:
+    return (
+        "Freeze and unfreeze the same ones on all ranks: "
+        f"{name_of('hvd.broadcast_object')} your choice."
+    )
 
 
 class TrainedParameters:
@@ -161,7 +167,7 @@ class TrainedParameters:
             return
         self._model.session.before_rebuilding(self._model.drain)
         facts = {f"parameter {n!r}": p.requires_grad for p, n in self.names.items()}
-        require_agreement(self._model.session.world, self._changes(), facts, SAME_LAYERS)
+        require_agreement(self._model.session.world, self._changes(), facts, _same_layers_advice())
         self.build(self.layout())
 
     def _changes(self) -> str:
@@ -280,7 +286,7 @@ def require_own_cards(current: Session, parameters: Iterable[torch.Tensor], *, w
         return
     devices = dict.fromkeys(parameter.device for parameter in parameters)
     mine = "\n".join(map(cuda.name_of, devices)) if horovod.nccl_built() else ""
-    what = "comparing the GPUs of DistributedOptimizer"
+    what = "comparing the ranks' GPUs"
     every = current.with_same_ranks(lambda ranks: ranks.allgather(mine.encode(), what))
     for ranks in (tuple(range(len(every))),) if world else current.cluster.nodes:
         users: dict[tuple[int, str], int] = {}
@@ -288,12 +294,20 @@ def require_own_cards(current: Session, parameters: Iterable[torch.Tensor], *, w
             # A model on several cards is averaged card by card.
             for place, card in enumerate(every[rank].decode().splitlines()):
                 if card and (other := users.setdefault((place, card), rank)) != rank:
-                    raise ConfigError(
-                        f"DistributedOptimizer: ranks {other} and {rank} average their gradients "
-                        f"with NCCL, which refuses two ranks on one GPU, and both use {card}. Call "
-                        "torch.cuda.set_device(hvd.local_rank()) before the model is made. To "
-                        'share a GPU, call hvd.init(node_size=1, horovod_scope="node").'
-                    )
+                    raise _shared_gpu(other, rank, card)
+
+
+def _shared_gpu(first: int, second: int, gpu: str) -> ConfigError:
+    local_rank = either(horovod="hvd.local_rank()", attach='int(os.environ["LOCAL_RANK"])')
+    init = either(
+        horovod='hvd.init(node_size=1, horovod_scope="node")', attach="ddp.init(node_size=1)"
+    )
+    return ConfigError(
+        f"{name_of('DistributedOptimizer')}: ranks {first} and {second} average their gradients "
+        f"with NCCL, which refuses two ranks on one GPU, and both use {gpu}. Call "
+        f"torch.cuda.set_device({local_rank}) before the model is made. To share a GPU, call "
+        f"{init}."
+    )
 
 
 def _first_values(tensor: torch.Tensor) -> torch.Tensor:

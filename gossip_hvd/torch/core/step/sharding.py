@@ -18,6 +18,7 @@ from functools import partial
 import torch
 
 from gossip_hvd.adapter.model import Model
+from gossip_hvd.advice import name_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
@@ -69,7 +70,7 @@ class Sharding:
 
     def update(self, named: Sequence[Named]) -> None:
         """These are the optimizer's parameters now; all ranks must call."""
-        dtensors.require_node_meshes("DistributedOptimizer", named)
+        dtensors.require_node_meshes(name_of("DistributedOptimizer"), named)
         siblings = self._session.machine
         mine = [dtensors.shard_index(p) for _, p in named]
         every, self._me = gather_values(siblings, mine, WHAT), siblings.rank
@@ -148,7 +149,7 @@ def _saves_optimizer(held: weakref.ref[Model], _: object) -> None:
             "sharded optimizer",
             "state_dict() of a sharded optimizer: its state differs between nodes, also after a "
             "merge. torch.distributed.checkpoint saves each shard from any one node, so it would "
-            "mix their states. Resume by hvd.save_checkpoint.",
+            f"mix their states. Resume by {name_of('hvd.save_checkpoint')}.",
         )
 
 

@@ -17,6 +17,7 @@ from gossip_hvd.adapter.front import Gossip
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.registry import run_all_pending
+from gossip_hvd.advice import name_of
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.compat.old_members import forward
 from gossip_hvd.job.agreement import require_agreement
@@ -93,7 +94,7 @@ class TorchGossip(Trained):
             "weight_copies": copies.keys,
         }
         run_all_pending()
-        require_agreement(current.world, "DistributedOptimizer", facts)
+        require_agreement(current.world, name_of("DistributedOptimizer"), facts)
         how = reduction.compression, reduction.op, reduction.gradient_predivide_factor
         given = Arguments.of(horovod, *how, reduction.groups, segments)
         self._model = Model(current, method, options, given)

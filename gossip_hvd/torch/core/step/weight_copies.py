@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import numpy as np
 import torch
 
+from gossip_hvd.advice import name_of
 from gossip_hvd.buffer import blocks
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.mixing import Array
@@ -182,10 +183,11 @@ def _rehearsed(optimizer: WrappedOptimizer, toy: Toy) -> tuple[str, ...]:
             log.warning(
                 "gossip_hvd: could not find out whether %s keeps copies of the weights, which "
                 "would overwrite what other nodes send (on a small matrix it raised %r). Tell "
-                "DistributedOptimizer: weight_copies=() if it keeps none, else their keys in "
+                "%s: weight_copies=() if it keeps none, else their keys in "
                 "optimizer.state[parameter].",
                 kind,
                 error,
+                name_of("DistributedOptimizer"),
             )
         return ()
     if keys is None:
