@@ -1,13 +1,17 @@
-"""Times, sizes and rates as people write them: 5min, 350 MB, 25Gbps.
+"""Parses and formats times, sizes and rates as people write them: 5min, 350 MB, 25Gbps.
 
-Each reader raises ``ValueError`` for a text that it does not know, or that has two meanings.
+Each ``read_*`` function raises ``ValueError`` for a text that it does not know, or that has two
+meanings. ``read_in_range`` makes of that an error for the user, which says what was expected.
 """
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from decimal import Decimal
+
+from gossip_hvd.errors import ConfigError
 
 QUANTITY = re.compile(r"\s*\+?((?:\d[\d_]*\.?\d*|\.\d+)(?:[eE][-+]?\d{1,3})?)\s*(\D*?)\s*")
 
@@ -45,12 +49,6 @@ class AmbiguousError(ValueError):
     """A text has two meanings; the message names both."""
 
 
-def figure(value: float, digits: int = 4) -> str:
-    """A number with so many significant digits; a larger one in full, not as 2.8e+04."""
-    text = f"{value:.{digits}g}"
-    return f"{value:.0f}" if "e+" in text else text
-
-
 def read_time(text: str, unit: str = "") -> float:
     """A time in ``unit``, which a bare number has too; without one, in seconds."""
     return _read(text, SECONDS, unit)
@@ -78,6 +76,67 @@ def read_rate(text: str) -> float:
     return _read(text, BITS_PER_SECOND, "")
 
 
+def read_in_range(
+    read: Callable[[str], float], text: str, expected: str, fits: Callable[[float], bool]
+) -> float:
+    """The value that ``read`` finds in a text that the user has typed.
+
+    Raises:
+        ConfigError: if the text is ambiguous, cannot be read, or has a value that does not fit.
+    """
+    try:
+        if fits(value := read(text)):
+            return value
+    except AmbiguousError as error:
+        raise ConfigError(f"{error}") from None
+    except ValueError:
+        pass
+    raise ConfigError(f"{text!r:.50}: expected {expected}.")
+
+
+def bits_per_second(text: str) -> float:
+    """The bits per second of a text such as ``"25gbit"``.
+
+    Raises:
+        ConfigError: if it is not a number with the unit of a rate.
+
+    Example:
+        >>> from gossip_hvd.quantities import bits_per_second
+        >>> bits_per_second("25gbit")
+        25000000000.0
+    """
+    return _above_zero(read_rate, text, "25gbit, 25Gbps or 3GB/s")
+
+
+def seconds(text: str) -> float:
+    """The seconds of a text such as ``"30us"``.
+
+    Raises:
+        ConfigError: if it is not a number with the unit of a time.
+    """
+    return _above_zero(read_short_time, text, "30us, 1.5ms or 2s")
+
+
+def chance_and_time(text: str) -> tuple[float, float]:
+    """A probability, and the seconds, of a text such as ``"0.05,100ms"``.
+
+    Raises:
+        ConfigError: if it is not a number and a time.
+    """
+    chance, _, time = text.partition(",")
+    try:
+        return float(chance.replace("%", "", 1)) / (100 if "%" in chance else 1), seconds(time)
+    except ValueError:
+        raise ConfigError(
+            f"{text!r:.50}: expected a probability and a time, such as 0.05,100ms."
+        ) from None
+
+
+def _above_zero(read: Callable[[str], float], text: str, examples: str) -> float:
+    expected = f"a number above 0 with its unit, such as {examples}"
+    return read_in_range(read, text, expected, lambda value: 0 < value < math.inf)
+
+
 def _read(text: str, units: Mapping[str, str], wanted: str) -> float:
     found = QUANTITY.fullmatch(text) if len(text) < 100 else None
     if found is None:
@@ -91,3 +150,50 @@ def _worth(unit: str, units: Mapping[str, str]) -> Decimal:
         if re.fullmatch(spellings, unit, re.IGNORECASE):
             return Decimal(worth)
     raise ValueError(f"{unit!r}: expected a known unit")
+
+
+def figure(value: float, digits: int = 4) -> str:
+    """A number with so many significant digits; a larger one in full, not as 2.8e+04."""
+    text = f"{value:.{digits}g}"
+    return f"{value:.0f}" if "e+" in text else text
+
+
+def in_words(time: float) -> str:
+    """A time in the unit that fits it.
+
+    Args:
+        time: seconds.
+
+    Example:
+        >>> from gossip_hvd.quantities import in_words
+        >>> in_words(0.1234), in_words(12.34)
+        ('123 ms', '12.3 s')
+    """
+    if time >= 1:
+        return f"{figure(time, 3)} s"
+    return f"{figure(time * 1e3, 3)} ms" if time >= 1e-3 else f"{figure(time * 1e6, 3)} µs"
+
+
+def amount(nbytes: float) -> str:
+    """Bytes in words, with two or three digits.
+
+    Example:
+        >>> from gossip_hvd.quantities import amount
+        >>> amount(128), amount(34_816_000)
+        ('128 bytes', '34.8 MB')
+    """
+    for unit, size in (("GB", 1e9), ("MB", 1e6), ("KB", 1e3)):
+        if nbytes >= size:
+            return f"{figure(nbytes / size, 3)} {unit}"
+    return f"{nbytes:.0f} bytes"
+
+
+def counted(number: int, what: str) -> str:
+    """A number of things in words.
+
+    Example:
+        >>> from gossip_hvd.quantities import counted
+        >>> counted(1, "rank"), counted(4, "rank")
+        ('1 rank', '4 ranks')
+    """
+    return f"{number} {what}{'s' * (number != 1)}"

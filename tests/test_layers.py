@@ -46,10 +46,9 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("methods", "transport"),
     ("compression",),
     ("buffer", "topology", "failures"),
-    ("draws", "schedules", "trees", "__init__"),
-    ("floors", "kinds", "units"),
-    ("errors", "compat", "plain", "quantities"),
-    ("advice",),
+    ("seeded_random", "schedules", "__init__"),
+    ("minimum_versions", "quantities", "serialization"),
+    ("advice", "errors", "compat"),
 )
 """All layers, the highest first. A unit may import units of lower layers, not of its own layer.
 

@@ -16,9 +16,15 @@ from gossip_hvd.commands.arguments import megabytes, milliseconds
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.bare import launched
 from gossip_hvd.job.environment import refuse_other_launchers
-from gossip_hvd.quantities import read_rate, read_size, read_time
+from gossip_hvd.quantities import (
+    bits_per_second,
+    chance_and_time,
+    read_rate,
+    read_size,
+    read_time,
+    seconds,
+)
 from gossip_hvd.settings import PREFIX, VARIABLES, compared, given, refuse_unknown, setting
-from gossip_hvd.units import bits_per_second, chance_and_time, seconds
 
 
 @pytest.mark.parametrize(
@@ -134,6 +140,7 @@ def test_the_manual_lists_every_variable_with_its_default() -> None:
     [
         *(f"--model-mb {size}" for size in ("7B", "1.5b", "405B", "350M", "7bn", "1T")),
         "--compute-ms 120m",
+        "--bandwidth 1gbit --latency 5m",
     ],
 )
 def test_an_ambiguous_argument_is_named(words: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -143,5 +150,5 @@ def test_an_ambiguous_argument_is_named(words: str, capsys: pytest.CaptureFixtur
 
 def test_m_means_minutes_only_in_a_timeout() -> None:
     assert setting("STALL_TIMEOUT", environ={f"{PREFIX}STALL_TIMEOUT": "5m"}) == 300
-    with pytest.raises(ConfigError, match="with its unit"):
+    with pytest.raises(ConfigError, match="is ambiguous"):
         seconds("50m")

@@ -33,7 +33,7 @@ ACCURACY = 85.0
 """Per cent that both scripts exceed."""
 
 FEW = {
-    "numpy": ("tests/test_floors.py", "tests/buffer/test_mixing.py"),
+    "numpy": ("tests/test_minimum_versions.py", "tests/buffer/test_mixing.py"),
     "torch": (
         "tests/collectives/test_group.py",
         "tests/adapters/torch/test_torch_training.py",

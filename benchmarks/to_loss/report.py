@@ -12,7 +12,7 @@ import numpy as np
 from benchmarks.to_loss.learning import SEEDS, Needed, Rule, Runs
 from benchmarks.to_loss.situations import ENTRANTS, REFERENCE, SITUATIONS, Situation
 from benchmarks.to_loss.timing import PARALLEL
-from gossip_hvd.units import counted
+from gossip_hvd.quantities import counted
 from tools.tables import markdown
 
 Timed = Mapping[str, Any]

@@ -9,7 +9,7 @@ from itertools import pairwise
 
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.failures.events import Event
-from gossip_hvd.units import amount
+from gossip_hvd.quantities import amount
 
 ROUNDS = 10
 """After how many rounds, from the first exchange on, the sentence is made."""

@@ -20,7 +20,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from gossip_hvd import draws
+from gossip_hvd import seeded_random
 from gossip_hvd.buffer.mixing import Array
 
 MU = 0.9
@@ -50,7 +50,7 @@ class Side:
     """
 
     def __init__(self, count: int, length: int) -> None:
-        self._floor = FLOOR * (draws.words(0, 0, range(count), length) / 2.0**64 - 0.5)
+        self._floor = FLOOR * (seeded_random.words(0, 0, range(count), length) / 2.0**64 - 0.5)
         self.memory = self._floor.copy()
         self.orthonormalise()
 

@@ -13,14 +13,14 @@ from typing import Any
 
 import numpy as np
 
-from gossip_hvd import plain
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.checkpoint import tensors
 from gossip_hvd.checkpoint.folder import Reader
 from gossip_hvd.checkpoint.tensors import Header, TensorKind
 from gossip_hvd.errors import CheckpointError
-from gossip_hvd.kinds import COMMON, Kinds
-from gossip_hvd.trees import tensors_in, unflatten
+from gossip_hvd.serialization import json_values
+from gossip_hvd.serialization.state_tree import tensors_in, unflatten
+from gossip_hvd.serialization.value_types import COMMON, Kinds
 
 LONGEST_TREE = 1 << 16
 """The most bytes of a tree in a header."""
@@ -44,11 +44,11 @@ class Content:
     """What one rank saves.
 
     Attributes:
-        tree: the first result of ``trees.flatten``.
+        tree: the first result of ``state_tree.flatten``.
         names: the names of the tree's tensors, by their number.
         tensors: the tensors, by their number.
         make: converts a tensor to the framework's type.
-        kinds: how all other values were converted; see ``trees``.
+        kinds: how all other values were converted; see ``state_tree``.
     """
 
     tree: Any
@@ -116,19 +116,19 @@ def parts(reader: Reader, place: int) -> tuple[Any, list[str]]:
         CheckpointError: if the file is damaged.
     """
     try:
-        entry = plain.entries(plain.parsed(reader.header.texts.get(f"rank{place}", "")))
-        tree, listed = entry["tree"], plain.items(entry["tensors"])
+        entry = json_values.entries(json_values.parsed(reader.header.texts.get(f"rank{place}", "")))
+        tree, listed = entry["tree"], json_values.items(entry["tensors"])
     except (KeyError, ValueError):
         raise CheckpointError(f"the file has no valid state of rank {place} of its node.") from None
     try:
-        names = [plain.text(name) for name in listed]
+        names = [json_values.text(name) for name in listed]
     except ValueError:
         names = [""]
     if not set(names) <= set(reader.header.places):
         raise CheckpointError(f"the file lacks tensors of rank {place} of its node.")
     if names and tree == {"json": len(names) - 1}:
         try:
-            tree = plain.parsed(reader.read(names[-1]).tobytes())
+            tree = json_values.parsed(reader.read(names[-1]).tobytes())
         except ValueError as error:
             raise CheckpointError(f"the state of rank {place} of its node is {error}.") from None
     tensors_in(tree, len(names))

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from gossip_hvd.checkpoint.content import Content, Tensor
-from gossip_hvd.kinds import COMMON, Kinds
-from gossip_hvd.trees import Changed, flatten
+from gossip_hvd.serialization.state_tree import Changed, flatten
+from gossip_hvd.serialization.value_types import COMMON, Kinds
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,7 @@ class Format:
         Args:
             state: of a program.
             where: the name of the state, for errors.
-            changed: see ``trees.flatten``.
+            changed: see ``state_tree.flatten``.
 
         Raises:
             CheckpointError: names the place of the first value that cannot be saved.

@@ -33,9 +33,9 @@ from gossip_hvd.job.agreement import (
     gather_values,
     require_success,
 )
-from gossip_hvd.kinds import COMMON, Kinds
+from gossip_hvd.serialization.state_tree import unflatten
+from gossip_hvd.serialization.value_types import COMMON, Kinds
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.trees import unflatten
 
 log = logging.getLogger("gossip_hvd")
 
@@ -322,7 +322,7 @@ def state_of(
         node: the rank's node.
         place: the rank's position in its node.
         make: converts a tensor to the framework's type.
-        kinds: how all other values were converted; see ``trees``.
+        kinds: how all other values were converted; see ``state_tree``.
 
     Raises:
         CheckpointError: if the file is damaged.

@@ -7,8 +7,9 @@ import re
 from dataclasses import dataclass
 from typing import Any
 
-from gossip_hvd import __version__, plain
+from gossip_hvd import __version__
 from gossip_hvd.errors import CheckpointError
+from gossip_hvd.serialization import json_values
 from gossip_hvd.topology.nodes import Cluster
 
 FORMAT = "gossip_hvd checkpoint"
@@ -100,7 +101,7 @@ def parse(data: bytes, number: int) -> Manifest:
         CheckpointError: if it is damaged, or of another checkpoint, version or library.
     """
     try:
-        content = plain.parsed(data)
+        content = json_values.parsed(data)
     except ValueError as error:
         raise CheckpointError(f"its manifest is {error}.") from None
     if not isinstance(content, dict) or content.get("format") != FORMAT:
@@ -130,7 +131,8 @@ def parse(data: bytes, number: int) -> Manifest:
 
 def _nodes(value: Any) -> tuple[tuple[int, ...], ...]:
     nodes = tuple(
-        tuple(plain.whole(rank) for rank in plain.items(ranks)) for ranks in plain.items(value)
+        tuple(json_values.whole(rank) for rank in json_values.items(ranks))
+        for ranks in json_values.items(value)
     )
     ranks = sorted(rank for node in nodes for rank in node)
     if not ranks or () in nodes or ranks != [*range(len(ranks))]:
@@ -140,10 +142,13 @@ def _nodes(value: Any) -> tuple[tuple[int, ...], ...]:
 
 def _file(entry: Any, node: int) -> File:
     try:
-        fields = plain.entries(entry)
+        fields = json_values.entries(entry)
         if fields.get("name") != file_of(node):
             raise ValueError(f"{fields.get('name')!r:.40} in place of its name")
-        size, digest = plain.whole(fields.get("bytes")), plain.text(fields.get("sha256"))
+        size, digest = (
+            json_values.whole(fields.get("bytes")),
+            json_values.text(fields.get("sha256")),
+        )
         if not re.fullmatch("[0-9a-f]{64}", digest):
             raise ValueError(f"{digest!r:.40} in place of its digest")
     except ValueError as error:

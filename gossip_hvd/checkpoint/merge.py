@@ -28,8 +28,8 @@ from gossip_hvd.checkpoint.job import Found
 from gossip_hvd.checkpoint.means import DIRECTION, TensorMean, mean_of
 from gossip_hvd.engine.state_v1 import holds_momentum
 from gossip_hvd.errors import CheckpointError
-from gossip_hvd.kinds import COMMON, Kinds
-from gossip_hvd.trees import unflatten
+from gossip_hvd.serialization.state_tree import unflatten
+from gossip_hvd.serialization.value_types import COMMON, Kinds
 
 log = logging.getLogger("gossip_hvd")
 
@@ -45,7 +45,7 @@ class Merge:
 
     Args:
         found: the checkpoint.
-        kinds: how values that are not tensors were converted; see ``trees``.
+        kinds: how values that are not tensors were converted; see ``state_tree``.
 
     Raises:
         CheckpointError: if a file cannot be opened, or is damaged.

@@ -13,7 +13,7 @@ from gossip_hvd.checkpoint.content import Tensor
 from gossip_hvd.checkpoint.format import Format
 from gossip_hvd.checkpoint.tensors import TensorKind
 from gossip_hvd.errors import CheckpointError, ConfigError
-from gossip_hvd.trees import unflatten
+from gossip_hvd.serialization.state_tree import unflatten
 
 LARGE = 4096
 """A tensor is large if it has at least this number of bytes."""

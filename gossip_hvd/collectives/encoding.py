@@ -18,11 +18,11 @@ from functools import lru_cache
 from struct import Struct
 from typing import Any, NamedTuple, TypeVar, get_args, get_type_hints
 
-from gossip_hvd import plain
 from gossip_hvd.collectives.inline import is_small, nbytes
 from gossip_hvd.collectives.joining import Follow, Joined, Notice, StepReport
 from gossip_hvd.collectives.request import KINDS, OPS, REDUCTIONS, Request, Response
 from gossip_hvd.errors import ProtocolError
+from gossip_hvd.serialization import json_values
 
 DTYPES = frozenset(
     ["bool", "bfloat16", "float16", "float32", "float64", "complex64", "complex128"]
@@ -149,7 +149,7 @@ def _wrong_size(request: Request, values: bytes, size: int) -> str:
 def _requests(text: bytes) -> tuple[tuple[Request | StepReport, int], ...]:
     """The items of a message to rank 0 without names and values, and the size of their values."""
     found: list[tuple[Request | StepReport, int]] = []
-    for item in map(plain.items, plain.items(plain.parsed(text))):
+    for item in map(json_values.items, json_values.items(json_values.parsed(text))):
         if item[:1] == ["StepReport"]:
             found.append((StepReport(**_fields(StepReport, item[1:])), 0))
         else:
@@ -157,7 +157,7 @@ def _requests(text: bytes) -> tuple[tuple[Request | StepReport, int], ...]:
             if request.kind == "alltoall" and len(request.shapes) != 1:
                 raise ValueError(f"alltoall of {len(request.shapes)} tensors")
             if request.kind in REDUCTIONS:
-                plain.one_of(request.op, OPS)
+                json_values.one_of(request.op, OPS)
             found.append((request, _size(request)))
     return tuple(found)
 
@@ -166,7 +166,7 @@ def _requests(text: bytes) -> tuple[tuple[Request | StepReport, int], ...]:
 def _responses(text: bytes) -> tuple[tuple[Response | Notice, int], ...]:
     """The same for a message from rank 0."""
     found: list[tuple[Response | Notice, int]] = []
-    for item in map(plain.items, plain.items(plain.parsed(text))):
+    for item in map(json_values.items, json_values.items(json_values.parsed(text))):
         if item[:1] == ["Response"]:
             response = Response(**_fields(Response, item[1:]))
             found.append((response, 0 if response.error else _size(response.request)))
@@ -185,8 +185,8 @@ def _request(fields: Any) -> Request:
     """A request without its name and values."""
     request = Request(name="", **_fields(Request, fields))
     kind, shapes, dtypes = request.kind, request.shapes, request.dtypes
-    plain.one_of(kind, KINDS)
-    plain.one_of(request.op, ("", *OPS))
+    json_values.one_of(kind, KINDS)
+    json_values.one_of(request.op, ("", *OPS))
     if (
         len(shapes) != len(dtypes)
         or not DTYPES.issuperset(dtypes)
@@ -199,18 +199,18 @@ def _request(fields: Any) -> Request:
 def _fields(kind: type[NamedTuple], values: Sequence[Any]) -> dict[str, Any]:
     """Fields of a named tuple from a text, checked by their types."""
     types = {name: type_ for name, type_ in get_type_hints(kind).items() if name not in APART}
-    values = plain.items(values, len(types))
+    values = json_values.items(values, len(types))
     return {n: _typed(t, v) for (n, t), v in zip(types.items(), values, strict=True)}
 
 
 def _typed(kind: Any, value: Any) -> Any:
     """A value from a text, if it is of this type: a number, a text, a request or a tuple."""
     if kind is int:
-        return plain.whole(value, -LARGEST, LARGEST)
+        return json_values.whole(value, -LARGEST, LARGEST)
     if kind is float:
-        return plain.number(value)
+        return json_values.number(value)
     if kind is str:
-        return plain.text(value)
+        return json_values.text(value)
     if kind is Request:
         return _request(value)
-    return tuple([_typed(get_args(kind)[0], one) for one in plain.items(value)])
+    return tuple([_typed(get_args(kind)[0], one) for one in json_values.items(value)])

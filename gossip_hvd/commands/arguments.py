@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.quantities import AmbiguousError, read_short_time, read_size
+from gossip_hvd.quantities import read_in_range, read_short_time, read_size
 
 MOST = 10**6
 """Of anything that is counted, unless its command has a lower limit."""
@@ -88,13 +88,9 @@ def milliseconds(text: str) -> float:
 
 def _quantity(read: Callable[[str, str], float], text: str, unit: str, expected: str) -> float:
     try:
-        if (value := read(text, unit)) <= 1e9:
-            return value
-    except AmbiguousError as error:
+        return read_in_range(lambda one: read(one, unit), text, expected, lambda got: got <= 1e9)
+    except ConfigError as error:
         raise argparse.ArgumentTypeError(f"{error}") from None
-    except ValueError:
-        pass
-    raise _wrong(text, expected)
 
 
 def home_path(text: str) -> Path:

@@ -27,14 +27,13 @@ from gossip_hvd.info.check import ENVIRONMENT
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.bare import bare_job, launched
 from gossip_hvd.methods.plan import plain_name
-from gossip_hvd.plain import as_json
-from gossip_hvd.quantities import figure
+from gossip_hvd.quantities import counted, figure, in_words
 from gossip_hvd.rendezvous.launching.attended import Attended
 from gossip_hvd.rendezvous.launching.hosts import for_one_machine
+from gossip_hvd.serialization.json_values import as_json
 from gossip_hvd.settings import PREFIX, refuse_unknown, setting
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.topology.sites import NONE
-from gossip_hvd.units import counted, in_words
 
 NAME = "bench"
 HELP = "measure the links of this cluster and the steps of the main methods"

@@ -8,13 +8,13 @@ import time
 from collections.abc import Iterator
 
 from gossip_hvd.commands.arguments import PROCESSES, whole
-from gossip_hvd.floors import too_old
 from gossip_hvd.info.check import Finding, check, summary
 from gossip_hvd.info.launch import nodes_of, this_machine
 from gossip_hvd.info.report import as_text as report_text
 from gossip_hvd.info.report import mpi_settings, report
 from gossip_hvd.job.bare import bare_job, launched
-from gossip_hvd.plain import as_json
+from gossip_hvd.minimum_versions import too_old
+from gossip_hvd.serialization.json_values import as_json
 from gossip_hvd.settings import refuse_unknown
 
 NAME = "info"

@@ -33,10 +33,16 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, Method, Sparse, method_of
 from gossip_hvd.methods.choices import NODE_LOSS, Choice
 from gossip_hvd.methods.plan import plain_name
-from gossip_hvd.plain import as_json
-from gossip_hvd.quantities import figure
+from gossip_hvd.quantities import (
+    bits_per_second,
+    chance_and_time,
+    counted,
+    figure,
+    in_words,
+    seconds,
+)
+from gossip_hvd.serialization.json_values import as_json
 from gossip_hvd.settings import refuse_unknown
-from gossip_hvd.units import bits_per_second, chance_and_time, counted, in_words, seconds
 
 NAME = "plan"
 HELP = "predict what a step costs with every method, recommend one, and compare with one machine"

@@ -45,11 +45,10 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, Method, method_of
 from gossip_hvd.methods.plan import BACKWARD, PAPERS, TIMINGS
 from gossip_hvd.methods.recipes import RECIPES, take_recipe
-from gossip_hvd.quantities import figure
+from gossip_hvd.quantities import bits_per_second, chance_and_time, figure, in_words, seconds
 from gossip_hvd.schedules import warm_up_and_decay
 from gossip_hvd.settings import refuse_unknown, setting
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.units import bits_per_second, chance_and_time, in_words, seconds
 
 NAME = "simulate"
 HELP = "train many virtual nodes on this machine, and print how good and how alike they get"

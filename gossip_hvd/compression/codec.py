@@ -13,7 +13,7 @@ from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 
-from gossip_hvd import draws
+from gossip_hvd import seeded_random
 from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of
@@ -28,7 +28,7 @@ MANY = 1 << 16
 
 def key_of(seed: int, number: int, node: int) -> int:
     """The key with which a node quantizes in round ``number``; it quantizes each value once."""
-    return draws.word(seed, number, node, KEYS)
+    return seeded_random.word(seed, number, node, KEYS)
 
 
 class Side(NamedTuple):

@@ -31,7 +31,7 @@ from pathlib import Path
 
 import numpy as np
 
-from gossip_hvd import draws
+from gossip_hvd import seeded_random
 from gossip_hvd.buffer import mixing
 from gossip_hvd.buffer.compiled import load
 from gossip_hvd.buffer.memory import Bytes
@@ -117,7 +117,7 @@ class Modulo(RelativeCodec):
 
     def key(self, seed: int, number: int, chunk: int) -> int:
         """256 o."""
-        return draws.uniform_integer(256, seed, number, chunk, OFFSETS)
+        return seeded_random.uniform_integer(256, seed, number, chunk, OFFSETS)
 
     def coarsest(self, messages: Iterable[Bytes], size: int) -> Array:
         """The largest step s of each row."""

@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from gossip_hvd.failures import output
-from gossip_hvd.plain import as_text_file
+from gossip_hvd.serialization.json_values import as_text_file, parsed
 
 FILES = "members*.jsonl"
 """The file of each rank has its number in place of the star."""
@@ -66,8 +66,8 @@ def read_changes(folder: Path) -> tuple[Change, ...]:
         with as_text_file(path.open("rb"), errors="replace") as file:
             lines = file.readlines()
         for line in lines:
-            with suppress(ValueError, TypeError, KeyError, RecursionError, OverflowError):
-                change = _parsed(line)
+            with suppress(ValueError, TypeError, KeyError, OverflowError):
+                change = _change_of(line)
                 found[change.number] = change
     return tuple(found[number] for number in sorted(found))
 
@@ -79,8 +79,8 @@ def forget_changes(folder: Path) -> None:
             path.unlink()
 
 
-def _parsed(line: str) -> Change:
-    found = json.loads(line)
+def _change_of(line: str) -> Change:
+    found = parsed(line)
     number, first_round, nodes = (int(found[name]) for name in ("number", "round", "nodes"))
     lost, joined = (tuple(int(rank) for rank in found[name]) for name in ("lost", "joined"))
     if not 0 <= found["time"] < LATEST:

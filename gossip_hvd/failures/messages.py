@@ -8,6 +8,8 @@ import threading
 from collections.abc import Iterable
 from typing import Any, Protocol
 
+from gossip_hvd.serialization.json_values import parsed
+
 log = logging.getLogger("gossip_hvd")
 
 MOST = 1000
@@ -72,7 +74,7 @@ class Mailbox:
 
 def _read(text: bytes) -> dict[str, Any]:
     try:
-        content = json.loads(text)
-    except (ValueError, RecursionError):
+        content = parsed(text)
+    except ValueError:
         return {}
     return content if isinstance(content, dict) and isinstance(content.get("kind"), str) else {}

@@ -18,7 +18,6 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from gossip_hvd import plain
 from gossip_hvd.errors import GossipError
 from gossip_hvd.failures import output
 from gossip_hvd.failures.activity import Activity, user_line
@@ -26,6 +25,7 @@ from gossip_hvd.failures.events import Event
 from gossip_hvd.failures.memberships import forget_changes
 from gossip_hvd.failures.redaction import redacted
 from gossip_hvd.failures.waits import current_waits, facts_of
+from gossip_hvd.serialization import json_values
 
 FORMAT, VERSION = "gossip_hvd.record", 1
 LARGEST_FILE = 1 << 26
@@ -103,7 +103,7 @@ def paths_in(folder: Path) -> list[Path]:
 def _begins_as_record(path: Path) -> bool:
     if not path.is_file() or not os.access(path, os.R_OK):
         return False
-    with plain.as_text_file(path.open("rb"), errors="replace") as file:
+    with json_values.as_text_file(path.open("rb"), errors="replace") as file:
         return FORMAT in file.read(64)
 
 
@@ -172,7 +172,7 @@ def _content(path: Path) -> str:
                 raise RecordError(
                     f"{path}: {found.st_size} bytes; at most {LARGEST_FILE} expected."
                 )
-            with plain.as_text_file(file) as decoded:
+            with json_values.as_text_file(file) as decoded:
                 return decoded.read(LARGEST_FILE)
     except OSError as error:
         raise RecordError(f"{path}: {error.strerror}.") from None
@@ -182,29 +182,29 @@ def _content(path: Path) -> str:
 
 def _parsed(path: Path, number: int, line: str) -> Any:
     try:
-        return json.loads(line)
-    except (ValueError, RecursionError):
+        return json_values.parsed(line)
+    except ValueError:
         raise RecordError(f"{path}, line {number}: not JSON.") from None
 
 
 def _record(path: Path, head: dict[str, Any]) -> Record:
     try:
-        size = plain.whole(head["size"], 1, MOST_RANKS)
-        waits = plain.items(head["waits"], most=MOST_WAITS)
+        size = json_values.whole(head["size"], 1, MOST_RANKS)
+        waits = json_values.items(head["waits"], most=MOST_WAITS)
         return Record(
-            plain.whole(head["rank"], 0, size - 1),
+            json_values.whole(head["rank"], 0, size - 1),
             size,
             _text(head["host"]),
-            plain.whole(head["node"], -1, size - 1),
+            json_values.whole(head["node"], -1, size - 1),
             redacted(_text(head["why"])),
-            plain.finite(head["ended"]),
-            plain.one_of(head["state"], STATES),
+            json_values.finite(head["ended"]),
+            json_values.one_of(head["state"], STATES),
             redacted(_text(head["where"])),
-            plain.finite(head["idle"]),
-            plain.whole(head["sent"]),
-            plain.whole(head["received"]),
+            json_values.finite(head["idle"]),
+            json_values.whole(head["sent"]),
+            json_values.whole(head["received"]),
             tuple(_wait(one, size) for one in waits),
-            cause=plain.one_of(head.get("cause", _cause_of_old(str(head["why"]))), CAUSES),
+            cause=json_values.one_of(head.get("cause", _cause_of_old(str(head["why"]))), CAUSES),
         )
     except (KeyError, TypeError, ValueError) as error:
         raise RecordError(f"{path}, line 1: {type(error).__name__}: {error}.") from None
@@ -221,24 +221,26 @@ def _cause_of_old(why: str) -> str:
 def _wait(found: Any, size: int) -> WaitRecord:
     return WaitRecord(
         _text(found["text"]),
-        plain.finite(found["seconds"]),
-        tuple(plain.whole(p, 0, size - 1) for p in plain.items(found["peers"], most=size)),
-        plain.whole(found["round"], -1),
+        json_values.finite(found["seconds"]),
+        tuple(
+            json_values.whole(p, 0, size - 1) for p in json_values.items(found["peers"], most=size)
+        ),
+        json_values.whole(found["round"], -1),
         _text(found["segment"]),
     )
 
 
 def _event(path: Path, number: int, found: Any) -> Event:
     try:
-        when, what, *rest = plain.items(found, most=7)
-        flight, stage, cell, peer, nbytes = (plain.whole(n, -1) for n in rest)
-        return Event(plain.finite(when), _text(what), flight, stage, cell, peer, nbytes)
+        when, what, *rest = json_values.items(found, most=7)
+        flight, stage, cell, peer, nbytes = (json_values.whole(n, -1) for n in rest)
+        return Event(json_values.finite(when), _text(what), flight, stage, cell, peer, nbytes)
     except (TypeError, ValueError) as error:
         raise RecordError(f"{path}, line {number}: {type(error).__name__}: {error}.") from None
 
 
 def _text(value: Any) -> str:
-    return "".join(c if c.isprintable() else " " for c in plain.text(value))
+    return "".join(c if c.isprintable() else " " for c in json_values.text(value))
 
 
 def forget_earlier_job(folder: Path, rank: int) -> None:

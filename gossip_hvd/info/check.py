@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from gossip_hvd.failures.redaction import redacted
-from gossip_hvd.floors import version_in_use
 from gossip_hvd.info.ranks import MARK
+from gossip_hvd.minimum_versions import version_in_use
 from gossip_hvd.rendezvous.launching.attended import Attended
 from gossip_hvd.rendezvous.launching.hosts import for_one_machine
 from gossip_hvd.transport.mpi.implementations import HOROVODRUN_BINDING, horovodrun_hint

@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from gossip_hvd.job.agreement import gather_values
+from gossip_hvd.quantities import counted
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.topology.sites import listed
 from gossip_hvd.transport.world import World
-from gossip_hvd.units import counted
 
 SECONDS = 20.0
 """After how long nvidia-smi is given up."""

@@ -18,7 +18,6 @@ from gossip_hvd.failures.children import in_child, off_in_children, refuse_in_ch
 from gossip_hvd.failures.exits import end_on_errors, end_with
 from gossip_hvd.failures.sigterm import Terminator
 from gossip_hvd.failures.watch import Watch
-from gossip_hvd.floors import require_supported
 from gossip_hvd.job.agreement import BENEATH, require_agreement, versions
 from gossip_hvd.job.context import Horovod, Session
 from gossip_hvd.job.environment import refuse_other_launchers, warn_if_bound
@@ -28,6 +27,7 @@ from gossip_hvd.job.met import meet_others
 from gossip_hvd.job.notices import Notices, emulating, one_node
 from gossip_hvd.job.sites import ONE_SITE, described, find_nodes
 from gossip_hvd.job.workers import hand_down, inherited, refuse_in_worker
+from gossip_hvd.minimum_versions import require_supported
 from gossip_hvd.observe.observation import Wanted
 from gossip_hvd.settings import (
     LOSSES,

@@ -32,7 +32,7 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip_hvd import draws
+from gossip_hvd import seeded_random
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.threads import start_thread
@@ -127,7 +127,9 @@ class RingShuffle:
 
     def _start_epoch(self) -> None:
         self.epoch += 1
-        self._order = draws.permutations(self.samples, self.seed, self.epoch, (self._wire.rank,))[0]
+        self._order = seeded_random.permutations(
+            self.samples, self.seed, self.epoch, (self._wire.rank,)
+        )[0]
         self._unread = set(range(len(self)))
 
     def take(self, place: int, read: Callable[[Rows], T]) -> T:

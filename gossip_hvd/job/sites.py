@@ -9,13 +9,13 @@ from functools import partial
 
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.job.agreement import gather_values
+from gossip_hvd.quantities import counted
 from gossip_hvd.topology import sites
 from gossip_hvd.topology.detection import FAR, Measured, confirmed, detect, with_fast_links
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.topology.sites import Declared, Host
 from gossip_hvd.transport.mpi.paths import tcp_round_trips
 from gossip_hvd.transport.world import World
-from gossip_hvd.units import counted
 
 log = logging.getLogger("gossip_hvd")
 

@@ -23,9 +23,9 @@ import numpy as np
 from gossip_hvd.buffer.layout import ALIGN, Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.buffer.mixing import Array, dtype_of, minus
-from gossip_hvd.draws import uniform_integers
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.methods.plan import WEIGHTS
+from gossip_hvd.seeded_random import uniform_integers
 from gossip_hvd.transport import PAUSE, Wire
 
 PIECES = 256

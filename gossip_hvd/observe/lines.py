@@ -26,7 +26,7 @@ from typing import Any, TextIO
 
 from gossip_hvd.errors import GossipError
 from gossip_hvd.failures import output
-from gossip_hvd.plain import as_json, as_text_file, entries, parsed, whole
+from gossip_hvd.serialization.json_values import as_json, as_text_file, entries, parsed, whole
 
 FORMAT, VERSION = "gossip_hvd.run", 1
 

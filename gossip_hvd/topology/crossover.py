@@ -28,7 +28,7 @@ from functools import lru_cache
 
 import numpy as np
 
-from gossip_hvd import draws
+from gossip_hvd import seeded_random
 from gossip_hvd.topology.contract import Meeting, Segments, Topology, one_way
 
 
@@ -151,7 +151,7 @@ class RandomPush(Topology):
         return 1 if n == 2 else None
 
 
-def _own(sources: draws.Integers, me: int) -> list[Meeting]:
+def _own(sources: seeded_random.Integers, me: int) -> list[Meeting]:
     """One node's row and column of (I + P) / 2, for each segment's permutation."""
     destinations = (sources == me).argmax(axis=1)
     return [
@@ -160,7 +160,7 @@ def _own(sources: draws.Integers, me: int) -> list[Meeting]:
     ]
 
 
-def _takers(choices: draws.Integers, me: int) -> list[list[int]]:
+def _takers(choices: seeded_random.Integers, me: int) -> list[list[int]]:
     """For each segment the nodes that chose `me`."""
     takers: list[list[int]] = [[] for _ in choices]
     places, nodes = np.nonzero(choices == me)
@@ -171,14 +171,16 @@ def _takers(choices: draws.Integers, me: int) -> list[list[int]]:
 
 # Cached, because the simulator plans one round for many nodes in one process.
 @lru_cache(maxsize=16)
-def fair_sources(n: int, seed: int, round: int, segments: Segments) -> draws.Integers:
+def fair_sources(n: int, seed: int, round: int, segments: Segments) -> seeded_random.Integers:
     """The node from which each node receives, by the roulette of `Fair`: shape (segments, n)."""
-    sources = draws.permutations(n, seed, round, segments)
+    sources = seeded_random.permutations(n, seed, round, segments)
     places, nodes = np.nonzero(sources == np.arange(n))
     # A repair undoes fixed points and makes none, so those found now, in order, are all.
     for place, node in zip(places.tolist(), nodes.tolist(), strict=True):
         if node < n - 1 and sources[place, node] == node:
-            again = draws.uniform_integer(n - 1 - node, seed, round, segments[place], n + node)
+            again = seeded_random.uniform_integer(
+                n - 1 - node, seed, round, segments[place], n + node
+            )
             _swap(sources, place, node, node + 1 + again)
     for place in np.flatnonzero(sources[:, n - 1] == n - 1).tolist():
         _swap(sources, place, n - 2, n - 1)
@@ -189,28 +191,32 @@ def fair_sources(n: int, seed: int, round: int, segments: Segments) -> draws.Int
 @lru_cache(maxsize=16)
 def shift_distances(n: int, seed: int, round: int, segments: Segments) -> list[int]:
     """The distance from which all nodes receive, for each segment."""
-    distances: list[int] = (draws.uniform_integers(n - 1, seed, round, segments)[:, 0] + 1).tolist()
+    distances: list[int] = (
+        seeded_random.uniform_integers(n - 1, seed, round, segments)[:, 0] + 1
+    ).tolist()
     return distances
 
 
 @lru_cache(maxsize=16)
-def derangement_sources(n: int, seed: int, round: int, segments: Segments) -> draws.Integers:
+def derangement_sources(
+    n: int, seed: int, round: int, segments: Segments
+) -> seeded_random.Integers:
     """The node from which each node receives, by a uniform derangement: shape (segments, n)."""
-    sources = draws.derangements(n, seed, round, segments)
+    sources = seeded_random.derangements(n, seed, round, segments)
     sources.flags.writeable = False
     return sources
 
 
 @lru_cache(maxsize=16)
-def free_choices(n: int, seed: int, round: int, segments: Segments) -> draws.Integers:
+def free_choices(n: int, seed: int, round: int, segments: Segments) -> seeded_random.Integers:
     """One random other node for each node: shape (segments, n)."""
-    distances = draws.uniform_integers(n - 1, seed, round, segments, n) + 1
-    choices: draws.Integers = (np.arange(n) + distances) % n
+    distances = seeded_random.uniform_integers(n - 1, seed, round, segments, n) + 1
+    choices: seeded_random.Integers = (np.arange(n) + distances) % n
     choices.flags.writeable = False
     return choices
 
 
-def _swap(sources: draws.Integers, place: int, a: int, b: int) -> None:
+def _swap(sources: seeded_random.Integers, place: int, a: int, b: int) -> None:
     kept = int(sources[place, a])
     sources[place, a] = sources[place, b]
     sources[place, b] = kept

@@ -142,9 +142,9 @@ class Custom(Topology):
 
         Args:
             rule: a function that returns the same on every node, so draw random numbers with
-                `gossip_hvd.draws`, not from a stream. It returns a NumPy matrix of shape (n, n), or
-                a sequence of n entries. Entry i is the node, or the k nodes, from which node i
-                receives with weight 1/2, or 1/(k+1); None if it receives nothing.
+                `gossip_hvd.seeded_random`, not from a stream. It returns a NumPy matrix of shape
+                (n, n), or a sequence of n entries. Entry i is the node, or the k nodes, from which
+                node i receives with weight 1/2, or 1/(k+1); None if it receives nothing.
             stochastic: which sums of the matrix must be one.
 
         Returns:

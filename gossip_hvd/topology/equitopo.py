@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from gossip_hvd import draws
+from gossip_hvd import seeded_random
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.topology.contract import ALONE, Meeting, Segments, Topology, mutual, one_way
 
@@ -52,7 +52,7 @@ class ODEquiDyn(Topology):
 
     def _plan(self, me: int, n: int, seed: int, round: int, segments: Segments) -> list[Meeting]:
         weight = self.eta * (n - 1) / n
-        distances = draws.uniform_integers(n - 1, seed, round, segments)[:, 0] + 1
+        distances = seeded_random.uniform_integers(n - 1, seed, round, segments)[:, 0] + 1
         return [one_way((me - d) % n, (me + d) % n, weight) for d in distances.tolist()]
 
 
@@ -80,8 +80,8 @@ class OUEquiDyn(Topology):
 
     def _plan(self, me: int, n: int, seed: int, round: int, segments: Segments) -> list[Meeting]:
         weight = self.eta * (n - 1) / n
-        distances = draws.uniform_integers(n - 1, seed, round, segments)[:, 0] + 1
-        starts = draws.uniform_integers(n, seed, round, segments, start=1)[:, 0]
+        distances = seeded_random.uniform_integers(n - 1, seed, round, segments)[:, 0] + 1
+        starts = seeded_random.uniform_integers(n, seed, round, segments, start=1)[:, 0]
         meetings = []
         for d, start in zip(distances.tolist(), starts.tolist(), strict=True):
             peer = _partner(me, n, d, start)

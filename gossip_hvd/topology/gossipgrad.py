@@ -20,7 +20,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from functools import lru_cache
 
-from gossip_hvd import draws
+from gossip_hvd import seeded_random
 from gossip_hvd.topology.contract import (
     Edges,
     Meeting,
@@ -106,5 +106,5 @@ def _renamed(edges: Edges, order: list[int]) -> Edges:
 @lru_cache(maxsize=16)
 def _order(n: int, seed: int, sweep: int) -> tuple[list[int], list[int]]:
     """The order of the nodes in this sweep, and each node's place in it."""
-    order = draws.permutations(n, seed, sweep, (0,))[0]
+    order = seeded_random.permutations(n, seed, sweep, (0,))[0]
     return order.tolist(), order.argsort().tolist()

@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import lru_cache
 
-from gossip_hvd import draws
+from gossip_hvd import seeded_random
 from gossip_hvd.topology.contract import (
     ALONE,
     Meeting,
@@ -113,8 +113,8 @@ def _odd_distances(n: int) -> tuple[int, ...]:
 
 
 @lru_cache(maxsize=16)
-def shuffled_orders(n: int, seed: int, round: int, segments: Segments) -> draws.Integers:
+def shuffled_orders(n: int, seed: int, round: int, segments: Segments) -> seeded_random.Integers:
     """A random order of the nodes for each segment: shape (segments, n)."""
-    order = draws.permutations(n, seed, round, segments)
+    order = seeded_random.permutations(n, seed, round, segments)
     order.flags.writeable = False
     return order

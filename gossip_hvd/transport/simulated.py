@@ -17,8 +17,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.draws import word
 from gossip_hvd.errors import PeerLostError
+from gossip_hvd.seeded_random import word
 from gossip_hvd.transport import EAGER, FAR
 from gossip_hvd.transport.virtual_network import VirtualNetwork
 

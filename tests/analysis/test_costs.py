@@ -31,9 +31,9 @@ from gossip_hvd.costs import (
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, Crossover, DecentLaM, Gossip, GossipPGA, method_of
 from gossip_hvd.methods.plan import TIMINGS
+from gossip_hvd.quantities import bits_per_second, in_words, seconds
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.units import bits_per_second, in_words, seconds
 
 NODES, RANKS = 4, 2
 LINK = Speeds.of_link(1e9)

@@ -28,8 +28,8 @@ from gossip_hvd.checkpoint.job import Party, newest, save, state_of
 from gossip_hvd.checkpoint.manifest import Manifest
 from gossip_hvd.checkpoint.tensors import TensorKind
 from gossip_hvd.errors import CheckpointError
+from gossip_hvd.serialization.state_tree import flatten, unflatten
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.trees import flatten, unflatten
 
 NODE = "node0000.safetensors"
 T = TypeVar("T")

@@ -38,6 +38,12 @@ def test_every_old_name_leads_to_a_file(old: str) -> None:
         ("transport.connect", "transport.sockets.connect"),
         ("transport.tuning", "transport.mpi.tuning"),
         ("compat.state_v1", "engine.state_v1"),
+        ("draws", "seeded_random"),
+        ("floors", "minimum_versions"),
+        ("kinds", "serialization.value_types"),
+        ("plain", "serialization.json_values"),
+        ("trees", "serialization.state_tree"),
+        ("units", "quantities"),
     ],
 )
 def test_a_moved_module_is_found_by_both_forms_of_import(old: str, new: str) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gossip_hvd.floors import release, version_in_use
+from gossip_hvd.minimum_versions import release, version_in_use
 
 
 def has(package: str, version: str) -> bool:

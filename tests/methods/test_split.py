@@ -11,7 +11,7 @@ import pytest
 from rows import SIZES, SLOTS, cluster_of, sgd
 from test_saved import resumed
 
-from gossip_hvd import draws
+from gossip_hvd import seeded_random
 from gossip_hvd.analysis.simulation.clock import Clock
 from gossip_hvd.buffer.calm import RARE, Calm
 from gossip_hvd.buffer.directions import FLOOR, MU
@@ -80,7 +80,7 @@ class Side:
     """The directions on one side, as the equations have them."""
 
     def __init__(self, length: int) -> None:
-        self.floor = FLOOR * (draws.words(0, 0, range(4), length) / 2.0**64 - 0.5)
+        self.floor = FLOOR * (seeded_random.words(0, 0, range(4), length) / 2.0**64 - 0.5)
         self.S = self.floor
 
     @property

@@ -24,8 +24,8 @@ from repeats import half
 import gossip_hvd.torch as hvd
 from gossip_hvd.job import session
 from gossip_hvd.methods import METHODS
+from gossip_hvd.serialization.state_tree import flatten
 from gossip_hvd.torch.core.operations.values import KINDS, TENSORS
-from gossip_hvd.trees import flatten
 
 STEPS = 4
 """k: it is no multiple of any period below."""

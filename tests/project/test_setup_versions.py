@@ -12,7 +12,7 @@ from matrix import COMBINATIONS
 from packaging.requirements import Requirement
 from stacks import STACKS
 
-from gossip_hvd.floors import FLOORS
+from gossip_hvd.minimum_versions import FLOORS
 
 if sys.version_info >= (3, 11):
     import tomllib

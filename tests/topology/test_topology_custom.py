@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossip_hvd import draws
+from gossip_hvd import seeded_random
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.topology import Custom, Ring, Shift
 
@@ -105,7 +105,7 @@ def test_sizes_must_agree() -> None:
 
 
 def shifted(n: int, seed: int, round: int, segment: int) -> list[int]:
-    distance = 1 + draws.uniform_integer(n - 1, seed, round, segment)
+    distance = 1 + seeded_random.uniform_integer(n - 1, seed, round, segment)
     return [(me - distance) % n for me in range(n)]
 
 

@@ -10,7 +10,7 @@ from itertools import permutations
 import numpy as np
 import pytest
 
-from gossip_hvd import draws
+from gossip_hvd import seeded_random
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.topology import (
     BaseGraph,
@@ -62,7 +62,9 @@ def fair_law(n: int, monkeypatch: pytest.MonkeyPatch) -> Law:
     """The exact probabilities of `fair_sources`, computed from all possible random draws."""
     law: Law = {}
     for order in permutations(range(n)):
-        monkeypatch.setattr(draws, "permutations", lambda *_, order=order: np.array([order]))
+        monkeypatch.setattr(
+            seeded_random, "permutations", lambda *_, order=order: np.array([order])
+        )
         open_scripts: list[tuple[int, ...]] = [()]
         while open_scripts:
             script = open_scripts.pop()
@@ -74,7 +76,7 @@ def fair_law(n: int, monkeypatch: pytest.MonkeyPatch) -> Law:
                 bounds.append(bound)
                 return script[len(bounds) - 1] if len(bounds) <= len(script) else 0
 
-            monkeypatch.setattr(draws, "uniform_integer", scripted)
+            monkeypatch.setattr(seeded_random, "uniform_integer", scripted)
             sources = tuple(fair_sources.__wrapped__(n, 0, 0, (0,))[0].tolist())
             if len(bounds) > len(script):
                 open_scripts += [(*script, value) for value in range(bounds[len(script)])]
@@ -265,7 +267,7 @@ def test_rotation_relabels_each_sweep_and_repeats() -> None:
     rotated, plain = Rotated(), Dissemination()
     sweeps = []
     for sweep in range(n + 1):
-        order = draws.permutation(n, 4, sweep % n)
+        order = seeded_random.permutation(n, 4, sweep % n)
         for t in range(sweep * tau, sweep * tau + tau):
             for place in range(n):
                 ours = rotated.peers(order[place], n, 4, t)

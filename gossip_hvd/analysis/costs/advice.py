@@ -19,8 +19,7 @@ from gossip_hvd.analysis.costs.wires import BITS
 from gossip_hvd.methods import method_of
 from gossip_hvd.methods.choices import LAST_RESORT, TOLERANCE, Choice, first_fast_enough, suitable
 from gossip_hvd.methods.plan import of_method, plain_name
-from gossip_hvd.quantities import figure
-from gossip_hvd.units import in_words
+from gossip_hvd.quantities import figure, in_words
 
 MORE = TOLERANCE - 1
 """By which part a step may be longer than the shortest one."""

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from gossip_hvd import plain
 from gossip_hvd.analysis.costs.job import NODES, RANKS
 from gossip_hvd.analysis.costs.speeds import Speeds
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.serialization import json_values
 
 
 @dataclass(frozen=True)
@@ -46,13 +46,19 @@ class Measured:
             ConfigError: if the file cannot be read, or is not one of ``bench --json``.
         """
         try:
-            cluster = plain.entries(plain.entries(plain.parsed(path.read_bytes()))["cluster"])
-            nodes, speeds = plain.whole(cluster["nodes"], 1, NODES), cluster["speeds"]
-            sites = tuple(plain.whole(n, 1, NODES) for n in plain.items(cluster.get("sites", [])))
+            cluster = json_values.entries(
+                json_values.entries(json_values.parsed(path.read_bytes()))["cluster"]
+            )
+            nodes, speeds = json_values.whole(cluster["nodes"], 1, NODES), cluster["speeds"]
+            sites = tuple(
+                json_values.whole(n, 1, NODES) for n in json_values.items(cluster.get("sites", []))
+            )
             if sites and sum(sites) != nodes:
                 raise ValueError(f"its sites have {sum(sites)} machines, not {nodes}")
-            site = _speeds(plain.entries(speeds)["site"], None) if sites else None
-            return cls(nodes, plain.whole(cluster["ranks"], 1, RANKS), _speeds(speeds, site), sites)
+            site = _speeds(json_values.entries(speeds)["site"], None) if sites else None
+            return cls(
+                nodes, json_values.whole(cluster["ranks"], 1, RANKS), _speeds(speeds, site), sites
+            )
         except KeyError as error:
             raise ConfigError(f"{path}: there is no {error}: {_EXPECTED}") from None
         except (OSError, ValueError) as error:
@@ -71,11 +77,13 @@ def _plain(speeds: Speeds) -> dict[str, Any]:
 
 
 def _speeds(found: Any, site: Speeds | None) -> Speeds:
-    return Speeds(**{name: _positive(plain.entries(found)[name]) for name in _NUMBERS}, site=site)
+    return Speeds(
+        **{name: _positive(json_values.entries(found)[name]) for name in _NUMBERS}, site=site
+    )
 
 
 def _positive(value: Any) -> float:
-    found = plain.finite(value)
+    found = json_values.finite(value)
     if found <= 0:
         raise ValueError(f"{value} in place of a number above 0")
     return found

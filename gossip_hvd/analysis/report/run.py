@@ -14,7 +14,7 @@ from gossip_hvd.observe.command import redacted_again
 from gossip_hvd.observe.consensus import Estimate
 from gossip_hvd.observe.entries import round_of, step_of
 from gossip_hvd.observe.lines import RunError, path_of, read_lines
-from gossip_hvd.plain import entries, finite, items, text, whole
+from gossip_hvd.serialization.json_values import entries, finite, items, text, whole
 
 
 @dataclass(frozen=True)

@@ -20,7 +20,7 @@ from gossip_hvd.analysis.report.pairs import Sent, messages
 from gossip_hvd.analysis.report.run import RankRun, Run
 from gossip_hvd.observe.account import NODE
 from gossip_hvd.observe.lines import RunError
-from gossip_hvd.plain import as_text_file, entries, finite
+from gossip_hvd.serialization.json_values import as_text_file, entries, finite
 
 Event = dict[str, Any]
 

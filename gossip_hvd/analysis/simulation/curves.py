@@ -12,7 +12,7 @@ from typing import Any
 
 from gossip_hvd.analysis.simulation.study import Point
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.plain import as_json
+from gossip_hvd.serialization.json_values import as_json
 
 OF_CLIPPING = ("clipped", "predicted")
 """Files have these curves only if gradients are clipped."""

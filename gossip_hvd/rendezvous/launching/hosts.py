@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.plain import as_text_file
+from gossip_hvd.serialization.json_values import as_text_file
 from gossip_hvd.transport.mpi.implementations import MPIRUN as MPIRUN
 from gossip_hvd.transport.mpi.implementations import OF_AN_ALLOCATION, local_mpirun
 

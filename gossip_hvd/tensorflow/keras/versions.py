@@ -19,8 +19,8 @@ import keras
 import numpy as np
 
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.floors import release
 from gossip_hvd.methods.plan import MOMENTUM, VARIANCE
+from gossip_hvd.minimum_versions import release
 
 RELEASE = release(keras.__version__)
 """Major and minor version of the package ``keras``."""

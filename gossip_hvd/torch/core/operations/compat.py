@@ -12,7 +12,7 @@ from typing import Any, Protocol, TypeVar, cast
 
 import torch
 
-from gossip_hvd.floors import release, require_supported
+from gossip_hvd.minimum_versions import release, require_supported
 
 require_supported("torch")
 

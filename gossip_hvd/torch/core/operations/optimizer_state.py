@@ -11,11 +11,11 @@ import torch
 from gossip_hvd.collectives.group import LARGEST
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
+from gossip_hvd.serialization.state_tree import flatten, unflatten
 from gossip_hvd.torch.core.operations import dtensors
 from gossip_hvd.torch.core.operations.handles import begin, synchronize
 from gossip_hvd.torch.core.operations.process_sets import horovod_set
 from gossip_hvd.torch.core.operations.values import KINDS, TENSORS, on_the_host
-from gossip_hvd.trees import flatten, unflatten
 
 
 def broadcast_state(

@@ -20,10 +20,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from repeats import repeats
 
-from gossip_hvd import plain
 from gossip_hvd.errors import CheckpointError
-from gossip_hvd.kinds import COMMON
-from gossip_hvd.trees import DEEPEST, flatten, tensors_in, unflatten
+from gossip_hvd.serialization import json_values
+from gossip_hvd.serialization.state_tree import DEEPEST, flatten, tensors_in, unflatten
+from gossip_hvd.serialization.value_types import COMMON
 
 
 class Phase(Enum):
@@ -304,19 +304,19 @@ def test_any_tree_is_a_state_or_is_refused(tree: Any) -> None:
 
 
 CHECKS: dict[str, tuple[Callable[[], Any], str]] = {
-    "a truth value": (lambda: plain.whole(True), "True in place of a whole number from 0"),
-    "too large": (lambda: plain.whole(5, 0, 4), "5 in place of a whole number from 0 to 4"),
-    "no whole number": (lambda: plain.whole(1.0), "1.0 in place of"),
-    "no float": (lambda: plain.number(1), "1 in place of a number"),
-    "a NaN": (lambda: plain.finite(float("nan")), "nan in place of a number"),
-    "no text": (lambda: plain.text(None), "None in place of a text"),
-    "unknown": (lambda: plain.one_of("c", ("a", "b")), "'c' in place of one of a, b"),
-    "no list": (lambda: plain.items({}), "{} in place of a list"),
-    "too short": (lambda: plain.items([1], 2), "in place of a list of 2"),
-    "too long": (lambda: plain.items([1, 2], most=1), "a list of 2, where at most 1"),
-    "no dictionary": (lambda: plain.entries([]), "in place of a dictionary"),
-    "no JSON": (lambda: plain.parsed("{"), "no JSON: "),
-    "too deep": (lambda: plain.parsed("[" * 100_000), "nested too deep"),
+    "a truth value": (lambda: json_values.whole(True), "True in place of a whole number from 0"),
+    "too large": (lambda: json_values.whole(5, 0, 4), "5 in place of a whole number from 0 to 4"),
+    "no whole number": (lambda: json_values.whole(1.0), "1.0 in place of"),
+    "no float": (lambda: json_values.number(1), "1 in place of a number"),
+    "a NaN": (lambda: json_values.finite(float("nan")), "nan in place of a number"),
+    "no text": (lambda: json_values.text(None), "None in place of a text"),
+    "unknown": (lambda: json_values.one_of("c", ("a", "b")), "'c' in place of one of a, b"),
+    "no list": (lambda: json_values.items({}), "{} in place of a list"),
+    "too short": (lambda: json_values.items([1], 2), "in place of a list of 2"),
+    "too long": (lambda: json_values.items([1, 2], most=1), "a list of 2, where at most 1"),
+    "no dictionary": (lambda: json_values.entries([]), "in place of a dictionary"),
+    "no JSON": (lambda: json_values.parsed("{"), "no JSON: "),
+    "too deep": (lambda: json_values.parsed("[" * 100_000), "nested too deep"),
 }
 
 
@@ -328,7 +328,11 @@ def test_an_unexpected_json_value_is_named(what: str) -> None:
 
 
 def test_an_expected_json_value_is_returned() -> None:
-    assert plain.parsed(b"[1, 2.5]") == [1, 2.5]
-    assert (plain.whole(3, 3, 3), plain.number(0.5), plain.finite(2)) == (3, 0.5, 2.0)
-    assert (plain.text("a"), plain.one_of("a", ("a",))) == ("a", "a")
-    assert (plain.items([1], 1), plain.entries({})) == ([1], {})
+    assert json_values.parsed(b"[1, 2.5]") == [1, 2.5]
+    assert (json_values.whole(3, 3, 3), json_values.number(0.5), json_values.finite(2)) == (
+        3,
+        0.5,
+        2.0,
+    )
+    assert (json_values.text("a"), json_values.one_of("a", ("a",))) == ("a", "a")
+    assert (json_values.items([1], 1), json_values.entries({})) == ([1], {})

@@ -3,7 +3,7 @@
     {"lr": 0.1, 0: [t]}  ⇄  {"dict": [["lr", 0.1], [0, {"list": [{"tensor": 0}]}]]}  and  [t]
 
 Dictionaries keep their order and the types of their keys. Every value comes back with its own type;
-if this is not possible, saving it is an error. ``kinds`` has the types that JSON does not have: a
+if this is not possible, saving it is an error. ``value_types`` has the types that JSON lacks: a
 complex number, for example, becomes ``{"complex": {"list": [1.0, 2.0]}}``.
 """
 
@@ -13,15 +13,15 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from gossip_hvd import plain
 from gossip_hvd.errors import CheckpointError
-from gossip_hvd.kinds import COMMON, Kind, Kinds
+from gossip_hvd.serialization import json_values
+from gossip_hvd.serialization.value_types import COMMON, Kind, Kinds
 
 DEEPEST = 64
 """The most levels of nesting; real state has about five."""
 
 MOST_BITS = 4096
-"""Larger whole numbers are written in hexadecimal digits; see ``kinds``."""
+"""Larger whole numbers are written in hexadecimal digits; see ``value_types``."""
 
 HINTS = {
     "function": "give its name, or the value that it returns",
@@ -110,7 +110,7 @@ class _Walk:
         if kind is None:
             return self.simplified(self._plain(item, place, _refused(place, found)), place, depth)
         try:
-            simpler = kind.down(item)
+            simpler = kind.encode(item)
         except ValueError as error:
             refusal = CheckpointError(f"{place or 'the state'} is a {found.__name__}, {error}.")
             return self.simplified(self._plain(item, place, refusal), place, depth)
@@ -141,19 +141,12 @@ def unflatten(tree: Any, count: int, tensor: Callable[[int], Any], kinds: Kinds 
     """
     names = {kind.name: kind for kind in kinds}
 
-    def revive(part: Any, depth: int) -> Any:
-        if _is_scalar(part):
-            return part
-        name, content = _opened(part, depth)
-        if name == "tensor":
-            return tensor(_index(content, count))
-        if name in ("dict", "list", "tuple"):
-            return _container(name, content, lambda inner: revive(inner, depth + 1))
+    def decode(name: str, saved: Any) -> Any:
         if name not in names:
             raise _damaged(f"an entry of kind {name[:20]!r}")
-        return _up(names[name], revive(content, depth + 1))
+        return _decoded(names[name], saved)
 
-    return revive(tree, 0)
+    return _read(tree, count, tensor, decode)
 
 
 def tensors_in(tree: Any, count: int) -> list[int]:
@@ -167,38 +160,42 @@ def tensors_in(tree: Any, count: int) -> list[int]:
         CheckpointError: if ``flatten`` cannot have made this tree.
     """
     found: list[int] = []
+    _read(tree, count, found.append, lambda name, saved: None)
+    return found
 
-    def look(part: Any, depth: int) -> Any:
+
+def _read(
+    tree: Any, count: int, tensor: Callable[[int], Any], decode: Callable[[str, Any], Any]
+) -> Any:
+    """Check a tree and rebuild its containers; the callbacks make tensors and all other values."""
+
+    def value_of(part: Any, depth: int) -> Any:
         if _is_scalar(part):
             return part
         name, content = _opened(part, depth)
         if name == "tensor":
-            found.append(_index(content, count))
-        elif name in ("dict", "list", "tuple"):
-            _container(name, content, lambda inner: look(inner, depth + 1), look_only=True)
-        else:
-            look(content, depth + 1)
-        return None
+            return tensor(_index(content, count))
+        if name in ("dict", "list", "tuple"):
+            return _container(name, content, lambda inner: value_of(inner, depth + 1))
+        return decode(name, value_of(content, depth + 1))
 
-    look(tree, 0)
-    return found
+    return value_of(tree, 0)
 
 
-def _container(name: str, content: Any, each: Callable[[Any], Any], look_only: bool = False) -> Any:
+def _container(name: str, content: Any, each: Callable[[Any], Any]) -> Any:
     try:
         if name != "dict":
-            made = [each(item) for item in plain.items(content)]
+            made = [each(item) for item in json_values.items(content)]
             return tuple(made) if name == "tuple" else made
-        pairs = [plain.items(pair, 2) for pair in plain.items(content)]
-        every = [(each(key), each(value)) for key, value in pairs]
-        return None if look_only else dict(every)
+        pairs = [json_values.items(pair, 2) for pair in json_values.items(content)]
+        return {each(key): each(value) for key, value in pairs}
     except (TypeError, ValueError) as error:
         raise _damaged(f"a {name} with {error!s:.80}") from None
 
 
-def _up(kind: Kind, saved: Any) -> Any:
+def _decoded(kind: Kind, saved: Any) -> Any:
     try:
-        return kind.up(saved)
+        return kind.decode(saved)
     except CheckpointError:
         raise
     except (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError) as e:

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossip_hvd import draws
+from gossip_hvd import seeded_random
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.topology import TOPOLOGIES
 
@@ -24,12 +24,12 @@ lists_of_segments = st.lists(st.integers(0, 2**64 - 1), min_size=1, max_size=5)
 
 
 def computed() -> dict[str, object]:
-    """All values of the golden file. `python -m tests.test_draws` writes a new file."""
+    """All values of the golden file. Run this module to write a new file."""
     return {
-        "words": [[str(draws.word(*at, index)) for index in range(3)] for at in ADDRESSES],
-        "integers": [draws.uniform_integer(1000, *at, index=5) for at in ADDRESSES],
-        "permutations": [draws.permutation(7, *at) for at in ADDRESSES],
-        "derangements": [draws.derangement(5, *at) for at in ADDRESSES],
+        "words": [[str(seeded_random.word(*at, index)) for index in range(3)] for at in ADDRESSES],
+        "integers": [seeded_random.uniform_integer(1000, *at, index=5) for at in ADDRESSES],
+        "permutations": [seeded_random.permutation(7, *at) for at in ADDRESSES],
+        "derangements": [seeded_random.derangement(5, *at) for at in ADDRESSES],
         # Node 3 of 8: the peers from which it receives and to which it sends, in three rounds.
         "plans": {
             name: [
@@ -54,26 +54,29 @@ def test_golden_file() -> None:
 def test_words_are_splitmix64() -> None:
     # The generator's published first outputs for the state 1234567.
     published = [6457827717110365317, 3203168211198807973, 9817491932198370423]
-    assert [draws.mix(1234567 + (i + 1) * draws.GAMMA) for i in range(3)] == published
+    assert [
+        seeded_random.mix(1234567 + (i + 1) * seeded_random.GAMMA) for i in range(3)
+    ] == published
 
 
 @given(seeds, rounds, lists_of_segments, st.integers(0, 100))
 def test_vectorised_words_are_the_scalar_ones(
     seed: int, round: int, segments: list[int], start: int
 ) -> None:
-    many = draws.words(seed, round, segments, 4, start)
+    many = seeded_random.words(seed, round, segments, 4, start)
     assert many.tolist() == [
-        [draws.word(seed, round, s, start + i) for i in range(4)] for s in segments
+        [seeded_random.word(seed, round, s, start + i) for i in range(4)] for s in segments
     ]
 
 
-@given(seeds, rounds, lists_of_segments, st.integers(1, draws.LARGEST_BOUND))
+@given(seeds, rounds, lists_of_segments, st.integers(1, seeded_random.LARGEST_BOUND))
 def test_vectorised_integers_are_the_scalar_ones(
     seed: int, round: int, segments: list[int], bound: int
 ) -> None:
-    many = draws.uniform_integers(bound, seed, round, segments, count=3, start=2)
+    many = seeded_random.uniform_integers(bound, seed, round, segments, count=3, start=2)
     assert many.tolist() == [
-        [draws.uniform_integer(bound, seed, round, s, 2 + i) for i in range(3)] for s in segments
+        [seeded_random.uniform_integer(bound, seed, round, s, 2 + i) for i in range(3)]
+        for s in segments
     ]
     assert many.min() >= 0
     assert many.max() < bound
@@ -84,8 +87,8 @@ def test_vectorised_integers_are_the_scalar_ones(
 def test_vectorised_permutations_are_the_scalar_ones(
     n: int, seed: int, round: int, segments: list[int]
 ) -> None:
-    many = draws.permutations(n, seed, round, segments)
-    assert many.tolist() == [draws.permutation(n, seed, round, s) for s in segments]
+    many = seeded_random.permutations(n, seed, round, segments)
+    assert many.tolist() == [seeded_random.permutation(n, seed, round, s) for s in segments]
     assert (np.sort(many, axis=1) == np.arange(n)).all()
 
 
@@ -94,8 +97,8 @@ def test_vectorised_permutations_are_the_scalar_ones(
 def test_derangements_do_not_depend_on_company(
     n: int, seed: int, round: int, segments: list[int]
 ) -> None:
-    many = draws.derangements(n, seed, round, segments)
-    assert many.tolist() == [draws.derangement(n, seed, round, s) for s in segments]
+    many = seeded_random.derangements(n, seed, round, segments)
+    assert many.tolist() == [seeded_random.derangement(n, seed, round, s) for s in segments]
     assert (np.sort(many, axis=1) == np.arange(n)).all()
     assert (many != np.arange(n)).all()
 
@@ -104,48 +107,50 @@ def test_derangements_do_not_depend_on_company(
 def test_a_derangement_is_the_first_attempt_without_fixed_point(
     batch: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(draws, "_BATCH", batch)  # the number of attempts that are drawn at a time
+    monkeypatch.setattr(
+        seeded_random, "_BATCH", batch
+    )  # the number of attempts that are drawn at a time
     n, seed = 5, 3
     for segment in range(50):
         attempt = 0
         while True:
-            words = [draws.word(seed, 8, segment, attempt * n + i) >> 3 for i in range(n)]
+            words = [seeded_random.word(seed, 8, segment, attempt * n + i) >> 3 for i in range(n)]
             order = sorted(range(n), key=words.__getitem__)
             if all(order[i] != i for i in range(n)):
                 break
             attempt += 1
-        assert draws.derangement(n, seed, 8, segment) == order
+        assert seeded_random.derangement(n, seed, 8, segment) == order
 
 
 def test_any_round_directly() -> None:
-    in_order = [draws.permutation(9, 5, round) for round in range(40)]
-    backwards = [draws.permutation(9, 5, round) for round in reversed(range(40))]
+    in_order = [seeded_random.permutation(9, 5, round) for round in range(40)]
+    backwards = [seeded_random.permutation(9, 5, round) for round in reversed(range(40))]
     assert in_order == backwards[::-1]
     assert len({tuple(order) for order in in_order}) == 40
 
 
 def test_numpy_integers_are_integers() -> None:
     with np.errstate(all="raise"):
-        got = draws.word(np.int64(-3), np.int64(4), np.int64(5), 6)  # type: ignore[arg-type]
-    assert got == draws.word(-3, 4, 5, 6)
+        got = seeded_random.word(np.int64(-3), np.int64(4), np.int64(5), 6)  # type: ignore[arg-type]
+    assert got == seeded_random.word(-3, 4, 5, 6)
 
 
 @pytest.mark.parametrize("bound", [0, -1, 2**32])
 def test_impossible_bounds_are_refused(bound: int) -> None:
     with pytest.raises(ConfigError, match="bound"):
-        draws.uniform_integer(bound, 0, 0, 0)
+        seeded_random.uniform_integer(bound, 0, 0, 0)
     with pytest.raises(ConfigError, match="bound"):
-        draws.uniform_integers(bound, 0, 0, [0])
+        seeded_random.uniform_integers(bound, 0, 0, [0])
 
 
 def test_one_node_has_no_derangement() -> None:
     with pytest.raises(ConfigError, match="does not exist"):
-        draws.derangement(1, 0, 0)
+        seeded_random.derangement(1, 0, 0)
 
 
 def test_every_bit_is_fair_and_neighbours_are_independent() -> None:
     # The limit for 4000 words is 5 standard deviations of a fair coin.
-    by_round = np.concatenate([draws.words(1, r, range(40), 1)[:, 0] for r in range(100)])
+    by_round = np.concatenate([seeded_random.words(1, r, range(40), 1)[:, 0] for r in range(100)])
     bits = (by_round[:, None] >> np.arange(64, dtype=np.uint64)) & np.uint64(1)
     limit = 5 * 0.5 / np.sqrt(len(bits))
     assert np.abs(bits.mean(axis=0) - 0.5).max() < limit
@@ -157,7 +162,7 @@ def test_every_bit_is_fair_and_neighbours_are_independent() -> None:
 @pytest.mark.parametrize(("bound", "limit"), [(3, 18.4), (10, 33.7), (24, 55.5)])
 def test_integers_are_uniform(bound: int, limit: float) -> None:
     # The limit is the quantile 1 - 1e-4 of chi-square for bound - 1 degrees of freedom.
-    drawn = draws.uniform_integers(bound, 11, 0, range(200), count=100)
+    drawn = seeded_random.uniform_integers(bound, 11, 0, range(200), count=100)
     counts = np.bincount(drawn.ravel(), minlength=bound).tolist()
     assert chi_square(counts, [1 / bound] * bound) < limit
 
@@ -165,7 +170,7 @@ def test_integers_are_uniform(bound: int, limit: float) -> None:
 def test_permutations_are_uniform() -> None:
     # Four items have 24 permutations. 55.5 is the quantile 1 - 1e-4 of chi-square for 23 degrees
     # of freedom.
-    counts = Counter(map(tuple, draws.permutations(4, 11, 0, range(24_000)).tolist()))
+    counts = Counter(map(tuple, seeded_random.permutations(4, 11, 0, range(24_000)).tolist()))
     assert len(counts) == 24
     assert chi_square(list(counts.values()), [1 / 24] * 24) < 55.5
 
@@ -173,7 +178,7 @@ def test_permutations_are_uniform() -> None:
 def test_derangements_are_uniform() -> None:
     # Four items have 9 derangements. 31.8 is the quantile 1 - 1e-4 of chi-square for 8 degrees of
     # freedom.
-    counts = Counter(map(tuple, draws.derangements(4, 11, 0, range(18_000)).tolist()))
+    counts = Counter(map(tuple, seeded_random.derangements(4, 11, 0, range(18_000)).tolist()))
     assert len(counts) == 9
     assert chi_square(list(counts.values()), [1 / 9] * 9) < 31.8
 

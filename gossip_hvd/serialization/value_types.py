@@ -38,15 +38,16 @@ class Kind:
     Attributes:
         name: the kind's name in a tree.
         fits: whether a type is of this kind.
-        down: converts a value to a simpler one; raises ``ValueError`` with the reason if it cannot.
-        up: converts the simpler value back.
+        encode: converts a value to a simpler one; raises ``ValueError`` if it cannot, with the
+            reason.
+        decode: converts the simpler value back.
         hashed: whether the parts of a value are hashed, so that none can be a tensor.
     """
 
     name: str
     fits: Callable[[type], bool]
-    down: Callable[[Any], Any]
-    up: Callable[[Any], Any]
+    encode: Callable[[Any], Any]
+    decode: Callable[[Any], Any]
     hashed: bool = False
 
 
@@ -54,10 +55,10 @@ Kinds = Sequence[Kind]
 
 
 def exactly(
-    kind: type, down: Callable[[Any], Any], up: Callable[[Any], Any], hashed: bool = False
+    kind: type, encode: Callable[[Any], Any], decode: Callable[[Any], Any], hashed: bool = False
 ) -> Kind:
     """The kind of one type, without its subclasses."""
-    return Kind(kind.__name__, lambda found: found is kind, down, up, hashed)
+    return Kind(kind.__name__, lambda found: found is kind, encode, decode, hashed)
 
 
 # Classes of the program -------------------------------------------------------------------------
@@ -101,7 +102,7 @@ def _enum(address: Any, name: Any) -> Any:
     return kind.__members__[name]
 
 
-def _enum_down(value: Enum) -> list[Any]:
+def _encode_enum(value: Enum) -> list[Any]:
     if value.name not in type(value).__members__:
         raise ValueError("a combination of flags: save its value")
     return [_address(type(value)), value.name]
@@ -111,7 +112,7 @@ def _is_named_tuple(kind: type) -> bool:
     return issubclass(kind, tuple) and isinstance(getattr(kind, "_fields", None), tuple)
 
 
-def _named_tuple_down(value: Any) -> list[Any]:
+def _encode_named_tuple(value: Any) -> list[Any]:
     _refuse_others(value, ())
     return [_address(type(value)), list(value)]
 
@@ -129,7 +130,7 @@ def _is_record(kind: type) -> bool:
     return plain and not hasattr(kind, "__del__")
 
 
-def _record_down(value: Any) -> list[Any]:
+def _encode_record(value: Any) -> list[Any]:
     names = [f.name for f in dataclasses.fields(value) if hasattr(value, f.name)]
     _refuse_others(value, names)
     return [_address(type(value)), {name: getattr(value, name) for name in names}]
@@ -165,7 +166,7 @@ def _tuple_of(slots: Any) -> tuple[str, ...]:
 # Containers -------------------------------------------------------------------------------------
 
 
-def _ordered_down(value: OrderedDict[Any, Any]) -> Any:
+def _encode_ordered(value: OrderedDict[Any, Any]) -> Any:
     # A model's state_dict carries the versions of its modules as an attribute.
     return [dict(value), dict(vars(value))] if vars(value) else dict(value)
 
@@ -177,7 +178,7 @@ def _ordered(saved: Any) -> OrderedDict[Any, Any]:
     return made
 
 
-def _counter_down(value: Counter[Any]) -> dict[Any, Any]:
+def _encode_counter(value: Counter[Any]) -> dict[Any, Any]:
     _refuse_others(value, ())
     return dict(value)
 
@@ -188,7 +189,7 @@ def _counter(pairs: Any) -> Counter[Any]:
     return made
 
 
-def _default_down(value: defaultdict[Any, Any]) -> list[Any]:
+def _encode_default(value: defaultdict[Any, Any]) -> list[Any]:
     factory = value.default_factory
     name = None if factory is None else getattr(factory, "__name__", "")
     if name is not None and FACTORIES.get(name) is not factory:
@@ -216,7 +217,7 @@ def _data(text: Any) -> bytes:
 # NumPy ------------------------------------------------------------------------------------------
 
 
-def _number_down(value: np.generic) -> list[str]:
+def _encode_number(value: np.generic) -> list[str]:
     if value.dtype.kind not in "biufc" or np.dtype(value.dtype.name).type is not type(value):
         raise ValueError("for which there is no place: save a number of Python's")
     return [value.dtype.name, value.tobytes().hex()]
@@ -236,32 +237,32 @@ def _dtype(name: Any) -> np.dtype[Any]:
     return np.dtype(str(name))
 
 
-def _dtype_down(value: np.dtype[Any]) -> str:
+def _encode_dtype(value: np.dtype[Any]) -> str:
     if np.dtype(value.str) != value:
         raise ValueError("for which there is no place: save its name")
     return value.str
 
 
 COMMON: Kinds = (
-    Kind("enum", lambda kind: issubclass(kind, Enum), _enum_down, lambda saved: _enum(*saved)),
-    Kind("namedtuple", _is_named_tuple, _named_tuple_down, lambda saved: _named_tuple(*saved)),
-    Kind("dataclass", _is_record, _record_down, lambda saved: _record(*saved)),
+    Kind("enum", lambda kind: issubclass(kind, Enum), _encode_enum, lambda saved: _enum(*saved)),
+    Kind("namedtuple", _is_named_tuple, _encode_named_tuple, lambda saved: _named_tuple(*saved)),
+    Kind("dataclass", _is_record, _encode_record, lambda saved: _record(*saved)),
     Kind(
         "numpy",
         lambda kind: issubclass(kind, np.generic),
-        _number_down,
+        _encode_number,
         lambda saved: _number(*saved),
     ),
-    Kind("numpy.dtype", lambda kind: issubclass(kind, np.dtype), _dtype_down, _dtype),
+    Kind("numpy.dtype", lambda kind: issubclass(kind, np.dtype), _encode_dtype, _dtype),
     Kind(
         "path",
         lambda kind: kind in PATHS.values(),
         lambda path: [type(path).__name__, str(path)],
         lambda saved: PATHS[saved[0]](saved[1]),
     ),
-    exactly(OrderedDict, _ordered_down, _ordered),
-    exactly(Counter, _counter_down, _counter),
-    exactly(defaultdict, _default_down, lambda saved: _default(*saved)),
+    exactly(OrderedDict, _encode_ordered, _ordered),
+    exactly(Counter, _encode_counter, _counter),
+    exactly(defaultdict, _encode_default, lambda saved: _default(*saved)),
     exactly(
         deque, lambda value: [value.maxlen, list(value)], lambda saved: deque(saved[1], saved[0])
     ),

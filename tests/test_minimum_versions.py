@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import gossip_hvd
-from gossip_hvd import floors
+from gossip_hvd import minimum_versions
 from gossip_hvd.buffer.numpy_compat import cast_into, reshaped_view
 from gossip_hvd.cli import main
 from gossip_hvd.commands import info
@@ -34,7 +34,7 @@ def test_init_names_package_version_and_floor(name, version, monkeypatch):
     monkeypatch.setitem(sys.modules, name, SimpleNamespace(__version__=version))
     with pytest.raises(ConfigError) as refused:
         session.init("torch", None, packages=("tensorflow", "keras"))
-    floor = floors.FLOORS[name]
+    floor = minimum_versions.FLOORS[name]
     assert (
         f"{refused.value}"
         == f"{name} {version} is too old: gossip_hvd needs {name} {floor} or newer."
@@ -58,7 +58,7 @@ def test_the_self_test_fails_for_a_package_that_is_installed_but_not_imported(
 @pytest.mark.parametrize(
     ("name", "version"),
     [
-        *floors.FLOORS.items(),
+        *minimum_versions.FLOORS.items(),
         ("horovod", "0.28.1+db1"),
         ("torch", "2.0.0a0+1767026"),
         ("tensorflow", "2.17.0+nv25.2"),
@@ -68,7 +68,7 @@ def test_the_self_test_fails_for_a_package_that_is_installed_but_not_imported(
 )
 def test_floors_and_versions_of_vendors_are_accepted(name, version, monkeypatch):
     monkeypatch.setitem(sys.modules, name, SimpleNamespace(__version__=version))
-    assert floors.too_old([name]) == {}
+    assert minimum_versions.too_old([name]) == {}
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
