@@ -70,6 +70,7 @@ class Connector:
         self._reported: set[str] = set()
         self._missing_since: dict[int, float] = {}
         self._asked_at = time.monotonic()
+        links.exchange_beats()
         wire, pace = links.wire(HEARTBEATS), Pace(patience=setting("LOSS_PATIENCE"))
         if (job := arrival.job) is None:
             self.membership = Membership(wire, View(0, arrival.nodes), pace=pace)

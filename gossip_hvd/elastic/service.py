@@ -10,6 +10,8 @@ for longer than
     max(minimum, median + 10 · standard deviation)
 
 of the latest gaps of all ranks. A slow rank still sends heartbeats, so it does not count as lost.
+Nor does a *busy* one, whose program holds Python's global interpreter lock: it sends none, but its
+exit notifier says that it is running (see ``transport/sockets/liveness.py``).
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ from gossip_hvd.elastic.ballot import (
 )
 from gossip_hvd.elastic.joining import Halt
 from gossip_hvd.elastic.view import Position, View
+from gossip_hvd.settings import setting
 from gossip_hvd.transport import Wire
 
 log = logging.getLogger("gossip_hvd")
@@ -67,6 +70,9 @@ class WatchfulWire(Wire, Protocol):
 
     def ended(self) -> Collection[int]:
         """The ranks that have certainly ended, and whose messages have all been received."""
+
+    def take_running(self) -> Collection[int]:
+        """The ranks of which it has learned since the last call that their processes run."""
 
     def exclude(self, peer: int) -> None:
         """Note that this rank continues without another, which must never learn of its end.
@@ -148,6 +154,7 @@ class Membership:
         self._averages = dict.fromkeys(view.ranks, 0)
         self._next_heartbeat = self._last_poll = now
         self._resumed = float("-inf")
+        self._pauses = Pauses(pace.patience, now)
         self._next_ballot: float | None = None
         self._undecided_since: float | None = None
         self._averaged = 0
@@ -284,7 +291,9 @@ class Membership:
             self._resumed, self._undecided_since = now, None
             self._silence.restart(now)
         self._last_poll = now
+        self._pauses.note(now)
         self._receive(now, self._known(now))
+        self._silence.are_running(self._link.take_running(), now)
         known = self._known(now)
         self.halt.forget(known.ended)
         if self._before_joining is None:
@@ -316,16 +325,32 @@ class Membership:
         elif self._voter.excluded:
             return (
                 f"rank {me}: the other nodes have lost contact with a rank of this node, and "
-                "continue without this node."
+                f"continue without this node. {self._cause_and_remedy(now)}"
             )
         elif (
             self._undecided_since is not None and now - self._undecided_since > self._pace.isolation
         ):
             return (
                 f"rank {me} reaches too few of the {len(self.view.ranks)} ranks of the job to "
-                "continue. The others may continue without it."
+                f"continue. The others may continue without it. {self._cause_and_remedy(now)}"
             )
         return ""
+
+    def _cause_and_remedy(self, now: float) -> str:
+        """Why the others may have lost this node, and how it can return."""
+        cause = self._pauses.described(since=now - 2 * self._pace.isolation) or (
+            "This process has been running, so the network has failed, or another rank was stopped."
+        )
+        again = (
+            "start the same command on this machine again"
+            if setting("MEET")
+            else "start this node by `launch --join`, or let `launch --restart` do so"
+        )
+        return (
+            f"{cause} To return to a job that is still running, {again}. To let a job wait longer "
+            f"than {self._pace.patience:g} s for a silent node, raise GOSSIP_HVD_LOSS_PATIENCE on "
+            "all machines."
+        )
 
     def _known(self, now: float) -> Known:
         # While this process was stopped, another rank may have continued without it, and then
@@ -425,7 +450,8 @@ class Membership:
         if not lost and not self.agreeing and not can_join:
             self._next_ballot = self._undecided_since = None
             return
-        if self._undecided_since is None:
+        # The vote of a busy rank will come, so the wait for it is no sign of isolation.
+        if self._undecided_since is None or self._silence.busy(now) & self.view.ranks:
             self._undecided_since = now
         if self._next_ballot is None:
             self._next_ballot = now + self._delay_of_ballot(lost, can_join)
@@ -481,6 +507,34 @@ def patience_of(gaps: Sequence[float], minimum: float) -> float:
     return max(minimum, float(np.median(gaps) + DEVIATIONS * np.std(gaps)))
 
 
+class Pauses:
+    """Remembers the last long time in which this process did not run, to name it in an error.
+
+    Args:
+        shortest: seconds from which a pause is long.
+        now: by a monotonic clock, which stands still while a machine sleeps.
+    """
+
+    def __init__(self, shortest: float, now: float) -> None:
+        self._shortest, self._now, self._wall_time = shortest, now, time.time()
+        self._ended_at, self._sentence = float("-inf"), ""
+
+    def note(self, now: float) -> None:
+        """Note that this process runs now."""
+        wall_time, stopped = time.time(), now - self._now
+        slept = wall_time - self._wall_time - stopped
+        self._now, self._wall_time = now, wall_time
+        if slept > self._shortest:
+            self._ended_at, self._sentence = now, f"This machine was asleep for {slept:.0f} s."
+        elif stopped > self._shortest:
+            self._ended_at = now
+            self._sentence = f"This process was stopped or paused for {stopped:.0f} s."
+
+    def described(self, since: float) -> str:
+        """A sentence on the last pause; empty if none has ended after this time."""
+        return self._sentence if self._ended_at > since else ""
+
+
 class Silence:
     """Remembers when the last message of each rank came.
 
@@ -494,6 +548,7 @@ class Silence:
     def __init__(self, minimum: float) -> None:
         self.patience = self._minimum = minimum
         self._heard: dict[int, float] = {}
+        self._running: dict[int, float] = {}  # by rank, when its notifier has last said so
         self._gaps: deque[float] = deque(maxlen=KEPT_GAPS)
         self._count = 0
 
@@ -516,6 +571,10 @@ class Silence:
         if self._count % UPDATE_AFTER == 0:
             self.patience = patience_of(self._gaps, self._minimum)
 
+    def are_running(self, ranks: Iterable[int], now: float) -> None:
+        """Note that the processes of these ranks run, whether or not they send messages."""
+        self._running.update(dict.fromkeys(ranks, now))
+
     def restart(self, now: float) -> None:
         """Measure all silences from now on; for a rank that was stopped and could not listen."""
         self._heard = dict.fromkeys(self._heard, now)
@@ -525,6 +584,14 @@ class Silence:
         return frozenset(rank for rank, heard in self._heard.items() if heard > since)
 
     def silent(self, now: float) -> frozenset[int]:
-        """The ranks that have been silent for too long."""
+        """The ranks that have sent nothing for too long, and are not known to be running."""
+        return self._unheard(now) - self.busy(now)
+
+    def busy(self, now: float) -> frozenset[int]:
+        """The ranks that have sent nothing for too long, but are known to be running."""
+        latest = now - self.patience
+        return frozenset(r for r in self._unheard(now) if self._running.get(r, latest) > latest)
+
+    def _unheard(self, now: float) -> frozenset[int]:
         latest = now - self.patience
         return frozenset(rank for rank, heard in self._heard.items() if heard < latest)

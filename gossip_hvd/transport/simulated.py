@@ -135,6 +135,7 @@ class Switchboard:
         ended: ranks whose processes have ended; what they had sent still arrives.
         apart: ranks that are cut off from all others; messages between the two groups wait.
         reset: pairs of ranks whose connection is reset; messages wait until they have reconnected.
+        busy: ranks that do not poll, but whose processes are known to run.
         excluded: a rank, and one without which it has continued; that one never learns of its end.
     """
 
@@ -145,6 +146,7 @@ class Switchboard:
     network: VirtualNetwork | None = None
     sent: int = 0
     ended: set[int] = field(default_factory=set)
+    busy: set[int] = field(default_factory=set)
     apart: frozenset[int] = frozenset()
     reset: set[frozenset[int]] = field(default_factory=set)
     excluded: set[tuple[int, int]] = field(default_factory=set)
@@ -249,6 +251,10 @@ class MemoryWire:
             and (rank, me) not in board.excluded
             and not board._under_way(rank, me, self._channel)
         )
+
+    def take_running(self) -> frozenset[int]:
+        """The ranks that are known to run although they do not poll."""
+        return frozenset(rank for rank in self._board.busy if self._board.reaches(rank, self.rank))
 
     def exclude(self, peer: int) -> None:
         """Note that this rank continues without another, which must never learn of its end."""

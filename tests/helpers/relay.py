@@ -25,6 +25,8 @@ class Relay:
         refuses: whether new connections are broken at once.
         broken: how many connections it has broken.
         carried: bytes of each connection so far.
+        swallows: positions in ``carried`` of the connections whose bytes, and whose end, it takes
+            and never passes on.
     """
 
     def __init__(self, port: int, delay: float = 0.0, how: str = RESET) -> None:
@@ -33,6 +35,7 @@ class Relay:
         self.delay, self.how, self.refuses, self.broken = delay, how, False, 0
         self.lifetime: Callable[[], float] = lambda: float("inf")
         self.carried: list[int] = []
+        self.swallows: set[int] = set()
         self._pairs: list[tuple[socket.socket, socket.socket]] = []
         self._threads: list[threading.Thread] = []
         self._start(self._accept)
@@ -81,6 +84,10 @@ class Relay:
         while True:
             due, data = line.get()
             time.sleep(max(0.0, due - time.monotonic()))
+            if index in self.swallows:
+                if data:
+                    continue
+                return
             if not data:
                 self._break(pair, counts=False)
                 return

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import json
+import os
 import secrets
 import socket
 import subprocess
@@ -11,9 +12,9 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from tempfile import TemporaryFile
 
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.rendezvous.launching.attendant import ANSWER
 from gossip_hvd.rendezvous.launching.attended import attendant_command, attendant_input
 from gossip_hvd.rendezvous.launching.hosts import HERE, Host
@@ -74,15 +75,21 @@ def reports(
 
 
 def _ask(host: Host, asked: Mapping[str, object], stack: ExitStack) -> subprocess.Popen[bytes]:
-    with TemporaryFile() as task:
-        task.write(attendant_input(host.variables, **asked))
-        task.seek(0)
+    # A pipe and no file: the launcher also asks after a failure, when its disk may be full.
+    reading, writing = os.pipe()
+    start_thread("survey", _write_all, writing, attendant_input(host.variables, **asked))
+    with open(reading, "rb") as task:
         call = subprocess.Popen(
             attendant_command(host.ssh), stdin=task, stdout=subprocess.PIPE, stderr=subprocess.PIPE
         )
     stack.enter_context(call)
     stack.callback(call.kill)
     return call
+
+
+def _write_all(pipe: int, data: bytes) -> None:
+    with suppress(BrokenPipeError), open(pipe, "wb") as stream:
+        stream.write(data)
 
 
 def _answer(call: subprocess.Popen[bytes], until: float, seconds: float) -> HostReport:

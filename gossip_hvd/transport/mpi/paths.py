@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import os
-import socket
-import struct
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -15,6 +13,7 @@ import numpy as np
 from gossip_hvd.failures.waits import Wait
 from gossip_hvd.transport.backlog import tcp_sockets
 from gossip_hvd.transport.mpi import tuning
+from gossip_hvd.transport.tcp import borrowed, tcp_info
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -27,9 +26,6 @@ PINGS = 3
 
 PROBE, PROBES = 1 << 22, 8
 """Bytes that measure a bandwidth, and how often they are sent; a busy host is slow in some."""
-
-MIN_RTT = struct.Struct("148xI")
-"""``struct tcp_info`` up to ``tcpi_min_rtt``; see ``linux/tcp.h``."""
 
 
 def open_connections(mpi: Any, comm: MPI.Intracomm, wait: Wait) -> None:
@@ -155,22 +151,8 @@ def near_sockets(sockets: Iterable[int], limit: float) -> set[int]:
 def _connections(sockets: Iterable[int]) -> Iterator[tuple[int, str, str, float | None]]:
     """Descriptor, the addresses of both ends, and the shortest round trip, if there was one."""
     for descriptor in sockets:
-        with suppress(OSError, AttributeError, struct.error), _borrowed(descriptor) as one:
-            info = one.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, MIN_RTT.size)
-            (microseconds,) = MIN_RTT.unpack(info)
-            seconds = microseconds / 1e6 if 0 < microseconds < 0xFFFFFFFF else None
-            yield descriptor, one.getsockname()[0], one.getpeername()[0], seconds
-
-
-@contextmanager
-def _borrowed(descriptor: int) -> Iterator[socket.SocketType]:
-    """Another library's socket, which stays open and keeps its blocking mode."""
-    # With this flag Python does not apply the program's default timeout to the descriptor.
-    one = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
-    try:
-        yield one
-    finally:
-        one.detach()
+        with suppress(OSError), borrowed(descriptor) as one:
+            yield descriptor, one.getsockname()[0], one.getpeername()[0], tcp_info(one).round_trip
 
 
 def _complete(mpi: Any, requests: list[MPI.Request], wait: Wait) -> None:

@@ -4,16 +4,23 @@ A caller first sends a fixed *preamble*, which selects one of the ranks that sha
 secret, a TLS 1.3 handshake follows, in which both ends must show the same certificate (see
 ``secret``). Then come a request and its answer, each a header and a JSON object.
 
+A rank may have several names, and a name several addresses, of which some may drop all packets. So
+they are tried side by side, as in RFC 8305, and the one that has answered last is tried first.
+
 The exit notifier loads this file by its path, so it imports the standard library only.
 """
 
+import errno
 import json
+import os
+import selectors
 import socket
 import ssl
 import struct
 import tempfile
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+import time
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
 from typing import Any, NamedTuple
 
 Address = tuple[str, int]
@@ -33,6 +40,9 @@ MAX_REQUEST, MAX_ANSWER = 1 << 20, 1 << 24
 
 TIMEOUT = 5.0
 """Seconds that a caller waits for its connection, and for each part of the answer, by default."""
+
+STAGGER = 0.25
+"""Seconds after which the next address is tried beside those that have not answered yet."""
 
 WELCOME = "welcome"
 """An answer accepts the caller if it has a true value for this key."""
@@ -62,10 +72,6 @@ class Endpoint(NamedTuple):
         hosts = (f"[{host}]" if ":" in host else host for host in (self.host, *self.other_hosts))
         return " or ".join(f"{host}:{self.port}" for host in hosts)
 
-    def alternatives(self) -> "list[Endpoint]":
-        """Return one endpoint for each address of the machine."""
-        return [Endpoint(host, self.port, self.slot) for host in (self.host, *self.other_hosts)]
-
 
 class Tls:
     """TLS 1.3 contexts for both roles, which show one certificate and trust no other.
@@ -81,15 +87,42 @@ class Tls:
         self.client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self.server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.client.check_hostname = False
-        with tempfile.NamedTemporaryFile("w") as file:
-            file.write(certificate + key)
-            file.flush()
-            for context in (self.client, self.server):
-                context.minimum_version = ssl.TLSVersion.TLSv1_3
-                context.verify_mode = ssl.CERT_REQUIRED
-                context.load_verify_locations(cadata=certificate)
-                context.load_cert_chain(file.name, password=password)
+        for context in (self.client, self.server):
+            context.minimum_version = ssl.TLSVersion.TLSv1_3
+            context.verify_mode = ssl.CERT_REQUIRED
+            context.load_verify_locations(cadata=certificate)
+            try:
+                _load_identity(context, _as_pipe, certificate, key, password)
+            except OSError:  # A sandbox may lack /dev/fd.
+                _load_identity(context, _as_file, certificate, key, password)
         self.server.num_tickets = 0
+
+
+def _load_identity(
+    context: ssl.SSLContext,
+    path_of: Callable[[str, ExitStack], str],
+    certificate: str,
+    key: str,
+    password: str,
+) -> None:
+    with ExitStack() as stack:
+        context.load_cert_chain(path_of(certificate, stack), path_of(key, stack), password)
+
+
+def _as_pipe(text: str, stack: ExitStack) -> str:
+    """Return a path from which a short text can be read once; it needs no disk."""
+    reading, writing = os.pipe()
+    stack.callback(os.close, reading)
+    with open(writing, "w") as pipe:
+        pipe.write(text)
+    return f"/dev/fd/{reading}"
+
+
+def _as_file(text: str, stack: ExitStack) -> str:
+    file = stack.enter_context(tempfile.NamedTemporaryFile("w"))  # noqa: SIM115
+    file.write(text)
+    file.flush()
+    return file.name
 
 
 class Channel:
@@ -208,11 +241,23 @@ class Channel:
 
 
 class CallError(Exception):
-    """A call has had no answer; the text says why, in a few words."""
+    """A call has had no answer; the text says why, in a few words.
+
+    Attributes:
+        reasons: the same for each host that was tried.
+    """
+
+    def __init__(self, text: str, reasons: Mapping[str, str] | None = None) -> None:
+        super().__init__(text)
+        self.reasons = dict(reasons or {})
 
 
 class WrongSecretError(CallError):
     """The other end has shown the certificate of another secret."""
+
+
+_last_answered: dict[tuple[tuple[str, ...], int], Any] = {}
+"""By hosts and port, the socket address at which a rank has answered last."""
 
 
 def call(
@@ -222,7 +267,7 @@ def call(
     timeout: float = TIMEOUT,
     tls: Tls | None = None,
 ) -> tuple[dict[str, Any], Channel]:
-    """Send a request to a rank, at the first address of its endpoint, and wait for the answer.
+    """Send a request to a rank, at whichever of its addresses it answers, and return the answer.
 
     Returns:
         The answer and the connection, which is open only if the answer accepts this caller.
@@ -230,30 +275,22 @@ def call(
     Raises:
         CallError: if no rank of this job answers.
     """
-    try:
-        connected = socket.create_connection((endpoint.host, endpoint.port), timeout=timeout)
-    except (OSError, UnicodeError) as error:
-        raise CallError(getattr(error, "strerror", None) or f"{error}") from None
-    answer: dict[str, Any] = {}
-    try:
-        # A call to a local port at which nobody listens may be connected with itself.
-        if connected.getsockname() == connected.getpeername():
-            raise CallError("Connection refused")
-        connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connected.sendall(preamble(endpoint.slot, tls), NO_SIGPIPE)
-        channel = Channel(connected, tls.client if tls else None)
-        channel.handshake()
-        channel.queue(encode(job, request))
-        channel.flush()
-        answer = channel.receive_message(job, MAX_ANSWER)
-        return answer, channel
-    except ssl.SSLCertVerificationError:
-        raise WrongSecretError("it has another secret") from None
-    except (OSError, ValueError, RecursionError):
-        raise CallError("the port is open, but this job does not answer there") from None
-    finally:
-        if not answer.get(WELCOME):
-            connected.close()
+    hosts, kind = (endpoint.host, *endpoint.other_hosts), CallError
+    unreached: dict[str, str] = {}
+    unanswered: dict[str, str] = {}
+    with closing(_connections(hosts, endpoint.port, timeout, unreached)) as connections:
+        for host, address, connected in connections:
+            try:
+                found = _converse(connected, endpoint.slot, job, request, tls)
+            except ssl.SSLCertVerificationError:
+                unanswered[host], kind = "it has another secret", WrongSecretError
+            except (OSError, ValueError, RecursionError):
+                unanswered[host] = "the port is open, but this job does not answer there"
+            else:
+                _last_answered[hosts, endpoint.port] = address
+                return found
+    reasons = {host: unanswered.get(host) or unreached.get(host, "no address") for host in hosts}
+    raise kind("; ".join(dict.fromkeys(reasons.values())), reasons)
 
 
 def ask(
@@ -263,11 +300,119 @@ def ask(
     timeout: float = TIMEOUT,
     tls: Tls | None = None,
 ) -> tuple[dict[str, Any], Channel] | None:
-    """Call a rank at each of its addresses in turn; returns None if it answers at none."""
-    for endpoint in Endpoint(*address).alternatives():
-        with suppress(CallError):
-            return call(endpoint, job, request, timeout, tls)
-    return None
+    """Call a rank as ``call`` does; returns None if it does not answer."""
+    try:
+        return call(Endpoint(*address), job, request, timeout, tls)
+    except CallError:
+        return None
+
+
+def open_connection(hosts: Sequence[str], port: int, timeout: float) -> socket.socket:
+    """Return a TCP connection to whichever address of these hosts accepts it first.
+
+    Raises:
+        OSError: if none does.
+    """
+    reasons: dict[str, str] = {}
+    with closing(_connections(tuple(hosts), port, timeout, reasons)) as connections:
+        for _, address, connected in connections:
+            _last_answered[tuple(hosts), port] = address
+            return connected
+    raise OSError("; ".join(dict.fromkeys(reasons.values())))
+
+
+def _converse(
+    connected: socket.socket, slot: int, job: int, request: Mapping[str, Any], tls: Tls | None
+) -> tuple[dict[str, Any], Channel]:
+    answer: dict[str, Any] = {}
+    try:
+        connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        connected.sendall(preamble(slot, tls), NO_SIGPIPE)
+        channel = Channel(connected, tls.client if tls else None)
+        channel.handshake()
+        channel.queue(encode(job, request))
+        channel.flush()
+        answer = channel.receive_message(job, MAX_ANSWER)
+        return answer, channel
+    finally:
+        if not answer.get(WELCOME):
+            connected.close()
+
+
+def _connections(
+    hosts: tuple[str, ...], port: int, timeout: float, reasons: dict[str, str]
+) -> Generator[tuple[str, Any, socket.socket], None, None]:
+    """Yield host, socket address and socket of each address that accepts, the fastest first.
+
+    Attempts that are under way end when the generator is closed. ``reasons`` is given why the
+    others have failed, by host.
+    """
+    untried, deadline = _resolve(hosts, port, reasons), 0.0
+    # Unlike epoll, poll needs no descriptor, which a process with too many files would not get.
+    selector = getattr(selectors, "PollSelector", selectors.SelectSelector)()
+    try:
+        while untried or selector.get_map():
+            if untried:
+                host, family, address = untried.pop(0)
+                try:
+                    attempt = _begin_connecting(family, address)
+                except OSError as error:
+                    reasons[host] = error.strerror or f"{error}"
+                    continue
+                selector.register(attempt, selectors.EVENT_WRITE, (host, address, attempt))
+                reasons[host], deadline = "timed out", time.monotonic() + timeout
+            ready = selector.select(STAGGER if untried else max(0, deadline - time.monotonic()))
+            if not (ready or untried):
+                return
+            for key, _ in ready:
+                host, address, attempt = selector.unregister(key.fileobj).data
+                if code := _connection_error(attempt):
+                    reasons[host] = os.strerror(code)
+                    attempt.close()
+                else:
+                    attempt.settimeout(timeout)
+                    yield host, address, attempt
+    finally:
+        for key in selector.get_map().values():
+            key.data[2].close()
+        selector.close()
+
+
+def _resolve(
+    hosts: tuple[str, ...], port: int, reasons: dict[str, str]
+) -> list[tuple[str, int, Any]]:
+    """Return host, family and socket address of all addresses, in the order to try them."""
+    found: list[tuple[str, int, Any]] = []
+    for host in hosts:
+        try:
+            rows = socket.getaddrinfo(host, port, 0, socket.SOCK_STREAM)
+            found += [(host, family, address) for family, *_, address in rows]
+        except (OSError, UnicodeError) as error:
+            reasons[host] = getattr(error, "strerror", None) or f"{error}"
+    return sorted(found, key=lambda one: one[2] != _last_answered.get((hosts, port)))
+
+
+def _begin_connecting(family: int, address: Any) -> socket.socket:
+    attempt = socket.socket(family, socket.SOCK_STREAM)
+    try:
+        attempt.setblocking(False)
+        with suppress(BlockingIOError):
+            attempt.connect(address)
+    except BaseException:
+        attempt.close()
+        raise
+    return attempt
+
+
+def _connection_error(attempt: socket.socket) -> int:
+    """Return the error number of an attempt that is over; 0 if it has succeeded."""
+    try:
+        if code := attempt.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+            return code
+        # A call to a local port at which nobody listens may be connected with itself.
+        return errno.ECONNREFUSED if attempt.getsockname() == attempt.getpeername() else 0
+    except OSError:
+        return errno.ECONNRESET
 
 
 def preamble(slot: int, tls: Tls | None) -> bytes:

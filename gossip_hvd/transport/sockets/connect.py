@@ -1,4 +1,4 @@
-"""Connects the ranks of all nodes with each other, and again whenever a connection breaks.
+"""Connects the ranks of all nodes with each other, and again when a connection breaks or stalls.
 
 Whichever of two ranks can reach the other calls. One of them calls at once, and the other after a
 delay if there is still no connection. The one that succeeds opens the further streams, and is the
@@ -31,7 +31,8 @@ from gossip_hvd.transport.sockets.channel import (
 )
 from gossip_hvd.transport.sockets.channel import Address as Address
 from gossip_hvd.transport.sockets.exit_notifier import ENDED, ExitNotifier
-from gossip_hvd.transport.sockets.links import Links
+from gossip_hvd.transport.sockets.links import BULK_TIMEOUT, Links
+from gossip_hvd.transport.sockets.liveness import BeatReader
 from gossip_hvd.transport.sockets.server import Server
 from gossip_hvd.transport.sockets.streams import CONTROL, Peer
 
@@ -45,6 +46,9 @@ WHO = "who takes part"
 
 BULK_STREAMS = 8
 """Connections to a peer for large messages: enough for 1 Gbit/s at a round trip of 200 ms."""
+
+BEATS = -1
+"""The stream for the beats of the two ranks' exit notifiers; see ``liveness``."""
 
 MAX_BULK_STREAMS = 1024
 """The most to all peers together; nor do they take more than a quarter of the open file limit."""
@@ -97,15 +101,13 @@ class Mesh(Links):
         self._met: set[int] = set()  # the peers with which there has been a connection
         self._calls_first: set[int] = set()  # the peers that this rank calls without a delay
         self._calling: set[tuple[int, int]] = set()  # peer and stream
-        self._routes: dict[int, list[Endpoint]] = {}  # by peer; the next one to try is first
+        self._routes: dict[int, Endpoint] = {}  # by peer, where this rank calls it
+        self._beats: dict[int, BeatReader] = {}  # by peer
+        self._wants_beats = False
         self._failures: dict[int, dict[str, str]] = {}  # by peer and address, why a call failed
         self._exit_notifier = ExitNotifier(self.server, rank, self.instance)
         if self._exit_notifier.problem:
-            log.warning(
-                "rank %d cannot start the process that would confirm its end (%s): if it is lost, "
-                "the others continue only if they are the majority.",
-                *(rank, self._exit_notifier.problem),
-            )
+            _warn_of_notifier(rank, f"cannot be started ({self._exit_notifier.problem})")
         super().__init__(rank, {}, timeout)
         with self._lock:
             others = sorted(addresses.keys() - {rank})
@@ -153,10 +155,18 @@ class Mesh(Links):
         """Whether this process is the one that is known as this rank."""
         return peer in self.instances and self.instances[peer] == instance
 
+    def exchange_beats(self) -> None:
+        """Let the exit notifiers say which ranks are running; see ``Links.take_running``."""
+        with self._lock:
+            self._wants_beats = True
+            for peer in self._peers:
+                self._connections_changed(peer)
+
     def exclude(self, peer: int) -> None:
         """See ``Links.exclude``. The peer is not told of this rank's end: it must not take over."""
         with self._lock:
             self._exit_notifier.remove(peer)
+            self._close_beats(peer)
             super().exclude(peer)
 
     def close(self) -> None:
@@ -167,6 +177,8 @@ class Mesh(Links):
     def close_sockets(self) -> None:
         """See ``Links.close_sockets``."""
         super().close_sockets()
+        for reader in self._beats.values():
+            reader.socket.close()
         self._exit_notifier.close()
 
     def _add_peer(self, peer: int, calls: bool) -> None:
@@ -174,7 +186,7 @@ class Mesh(Links):
         if self._shares_port(peer):
             endpoint = Endpoint(*self.server.address, endpoint.slot)
         self._peers.setdefault(peer, Peer())
-        self._routes[peer] = endpoint.alternatives()
+        self._routes[peer] = endpoint
         self._exit_notifier.add(peer, endpoint)
         if calls:
             self._calls_first.add(peer)
@@ -184,32 +196,65 @@ class Mesh(Links):
         # Two machines in different private networks may have equal addresses.
         return mine[:2] == theirs[:2] and self.rank - mine.slot == peer - theirs.slot
 
-    def _add_channel(self, peer: int, channel: Channel, stream: int) -> None:
+    def _add_channel(self, peer: int, channel: Channel, request: Mapping[str, Any]) -> None:
+        """Use the connection of a call, whichever of the two ranks has made it."""
+        if request["stream"] == BEATS:
+            self._add_beats(peer, channel, request["key"])
+            return
         if self._shares_port(peer):  # These bytes do not leave the machine.
             channel.stop_encrypting()
         self._met.add(peer)
-        self.add(peer, channel, stream)
+        self.add(peer, channel, request["stream"])
+
+    # Beats -----------------------------------------------------------------------------------
+
+    def _add_beats(self, peer: int, channel: Channel, key: str) -> None:
+        self._close_beats(peer)
+        if self._closed.is_set() or peer in self._excluded:
+            channel.socket.close()
+            return
+        self._beats[peer] = BeatReader(channel, peer, key)
+        self._exit_notifier.send_beats(channel.socket, key)
+
+    def _close_beats(self, peer: int) -> None:
+        if reader := self._beats.pop(peer, None):
+            reader.close()
+
+    def _check_progress(self, seconds: float) -> None:
+        for peer, reader in list(self._beats.items()):
+            try:
+                if reader.read(seconds):
+                    self._running.add(peer)
+            except OSError:
+                self._close_beats(peer)
+        if not self._exit_notifier.problem and self._exit_notifier.has_died:
+            self._exit_notifier.problem = "has died"
+            _warn_of_notifier(self.rank, "has died")
+        super()._check_progress(seconds)
 
     # Calls of this rank ----------------------------------------------------------------------
 
     def _connections_changed(self, peer: int) -> None:
-        for stream in range(1 + bulk_streams(len(self._peers) - len(self._excluded))):
-            if self._lacks(peer, stream) and (peer, stream) not in self._calling:
+        bulk = bulk_streams(len(self._peers) - len(self._excluded))
+        for stream in (CONTROL, *[BEATS] * self._wants_beats, *range(1, 1 + bulk)):
+            if (peer, stream) not in self._calling and self._lacks(peer, stream):
                 # Python 3.12 may start no thread at exit; the peer then counts as silent.
                 with suppress(RuntimeError):
                     start_thread("connect", self._call, peer, stream)
                     self._calling.add((peer, stream))
 
+    def _works(self, peer: int, stream: int) -> bool:
+        if stream == BEATS:
+            return peer in self._beats and self._beats[peer].quiet < BULK_TIMEOUT * self.timeout
+        return self._peers[peer].works(stream)
+
     def _lacks(self, peer: int, stream: int) -> bool:
         """Whether this rank is to connect this stream now."""
-        if self._closed.is_set() or peer in self._confirmed:
+        if self._works(peer, stream) or self._closed.is_set() or peer in self._confirmed:
             return False
-        connected = self._peers[peer].connections
         if peer in self._excluded:
-            wanted = stream == CONTROL and time.monotonic() < self._excluded[peer] + TELL_EXCLUDED
-        else:
-            wanted = stream == CONTROL or (CONTROL in connected and peer in self._calls_first)
-        return wanted and stream not in connected
+            return stream == CONTROL and time.monotonic() < self._excluded[peer] + TELL_EXCLUDED
+        return stream == CONTROL or (self._works(peer, CONTROL) and peer in self._calls_first)
 
     def _call(self, peer: int, stream: int) -> None:
         """Call a peer until this stream is connected, or no longer needed."""
@@ -224,32 +269,38 @@ class Mesh(Links):
                     self._calling.remove((peer, stream))
                     return
                 request |= {"to": peer, "instance": self.instances.get(peer), "stream": stream}
-                route = self._routes[peer][0]
+                route = self._routes[peer]
+            if stream == BEATS:
+                request["key"] = secrets.token_hex(16)
             try:
                 answer, channel = call(
                     route, self.server.job, request, self.timeout, self.server.tls
                 )
                 if answer.get(WELCOME):
-                    self._keep_call(peer, stream, answer["from"], channel)
+                    self._keep_call(peer, request, answer["from"], channel)
                     pause = FIRST_PAUSE
                 elif answer.get("what") != ENDED or self._answer(answer) is None:
                     raise CallError("it does not know this rank")
             except CallError as error:
+                reasons = error.reasons or {route.host: f"{error}"}
                 with self._lock:
-                    self._failures.setdefault(peer, {})[f"{route}"] = f"{error}"
-                    if stream == CONTROL:
-                        self._routes[peer].append(self._routes[peer].pop(0))
+                    self._failures[peer] = {
+                        f"{Endpoint(host, route.port)}": why for host, why in reasons.items()
+                    }
 
-    def _keep_call(self, peer: int, stream: int, instance: int, channel: Channel) -> None:
+    def _keep_call(
+        self, peer: int, request: Mapping[str, Any], instance: int, channel: Channel
+    ) -> None:
         """Use the connection of a call; if both ranks have called at once, that of the higher."""
+        stream = request["stream"]
         with self._lock:
-            if stream in self._peers[peer].connections and peer > self.rank:
+            if self._works(peer, stream) and peer > self.rank:
                 channel.socket.close()
                 return
             self.instances[peer] = instance
             if stream == CONTROL:
                 self._calls_first.add(peer)
-            self._add_channel(peer, channel, stream)
+            self._add_channel(peer, channel, request)
 
     # Calls of others -------------------------------------------------------------------------
 
@@ -276,13 +327,21 @@ class Mesh(Links):
             self.instances.setdefault(peer, request["from"])
         elif request["instance"] != self.instance:
             return False
-        return self.knows(peer, request["from"]) and stream in range(1 + BULK_STREAMS)
+        return self.knows(peer, request["from"]) and stream in range(BEATS, 1 + BULK_STREAMS)
 
     def _accept(self, request: Mapping[str, Any], channel: Channel) -> None:
         with self._lock:
             if request["stream"] == CONTROL:
                 self._calls_first.discard(request["rank"])
-            self._add_channel(request["rank"], channel, request["stream"])
+            self._add_channel(request["rank"], channel, request)
+
+
+def _warn_of_notifier(rank: int, problem: str) -> None:
+    log.warning(
+        "gossip_hvd: the process that tells others whether rank %d runs or has ended %s. If the "
+        "rank is lost, the others continue only if they are the majority.",
+        *(rank, problem),
+    )
 
 
 def bulk_streams(peers: int) -> int:

@@ -1,4 +1,4 @@
-"""Runs a small process for each rank, which tells the rank's peers when it has ended.
+"""Runs a small process for each rank, which tells the rank's peers that it runs, or has ended.
 
 A reset, an end of file or a refused connection does not show that a process has ended: firewalls,
 NAT and proxies cause all three. The notifier knows, since it reads from a local socket whose other
@@ -7,19 +7,26 @@ end only the rank holds, and which the kernel closes when the rank ends for any 
 It calls every peer. A peer behind NAT cannot be called, but tries to reconnect at once. So the
 notifier of the rank that has listened keeps the port for some seconds, and answers such calls.
 
-This file is also the notifier's program, so it imports the standard library only.
+Until then it sends *beats* to the peers of a fault-tolerant job, unless the rank is stopped; see
+``liveness``. On a machine that sleeps, or in a container that is paused, it does not run either.
+
+A full or broken disk may be why the rank has ended, so the notifier loads all that it needs at its
+start. This file is also the notifier's program, so it imports the standard library only.
 """
 
 from __future__ import annotations
 
+import hmac
 import json
 import os
 import selectors
 import signal
 import socket
+import subprocess
 import sys
 import threading
 import time
+from collections import deque
 from contextlib import suppress
 from importlib.util import module_from_spec, spec_from_file_location
 from typing import TYPE_CHECKING, Any
@@ -37,6 +44,16 @@ TIMEOUT = 5.0
 PAUSES = (0.0, 0.1, 0.3)
 """Seconds before each attempt to reach a peer. Few: at the end of a job nobody listens."""
 
+BEAT_INTERVAL, BEAT_BYTES = 0.25, 16
+"""Seconds between two beats, and the size of one."""
+
+NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
+
+
+def beat(key: str, sender: int, number: int) -> bytes:
+    """Return a beat of a rank, on the connection that has this key."""
+    return hmac.digest(key.encode(), f"{sender} {number}".encode(), "sha256")[:BEAT_BYTES]
+
 
 class ExitNotifier:
     """Starts the exit notifier of this process.
@@ -51,11 +68,10 @@ class ExitNotifier:
     """
 
     def __init__(self, server: Server, rank: int, instance: int) -> None:
-        import subprocess  # The notifier itself does without it, and starts sooner.
-
         self.problem = ""
         listener = [server.listener.fileno()] if server.listener else []
         self._socket, theirs = socket.socketpair()
+        self._socket.setblocking(True)  # Whatever default timeout the program has set.
         with theirs:
             try:
                 subprocess.run(
@@ -71,41 +87,132 @@ class ExitNotifier:
             except (OSError, subprocess.SubprocessError) as error:
                 self.problem = str(error)
         notice = {"what": ENDED, "rank": rank, "from": instance}
-        self._write([server.job, server.tls and server.tls.arguments, notice, listener])
+        tls = server.tls and server.tls.arguments
+        self._write(["start", server.job, tls, notice, listener, os.getpid()])
 
     def add(self, peer: int, endpoint: Endpoint) -> None:
         """Add a peer to those that get the notice."""
-        self._write([peer, endpoint])
+        self._write(["add", peer, endpoint])
 
     def remove(self, peer: int) -> None:
         """Remove a peer from those that get the notice."""
-        self._write([peer, None])
+        self._write(["remove", peer])
+
+    def send_beats(self, connection: socket.socket, key: str) -> None:
+        """Let the notifier send beats over a connection, until that is shut down or breaks."""
+        self._write(["beat", key], connection)
+
+    @property
+    def has_died(self) -> bool:
+        """Whether the notifier has been killed, or has failed, while this rank runs."""
+        try:
+            return not self._socket.recv(1, socket.MSG_DONTWAIT)
+        except OSError as error:
+            return isinstance(error, ConnectionError)
 
     def close(self) -> None:
         """Send the notice now; in a forked child, only close the child's copy of the socket."""
         self._socket.close()
 
-    def _write(self, value: object) -> None:
+    def _write(self, order: list[Any], connection: socket.socket | None = None) -> None:
         with suppress(OSError):  # Without a notifier, peers take this rank's end for silence.
-            line = json.dumps(value).encode() + b"\n"
-            self._socket.sendall(line, getattr(socket, "MSG_NOSIGNAL", 0))
+            line, sent = json.dumps(order).encode() + b"\n", 0
+            if connection is not None:
+                descriptor = connection.fileno().to_bytes(4, sys.byteorder)
+                rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, descriptor)]
+                sent = self._socket.sendmsg([line[:1]], rights, NO_SIGPIPE)
+            self._socket.sendall(line[sent:], NO_SIGPIPE)
+
+
+class _Beats:
+    """Sends beats while the rank's process runs."""
+
+    def __init__(self, rank: int, process: int) -> None:
+        self._rank, self._process = rank, process
+        self._connections: dict[socket.socket, tuple[str, int]] = {}  # key and beats so far
+
+    def add(self, connection: socket.socket, key: str) -> None:
+        """Send beats over one more connection."""
+        self._connections[connection] = key, 0
+
+    def send(self) -> None:
+        """Send one beat over every connection, and close those that are broken."""
+        if not (self._connections and _is_running(self._process)):
+            return
+        for connection, (key, number) in list(self._connections.items()):
+            try:
+                connection.send(beat(key, self._rank, number), socket.MSG_DONTWAIT | NO_SIGPIPE)
+                self._connections[connection] = key, number + 1
+            except BlockingIOError:
+                continue  # The peer has many that it has not read.
+            except OSError:
+                del self._connections[connection]
+                connection.close()
+
+    def close(self) -> None:
+        """Close all connections."""
+        for connection in self._connections:
+            connection.close()
+
+
+def _is_running(process: int) -> bool:
+    """Whether a process exists, and neither a signal nor a debugger has stopped it."""
+    try:
+        if sys.platform == "linux":
+            with open(f"/proc/{process}/stat", "rb") as file:
+                state = file.read().rpartition(b")")[2]
+        else:
+            state = subprocess.check_output(["ps", "-o", "state=", "-p", f"{process}"])
+    except (OSError, subprocess.SubprocessError):
+        return False
+    return state.strip()[:1] not in (b"", b"T", b"t", b"Z", b"X")
+
+
+class _Orders:
+    """Reads the lines that the rank writes to the notifier's input.
+
+    Attributes:
+        connections: those that came with the lines, and have not been taken yet.
+        is_over: whether the rank has ended.
+    """
+
+    def __init__(self) -> None:
+        self._socket, self._text = socket.socket(fileno=0), b""
+        self.connections: deque[socket.socket] = deque()
+        self.is_over = False
+
+    def next(self, seconds: float | None = None) -> list[Any]:
+        """Return the next order; it is empty if none comes in time, or the rank has ended."""
+        self._socket.settimeout(seconds)
+        with suppress(TimeoutError, BlockingIOError):
+            while b"\n" not in self._text and not self.is_over:
+                data, descriptors, *_ = socket.recv_fds(self._socket, 1 << 16, 16)
+                self.connections += (socket.socket(fileno=one) for one in descriptors)
+                self._text, self.is_over = self._text + data, not data
+        if b"\n" not in self._text:
+            return []
+        line, self._text = self._text.split(b"\n", 1)
+        return list(json.loads(line))
 
 
 class _Announcer:
     """Tells peers that the rank has ended.
 
     Attributes:
+        peers: by rank, the endpoints of those that are to hear it.
         untold: the peers that have not heard it yet.
     """
 
-    def __init__(self, job: int, tls: list[str] | None, notice: object, peers: set[int]) -> None:
+    def __init__(self, job: int, tls: list[str] | None, notice: object) -> None:
         spec = spec_from_file_location("channel", f"{os.path.dirname(__file__)}/channel.py")
         assert spec is not None
         assert spec.loader is not None
         self._protocol: Any = module_from_spec(spec)
         spec.loader.exec_module(self._protocol)
         self._job, self._notice, self._tls = job, notice, tls and self._protocol.Tls(*tls)
-        self._peers, self.untold = peers, set(peers)
+        self.peers: dict[int, list[Any]] = {}
+        self.untold: set[int] = set()
+        "".encode("idna")  # Python would load this codec from disk in the first call.
 
     def call(self, peer: int, endpoint: list[Any]) -> None:
         """Call a peer, a few times if need be."""
@@ -125,10 +232,27 @@ class _Announcer:
                 channel = protocol.Channel(connection, tls and tls.server)
                 channel.handshake()
                 peer = channel.receive_message(self._job, protocol.MAX_REQUEST).get("rank")
-                if peer in self._peers:
+                if peer in self.peers:
                     channel.queue(protocol.encode(self._job, self._notice))
                     channel.flush()
                     self.untold.discard(peer)
+
+
+def _attend(orders: _Orders, announcer: _Announcer, beats: _Beats) -> None:
+    """Follow the rank's orders and send beats, until the rank has ended."""
+    due = time.monotonic()
+    while not orders.is_over:
+        match orders.next(max(0.0, due - time.monotonic())):
+            case ["add", peer, endpoint]:
+                announcer.peers[peer] = endpoint
+            case ["remove", peer]:
+                announcer.peers.pop(peer, None)
+            case ["beat", key] if orders.connections:
+                beats.add(orders.connections.popleft(), key)
+        if time.monotonic() >= due:
+            beats.send()
+            due = time.monotonic() + BEAT_INTERVAL
+    beats.close()
 
 
 def _main() -> None:
@@ -136,10 +260,12 @@ def _main() -> None:
         signal.signal(number, signal.SIG_IGN)
     if os.fork():  # No child of the rank: a program may wait for all its children, or kill them.
         return
-    job, tls, notice, descriptors = json.loads(sys.stdin.readline())
-    every = dict(map(json.loads, sys.stdin))  # Returns when the rank has ended.
-    peers = {peer: endpoint for peer, endpoint in every.items() if endpoint}
-    announcer, deadline = _Announcer(job, tls, notice, set(peers)), time.monotonic() + TIMEOUT
+    orders = _Orders()
+    _, job, tls, notice, descriptors, process = orders.next()
+    announcer = _Announcer(job, tls, notice)
+    _attend(orders, announcer, _Beats(notice["rank"], process))
+    peers, deadline = announcer.peers, time.monotonic() + TIMEOUT
+    announcer.untold.update(peers)
     calls = [
         threading.Thread(target=announcer.call, args=one, daemon=True) for one in peers.items()
     ]

@@ -32,11 +32,15 @@ from gossip_hvd.transport.sockets.channel import TIMEOUT, Channel
 from gossip_hvd.transport.sockets.streams import CONTROL, FRAME, Connection, Header, Peer
 from gossip_hvd.transport.sockets.streams import HEADER as HEADER
 from gossip_hvd.transport.sockets.streams import SocketMessage as SocketMessage
+from gossip_hvd.transport.tcp import tcp_info
 
 log = logging.getLogger("gossip_hvd")
 
 CONTROL_TIMEOUT, BULK_TIMEOUT = 0.6, 3.0
-"""When a connection that drops all packets is replaced, in units of the timeout of ``Links``."""
+"""When a connection without progress is replaced, in units of the timeout of ``Links``."""
+
+CHECK_INTERVAL = 0.25
+"""Seconds between two checks of the connections' progress."""
 
 RECENT = 0.5
 """Seconds after a frame of a long message in which more of them are expected."""
@@ -191,7 +195,8 @@ class Links:
         self._ended: set[int] = set()
         self._excluded: dict[int, float] = {}  # since when
         self._closed, self._has_unsent = threading.Event(), threading.Event()
-        self._moved_at = float("-inf")
+        self._moved_at, self._checked_at = float("-inf"), time.monotonic()
+        self._running: set[int] = set()  # the peers of which a beat has arrived
         for peer, connection in sockets.items():
             self.add(peer, connection)
         _open.add(self)
@@ -255,7 +260,7 @@ class Links:
                 self._remove(connections[stream])
             connections[stream] = Connection(channel, peer, stream, timeout)
             self._selector.register(channel.socket, selectors.EVENT_READ, connections[stream])
-            if peer not in self._excluded and (trip := connections[stream].round_trip()):
+            if peer not in self._excluded and (trip := tcp_info(channel.socket).round_trip):
                 self._round_trips[peer] = min(trip, self._round_trips.get(peer, trip))
             self._writing.add(peer)
             self._connections_changed(peer)
@@ -284,6 +289,12 @@ class Links:
         with self._lock:
             unread = self._channels[channel].unread() if self._ended else ()
             return frozenset(self._ended.difference(key[0] for key in unread))
+
+    def take_running(self) -> set[int]:
+        """Return the peers whose notifiers have said since the last call that they are running."""
+        with self._lock:
+            running, self._running = self._running, set()
+            return running
 
     def flush(self, channel: int, peers: Collection[int] | None = None) -> None:
         """Wait, at most for ``timeout``, until all or some peers have a channel's messages."""
@@ -344,10 +355,14 @@ class Links:
         with self._lock:
             for event, _ in self._selector.select(0):
                 self._read(event.data)
+            if (now := time.monotonic()) > self._checked_at + CHECK_INTERVAL:
+                # A time in which this rank has not polled says nothing about a connection.
+                seconds, self._checked_at = min(now - self._checked_at, 2 * CHECK_INTERVAL), now
+                self._check_progress(seconds)
             self._writing = {peer for peer in self._writing if self._peers[peer].write()}
             for peer in self._confirmed - self._ended:
                 # The control stream is read to its end first: it has the peer's last votes.
-                if CONTROL not in self._peers[peer].connections:
+                if not self._peers[peer].works(CONTROL):
                     for connection in list(self._peers[peer].connections.values()):
                         self._remove(connection)
                     self._peers[peer] = Peer()
@@ -391,6 +406,13 @@ class Links:
         self._remove(connection)
         self._connections_changed(connection.peer)
 
+    def _check_progress(self, seconds: float) -> None:
+        """Find the connections that have stalled; the last check was so many seconds ago."""
+        for rank, peer in self._peers.items():
+            peer.check_progress(seconds)
+            self._writing.add(rank)
+            self._connections_changed(rank)
+
     def _remove(self, connection: Connection) -> None:
         self._selector.unregister(connection.socket)
         connection.shut_down()
@@ -398,7 +420,7 @@ class Links:
         self._peers[connection.peer].remove(connection.stream)
 
     def _connections_changed(self, peer: int) -> None:
-        """Called, with the lock, when a connection to a rank was added or has broken."""
+        """Called, with the lock, whenever the connections to a rank may have changed."""
 
 
 class SocketWire:
@@ -453,6 +475,10 @@ class SocketWire:
     def ended(self) -> Collection[int]:
         """The ranks that have ended, and whose messages on this wire have all been received."""
         return self._links.ended(self._channel)
+
+    def take_running(self) -> Collection[int]:
+        """See ``Links.take_running``."""
+        return self._links.take_running()
 
     def exclude(self, peer: int) -> None:
         """See ``Links.exclude``."""

@@ -4,6 +4,11 @@ A message is cut into frames. The sender keeps a copy of each frame until the re
 acknowledged it. If a connection breaks, its unacknowledged frames are sent again on another one.
 Each frame names its message and its offset, so the receiver can ignore duplicates.
 
+A proxy may acknowledge packets that it never passes on, so TCP's own timeouts are not enough. A
+connection is *stalled* if its frames wait for their acknowledgment and nothing at all arrives on it
+for its timeout. Its frames are then sent on the others too, and ``connect`` makes a new one. It
+stays open until then, since the peer may only be busy. An idle connection is probed.
+
 Stream 0, the control stream, carries heartbeats and other small messages. Large messages are spread
 over the bulk streams, since one connection carries at most one socket buffer (4 MiB by default) per
 round trip. Either kind takes over while the other is down.
@@ -13,7 +18,6 @@ from __future__ import annotations
 
 import socket
 import struct
-import sys
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
@@ -21,6 +25,7 @@ from itertools import chain
 from typing import NamedTuple, Protocol
 
 from gossip_hvd.transport.sockets.channel import NO_SIGPIPE, Channel
+from gossip_hvd.transport.tcp import set_option
 
 HEADER = struct.Struct("<qqq")
 """The start of a frame: channel, tag and size of its message."""
@@ -30,6 +35,9 @@ PLACE = struct.Struct("<qq")
 
 ACK = -(1 << 63)
 """The channel of an acknowledgment; its number counts the frames received on this connection."""
+
+PROBE = ACK + 1
+"""The channel of a frame without data, which only asks for an acknowledgment."""
 
 HEARTBEATS = 0
 """The channel whose messages overtake all others."""
@@ -48,12 +56,6 @@ MAX_MESSAGE = 1 << 40
 
 BATCH = 64
 """Most reads or writes in a row, so that a long transfer does not delay heartbeats."""
-
-MIN_RTT = struct.Struct("148xI")
-"""``tcpi_min_rtt`` in Linux's ``struct tcp_info``: microseconds, or all ones if it is unknown."""
-
-UNNAMED_OPTIONS = {"TCP_NOTSENT_LOWAT": 25} if sys.platform == "linux" else {}
-"""Numbers of socket options whose names conda-forge's Python 3.10 lacks."""
 
 _DISCARDED = memoryview(bytearray(FRAME))
 """Receives the data of frames that are not needed."""
@@ -113,6 +115,9 @@ class _Frame(NamedTuple):
     content: bytes
 
 
+_PROBE_FRAME = _Frame(Header(PROBE, 0, 0, 0, 0), Header(PROBE, 0, 0, 0, 0).pack())
+
+
 @dataclass(slots=True)
 class _Uncut:
     """The part of a message that is still in the sender's buffer, and its first header."""
@@ -129,43 +134,59 @@ class Connection:
         channel: its socket, with or without TLS.
         peer: the rank at the other end.
         stream: its number among the connections to this rank.
-        timeout: seconds without a TCP acknowledgment after which it counts as broken.
+        timeout: seconds without progress after which it is replaced.
+
+    Attributes:
+        stalled: whether nothing has arrived for ``timeout`` although frames are unacknowledged.
     """
 
     def __init__(self, channel: Channel, peer: int, stream: int, timeout: float) -> None:
         connected = self.socket = channel.socket
         self._channel, self.peer, self.stream = channel, peer, stream
         connected.setblocking(False)
-        connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         # The sizes of the buffers are left to the kernel: setting one turns its autotuning off.
         for name, value in (
+            ("SO_KEEPALIVE", 1),
             ("TCP_NODELAY", 1),
             ("TCP_NOTSENT_LOWAT", FRAME),
             ("TCP_USER_TIMEOUT", int(1000 * min(timeout, 86400))),
             ("TCP_KEEPIDLE", 20),
             ("TCP_KEEPINTVL", 1),
         ):
-            # macOS lacks some of them, and so do sandboxes such as gVisor.
-            if (option := getattr(socket, name, UNNAMED_OPTIONS.get(name))) is not None:
-                with suppress(OSError):
-                    connected.setsockopt(socket.IPPROTO_TCP, option, value)
+            set_option(connected, name, value)
+        self.stalled, self._timeout = False, timeout
+        self._quiet = 0.0  # seconds without an arrival, or since an answer became due
+        self._has_read = self._owes_acknowledgment = False
         self.unacknowledged: deque[_Frame] = deque()
         self.unsent = memoryview(b"")
-        self._acknowledged = self._received = self._reported = 0
+        self._acknowledged = self._received = 0
         self._start = self._unfilled = memoryview(bytearray(HEADER.size + PLACE.size))
         self._header: Header | None = None  # of the frame whose data is being read
         self._data: memoryview | None = None
 
-    def round_trip(self) -> float | None:
-        """The shortest round trip that the kernel has seen, in seconds; None if it does not say."""
-        with suppress(OSError, AttributeError, struct.error):
-            info = self.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, MIN_RTT.size)
-            (microseconds,) = MIN_RTT.unpack(info)
-            return None if microseconds == 0xFFFFFFFF else float(microseconds / 1e6)
-        return None
+    def check_progress(self, seconds: float) -> bool:
+        """Note that so many seconds have passed; returns whether the connection has just stalled.
+
+        On a slow link a frame may take longer than the timeout. So while one is arriving, its
+        sender gets the last acknowledgment again after each check.
+        """
+        if self._has_read:
+            self._has_read, self._quiet = False, 0.0
+            self._owes_acknowledgment |= self._header is not None
+            return False
+        self._quiet += seconds
+        if self.stalled or self._quiet < self._timeout:
+            return False
+        if self.unacknowledged:
+            self.stalled = True
+        elif not self.unsent:
+            self.begin(_PROBE_FRAME)
+        return self.stalled
 
     def begin(self, frame: _Frame) -> None:
         """Start to write a frame; ``resume`` writes what the socket does not take now."""
+        if not self.unacknowledged:
+            self._quiet = 0.0
         data = memoryview(self._channel.encrypt(frame.content))
         self.unsent = data[self._send(data) :]
         self.unacknowledged.append(frame)
@@ -174,8 +195,8 @@ class Connection:
         """Write the rest of the current frame, and acknowledge what has been received."""
         if self.unsent:
             self.unsent = self.unsent[self._send(self.unsent) :]
-        if self._reported < self._received and not self.unsent:
-            self._reported = self._received
+        if self._owes_acknowledgment and not self.unsent:
+            self._owes_acknowledgment = False
             self.unsent = memoryview(
                 self._channel.encrypt(Header(ACK, 0, 0, self._received, 0).pack())
             )
@@ -201,6 +222,7 @@ class Connection:
         Raises:
             ValueError: if a header is invalid.
         """
+        self._has_read, self.stalled = True, False
         if self._header is not None and not receiver.needs(self.peer, self._header):
             # A duplicate was faster, or the channel is closed: the buffer is no longer ours.
             self._data, self._unfilled = None, _DISCARDED[: len(self._unfilled)]
@@ -224,7 +246,7 @@ class Connection:
         if self._header is not None:
             if self._data is not None:
                 receiver.arrived(self.peer, self._header, self._data)
-            self._received += 1
+            self._received, self._owes_acknowledgment = self._received + 1, True
             self._header, self._data, self._unfilled = None, None, self._start
             return
         start = self._start
@@ -235,6 +257,10 @@ class Connection:
             for _ in range(header.number - self._acknowledged):
                 self.unacknowledged.popleft()
             self._acknowledged, self._unfilled = header.number, start
+            return
+        if header.channel == PROBE:
+            self._received, self._owes_acknowledgment = self._received + 1, True
+            self._unfilled = start
             return
         inside = 0 <= header.offset < max(1, header.size) and header.offset % FRAME == 0
         if not (0 <= header.size <= MAX_MESSAGE and header.number >= 0 and inside):
@@ -247,7 +273,7 @@ class Peer:
     """The connections to one rank, and the messages that wait for them.
 
     Attributes:
-        connections: by stream, those that work.
+        connections: by stream, those that are open.
     """
 
     def __init__(self) -> None:
@@ -261,19 +287,34 @@ class Peer:
 
     def write(self) -> bool:
         """Write what the sockets take; returns whether more can be written later."""
-        connections = self.connections
-        for connection in connections.values():
+        for connection in self.connections.values():
             connection.resume()
+        working = [one for one in self.connections.values() if not one.stalled]
         for queue in filter(None, self._queues):
             large = queue is self._queues[-1]
-            fitting = [one for one in connections.values() if (one.stream != CONTROL) == large]
-            _spread(queue, fitting or list(connections.values()))
-        return any(one.unsent or any(self._queues) for one in connections.values())
+            _spread(queue, [one for one in working if (one.stream != CONTROL) == large] or working)
+        return any(one.unsent or any(self._queues) for one in working)
+
+    def works(self, stream: int) -> bool:
+        """Whether a stream has a connection that is not stalled."""
+        return stream in self.connections and not self.connections[stream].stalled
+
+    def check_progress(self, seconds: float) -> None:
+        """See ``Connection.check_progress``; the frames of a stalled one are queued again."""
+        for connection in self.connections.values():
+            if connection.check_progress(seconds):
+                self._queue_again(connection)
 
     def remove(self, stream: int) -> None:
         """Forget a connection, and queue again what may not have arrived over it."""
-        for frame in reversed(self.connections.pop(stream).unacknowledged):
-            self._queue_of(frame.header).appendleft(frame)
+        self._queue_again(self.connections.pop(stream))
+
+    def _queue_again(self, connection: Connection) -> None:
+        for frame in reversed(connection.unacknowledged):
+            if frame.header.channel != PROBE:
+                self._queue_of(frame.header).appendleft(frame)
+        # Only their number matters from now on, for acknowledgments that still come.
+        connection.unacknowledged = deque([_PROBE_FRAME] * len(connection.unacknowledged))
 
     def undelivered(self, channel: int) -> bool:
         """Whether some message of a channel is not acknowledged yet."""
