@@ -137,6 +137,16 @@ def _above_zero(read: Callable[[str], float], text: str, examples: str) -> float
     return read_in_range(read, text, expected, lambda value: 0 < value < math.inf)
 
 
+def read_ratio(text: str) -> float:
+    """A positive ratio, written as 0.5, 0.5x, 1/2 or 50%."""
+    above, slash, below = text.partition("/")
+    units = {"[x×]?": "1", "%": "0.01"}
+    divisor = _read(below, {"": "1"}, "") if slash else 1.0
+    if not (divisor and 1e-9 <= (ratio := _read(above, units, "") / divisor) <= 1e9):
+        raise ValueError(f"{text!r:.50}: expected a positive number")
+    return ratio
+
+
 def _read(text: str, units: Mapping[str, str], wanted: str) -> float:
     found = QUANTITY.fullmatch(text) if len(text) < 100 else None
     if found is None:

@@ -11,7 +11,7 @@ from typing import Any
 
 from gossip_hvd.errors import ConfigError, nearest, unknown
 from gossip_hvd.methods.registry import ALIASES, METHODS
-from gossip_hvd.quantities import read_rate, read_time
+from gossip_hvd.quantities import read_rate, read_ratio, read_time
 from gossip_hvd.topology import sites
 
 PREFIX = "GOSSIP_HVD_"
@@ -100,6 +100,10 @@ def _seconds(text: str) -> float:
 
 def _seconds_or_never(text: str) -> float:
     return float("inf") if text.lower() in NEVER else _seconds(text)
+
+
+def _speed(text: str) -> float | str:
+    return "auto" if text.lower() == "auto" else read_ratio(text)
 
 
 def _link(text: str) -> tuple[float, float]:
@@ -197,6 +201,13 @@ VARIABLES: dict[str, Variable] = {
         5.0,
         "a number of seconds",
         "after how long a silent node is lost, at the earliest",
+    ),
+    "SPEED": Variable(
+        _speed,
+        None,
+        "a positive number such as 0.5, 1/3 or 40%, or auto",
+        "how fast this machine's ranks compute, beside 1 for the others; slower ones get less data",
+        is_shared=False,
     ),
     "MEET": Variable(
         _addresses,

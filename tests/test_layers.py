@@ -29,7 +29,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("torch/trainers", "torch/selftests", "torch/elastic"),
     ("torch/ddp", "torch/__init__"),  # The second looks up the names of Horovod's interface.
     ("torch/horovod_api",),
-    ("torch/core/model", "torch/core/groups"),
+    ("torch/core/model", "torch/core/groups", "torch/core/data"),
     ("torch/core/step",),
     ("torch/core/checks",),
     ("torch/core/reduction",),

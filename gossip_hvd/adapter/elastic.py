@@ -63,6 +63,7 @@ def run(func: Callable[..., R]) -> Callable[..., R]:
                 "--min-np, --max-np and --host-discovery-script."
             )
         state.sync()
+        session.current().gather_anew()
         _training.append(state)
         try:
             while True:

@@ -1,8 +1,8 @@
-"""Ranks of different speeds: each rank's share of every batch, and the weight of its gradients.
+"""How all ranks agree on their shares of each step, for all frameworks.
 
-Ranks measure their speeds over a window of batches and send them when it ends. All ranks read
-them when the next window ends, so nobody waits for the message. The new shares hold from the
-first batch that no rank's loader has begun to prefetch, which is the same batch on all ranks.
+``agree_on_division`` settles them before the first step, from each rank's batch size, accumulation
+and speed. A ``SpeedFollower`` keeps the size of a step, and moves samples between ranks when their
+measured speeds change. ``weigh_by_samples`` serves programs that divide their data themselves.
 """
 
 from __future__ import annotations
@@ -10,7 +10,9 @@ from __future__ import annotations
 import logging
 import math
 import statistics
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from numbers import Real
+from typing import Any
 
 import numpy as np
 
@@ -18,28 +20,36 @@ from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.collectives.named import Handle
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.job.agreement import gather_values
+from gossip_hvd.job.agreement import ADVICE, gather_values
 from gossip_hvd.job.context import Session
-from gossip_hvd.job.shares import divide, is_worthwhile, weight_of
+from gossip_hvd.job.sample_weight import DECLARED, LOADER, Position
+from gossip_hvd.job.shares import LEAST, Batching, Division, balanced, divide, is_worthwhile
+from gossip_hvd.settings import setting
 
 log = logging.getLogger("gossip_hvd")
 
-LEAST = 2
-"""Samples that even the slowest rank gets: its speed is measured, and batch norm needs two."""
+AUTO = "auto"
+"""As a speed: it is to be measured."""
+
+POSITIVE = "expected 1 sample or more"
 
 FIRST_WINDOW, WINDOW, WINDOW_SECONDS = 4, 8, 1.0
-"""Batches in the first window; batches and seconds that a later one has at least."""
+"""Batches in a follower's first window; batches and seconds that a later one has at least."""
+
+Measure = Callable[[int], float]
+"""Returns the seconds of a forward and a backward pass with so many samples on this rank alone."""
 
 
 def weigh_by_samples(batch_size: int) -> float:
     """Let every sample count equally although ranks have batches of different sizes.
 
     All ranks must call, before the first step. From then on this rank's gradients are multiplied
-    by its part of the global batch. The loss must be a mean over the batch, and all ranks must
-    take equally many steps. ``BalancedDataLoader`` of PyTorch needs no such call.
+    by its part of the global batch, and the sparse recipe weighs the machines by their samples.
+    The loss must be a mean over the batch, and all ranks must take equally many steps.
+    ``BalancedDataLoader`` of PyTorch needs no such call.
 
     Args:
-        batch_size: the samples in a batch of this rank.
+        batch_size: the samples that this rank has in a step, with all accumulated passes.
 
     Returns:
         The factor: ``size() * batch_size`` divided by the samples of all ranks.
@@ -52,24 +62,29 @@ def weigh_by_samples(batch_size: int) -> float:
         >>> hvd.weigh_by_samples(32 if hvd.rank() == 0 else 16)  # with one rank
         1.0
     """
-    what, current = "weigh_by_samples", session.current()
-    current.keep_nodes(what)
-    run_all_pending()
-    weight = current.sample_weight
-    mine = [int(batch_size) if is_count(batch_size) else repr(batch_size), weight.in_graph]
-    sizes, traced = zip(*gather_values(current.world, mine, what), strict=True)
-    for rank, size in enumerate(sizes):
-        if not is_count(size):
-            raise ConfigError(f"{what}({size}) on rank {rank}: expected 1 sample or more.")
-    value = weight_of(current.world.rank, sizes)
-    if any(traced) and any(gather_values(current.world, value != weight.declared, what)):
+    current = session.current()
+    weight, rank = current.sample_weight, current.data_shard[0]
+    mistake = "" if is_count(batch_size) else f"batch_size={batch_size!r}: {POSITIVE}"
+    mine = {"samples": 0 if mistake else int(batch_size), "traced": weight.in_graph}
+    every = gather_settings(DECLARED, {}, mine, mistake)
+    sizes = [one["samples"] for one in every]
+    if sizes[rank] != batch_size:
         raise ConfigError(
-            f"{what}: a training step has been traced with other weights, and would keep them. "
-            "Call it before the first step."
+            f"{DECLARED}: the running job counts {sizes[rank]} samples for this rank, not "
+            f"{batch_size}. Start this machine with the batch size of the one that it replaces."
         )
-    weight.declared = value
+    position = Position(Division(sum(sizes), tuple(map(Batching, sizes))), rank)
+    value = position.weight(weight.nodes)
+    if any(one["traced"] for one in every):
+        changes = value != weight.constant(traced=False)
+        if any(gather_values(current.world, changes, DECLARED)):
+            raise ConfigError(
+                f"{DECLARED}: a training step has been traced with other weights, and would keep "
+                "them. Call it before the first step."
+            )
+    weight.declared = position
     if len(set(sizes)) > 1:
-        weight.use(what)
+        weight.use(DECLARED)
     return value
 
 
@@ -78,8 +93,169 @@ def is_count(value: object) -> bool:
     return isinstance(value, int | np.integer) and not isinstance(value, bool) and bool(value > 0)
 
 
-class Balance:
-    """The shares of all ranks in every batch of one loader; equal on all ranks.
+def is_speed(value: object) -> bool:
+    """Whether this is a positive, finite number."""
+    return isinstance(value, Real) and not isinstance(value, bool) and 0 < float(value) < math.inf
+
+
+def gather_settings(
+    what: str, common: Mapping[str, object], own: Mapping[str, Any], mistake: str = ""
+) -> list[dict[str, Any]]:
+    """Return every rank's own settings, by data rank; all ranks must call.
+
+    A machine that returns to a running job gets those with which the job has started.
+
+    Args:
+        what: the user's call, for messages.
+        common: settings that must be equal on all ranks, by their names in messages.
+        own: this rank's settings, as plain values.
+        mistake: what is wrong with this rank's arguments; empty if nothing is.
+
+    Raises:
+        ConfigError: on every rank, for a mistake of any rank, or common settings that differ.
+    """
+    run_all_pending()
+    texts = {name: str(value) for name, value in common.items()}
+    every = session.current().gather_for_job(what, [mistake, texts, own], key=str(texts))
+    for rank, (their_mistake, *_) in enumerate(every):
+        if their_mistake:
+            raise ConfigError(f"{what} on rank {rank}: {their_mistake}.")
+    if mistake:
+        raise ConfigError(f"{what}: {mistake}.")
+    for rank, (_, theirs, _) in enumerate(every):
+        for name, first in every[0][1].items():
+            if theirs[name] != first:
+                raise ConfigError(
+                    f"{what}: rank {rank} and rank 0 differ in {name}: rank {rank} has "
+                    f"{theirs[name]}, rank 0 has {first}. {ADVICE}"
+                )
+    return [settings for *_, settings in every]
+
+
+def agree_on_division(
+    what: str,
+    length: int,
+    limit: Batching,
+    *,
+    common: Mapping[str, object],
+    drop_last: bool = False,
+    speed: float | str | None = None,
+    measure: Measure | None = None,
+    lowers_accumulation: bool = False,
+    resumed: Sequence[Sequence[int]] | None = None,
+) -> Division:
+    """Return the division of an epoch among all ranks of the job; all ranks must call.
+
+    Args:
+        what: the user's call, for messages.
+        length: the samples of an epoch.
+        limit: this rank's batch size and accumulation; it never gets more.
+        common: further settings that must be equal on all ranks, by their names in messages.
+        drop_last: whether to leave out a last step that is not full.
+        speed: of this rank, where a rank that declares none has 1; by default ``GOSSIP_HVD_SPEED``.
+            If any rank has ``"auto"``, all ranks measure theirs.
+        measure: times a pass, if the caller can do that.
+        lowers_accumulation: whether the program follows a lower accumulation than its own.
+        resumed: ``Division.ranks`` of the run that this one continues, if this rank knows them.
+            They replace a new measurement, so that every step keeps its samples.
+
+    Raises:
+        ConfigError: on every rank, for arguments that are not valid or do not fit together.
+    """
+    current, speed = session.current(), setting("SPEED", speed)
+    mistake = _mistake_in(limit, speed, can_measure=measure is not None)
+    own = {} if mistake else {"limit": [*map(int, limit)], "resumed": resumed}
+    own["speed"] = float(speed) if is_speed(speed) else None if speed is None else AUTO
+    common = {"the length of the data set": length, "drop_last": bool(drop_last), **common}
+    every = gather_settings(what, common, own, mistake)
+    limits = tuple(Batching(*one["limit"]) for one in every)
+    speeds = [one["speed"] or 1.0 for one in every]
+
+    def balance(speeds: Sequence[float]) -> tuple[Batching, ...]:
+        return balanced(limits, speeds, lowers_accumulation=lowers_accumulation)
+
+    if AUTO not in speeds:
+        ranks = balance(speeds) if any(one["speed"] for one in every) else limits
+    elif earlier := _first_fitting([one["resumed"] for one in every], limits, lowers_accumulation):
+        ranks = earlier
+    else:
+        assert measure is not None
+        ranks = limits
+        for trial in range(2):  # A pass takes no time in proportion to its samples, so try again.
+            ranks = balance(_measured_speeds(f"{what}, trial {trial}", ranks, measure, common))
+    rank = current.data_shard[0]
+    if not _fits(ranks[rank], limit, lowers_accumulation):
+        raise ConfigError(
+            f"{what}: the running job gives this rank {_described(ranks[rank])} in a step, and its "
+            f"own settings allow {_described(limit)}. Start this machine with the batch size and "
+            "accumulation of the one that it replaces."
+        )
+    if len(set(ranks)) > 1 and not current.is_joining:
+        firsts = [ranks[node[0]] for node in current.sample_weight.nodes]
+        machines = "; ".join(f"node {n}: {_described(one)}" for n, one in enumerate(firsts))
+        current.notices.tells(f"in a step, each rank computes on {machines}.")
+    return Division(length, ranks, bool(drop_last))
+
+
+def _mistake_in(limit: Batching, speed: object, *, can_measure: bool) -> str:
+    for name, value in limit._asdict().items():
+        if not is_count(value):
+            return f"{name}={value!r}: expected a whole number, at least 1"
+    if speed == AUTO and not can_measure:
+        return (
+            "the speed 'auto' cannot be measured here, since the length of an epoch must be known "
+            "before the first step. Give the slower machine a number, such as "
+            f"GOSSIP_HVD_SPEED=0.5, or use {LOADER}, which measures while it trains"
+        )
+    if not (speed is None or speed == AUTO or is_speed(speed)):
+        return f"speed={speed!r}: expected a positive number, such as 0.5 for half the speed"
+    return ""
+
+
+def _measured_speeds(
+    what: str, ranks: Sequence[Batching], measure: Measure, common: Mapping[str, object]
+) -> list[float]:
+    """Return each rank's samples a second; the ranks of a node get that of their slowest one."""
+    current = session.current()
+    size = ranks[current.data_shard[0]].batch_size
+    mine = [current.node, 1.0 if current.is_joining else size / measure(size)]
+    with current.patient():  # The slowest machine may take long.
+        every = current.gather_for_job(what, mine, key=str(common))
+    slowest = dict(sorted(every, reverse=True))
+    return [slowest[node] for node, _ in every]
+
+
+def _first_fitting(
+    stored: Sequence[Any], limits: Sequence[Batching], lowers_accumulation: bool
+) -> tuple[Batching, ...]:
+    """Return the first of the ranks' stored divisions that all ranks can follow, or ()."""
+    for candidate in stored:
+        ranks = tuple(Batching(*one) for one in candidate or ())
+        pairs = zip(ranks, limits, strict=False)
+        if len(ranks) == len(limits) and all(_fits(*one, lowers_accumulation) for one in pairs):
+            return ranks
+    return ()
+
+
+def _fits(work: Batching, limit: Batching, lowers_accumulation: bool) -> bool:
+    is_lower = lowers_accumulation and work.accumulation < limit.accumulation
+    return work.batch_size <= limit.batch_size and (
+        is_lower or work.accumulation == limit.accumulation
+    )
+
+
+def _described(work: Batching) -> str:
+    passes = f"{work.accumulation} × " if work.accumulation > 1 else ""
+    return f"{passes}{work.batch_size} samples"
+
+
+class SpeedFollower:
+    """The ranks' shares of every batch of one loader, by speeds that may change; equal on all.
+
+    Ranks measure their speeds over a window of batches and send them when it ends. All ranks read
+    them when the next window ends, so nobody waits for the message. The new shares hold from the
+    first batch that no rank's loader has begun to prefetch, which is the same batch on all ranks.
+    A rank that is lost keeps its share, for the machine that replaces it.
 
     Args:
         current: the running session.
@@ -104,25 +280,33 @@ class Balance:
     ) -> None:
         self._session, self._batch_size, self.caps, self._ahead = current, batch_size, caps, ahead
         self.batches, self.measures = 0, speeds is None and len(caps) > 1
-        self._window_end, self._measured = FIRST_WINDOW, list[float]()
-        self._sent: Handle | None = None
-        self._name = current.operations.next_name("BalancedDataLoader")
-        self.begin_with(speeds or [1.0] * len(caps))
+        self._measured: list[float] = []
+        self.begin_with([(0, speeds or [1.0] * len(caps))])
 
-    def begin_with(self, speeds: Sequence[float]) -> None:
-        """Use these speeds from the next batch on; no loop may be under way."""
+    def begin_with(self, schedule: Sequence[tuple[int, Sequence[float]]]) -> None:
+        """Go on from a ``schedule``; no loop may be under way."""
         # Each has the first batch for which it holds, the speeds, and the shares of a full batch.
-        self._plans = [(0, tuple(speeds), divide(self._batch_size, speeds, self.caps, LEAST))]
+        self._plans = [
+            (self.batches + delay, tuple(speeds), self._divided(speeds))
+            for delay, speeds in schedule
+        ]
+        self._begin_windows()
 
-    @property
-    def speeds(self) -> tuple[float, ...]:
-        """Those by which the newest shares were computed."""
-        return self._plans[-1][1]
+    def schedule(self, batch: int) -> list[tuple[int, Sequence[float]]]:
+        """The speeds that hold from this batch on, each with the batches until it does."""
+        now = max(i for i, plan in enumerate(self._plans) if plan[0] <= batch)
+        return [(max(0, first - batch), [*speeds]) for first, speeds, _ in self._plans[now:]]
 
-    def shares(self, batch: int, total: int) -> tuple[int, ...]:
-        """Every rank's samples in the batch of this number, which has ``total`` samples."""
-        _, speeds, full = next(plan for plan in reversed(self._plans) if plan[0] <= batch)
-        return full if total == self._batch_size else divide(total, speeds, self.caps, LEAST)
+    def ranks(self, batch: int) -> tuple[Batching, ...]:
+        """What each rank computes in the batch of this number, if that is full."""
+        shares = next(shares for first, _, shares in reversed(self._plans) if first <= batch)
+        return tuple(map(Batching, shares))
+
+    def notice_joins(self) -> bool:
+        """Begin a new window if a machine has joined, as that one does; returns whether one has."""
+        if has_joined := self._joins != self._session.joins:
+            self._begin_windows()
+        return has_joined
 
     def complete(self, speed: float | None, place: tuple[int, int]) -> None:
         """Count a batch.
@@ -132,7 +316,7 @@ class Balance:
             place: the epoch, and the samples of it that are done.
         """
         self.batches += 1
-        if not self.measures:
+        if not self.measures or self.notice_joins():
             return
         if speed is not None:
             self._measured.append(speed)
@@ -140,27 +324,42 @@ class Balance:
             return
         self._window_end += max(WINDOW, self._read(self._sent) if self._sent else 0)
         # The median ignores a batch in which the program has saved or evaluated.
-        mine = np.array([statistics.median(self._measured or [math.nan]), *place])
+        median = statistics.median(self._measured or [math.nan])
+        mine = np.array([self._session.data_shard[0], median, *place])
         self._measured.clear()
         operations = self._session.operations
-        self._sent = operations.submit("allgather", self._name, [mine], [(1, len(mine))])
+        name = operations.next_name(LOADER)
+        self._sent = operations.submit("allgather", name, [mine], [(1, len(mine))])
+
+    def _begin_windows(self) -> None:
+        self._window_end, self._joins = self.batches + FIRST_WINDOW, self._session.joins
+        self._sent: Handle | None = None
+        self._measured.clear()
+
+    def _divided(self, speeds: Sequence[float]) -> tuple[int, ...]:
+        return divide(self._batch_size, speeds, self.caps, LEAST)
 
     def _read(self, sent: Handle) -> int:
         """Plan by the speeds of the last window; returns the batches in ``WINDOW_SECONDS``."""
         if not sent.done:  # Some rank is a whole window behind, and may wait for a round.
             run_all_pending()
-        rows = sent.wait()[0].reshape(-1, 3)
-        if len(rows) != len(self.caps) or (rows[:, 1:] != rows[0, 1:]).any():
+        rows = sent.wait()[0].reshape(-1, 4)
+        if (rows[:, 2:] != rows[0, 2:]).any():
             raise ConfigError(
-                f"BalancedDataLoader: the ranks were at different places, as (epoch, sample): "
-                f"{sorted({(int(e), int(s)) for _, e, s in rows})}. All ranks must take the same "
-                "batches, and call set_epoch and load_state_dict alike."
+                f"{LOADER}: the ranks were at different places, as (epoch, sample): "
+                f"{sorted({(int(e), int(s)) for *_, e, s in rows})}. All ranks must take the same "
+                "batches, and call set_epoch and load_state_dict alike. Under gossip.steps, pass "
+                "loader=loader, so that a machine that returns learns the place."
             )
-        speeds = tuple(map(float, rows[:, 0]))
-        if not all(0 < speed < math.inf for speed in speeds):
+        heard = {int(rank): float(speed) for rank, speed, *_ in rows}
+        if not all(map(is_speed, heard.values())):
             return 0
-        shares = divide(self._batch_size, speeds, self.caps, LEAST)
-        if is_worthwhile(self._plans[-1][2], shares, speeds):
+        # A lost rank gets the speed that its share stands for, beside the shares of the others.
+        old = self._plans[-1][2]
+        unit = sum(heard.values()) / max(1, sum(old[rank] for rank in heard))
+        speeds = tuple(heard.get(rank, max(1, share) * unit) for rank, share in enumerate(old))
+        shares = self._divided(speeds)
+        if is_worthwhile(old, shares, speeds):
             while len(self._plans) > 1 and self._plans[1][0] <= self.batches:
                 del self._plans[0]
             self._plans.append((self.batches + self._ahead, speeds, shares))

@@ -81,7 +81,8 @@ TORCH_FOLDERS = {
     ("", "core.model"): "averaging broadcasting buffers checkpoint recalibration resuming saved",
     ("", "core.groups"): "mesh torchrun",
     ("", "core.hooks"): "compiler",
-    ("", "horovod_api"): "balanced basics for_keras",
+    ("", "horovod_api"): "basics for_keras",
+    ("", "core.data"): "balanced",
     ("", "trainers"): "synced_layers",
 }
 """A former folder below ``gossip_hvd.torch`` and today's, with the modules that have moved."""

@@ -57,6 +57,8 @@ class Connector:
         has_sites: whether nodes may span hosts and differ in size.
         shards: by rank, its data shard.
         shard_count: the number of ranks with which the job has started.
+        gathered: by name, the last results of ``Session.gather_for_job``, which new nodes get.
+        inherited: on a new node, the names of those that its program has not asked for yet.
     """
 
     def __init__(self, arrival: Arrival) -> None:
@@ -82,6 +84,8 @@ class Connector:
             self.shards = dict(zip(own, self._application["shards"], strict=True))
             self.shard_count, links.far = job["shards"], job["far"]
             self._learn(job)
+        self.gathered: dict[str, list[Any]] = dict(job["gathered"]) if job else {}
+        self.inherited = set(self.gathered)
         self._answer_of_meeting, links.answer_others = links.answer_others, self._answer
         start_thread("invite", self._invite)
 
@@ -185,6 +189,7 @@ class Connector:
                 for rank in view.order
             ],
             "shards": self.shard_count,
+            "gathered": self.gathered,
             "room": self.membership.room,
             "far": links.far,
             "ranks": self._ranks_per_node,

@@ -29,7 +29,14 @@ from gossip_hvd.engine.state import Saved
 from gossip_hvd.errors import ConfigError, NodeLostError
 from gossip_hvd.failures.sigterm import Terminator
 from gossip_hvd.failures.watch import Watch
-from gossip_hvd.job.agreement import BENEATH, Gatherer, require_agreement, versions
+from gossip_hvd.job.agreement import (
+    BENEATH,
+    Gatherer,
+    digest,
+    gather_values,
+    require_agreement,
+    versions,
+)
 from gossip_hvd.job.context import Commits, MakeContext, ProgramState, Session, T
 from gossip_hvd.job.notices import Notices
 from gossip_hvd.job.reports import Reports
@@ -75,6 +82,38 @@ class LastingSession(Session):
         """The shard stays when nodes are lost, and a new rank takes over a vacant one."""
         connector = self.job.connector
         return connector.shards[self.job.links.rank], connector.shard_count
+
+    @property
+    def is_joining(self) -> bool:
+        """Until the others have taken it in."""
+        return self.job.membership.joining
+
+    @property
+    def joins(self) -> int:
+        """As the program sees it."""
+        return self.job.operations.program_view.joined
+
+    def gather_for_job(self, what: str, mine: object, key: str = "") -> list[Any]:
+        """A vacant data shard keeps its last value, or else gets that of the first rank."""
+        connector, (shard, count) = self.job.connector, self.data_shard
+        name = f"{what} {digest([key.encode()])}"
+        if self.is_joining and (name not in connector.gathered or shard >= count):
+            raise ConfigError(
+                f"this machine cannot join: the running job has no place for it in {what} with "
+                f"these settings. {key} Start it with the same program and data, in place of a "
+                "lost machine, once the others train."
+            )
+        if not (self.is_joining or name in connector.inherited):
+            found = dict(gather_values(self.world, [shard, mine], what))
+            known = connector.gathered.get(name) or [found[min(found)]] * count
+            values = [found.get(one, known[one]) for one in range(count)]
+            connector.gathered = connector.gathered | {name: values}  # Another thread reads it.
+        connector.inherited.discard(name)
+        return connector.gathered[name]
+
+    def gather_anew(self) -> None:
+        """All ranks begin their training function again."""
+        self.job.connector.inherited.clear()
 
     def scale_changes(self, *, summed: bool) -> bool:
         """It depends on the sizes of all sites, and for a sum on the number of nodes."""
@@ -207,6 +246,8 @@ class LastingSession(Session):
         """Count the ranks and nodes of this view from 0, also in this rank's record."""
         self.world.enter(view)
         self.cluster = self.job.cluster(view, renumbered=True)
+        shards = self.job.connector.shards
+        self.sample_weight.nodes = tuple(tuple(shards[r] for r in node) for node in view.nodes)
         activity = self.watch.activity
         activity.rank, activity.size = self._place[0], max(view.ranks) + 1
         activity.node = self.node

@@ -120,6 +120,9 @@ class Session:
     emulated: EmulatedLink | None = None
     own_job: tuple[Any, Any] | None = None
 
+    def __post_init__(self) -> None:
+        self.sample_weight.nodes = self.cluster.nodes
+
     @property
     def node(self) -> int:
         """This rank's node."""
@@ -199,6 +202,27 @@ class Session:
     def data_shard(self) -> tuple[int, int]:
         """This rank's part of the training data, and the number of parts."""
         return self.world.rank, self.world.size
+
+    @property
+    def is_joining(self) -> bool:
+        """Whether this machine has returned to a running job, and does not take part yet."""
+        return False
+
+    @property
+    def joins(self) -> int:
+        """How many nodes have joined the job since it has started."""
+        return 0
+
+    def gather_for_job(self, what: str, mine: object, key: str = "") -> list[Any]:
+        """Return a plain value of every rank, by its number in ``data_shard``; all ranks call.
+
+        A machine that returns to a running job waits for nobody in its first call: it gets what
+        the job has gathered last for the same ``what`` and ``key``.
+        """
+        return gather_values(self.world, mine, what)
+
+    def gather_anew(self) -> None:
+        """From now on ``gather_for_job`` waits for all ranks, also on a machine that returned."""
 
     def scale_changes(self, *, summed: bool) -> bool:
         """Whether the factor for a node's gradient may change while the job runs."""

@@ -1,20 +1,22 @@
 """The factor for this rank's gradients when ranks have batches of different sizes.
 
-It is applied before any average. ``shares.py`` computes the sizes, and ``adapter/speeds.py`` says
-how all ranks change them at the same batch.
+It is applied before any average. ``shares.py`` computes it; the classes here know which micro-batch
+the program is working on. A batch sampler cannot tell, since loaders and trainers prefetch. So a
+``Position`` counts backward passes, unless a loader of ours sets it.
 """
 
 from __future__ import annotations
 
 import weakref
 from collections import Counter
-from collections.abc import Callable
 from typing import Protocol
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.reports import Reports
+from gossip_hvd.job.shares import Division, LossMean, Nodes
 
-LOADER = "BalancedDataLoader"
+LOADER, SAMPLER, DECLARED = "BalancedDataLoader", "a divided batch sampler", "weigh_by_samples"
+"""What a program uses to give ranks different batches, as messages name it."""
 
 
 class Hooked(Protocol):
@@ -24,64 +26,175 @@ class Hooked(Protocol):
         """Add the hooks that are missing."""
 
 
+class Position:
+    """The micro-batch of a division that this rank is working on; it stays until it is replaced.
+
+    Args:
+        division: of the epoch.
+        rank: this rank's number in it.
+        index: of the micro-batch among this rank's in the epoch.
+        loss_mean: over which samples the program's loss is a mean.
+    """
+
+    def __init__(
+        self, division: Division, rank: int, index: int = 0, loss_mean: LossMean = "micro-batch"
+    ) -> None:
+        self.division, self._rank, self._index, self._loss_mean = division, rank, index, loss_mean
+        self._cached: tuple[tuple[int, Nodes], list[float]] | None = None
+
+    def weight(self, nodes: Nodes, optimizer: object = None) -> float:
+        """The factor for the gradients that this optimizer gets now, among these nodes."""
+        division = self.division
+        step, nth_pass = divmod(self.index(optimizer), division.ranks[self._rank].accumulation)
+        step %= division.steps
+        if self._cached is None or self._cached[0] != (step, nodes):
+            self._cached = (step, nodes), division.weights(step, self._rank, nodes, self._loss_mean)
+        return self._cached[1][nth_pass]
+
+    def index(self, optimizer: object) -> int:
+        """The number of the micro-batch."""
+        return self._index
+
+    def backward_ended(self, optimizer: object) -> str:
+        """Note a backward pass; returns a warning if it shows that weights are wrong."""
+        return ""
+
+
+class CountedPosition(Position):
+    """A position that moves on by one micro-batch with each backward pass.
+
+    Each optimizer has its own count, since one backward pass may serve several. A program that
+    makes more passes than it has fetched micro-batches gets the weights of the epoch's first one.
+
+    Attributes:
+        fetched: the number of the first micro-batch that the sampler has not yielded.
+        is_exhausted: whether it yields no more; passes after its last one are not weighed.
+    """
+
+    def __init__(self, division: Division, rank: int, index: int, loss_mean: LossMean) -> None:
+        super().__init__(division, rank, index, loss_mean)
+        self.fetched, self.is_exhausted = index, False
+        self._passes, self._has_lost_count = Counter[object](), False
+
+    def move_to(self, index: int) -> None:
+        """Count from the micro-batch of this number."""
+        self._index, self._has_lost_count = index, False
+        self._passes.clear()
+
+    def weight(self, nodes: Nodes, optimizer: object = None) -> float:
+        """See ``Position.weight``."""
+        return 1.0 if self._is_over(optimizer) else super().weight(nodes, optimizer)
+
+    def index(self, optimizer: object) -> int:
+        """The first micro-batch that has had no backward pass."""
+        counted = min(self._index + self._passes[optimizer], self.fetched - 1)
+        return 0 if self._has_lost_count else counted
+
+    def backward_ended(self, optimizer: object) -> str:
+        """Count the pass."""
+        if self._is_over(optimizer):
+            return ""
+        self._passes[optimizer] += 1
+        if self._has_lost_count or self._index + self._passes[optimizer] <= self.fetched:
+            return ""
+        self._has_lost_count = True
+        if all(map(all, self.division.sizes(self.division.steps - 1))):
+            return ""  # The last step is divided in nearly the same proportions.
+        return (
+            "the program makes several backward passes for one batch, so the batch sampler cannot "
+            "tell which of them belong to an epoch's last step. That step has too few samples for "
+            "all ranks, and some of its samples count twice. Pass drop_last=True, or use "
+            f"{LOADER}."
+        )
+
+    def _is_over(self, optimizer: object) -> bool:
+        is_past_the_end = self._index + self._passes[optimizer] >= self.fetched
+        return self.is_exhausted and is_past_the_end and not self._has_lost_count
+
+
 class SampleWeight:
     """What every optimizer of this rank multiplies its own gradients by, before any averaging.
 
     Attributes:
-        declared: by ``weigh_by_samples``; it holds outside the loops over balanced loaders.
+        nodes: the data ranks of each node that takes part now; the session sets it.
+        declared: by ``weigh_by_samples``; it holds outside the loops over divided data.
         user: what the program has called so that the weight may be other than 1; else empty.
+        is_uneven: whether ranks may have different shares of a full step.
+        accumulation_differs: whether a sampler has planned different numbers of passes for them.
         in_graph: whether a traced graph has the declared weight as a constant.
         hooked: those that must hear when it is first used.
-        synchronize: called when a backward pass has ended, before any wait.
+        synchronize: whether a backward pass is to wait for the GPU when it ends, so that its work
+            does not count as a wait for other ranks.
     """
 
     def __init__(self) -> None:
-        self.declared, self.user, self.in_graph = 1.0, "", False
+        self.nodes: Nodes = ()
+        self.declared: Position | None = None
+        self.user = ""
+        self.is_uneven = self.accumulation_differs = self.in_graph = self.synchronize = False
         self.hooked: weakref.WeakSet[Hooked] = weakref.WeakSet()
-        self.synchronize: Callable[[], None] = lambda: None
-        self._weights: dict[object, float] = {}  # of each loop's current batch; the newest last
+        self._positions: dict[object, Position] = {}  # of each loop; the newest last
         self._taken: Counter[object] = Counter()  # batches of each loop since the last backward
 
     @property
-    def value(self) -> float:
-        """The factor for gradients that are computed now."""
-        return next(reversed(self._weights.values()), self.declared)
+    def position(self) -> Position | None:
+        """That of the gradients which are computed now; None if nothing is known of the batches."""
+        return next(reversed(self._positions.values()), self.declared)
+
+    def value(self, optimizer: object = None) -> float:
+        """The factor for the gradients that this optimizer gets now."""
+        position = self.position
+        return 1.0 if position is None else position.weight(self.nodes, optimizer)
+
+    def node_samples(self) -> tuple[int, ...]:
+        """The samples of each node in a full step; empty if they are not known."""
+        if (position := self.position) is None:
+            return ()
+        shares = position.division.shares
+        return tuple(sum(shares[rank] for rank in node) for node in self.nodes)
 
     def constant(self, *, traced: bool) -> float:
         """The factor for a framework that does not say which batch a gradient belongs to."""
-        if self.user == LOADER:
+        if self.user in (LOADER, SAMPLER):
             raise ConfigError(
-                f"{LOADER} cannot weigh the gradients of Keras or TensorFlow. Give each rank a "
+                f"{self.user} cannot weigh the gradients of Keras or TensorFlow. Give each rank a "
                 "batch size of its own, and call hvd.weigh_by_samples(batch_size)."
             )
         self.in_graph |= traced
-        return self.declared
+        return 1.0 if self.declared is None else self.declared.weight(self.nodes)
 
-    def use(self, user: str) -> None:
+    def use(self, user: str, *, is_uneven: bool = True) -> None:
         """From now on it may be other than 1."""
-        self.user = LOADER if self.user == LOADER else user
+        self.user = self.user if self.user in (LOADER, SAMPLER) else user
+        self.is_uneven |= is_uneven
         for one in list(self.hooked):
             one.hook_new()
 
-    def begin_batch(self, loop: object, weight: float) -> None:
-        """The program has taken a batch of this weight in a loop over a loader."""
-        self._weights.pop(loop, None)
-        self._weights[loop] = weight
+    def move(self, loop: object, position: Position) -> None:
+        """Let this position of a loop over divided data decide the weight."""
+        self._positions.pop(loop, None)
+        self._positions[loop] = position
+
+    def begin_batch(self, loop: object, position: Position) -> None:
+        """The program has taken the batch at this position from a loader."""
+        self.move(loop, position)
         self._taken[loop] += 1
 
     def end_loop(self, loop: object) -> bool:
         """The loop is over; returns whether its last batch has had a backward pass."""
-        self._weights.pop(loop, None)
+        self._positions.pop(loop, None)
         return not self._taken.pop(loop, 0)
 
-    def backward_ended(self, reports: Reports | None) -> None:
-        """A backward pass has used the weight."""
-        if reports is not None and self.user and (taken := self._taken.total()) > 1:
-            reports.warn(
-                LOADER,
+    def backward_ended(self, optimizer: object, reports: Reports | None) -> None:
+        """A backward pass has given this optimizer its gradients."""
+        position, taken = self.position, self._taken.total()
+        warning = position.backward_ended(optimizer) if position else ""
+        if taken > 1:
+            warning = (
                 f"{taken} batches of a {LOADER} were taken before one backward pass, which has the "
                 "weight of the last. That is wrong for the others, if you train on them: take one "
-                "batch at a time, and let num_workers prefetch.",
+                "batch at a time, and let num_workers prefetch."
             )
+        if warning and self.user and reports is not None:
+            reports.warn("sample weights", warning)
         self._taken.clear()
-        self.synchronize()

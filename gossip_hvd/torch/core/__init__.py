@@ -1,6 +1,7 @@
 """What Horovod's interface, ``ddp`` and the trainers share. Each folder imports only later ones.
 
 - ``model/`` works on a whole model across ranks: merging, broadcasts, checkpoints and resuming.
+- ``data/`` divides each step's samples among ranks that differ in batch size or speed.
 - ``groups/`` makes the process groups of ``torch.distributed``.
 - ``step/`` is the path of a training step; begin with ``step/events.py``.
 - ``checks/`` warns of mistakes in a training script, and changes no result.

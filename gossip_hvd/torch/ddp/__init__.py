@@ -4,14 +4,16 @@ See docs/from-ddp.md.
 """
 
 from gossip_hvd.adapter.observing import observe
+from gossip_hvd.adapter.speeds import weigh_by_samples
 from gossip_hvd.job.session import end_of_iteration, on_terminate, shutdown
 from gossip_hvd.torch.core.model.recalibration import recalibrate_batch_norm
 from gossip_hvd.torch.ddp.attaching import Attached, attach
 from gossip_hvd.torch.ddp.job import init, node_mesh, rank, size
-from gossip_hvd.torch.ddp.samplers import DistributedSampler, endless
+from gossip_hvd.torch.ddp.samplers import BalancedDataLoader, DistributedSampler, endless
 
 __all__ = [
     "Attached",
+    "BalancedDataLoader",
     "DistributedSampler",
     "attach",
     "end_of_iteration",
@@ -24,4 +26,5 @@ __all__ = [
     "recalibrate_batch_norm",
     "shutdown",
     "size",
+    "weigh_by_samples",
 ]

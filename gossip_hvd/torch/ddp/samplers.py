@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import copy
 import itertools
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Sized
+from typing import Any, cast
 
 from torch.utils import data
 
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.torch.core.data import balanced
+from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler
 from gossip_hvd.torch.ddp.job import rank, size
 
 
@@ -20,8 +23,54 @@ class DistributedSampler(data.DistributedSampler):  # type: ignore[type-arg]
         options: ``shuffle``, ``seed`` and ``drop_last``.
     """
 
+    _batches: DividedBatchSampler | None = None
+
     def __init__(self, dataset: Any, **options: Any) -> None:
         super().__init__(dataset, num_replicas=size(), rank=rank(), **options)
+
+    def batches(
+        self, batch_size: int, *, accumulation: int = 1, speed: float | None = None
+    ) -> DividedBatchSampler:
+        """Return a ``batch_sampler`` for machines that differ; all ranks must call.
+
+        The machines may differ in each argument. All take equally many optimizer steps, every
+        sample counts once in an epoch, and gradients are weighted by their samples, so the loss
+        must be a mean over the batch. Call ``set_epoch`` on this sampler or on the result.
+
+        Args:
+            batch_size: the most samples of one forward pass on this rank.
+            accumulation: how many batches this rank takes for one optimizer step. Divide the loss
+                by it.
+            speed: of this rank, where one that declares none has 1; by default
+                ``GOSSIP_HVD_SPEED``. Slower ranks get smaller batches.
+
+        Raises:
+            ConfigError: on every rank, if their data or the options of their samplers differ.
+        """
+        options = {"shuffle": self.shuffle, "seed": self.seed, "drop_last": self.drop_last}
+        self._batches = DividedBatchSampler(
+            len(cast(Sized, self.dataset)),
+            batch_size,
+            accumulation=accumulation,
+            speed=speed,
+            **cast(Any, options),
+        )
+        self._batches.set_epoch(self.epoch)
+        return self._batches
+
+    def set_epoch(self, epoch: int) -> None:
+        """Say which epoch the next loop yields, also that over the latest ``batches``."""
+        super().set_epoch(epoch)
+        if self._batches is not None:
+            self._batches.set_epoch(epoch)
+
+
+class BalancedDataLoader(balanced.BalancedDataLoader):
+    """``hvd.BalancedDataLoader``, which calls ``init`` if nobody has; all ranks must create it."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        rank()
+        super().__init__(*arguments, **options)
 
 
 def endless(sampler: data.DistributedSampler[Any], skip: int = 0) -> Iterator[int]:
@@ -31,6 +80,8 @@ def endless(sampler: data.DistributedSampler[Any], skip: int = 0) -> Iterator[in
         sampler: a ``DistributedSampler``; it stays unchanged.
         skip: how many samples of this rank to leave out, such as ``steps.start * batch_size``.
     """
+    if isinstance(cast(object, sampler), DividedBatchSampler):
+        raise ConfigError("endless counts samples. For a batch sampler, call its endless(step).")
     sampler = copy.copy(sampler)
     first, offset = divmod(skip, len(sampler))
     for epoch in itertools.count(first):

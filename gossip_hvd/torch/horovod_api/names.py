@@ -10,7 +10,7 @@ from gossip_hvd.errors import (
     OperationError as OperationError,
 )
 from gossip_hvd.torch.core.model.averaging import average_parameters as average_parameters
-from gossip_hvd.torch.horovod_api.balanced import BalancedDataLoader as BalancedDataLoader
+from gossip_hvd.torch.core.data.balanced import BalancedDataLoader as BalancedDataLoader
 from gossip_hvd.torch.core.model.checkpoint import (
     Restored as Restored,
     restore as restore,

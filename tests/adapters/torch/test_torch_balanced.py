@@ -1,8 +1,9 @@
-"""``BalancedDataLoader`` on real ranks: gradients, samples, measured speeds, resuming, mistakes."""
+"""Divided batches on real ranks: gradients, samples, measured speeds, resuming, mistakes."""
 
 from __future__ import annotations
 
 import itertools
+import os
 import tempfile
 import threading
 import time
@@ -14,12 +15,14 @@ import torch
 from academic import mlp, sgd
 from rank import Rank
 from ranks import Job, on_ranks
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 from warned import warned
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.failures import waits
-from gossip_hvd.torch.horovod_api import balanced
+from gossip_hvd.torch import ddp
+from gossip_hvd.torch.core.data import balanced
+from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler
 
 JOBS = [Job(2), Job(2, "world"), Job(3, "node", 2)]
 
@@ -226,7 +229,7 @@ def test_mistakes_are_named_on_every_rank(me: Rank) -> None:
     ):
         with pytest.raises(hvd.ConfigError, match=message):
             hvd.BalancedDataLoader(range(9), **{"batch_size": 4, **arguments})
-    with pytest.raises(hvd.ConfigError, match=r"weigh_by_samples\(0\) on rank 0"):
+    with pytest.raises(hvd.ConfigError, match="weigh_by_samples on rank 0: batch_size=0"):
         hvd.weigh_by_samples(me.rank)
     loader = hvd.BalancedDataLoader(dataset(80), 4)
     with pytest.raises(hvd.ConfigError, match="another loader"):
@@ -243,3 +246,79 @@ def test_mistakes_are_named_on_every_rank(me: Rank) -> None:
     loader.set_epoch(me.rank)
     with pytest.raises(hvd.ConfigError, match="different places"):
         list(loader)
+
+
+def assert_divided_batches_train_as_one(me: Rank, batches, data, steps: int, workers: int) -> None:
+    """Train with accumulation and prefetching; compare with one rank that has all rows."""
+    model, passes, rows = mlp(), batches.accumulation, []
+    how = {"method": "allreduce", "backward_passes_per_step": passes}
+    optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters(), **how)
+    loader = iter(DataLoader(data, batch_sampler=batches, num_workers=workers))
+    for _ in range(steps):
+        fetched = list(itertools.islice(loader, passes))  # As Hugging Face's trainer does.
+        for x, y, _ in fetched:
+            ((model(x) - y).square().mean() / passes).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        rows.append([i for *_, indices in fetched for i in indices.tolist()])
+    assert next(loader, None) is None
+    unique = [sorted(set(step)) for step in undivided(me, rows)]
+    assert sum(map(len, unique)) == len({i for step in unique for i in step})
+    alone = mlp()
+    train(alone, sgd(alone), (data[step] for step in unique))
+    torch.testing.assert_close(flat(model), flat(alone), rtol=1e-10, atol=1e-12)
+
+
+@on_ranks([Job(2), Job(3, "node", 2)])
+def test_a_batch_sampler_weighs_ranks_that_differ_in_batch_size_and_accumulation(me: Rank) -> None:
+    """With batches of one, the last step has empty passes; the third run begins at a step."""
+    for length, size, first in ((53, 3 + 2 * me.rank, 0), (8, 1, 0), (53, 3 + 2 * me.rank, 1)):
+        data = dataset(length)
+        batches = ddp.DistributedSampler(data).batches(size, accumulation=2 - me.rank % 2)
+        batches.begin_at(batches.steps + first)
+        assert (batches.epoch, len(batches)) == (1, batches.steps * batches.accumulation)
+        assert_divided_batches_train_as_one(me, batches, data, batches.steps - first, me.rank % 2)
+
+
+@on_ranks([Job(2)])
+def test_a_batch_sampler_follows_declared_measured_and_stored_speeds(me: Rank) -> None:
+    with mock.patch.dict(os.environ, {"GOSSIP_HVD_SPEED": "1/3" if me.rank else ""}):
+        batches = ddp.DistributedSampler(range(160)).batches(12)
+        assert hvd.BalancedDataLoader(range(160), 16).shares == (12, 4)
+    assert (batches.batch_size, len(batches)) == ((12, 4)[me.rank], 10)
+    how = {"accumulation": 8, "lowers_accumulation": True, "speed": "auto" if me.rank else None}
+    measured = DividedBatchSampler(100, 1, measure=lambda size: size * (1 + 3 * me.rank), **how)
+    assert measured.division.ranks == ((1, 8), (1, 2))
+    stored = None if me.rank else [[1, 8], [1, 3]]  # The other machine has a new disk.
+    resumed = DividedBatchSampler(100, 1, measure=float, resumed=stored, **how)
+    assert resumed.accumulation == (8, 3)[me.rank]
+
+
+@on_ranks([Job(2)])
+def test_a_batch_sampler_gives_a_random_sampler_one_order_on_all_ranks(me: Rank) -> None:
+    torch.manual_seed(me.rank)
+    before, batches = torch.get_rng_state(), DividedBatchSampler(RandomSampler(range(30)), 4)
+    endless = batches.endless(3)
+    epochs = [[next(endless) for _ in range(count)] for count in (1, 4, 4)]
+    second, third = ([i for step in undivided(me, one) for i in step] for one in epochs[1:])
+    assert sorted(second) == sorted(third) == list(range(30))
+    assert second != third
+    assert epochs[0] == list(batches)[3:]
+    assert torch.equal(before, torch.get_rng_state())
+    for arguments, message in (
+        ({"source": 30 + me.rank}, "differ in the length of the data set"),
+        ({"seed": me.rank}, "differ in the order of samples"),
+        ({"accumulation": me.rank}, "on rank 0: accumulation=0"),
+        ({"speed": "auto"}, "GOSSIP_HVD_SPEED=0.5"),
+    ):
+        with pytest.raises(hvd.ConfigError, match=message):
+            DividedBatchSampler(**{"source": 30, "batch_size": 4, **arguments})
+
+
+@on_ranks([Job(2)])
+def test_a_batch_sampler_says_if_it_cannot_count_the_passes(me: Rank) -> None:
+    data, model = dataset(5), mlp()
+    optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters())
+    with warned(me, "several backward passes for one batch"):
+        for batch in DataLoader(data, batch_sampler=DividedBatchSampler(5, 1)):
+            train(model, optimizer, [batch, batch])

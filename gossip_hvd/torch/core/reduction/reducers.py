@@ -76,15 +76,22 @@ class Reducers:
 
     def scale(self) -> float:
         """What this rank's gradients are multiplied by now; see ``Model.gradient_scale``."""
-        return (self._fixed or self._of_node()) * self.weight.value
+        return (self._fixed or self._of_node()) * (
+            self.weight.value(self.prefix) if self._weighs else 1.0
+        )
 
     def scales(self) -> bool:
         """Whether that may be other than 1."""
-        return self._fixed != 1.0 or bool(self.weight.user)
+        return self._fixed != 1.0 or self._weighs
+
+    @property
+    def _weighs(self) -> bool:
+        """A sharded model with equal batches counts the ranks of a short last step equally."""
+        return self.weight.is_uneven if self.sharded else bool(self.weight.user)
 
     def refuse_weights(self) -> None:
         """Raise ConfigError if ranks have weights of their own, which FSDP would not respect."""
-        if self.sharded and self.weight.user:
+        if self.sharded and self._weighs:
             raise ConfigError(
                 f"{self.weight.user} does not work with a sharded model, whose gradients PyTorch "
                 "averages before they can be weighted. Give all ranks batches of one size."
@@ -92,7 +99,9 @@ class Reducers:
 
     def backward_ended(self) -> None:
         """This rank has computed its gradients."""
-        self.weight.backward_ended(self._session.reports)
+        self.weight.backward_ended(self.prefix, self._session.reports)
+        if self.weight.synchronize and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            torch.cuda.current_stream().synchronize()
 
     def awaited(self, what: str) -> Facts:
         """Describe a wait of this rank for the others."""

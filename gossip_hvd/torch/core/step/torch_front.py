@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -85,11 +86,12 @@ class TorchGossip(Trained):
         copies = WeightCopies(wrapped, method, weight_copies)
         method = method.fitted(kind).with_momentum(0.0 if copies.keys else wrapped.momentum)
         # All ranks agree on it.
+        planned = current.sample_weight.accumulation_differs  # Then all take equally many steps.
         facts = {
             "method": method,
             "engine options": options,
             "optimizer": kind,
-            "reduction": reduction,
+            "reduction": replace(reduction, backward_passes_per_step=1) if planned else reduction,
             **compared(named, segments),
             "weight_copies": copies.keys,
         }

@@ -1,30 +1,34 @@
-"""``BalancedDataLoader``: a batch sampler that gives slower ranks fewer samples, and its loader.
+"""``BalancedDataLoader``: a fixed global batch, divided among ranks by speeds that it measures.
 
-The sampler runs ahead of the program when workers prefetch. So it is the loader that says which
-batch the program has, and with it the weight of the gradients.
+Its batch sampler runs ahead of the program when workers prefetch. So it is the loader that says
+which batch the program has, and with it the weight of the gradients.
 """
 
 from __future__ import annotations
 
-import itertools
 import math
 import time
 from collections.abc import Iterator, Mapping, Sized
-from numbers import Real
 from typing import Any, cast
 
-import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
-from gossip_hvd.adapter.registry import run_all_pending
-from gossip_hvd.adapter.speeds import LEAST, Balance, is_count
+from gossip_hvd.adapter.speeds import (
+    AUTO,
+    POSITIVE,
+    SpeedFollower,
+    gather_settings,
+    is_count,
+    is_speed,
+)
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.failures.waits import seconds_waited
 from gossip_hvd.job import session
-from gossip_hvd.job.agreement import gather_values, require_agreement
-from gossip_hvd.job.sample_weight import LOADER
-from gossip_hvd.job.shares import weight_of
+from gossip_hvd.job.sample_weight import LOADER, Position
+from gossip_hvd.job.shares import Division
+from gossip_hvd.settings import setting
+from gossip_hvd.torch.core.data.batch_sampler import epoch_order, rows_of
 
 
 class BalancedBatchSampler:
@@ -36,45 +40,38 @@ class BalancedBatchSampler:
         first: the number of this loop's first batch; None unless the loader is starting a loop.
     """
 
-    balance: Balance
+    follower: SpeedFollower
 
     def __init__(self, length: int, batch_size: int, shuffle: bool, drop_last: bool, seed: int):
         self.length, self.batch_size, self.drop_last = length, batch_size, drop_last
-        self.shuffle, self.seed, self.rank = shuffle, seed, session.current().world.rank
+        self.shuffle, self.seed, self.rank = shuffle, seed, session.current().data_shard[0]
         self.epoch = self.start = 0
         self.first: int | None = None
 
     def __len__(self) -> int:
         """The number of batches in a whole epoch."""
-        return len(self.starts(0))
+        return self.division(self.follower.batches, 0).steps
 
-    def starts(self, start: int) -> range:
-        """Where each global batch begins in the epoch's order."""
-        return range(start, self.length - (self.batch_size - 1) * self.drop_last, self.batch_size)
-
-    def shares(self, number: int, begin: int) -> tuple[int, ...]:
-        """Every rank's samples in the batch of this number, which begins there."""
-        return self.balance.shares(number, min(self.batch_size, self.length - begin))
+    def division(self, number: int, start: int) -> Division:
+        """How the epoch from ``start`` on is divided, by the shares of the batch of this number."""
+        ranks = self.follower.ranks(number)
+        return Division(self.length - start, ranks, self.drop_last, borrows=False)
 
     def __iter__(self) -> Iterator[list[int]]:
         """The batches of the loop that the loader is starting."""
         if self.first is None:
             raise ConfigError(
                 f"the batch sampler of a {LOADER} was put into another loader, which weighs no "
-                f"gradients. Iterate over the {LOADER} itself; let no trainer rebuild it."
+                f"gradients. Iterate over the {LOADER} itself. With a trainer, keep its own loader "
+                "and set GOSSIP_HVD_SPEED."
             )
-        return self._batches(self.epoch, enumerate(self.starts(self.start), self.first))
+        return self._batches(self.epoch, self.start, self.first)
 
-    def _batches(self, epoch: int, batches: Iterator[tuple[int, int]]) -> Iterator[list[int]]:
-        order = np.arange(self.length)
-        if self.shuffle:  # NumPy keeps the stream of this generator in all versions.
-            np.random.RandomState([self.seed % 2**32, epoch]).shuffle(order)
-        for number, begin in batches:
-            shares = self.shares(number, begin)
-            cuts = list(itertools.accumulate(shares, initial=begin))
-            mine = order[cuts[self.rank] : cuts[self.rank + 1]]
-            # A rank without a share takes the step too: with another rank's sample, and weight 0.
-            yield mine.tolist() or [int(order[begin])] * min(LEAST, self.balance.caps[self.rank])
+    def _batches(self, epoch: int, start: int, first: int) -> Iterator[list[int]]:
+        order = epoch_order(self.length, self.shuffle, self.seed, epoch)[start:]
+        cap = self.follower.caps[self.rank]
+        for step in range(self.division(first, start).steps):
+            yield from rows_of(order, self.division(first + step, start), step, self.rank, cap)
 
 
 class BalancedDataLoader(DataLoader[Any]):
@@ -89,8 +86,9 @@ class BalancedDataLoader(DataLoader[Any]):
         dataset: the whole data set, equal on all ranks, with a length and indices.
         batch_size: the samples of all ranks together in one batch.
         shuffle: whether each epoch has another order.
-        speed: this rank's speed, in any unit that all ranks use. By default it is measured while
-            the program runs, without the time in which the rank waits for others.
+        speed: this rank's speed, in any unit that all ranks use. By default it is
+            ``GOSSIP_HVD_SPEED`` if a machine has set that. Otherwise it is measured while the
+            program runs, without the time in which the rank waits for others.
         max_batch_size: the most samples that fit into this rank's memory.
         drop_last: whether to leave out a last global batch that is not full.
         seed: of the order of samples; equal on all ranks.
@@ -124,30 +122,26 @@ class BalancedDataLoader(DataLoader[Any]):
         **options: Any,
     ) -> None:
         current = self._session = session.current()
-        current.keep_nodes(LOADER)
         if isinstance(dataset, IterableDataset) or not isinstance(dataset, Sized):
             raise ConfigError(f"{LOADER} needs a data set with a length and indices.")
         if {"sampler", "batch_sampler"} & options.keys() or not options.get("in_order", True):
             raise ConfigError(f"{LOADER} orders the samples itself: no sampler, no in_order=False.")
         common = len(dataset), batch_size, bool(shuffle), bool(drop_last), seed
         names = "the length of the data set", "batch_size", "shuffle", "drop_last", "seed"
-        run_all_pending()
-        require_agreement(current.world, LOADER, dict(zip(names, common, strict=True)))
-        if not is_count(batch_size):
-            raise ConfigError(f"{LOADER}: batch_size={batch_size!r}: expected 1 sample or more.")
-        sampler = self._sampler = BalancedBatchSampler(len(dataset), int(batch_size), *common[2:])
+        sampler = self._sampler = BalancedBatchSampler(*common)
         # With the global generator a resumed loop would draw one number more than the first run.
         self._generator = torch.Generator()
         options["generator"] = options.get("generator") or self._generator
         super().__init__(dataset, batch_sampler=cast(Any, sampler), **options)
         ahead = self.num_workers * (self.prefetch_factor or 0)
-        sampler.balance = _balance(sampler.batch_size, speed, max_batch_size, ahead)
-        self.shares, self.weight = sampler.shares(0, 0) if len(dataset) else (), 1.0
+        settings = dict(zip(names, common, strict=True))
+        sampler.follower = _agree_on_follower(settings, speed, max_batch_size, ahead)
+        self.shares, self.weight = _shares(sampler.division(0, 0), 0) if len(dataset) else (), 1.0
+        self._holds_batch = False  # whether the program has one that the follower has not counted
         self._done, self._begun = 0, False  # samples handed out; whether a batch is complete
         self._loop = object()  # identifies the newest one
-        if sampler.balance.measures:
-            current.sample_weight.synchronize = _wait_for_gpu
-        if current.world.size > 1:
+        current.sample_weight.synchronize |= sampler.follower.measures
+        if current.data_shard[1] > 1:
             current.sample_weight.use(LOADER)
 
     @property
@@ -164,7 +158,9 @@ class BalancedDataLoader(DataLoader[Any]):
         """The position after the program's current batch; equal on all ranks."""
         sampler = self._sampler
         position = {"epoch": sampler.epoch, "samples": self._done}
-        return {**position, "speeds": list(sampler.balance.speeds), **self._order}
+        schedule = sampler.follower.schedule(sampler.follower.batches + self._holds_batch)
+        changes = [[delay, speeds] for delay, speeds in schedule]
+        return {**position, "speeds": changes[-1][1], "changes": changes, **self._order}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Let the next loop go on from a ``state_dict``, also with other ranks or batch sizes.
@@ -174,14 +170,15 @@ class BalancedDataLoader(DataLoader[Any]):
         """
         try:
             epoch, done, speeds = int(state["epoch"]), int(state["samples"]), list(state["speeds"])
+            changes = [(int(delay), [*one]) for delay, one in state.get("changes", [(0, speeds)])]
             order = {name: state[name] for name in self._order}
         except (KeyError, TypeError, ValueError):
             raise CheckpointError(f"this is not the state_dict of a {LOADER}.") from None
         if order != self._order:
             raise CheckpointError(f"{LOADER}: the state is for {order}, not for {self._order}.")
         self._move_to(epoch, done)
-        if self._sampler.balance.measures and len(speeds) == self._session.world.size:
-            self._sampler.balance.begin_with(speeds)
+        if self._sampler.follower.measures and len(speeds) == self._session.data_shard[1]:
+            self._sampler.follower.begin_with(changes)
 
     @property
     def _order(self) -> dict[str, int]:
@@ -192,27 +189,31 @@ class BalancedDataLoader(DataLoader[Any]):
         self._session.sample_weight.end_loop(self._loop)
         self._sampler.epoch, self._sampler.start = epoch, done
         self._done, self._begun, self._loop = done, False, object()
+        self._holds_batch = False
 
     def __iter__(self) -> Any:
         """Yield this rank's part of each batch of an epoch."""
-        sampler, balance, weight = self._sampler, self._sampler.balance, self._session.sample_weight
+        sampler, weight = self._sampler, self._session.sample_weight
         self._end(self._loop)
         if self._begun:  # The last loop was left early.
             self._move_to(sampler.epoch + 1, 0)
         loop = self._loop = object()
         self._generator.manual_seed(hash((sampler.seed, sampler.epoch, sampler.rank)))
-        sampler.first, starts = balance.batches, sampler.starts(sampler.start)
+        follower, start = sampler.follower, sampler.start
+        sampler.first = follower.batches
         try:
             batches = super().__iter__()
         finally:
             sampler.first = None
         since = math.inf  # The first batch is not measured: it waits for the workers to start.
         try:
-            for batch, begin in zip(batches, starts, strict=True):
-                self.shares = sampler.shares(balance.batches, begin)
-                self.weight = weight_of(sampler.rank, self.shares)
-                self._done = begin + sum(self.shares)
-                weight.begin_batch(loop, self.weight)
+            for step, batch in enumerate(batches):
+                follower.notice_joins()
+                division = sampler.division(follower.batches, start)
+                position = Position(division, sampler.rank, step)
+                self.shares, self.weight = _shares(division, step), position.weight(weight.nodes)
+                self._done, self._holds_batch = start + division.span(step).stop, True
+                weight.begin_batch(loop, position)
                 yield batch
                 if loop is not self._loop:
                     raise ConfigError(
@@ -222,44 +223,58 @@ class BalancedDataLoader(DataLoader[Any]):
                 now, self._begun = time.monotonic() - seconds_waited(), True
                 usual = now > since and sum(self.shares) == sampler.batch_size
                 speed = max(1, self.shares[sampler.rank]) / (now - since) if usual else None
-                balance.complete(speed, (sampler.epoch, self._done))
-                since = now
+                follower.complete(speed, (sampler.epoch, self._done))
+                since, self._holds_batch = now, False
         finally:
             self._end(loop)
         self._move_to(sampler.epoch + 1, 0)
 
+    def endless(self) -> Iterator[Any]:
+        """Yield this rank's batches epoch after epoch, for a loop that counts steps."""
+        while len(self):
+            yield from self
+
     def _end(self, loop: object) -> None:
         """A loop is over; one that has only looked at its first batch has not begun the epoch."""
         trained = self._session.sample_weight.end_loop(loop)
+        self._holds_batch &= loop is not self._loop
         if loop is self._loop and self._done > self._sampler.start:
             self._begun |= trained
             self._done = self._done if self._begun else self._sampler.start
 
 
-def _balance(batch_size: int, speed: Any, cap: Any, ahead: int) -> Balance:
-    """The balance by what all ranks say of themselves; all must call, and all raise an error."""
-    current, mistake = session.current(), ""
-    if not (speed is None or (isinstance(speed, Real) and 0 < float(speed) < math.inf)):
+def _shares(division: Division, step: int) -> tuple[int, ...]:
+    return tuple(size for (size,) in division.sizes(step))
+
+
+def _agree_on_follower(common: dict[str, Any], speed: Any, cap: Any, ahead: int) -> SpeedFollower:
+    """Gather what all ranks say of themselves; all must call, and all raise an error."""
+    current, batch_size, mistake = session.current(), common["batch_size"], ""
+    if not (speed is None or is_speed(speed)):
         mistake = f"speed={speed!r}: expected a positive number, or None to measure it"
-    if not (cap is None or is_count(cap)):
-        mistake = f"max_batch_size={cap!r}: expected 1 sample or more"
-    mine = [mistake] if mistake else ["", speed and float(speed), int(cap or batch_size), ahead]
-    every = gather_values(current.world, mine, LOADER)
-    for rank, (mistake, *_) in enumerate(every):
-        if mistake:
-            raise ConfigError(f"{LOADER} on rank {rank}: {mistake}.")
-    _, speeds, caps, aheads = zip(*every, strict=True)
+    for name, value in (("max_batch_size", 1 if cap is None else cap), ("batch_size", batch_size)):
+        mistake = mistake if is_count(value) else f"{name}={value!r}: {POSITIVE}"
+    own: dict[str, Any] = {"ahead": ahead, "variable": setting("SPEED")}
+    if not mistake:
+        own |= {"speed": speed and float(speed), "cap": int(cap or batch_size)}
+    every = gather_settings(LOADER, common, own, mistake)
+    speeds, variables, caps = ([one[key] for one in every] for key in ("speed", "variable", "cap"))
     if None in speeds and any(speeds):
         raise ConfigError(f"{LOADER}: rank {speeds.index(None)} has no speed; give all or none.")
+    if None in speeds and any(variables) and AUTO not in variables:
+        speeds = [one or 1.0 for one in variables]
     if sum(caps) < batch_size:
         raise ConfigError(
             f"{LOADER}: batch_size={batch_size} is that of all ranks together, and their "
             f"max_batch_size add up to {sum(caps)}. Accumulate several smaller batches."
         )
-    return Balance(current, batch_size, caps, None if None in speeds else speeds, max(aheads))
-
-
-def _wait_for_gpu() -> None:
-    """Wait for this rank's GPU, or its work would count as a wait for other ranks."""
-    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        torch.cuda.current_stream().synchronize()
+    planned = every[current.data_shard[0]]
+    if planned["cap"] > own["cap"] or planned["ahead"] < ahead:
+        raise ConfigError(
+            f"{LOADER}: this machine has a smaller max_batch_size or more workers than the running "
+            "job has planned for. Start it with the settings of the machine that it replaces."
+        )
+    furthest = max(one["ahead"] for one in every)
+    return SpeedFollower(
+        current, int(batch_size), caps, None if None in speeds else speeds, furthest
+    )

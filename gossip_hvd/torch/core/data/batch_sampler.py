@@ -1,0 +1,189 @@
+"""A batch sampler for ranks that differ in batch size, accumulation or speed, in any loader."""
+
+from __future__ import annotations
+
+import itertools
+import weakref
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from gossip_hvd.adapter.speeds import Measure, agree_on_division
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.job import session
+from gossip_hvd.job.agreement import digest
+from gossip_hvd.job.sample_weight import SAMPLER, CountedPosition
+from gossip_hvd.job.shares import LEAST, Batching, Division, LossMean
+
+Order = NDArray[np.int64]
+"""The indices of an epoch's samples, in the order in which all ranks together read them."""
+
+
+def epoch_order(source: int | Iterable[int], shuffle: bool, seed: int, epoch: int) -> Order:
+    """Return the order of an epoch, which depends on these arguments only.
+
+    Args:
+        source: the number of samples, or a sampler that yields the indices of all ranks.
+        shuffle: whether a number of samples is shuffled; a sampler has its own order.
+        seed: also replaces the seeds of PyTorch's generators from which a sampler draws.
+        epoch: its number.
+    """
+    # NumPy keeps the stream of this generator in all versions.
+    random = np.random.RandomState([seed % 2**32, epoch])
+    if isinstance(source, int | np.integer):
+        order = np.arange(source, dtype=np.int64)
+        if shuffle:
+            random.shuffle(order)
+        return order
+    if hasattr(source, "set_epoch"):
+        source.set_epoch(epoch)
+    with ExitStack() as restore:
+        for generator in (torch.default_generator, getattr(source, "generator", None)):
+            if isinstance(generator, torch.Generator):
+                restore.callback(generator.set_state, generator.get_state())
+                generator.manual_seed(int(random.randint(2**31)))
+        return np.fromiter(source, np.int64)
+
+
+def rows_of(order: Order, division: Division, step: int, rank: int, limit: int) -> list[list[int]]:
+    """Return the indices of each micro-batch that a rank has in a step.
+
+    An empty one is filled with another rank's sample, at most ``limit`` times; it has the weight 0.
+    """
+    filler = [int(order[division.span(step).start])] * min(LEAST, limit)
+    return [order[p.start : p.stop].tolist() or filler for p in division.micro_batches(step, rank)]
+
+
+class DividedBatchSampler:
+    """Yields this rank's micro-batches, and weighs their gradients; all ranks must create it.
+
+    In an epoch every sample counts once, no micro-batch is larger than its rank's ``batch_size``,
+    and all ranks take ``steps`` optimizer steps of exactly ``accumulation`` micro-batches each.
+    The sampler counts backward passes to know which micro-batch a gradient belongs to. A caller
+    that drops micro-batches must say where it goes on, by ``training_on``.
+
+    Args:
+        source: the length of the data set, or a sampler of the indices of all ranks together.
+        batch_size: the most samples of one forward pass on this rank.
+        accumulation: this rank's forward passes in an optimizer step.
+        shuffle: whether each epoch has another order, if ``source`` is a length.
+        seed: of the order; equal on all ranks.
+        drop_last: whether to leave out a last step that is not full.
+        speed: of this rank, where one that declares none has 1; by default ``GOSSIP_HVD_SPEED``.
+            Slower ranks get fewer samples. With ``"auto"`` all ranks call ``measure`` now.
+        measure: returns the seconds of a forward and a backward pass with so many samples.
+        lowers_accumulation: whether a slower rank may make fewer passes. The caller must then
+            follow the attribute ``accumulation``.
+        loss_mean: over which samples the loss is a mean: those of a ``"micro-batch"``, or those
+            that a ``"rank"``, a ``"node"`` or the ``"job"`` has in an optimizer step.
+        resumed: ``division.ranks`` of the run that this one continues; they replace a measurement.
+
+    Attributes:
+        division: the micro-batches of all ranks.
+        batch_size, accumulation: of this rank in a full step.
+        steps: the optimizer steps of an epoch; equal on all ranks.
+        epoch: the number of the epoch that the next loop yields.
+        loss_mean: as given; it may be changed between two loops.
+
+    Raises:
+        ConfigError: on every rank, if their data or its order differ, or an argument is not valid.
+    """
+
+    def __init__(
+        self,
+        source: int | Iterable[int],
+        batch_size: int,
+        *,
+        accumulation: int = 1,
+        shuffle: bool = True,
+        seed: int = 0,
+        drop_last: bool = False,
+        speed: float | str | None = None,
+        measure: Measure | None = None,
+        lowers_accumulation: bool = False,
+        loss_mean: LossMean = "micro-batch",
+        resumed: Sequence[Sequence[int]] | None = None,
+    ) -> None:
+        current = session.current()
+        self._source, self._shuffle, self._seed = source, bool(shuffle), int(seed)
+        self._rank, self._weight = current.data_shard[0], current.sample_weight
+        order = self._order(0)
+        self.division = agree_on_division(
+            "the batch sampler",
+            len(order),
+            Batching(batch_size, accumulation),
+            common={"the order of samples (shuffle, seed or sampler)": digest([order.tobytes()])},
+            drop_last=drop_last,
+            speed=speed,
+            measure=measure,
+            lowers_accumulation=lowers_accumulation,
+            resumed=resumed,
+        )
+        self.batch_size, self.accumulation = self.division.ranks[self._rank]
+        self.steps, self.drop_last, self.loss_mean = self.division.steps, drop_last, loss_mean
+        self.epoch = self._first_step = 0
+        self._position: CountedPosition | None = None
+        self._loop = object()  # stands for this sampler in the session, which must not keep it
+        weakref.finalize(self, self._weight.end_loop, self._loop).atexit = False
+        self._weight.accumulation_differs |= len({r.accumulation for r in self.division.ranks}) > 1
+        if not self.division.is_even:
+            self._weight.use(SAMPLER, is_uneven=len(set(self.division.shares)) > 1)
+
+    def __len__(self) -> int:
+        """Return the number of this rank's micro-batches in a whole epoch."""
+        return self.steps * self.accumulation
+
+    def set_epoch(self, epoch: int) -> None:
+        """Say which epoch the next loop yields. A step that ``begin_at`` has set in it is kept."""
+        if epoch != self.epoch:
+            self.epoch, self._first_step = int(epoch), 0
+
+    def begin_at(self, step: int) -> None:
+        """Let loops begin at this optimizer step, counted over all epochs, until the next epoch."""
+        self.epoch, self._first_step = divmod(int(step), max(1, self.steps))
+
+    def training_on(self, index: int) -> None:
+        """Say that the next backward pass is for the epoch's micro-batch of this number."""
+        if self._position is not None:
+            self._position.move_to(index)
+            self._weight.move(self._loop, self._position)
+
+    def __iter__(self) -> Iterator[list[int]]:
+        """Yield the indices of each micro-batch of the epoch."""
+        return self._micro_batches([self.epoch], self._first_step)
+
+    def endless(self, step: int = 0) -> Iterator[list[int]]:
+        """Yield micro-batches epoch after epoch, from this optimizer step on."""
+        if not self.steps:
+            raise ConfigError(
+                f"an epoch of {self.division.length} samples has no step of "
+                f"{self.division.step_size}. Use smaller batches, or drop_last=False."
+            )
+        epoch, first_step = divmod(step, self.steps)
+        return self._micro_batches(itertools.count(epoch), first_step)
+
+    def _micro_batches(self, epochs: Iterable[int], first_step: int) -> Iterator[list[int]]:
+        division, rank = self.division, self._rank
+        position = CountedPosition(division, rank, first_step * self.accumulation, self.loss_mean)
+        self._position = position
+        for epoch in epochs:
+            order = self._order(epoch)
+            if len(order) != division.length:
+                raise ConfigError(
+                    f"the sampler has {len(order)} samples in epoch {epoch}, and had "
+                    f"{division.length} when the steps were planned. Keep its length, or make a "
+                    "new loader for each epoch."
+                )
+            for step in range(first_step, self.steps):
+                for rows in rows_of(order, division, step, rank, self.batch_size):
+                    position.fetched += 1
+                    self._weight.move(self._loop, position)
+                    yield rows
+            first_step = 0
+        position.is_exhausted = True
+
+    def _order(self, epoch: int) -> Order:
+        return epoch_order(self._source, self._shuffle, self._seed, epoch)
