@@ -95,7 +95,7 @@ def is_count(value: object) -> bool:
 
 def is_speed(value: object) -> bool:
     """Whether this is a positive, finite number."""
-    return isinstance(value, Real) and not isinstance(value, bool) and 0 < float(value) < math.inf
+    return not isinstance(value, bool) and isinstance(value, Real) and 0 < float(value) < math.inf
 
 
 def gather_settings(
@@ -164,8 +164,8 @@ def agree_on_division(
     """
     current, speed = session.current(), setting("SPEED", speed)
     mistake = _mistake_in(limit, speed, can_measure=measure is not None)
-    own = {} if mistake else {"limit": [*map(int, limit)], "resumed": resumed}
-    own["speed"] = float(speed) if is_speed(speed) else None if speed is None else AUTO
+    own: dict[str, Any] = {} if mistake else {"limit": [*map(int, limit)], "resumed": resumed}
+    own["speed"] = float(speed) if speed and is_speed(speed) else None if speed is None else AUTO
     common = {"the length of the data set": length, "drop_last": bool(drop_last), **common}
     every = gather_settings(what, common, own, mistake)
     limits = tuple(Batching(*one["limit"]) for one in every)
@@ -281,6 +281,7 @@ class SpeedFollower:
         self._session, self._batch_size, self.caps, self._ahead = current, batch_size, caps, ahead
         self.batches, self.measures = 0, speeds is None and len(caps) > 1
         self._measured: list[float] = []
+        self._sent: Handle | None = None
         self.begin_with([(0, speeds or [1.0] * len(caps))])
 
     def begin_with(self, schedule: Sequence[tuple[int, Sequence[float]]]) -> None:
@@ -333,7 +334,7 @@ class SpeedFollower:
 
     def _begin_windows(self) -> None:
         self._window_end, self._joins = self.batches + FIRST_WINDOW, self._session.joins
-        self._sent: Handle | None = None
+        self._sent = None
         self._measured.clear()
 
     def _divided(self, speeds: Sequence[float]) -> tuple[int, ...]:
