@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from gossip_hvd.addresses import read_address, read_addresses, read_listen_address
 from gossip_hvd.errors import ConfigError, nearest, unknown
 from gossip_hvd.methods.registry import ALIASES, METHODS
 from gossip_hvd.quantities import read_rate, read_ratio, read_time
@@ -62,27 +63,6 @@ def _count(text: str) -> int:
     if value < 0:
         raise ValueError(text)
     return value
-
-
-def _addresses(text: str) -> tuple[tuple[str, int], ...]:
-    """Host and port of every node."""
-    pairs = [address.strip().removeprefix("tcp://").rpartition(":") for address in text.split(",")]
-    found = tuple((host.strip(" []"), _positive(port)) for host, _, port in pairs)
-    if not all(host and port < 1 << 16 for host, port in found):
-        raise ValueError(text)
-    return found
-
-
-def _address(text: str) -> tuple[str, int]:
-    (address,) = _addresses(text)
-    return address
-
-
-def _port(text: str) -> tuple[str, int]:
-    """An interface's address, which is empty for all interfaces, and a port."""
-    return (
-        _address(text) if text.rpartition(":")[0] else ("", _address(f"any:{text.lstrip(':')}")[1])
-    )
 
 
 def _secret(text: str) -> str:
@@ -210,9 +190,9 @@ VARIABLES: dict[str, Variable] = {
         is_shared=False,
     ),
     "MEET": Variable(
-        _addresses,
+        read_addresses,
         None,
-        "host:port, or several separated by commas",
+        "host:port, such as a.example:29500, or several separated by commas",
         "where machines that start their own jobs meet",
         is_shared=False,
     ),
@@ -226,10 +206,18 @@ VARIABLES: dict[str, Variable] = {
     ),
     "MACHINES": Variable(_positive, 2, "a number of machines", "how many meet before a job begins"),
     "LISTEN": Variable(
-        _port, None, "a port, or address:port", "where this machine listens", is_shared=False
+        read_listen_address,
+        None,
+        "a port, or address:port, such as 29500 or 127.0.0.1:29500",
+        "where this machine listens",
+        is_shared=False,
     ),
     "ANNOUNCE": Variable(
-        _address, None, "host:port", "where other machines reach this one", is_shared=False
+        read_address,
+        None,
+        "host:port, such as a.example:29500",
+        "where other machines reach this one",
+        is_shared=False,
     ),
     "MEET_TIMEOUT": Variable(
         _seconds_or_never,
@@ -239,7 +227,7 @@ VARIABLES: dict[str, Variable] = {
         is_shared=False,
     ),
     "NODES": Variable(
-        _addresses,
+        read_addresses,
         None,
         "host:port of each node, separated by commas",
         "where nodes that are jobs of their own listen; the command launch sets it",
@@ -256,7 +244,7 @@ VARIABLES: dict[str, Variable] = {
         _count, None, "a number from 0", "which of the nodes this is", is_shared=False
     ),
     "JOIN": Variable(
-        _addresses,
+        read_addresses,
         None,
         "host:port of some nodes, separated by commas",
         "where the nodes of a running job listen that this node joins; the command launch sets it",

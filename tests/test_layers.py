@@ -47,7 +47,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("compression",),
     ("buffer", "topology", "failures"),
     ("seeded_random", "schedules", "__init__"),
-    ("minimum_versions", "quantities", "serialization"),
+    ("addresses", "minimum_versions", "quantities", "serialization"),
     ("advice", "errors", "compat"),
 )
 """All layers, the highest first. A unit may import units of lower layers, not of its own layer.

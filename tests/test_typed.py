@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -36,6 +37,12 @@ from gossip_hvd.settings import PREFIX, VARIABLES, compared, given, refuse_unkno
         ("STALL_TIMEOUT", ["600", "600s", "10m", "10 min", "6e2"], 600.0),
         ("STALL_TIMEOUT", ["Never", "inf", "off"], math.inf),
         ("NODES", ["a:1, [::1]:2"], (("a", 1), ("::1", 2))),
+        ("MEET", ["http://a:7", "TCP://a:7", "https://a:7/", "root@a:7", "a\uff1a7"], (("a", 7),)),
+        ("MEET", ["a: 7", "a : 7", "a:7,", "a:7/tcp", "ssh://me@a:7"], (("a", 7),)),
+        ("MEET", ["a:1 b_c.d.:2", "a:1;b_c.d.:2", "a:1,\nb_c.d.:2"], (("a", 1), ("b_c.d.", 2))),
+        ("MEET", ["[fe80::1%eth0]:7", "fe80::1%eth0:7"], (("fe80::1%eth0", 7),)),
+        ("LISTEN", ["7", ":7", "*:7", "7/tcp"], ("", 7)),
+        ("LISTEN", ["[::]:7", ":::7"], ("::", 7)),
         ("OBSERVE", ["~/runs", "$HOME/runs"], "/home/me/runs"),
     ],
 )
@@ -47,6 +54,31 @@ def test_spellings_of_a_variable(
         monkeypatch.setenv(PREFIX + name, text)
         assert setting(name) == value
         assert compared(name) == (text if name == "OBSERVE" else value)
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "says"),
+    [
+        ("LISTEN", "33001:33000", "two ports.* only the machine's own port in GOSSIP_HVD_LISTEN"),
+        ("MEET", "a.example:40001:29500", "two ports"),
+        ("MEET", "https://a.example/", "the TCP port are missing"),
+        ("MEET", "a 29500", "the TCP port are missing"),
+        ("MEET", "a:70000", "not between 1 and 65535"),
+        ("MEET", "192.168.1.300:7", "neither a host name nor an IP address"),
+        ("MEET", "fd00::7", "neither a host name nor an IP address"),
+        ("MEET", "<host>:7", "neither a host name nor an IP address"),
+        ("MEET", ":7", "neither a host name nor an IP address"),
+        ("MEET", "udp://a:7", ""),
+        ("MEET", "a:7/path", ""),
+        ("MEET", ",", ""),
+        ("ANNOUNCE", "a:1,b:2", ""),
+    ],
+)
+def test_what_cannot_be_an_address_is_refused_with_the_right_form(
+    name: str, text: str, says: str
+) -> None:
+    with pytest.raises(ConfigError, match=f"{PREFIX}{name}=.* such as .*29500.*{says}"):
+        setting(name, environ={PREFIX + name: text})
 
 
 def test_an_empty_variable_is_not_set(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -107,6 +139,22 @@ def test_several_jobs_of_one_rank_are_refused(
     assert launched()
     refuse_other_launchers(2)
     with pytest.raises(ConfigError, match=f"{name}=2, .* {launcher}"):
+        refuse_other_launchers(1)
+
+
+@pytest.mark.parametrize(
+    ("tasks", "machines", "says"),
+    [(2, 2, ""), (3, 3, "Set GOSSIP_HVD_MACHINES=3"), (2, 1, "srun without --mpi=pmix")],
+)
+def test_tasks_of_srun_may_meet_if_each_is_one_of_the_machines(
+    tasks: int, machines: int, says: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(PREFIX + "MEET", "a:1")
+    monkeypatch.setenv("SLURM_STEP_NUM_NODES", f"{machines}")
+    for name in ("SLURM_STEP_NUM_TASKS", "PMI_SIZE"):
+        monkeypatch.setenv(name, f"{tasks}")
+    assert launched() == bool(says)
+    with pytest.raises(ConfigError, match=says) if says else nullcontext():
         refuse_other_launchers(1)
 
 

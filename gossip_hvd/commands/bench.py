@@ -9,7 +9,8 @@ import shutil
 import sys
 from pathlib import Path
 
-from gossip_hvd.analysis.measure.bench import BenchOptions, BenchResults, measure
+from gossip_hvd.analysis.costs import Measured
+from gossip_hvd.analysis.measure.bench import NO_ADVICE, BenchOptions, BenchResults, measure
 from gossip_hvd.analysis.measure.team import Team
 from gossip_hvd.commands.arguments import (
     PROCESSES,
@@ -42,6 +43,9 @@ PRINT = Path("-")
 
 LONGEST = 600_000
 """Milliseconds of computation in a step."""
+
+EXAMPLE_MODEL_MB, EXAMPLE_COMPUTE_MS = 500.0, 1000.0
+"""The model in the printed ``plan`` command, if the user has named none."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -95,7 +99,7 @@ def run(given: argparse.Namespace) -> int:
             team = Team(world, cluster, world.wire())
             report = measure(team, asked, _progress) if reports else measure(team, asked)
             if reports:
-                _tell(report, given.json)
+                _tell(report, asked, given.json)
     if problem and reports:
         raise ConfigError(f"bench: {problem}")
     return 2 if problem else 0
@@ -155,7 +159,7 @@ def _progress(line: str) -> None:
     print(line, file=sys.stderr, flush=True)  # stdout may be JSON
 
 
-def _tell(report: BenchResults, file: Path | None) -> None:
+def _tell(report: BenchResults, asked: BenchOptions, file: Path | None) -> None:
     if file == PRINT:
         print(as_json(report.plain(), indent=2), flush=True)
         return
@@ -163,8 +167,33 @@ def _tell(report: BenchResults, file: Path | None) -> None:
         file.write_text(as_json(report.plain(), indent=2) + "\n", encoding="utf-8")
     _print_links(report)
     _print_steps(report)
+    if not asked.names_a_model:
+        console().print(
+            f"{NO_ADVICE} For a recommendation, run this with your own numbers: --model-mb is 4 "
+            "for each million parameters that you train, and --compute-ms is a step on one machine."
+        )
+        command = shlex.join(_plan_command(report.cluster, asked, file))
+        console().print(command, style="bold", soft_wrap=True)
     for sentence in report.busy:
         console().print(f"Busy: {sentence}", style="bold red")
+
+
+def _plan_command(cluster: Measured, asked: BenchOptions, file: Path | None) -> list[str]:
+    """Return the ``plan`` command for the measured links; an example stands in for the model."""
+    speeds = cluster.speeds
+    if file is not None:
+        links = ["--measured", f"{file}" if f"{file}"[0] not in "-~" else f"./{file}"]
+    else:
+        links = ["--nodes", f"{cluster.nodes}", "--local", f"{cluster.ranks}"]
+        links += ["--bandwidth", f"{_rate((speeds.site or speeds).bandwidth)}MB/s"]
+        if cluster.sites:
+            links += ["--sites", ",".join(map(str, cluster.sites))]
+            links += ["--uplink", f"{_rate(speeds.bandwidth)}MB/s"]
+        links += ["--round-trip", f"{figure(2e3 * speeds.latency)}ms"]
+    model_mb = EXAMPLE_MODEL_MB if asked.nbytes is None else asked.nbytes / 1e6
+    compute_ms = EXAMPLE_COMPUTE_MS if asked.compute is None else asked.compute * 1e3
+    model = ["--model-mb", figure(model_mb), "--compute-ms", figure(compute_ms)]
+    return ["python", "-m", "gossip_hvd", "plan", *links, *model]
 
 
 def _print_links(report: BenchResults) -> None:
@@ -237,8 +266,9 @@ def _print_steps(report: BenchResults) -> None:
             ],
             texts=3,
         )
-    out.print(f"Recommended: {report.advice.arguments}", style="bold")
-    out.print(report.advice.reason)
+    if report.advice:
+        out.print(f"Recommended: {report.advice.arguments}", style="bold")
+        out.print(report.advice.reason)
 
 
 def _rate(rate: float) -> str:

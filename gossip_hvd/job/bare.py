@@ -8,13 +8,19 @@ from contextlib import contextmanager
 from typing import Any
 
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.job.environment import refuse_other_launchers, several_ranks, warn_if_bound
+from gossip_hvd.job.environment import (
+    SLURM_TASKS,
+    refuse_other_launchers,
+    several_ranks,
+    slurm_tasks_meet,
+    start_mpi,
+    warn_if_bound,
+)
 from gossip_hvd.job.guard import guarded
 from gossip_hvd.job.met import meet_others
 from gossip_hvd.job.sites import find_nodes
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.transport import mpi
 from gossip_hvd.transport.mpi.implementations import OF_MPIRUN
 from gossip_hvd.transport.sockets.communicator import Network
 from gossip_hvd.transport.world import SHUTDOWN, World
@@ -25,7 +31,9 @@ def launched() -> bool:
 
     Pods and the shells of batch systems have such variables too, for a world of one.
     """
-    by_pmix = "PMIX_NAMESPACE" in os.environ and "SLURM_STEP_NUM_TASKS" not in os.environ
+    by_pmix = "PMIX_NAMESPACE" in os.environ and (
+        SLURM_TASKS not in os.environ or slurm_tasks_meet()
+    )
     return by_pmix or any(name in os.environ for name in OF_MPIRUN) or several_ranks() is not None
 
 
@@ -36,7 +44,7 @@ def bare_job() -> Iterator[tuple[World, Cluster]]:
     The ranks leave together. If one of them fails, the whole job ends.
     """
     meets, met = setting("MEET"), None
-    MPI: Any = Network.alone() if meets and not launched() else mpi.start()
+    MPI: Any = Network.alone() if meets and not launched() else start_mpi()
     refuse_other_launchers(MPI.COMM_WORLD.Get_size())
     warn_if_bound()
     if meets:

@@ -5,17 +5,21 @@ from __future__ import annotations
 import functools
 import math
 import os
+import re
 import socket
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures import output
-from gossip_hvd.settings import stall_limits
+from gossip_hvd.settings import given, setting, stall_limits
+from gossip_hvd.transport import mpi
 from gossip_hvd.transport.mpi.implementations import (
     LAUNCHER_PROCESSES,
     LOCAL_RANK,
+    OF_AN_ALLOCATION,
     OF_MPIRUN,
     launcher_rank,
 )
@@ -29,11 +33,13 @@ DYNAMIC = "DYNAMIC"
 IDLE_CYCLE = "10"
 """Milliseconds between two cycles of a Horovod without work; its default takes 5 % of a core."""
 
+SLURM_TASKS = "SLURM_STEP_NUM_TASKS"
+
 LAUNCHERS = {
     "HOROVOD_SIZE": "horovodrun --gloo",
     "WORLD_SIZE": "torchrun",
     "OMPI_COMM_WORLD_SIZE": "the mpirun of another MPI than the one that mpi4py loads",
-    "SLURM_STEP_NUM_TASKS": "srun without --mpi=pmix",
+    SLURM_TASKS: "srun without --mpi=pmix",
     "PMI_SIZE": "the mpiexec of MPICH or Intel MPI, while mpi4py loads another MPI",
     "MV2_COMM_WORLD_SIZE": "the launcher of MVAPICH",
 }
@@ -61,18 +67,22 @@ def horovod_variables(
 
 
 @contextmanager
-def variables(wanted: Mapping[str, str]) -> Iterator[None]:
-    """Within it, environment variables have these values."""
+def variables(wanted: Mapping[str, str | None]) -> Iterator[None]:
+    """Within it, environment variables have these values; None unsets one."""
     before = {name: os.environ.get(name) for name in wanted}
-    os.environ.update(wanted)
+    _set_variables(wanted)
     try:
         yield
     finally:
-        for name, value in before.items():
-            if value is None:
-                os.environ.pop(name, None)
-            else:
-                os.environ[name] = value
+        _set_variables(before)
+
+
+def _set_variables(values: Mapping[str, str | None]) -> None:
+    for name, value in values.items():
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
 
 
 def horovod_limits(warn_after: float, stop_after: float) -> dict[str, str]:
@@ -108,10 +118,43 @@ def _files(framework: str, node: int, second: bool) -> dict[str, str]:
 
 def several_ranks() -> str | None:
     """The variable by which a launcher says that it has started several ranks, if there is one."""
-    sizes = {name: os.environ.get(name, "").strip() for name in LAUNCHERS}
-    if "SLURM_PTY_PORT" in os.environ or any(os.environ.get(name) for name in OF_MPIRUN):
-        del sizes["SLURM_STEP_NUM_TASKS"]  # The tasks are a shell, or belong to mpirun.
-    return next((name for name, size in sizes.items() if size.isdecimal() and int(size) > 1), None)
+    sizes = {name: _number(name) for name in LAUNCHERS}
+    if "SLURM_PTY_PORT" in os.environ or _under_mpirun():
+        del sizes[SLURM_TASKS]  # The tasks are a shell, or belong to mpirun.
+    elif slurm_tasks_meet():
+        del sizes[SLURM_TASKS], sizes["PMI_SIZE"]  # srun --mpi=pmi2 sets both.
+    return next((name for name, size in sizes.items() if size > 1), None)
+
+
+def slurm_tasks_meet() -> bool:
+    """Return whether srun has started one task on each machine, and all of them meet by address."""
+    return _has_one_task_per_machine() and _number(SLURM_TASKS) <= setting("MACHINES")
+
+
+def _has_one_task_per_machine() -> bool:
+    machines = _number("SLURM_STEP_NUM_NODES") or _number("SLURM_NNODES")
+    return given("MEET") and not _under_mpirun() and 0 < machines == _number(SLURM_TASKS)
+
+
+def _under_mpirun() -> bool:
+    return any(os.environ.get(name) for name in OF_MPIRUN)
+
+
+def _number(variable: str) -> int:
+    """Return the number in an environment variable; 0 if there is none."""
+    text = os.environ.get(variable, "").strip()
+    return int(text) if text.isdecimal() else 0
+
+
+def start_mpi() -> Any:
+    """Start MPI and return its module; a task of srun that meets by address is a job of one rank.
+
+    Open MPI aborts if it sees the variables of srun and finds no PMIx server, so they are hidden.
+    """
+    is_alone = _has_one_task_per_machine() and "PMIX_NAMESPACE" not in os.environ
+    hidden = [name for name in os.environ if is_alone and re.fullmatch(OF_AN_ALLOCATION, name)]
+    with variables(dict.fromkeys(hidden)):
+        return mpi.start()
 
 
 def refuse_other_launchers(size: int) -> None:
@@ -125,11 +168,27 @@ def refuse_other_launchers(size: int) -> None:
     Raises:
         ConfigError: names the launcher.
     """
-    if size == 1 and (name := several_ranks()):
+    if size > 1 or not (name := several_ranks()):
+        return
+    require_room_for_slurm_tasks()
+    raise ConfigError(
+        f"{name}={os.environ[name]}, and MPI knows one rank: ranks were started by "
+        f"{LAUNCHERS[name]}, or that variable is left over. Start them with horovodrun --mpi "
+        "or mpirun, that of the MPI which `python -m gossip_hvd info` names."
+    )
+
+
+def require_room_for_slurm_tasks() -> None:
+    """Raise if srun has started a task on more machines than are to meet.
+
+    Raises:
+        ConfigError: names the value of ``GOSSIP_HVD_MACHINES`` that would do.
+    """
+    if _has_one_task_per_machine() and not slurm_tasks_meet():
         raise ConfigError(
-            f"{name}={os.environ[name]}, and MPI knows one rank: ranks were started by "
-            f"{LAUNCHERS[name]}, or that variable is left over. Start them with horovodrun --mpi "
-            "or mpirun, that of the MPI which `python -m gossip_hvd info` names."
+            f"srun has started a task on each of {_number(SLURM_TASKS)} machines, but only "
+            f"{setting('MACHINES')} are to meet. Set GOSSIP_HVD_MACHINES={_number(SLURM_TASKS)}, "
+            "or more if other machines take part too."
         )
 
 

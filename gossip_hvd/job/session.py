@@ -20,7 +20,7 @@ from gossip_hvd.failures.sigterm import Terminator
 from gossip_hvd.failures.watch import Watch
 from gossip_hvd.job.agreement import BENEATH, require_agreement, versions
 from gossip_hvd.job.context import Horovod, Session
-from gossip_hvd.job.environment import refuse_other_launchers, warn_if_bound
+from gossip_hvd.job.environment import refuse_other_launchers, start_mpi, warn_if_bound
 from gossip_hvd.job.guard import end_if_uncaught, guarded
 from gossip_hvd.job.horovod import start_horovod
 from gossip_hvd.job.met import meet_others
@@ -40,7 +40,6 @@ from gossip_hvd.settings import (
 )
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.topology.sites import AUTO, Sites, read
-from gossip_hvd.transport import mpi
 from gossip_hvd.transport.emulated import EmulatedLink
 from gossip_hvd.transport.mpi.implementations import launcher_rank
 from gossip_hvd.transport.sockets.communicator import Network
@@ -309,7 +308,7 @@ def _start(
     if arguments["on_node_loss"] not in LOSSES:
         raise unknown("on_node_loss", arguments["on_node_loss"], LOSSES)
     try:
-        MPI = (network or mpi.start)()
+        MPI = (network or start_mpi)()
     except KeyboardInterrupt:
         # Python raises it only after MPI has started. End this process without MPI_Finalize, which
         # would wait for ranks that wait for this one.

@@ -125,7 +125,9 @@ def arrive(mpi: Any, comm: Any, on_node_loss: str) -> Arrival:
 
     def meet() -> Json:
         nodes = None if stated else setting("MACHINES")
-        return Meeting(server, application, addresses, nodes, call_timeout()).wait(seconds)
+        has_moved = not (stated or setting("LISTEN") or server.address[1] == addresses[0][1])
+        meeting = Meeting(server, application, addresses, nodes, call_timeout(), has_moved)
+        return meeting.wait(seconds)
 
     try:
         found = ranks.gather(dict if ranks.rank else meet)[0]
@@ -173,10 +175,11 @@ def _open(
     given, job = setting("LISTEN"), setting("JOB")
     if stated:
         own = stated[ranks.rank]
-        server, _ = open_port(ranks, own, given or ("", own[1]), False, job, tls)
+        server, _ = open_port(ranks, own, given or ("", own[1]), None, job, tls)
         return server, endpoints_of(stated)
     host, port = setting("MEET")[0]
-    server, slot = open_port(ranks, socket.gethostname(), given or ("", port), not given, job, tls)
+    address, meeting_address = (given, None) if given else (("", port), (host, port))
+    server, slot = open_port(ranks, socket.gethostname(), address, meeting_address, job, tls)
     own = setting("ANNOUNCE") or (address_towards(host) or "127.0.0.1", server.address[1])
     return server, [Endpoint(*one) for one in ranks.gather(lambda: [*own, slot])]
 

@@ -2,8 +2,9 @@
 
 The first rank of every node listens, and calls the meeting address again and again with its
 *application*: its name, its settings and the endpoints of its ranks. No node needs to know that the
-address is its own. Whichever receives the calls collects the applications, and once there are
-enough, answers with the *roster* of the new job.
+address is its own; one that reaches itself stops calling. Whichever receives the calls collects the
+applications, and once there are enough, answers with the *roster* of the new job. Calls back off
+exponentially, since tunnel services limit the connections per minute.
 
 If a rank of a running job receives the call, it answers with a description of that job instead. A
 running job also calls the meeting address itself, so a node that has restarted there finds the job
@@ -32,14 +33,21 @@ from gossip_hvd.transport.sockets.server import Server
 APPLY, INVITE = "may this node take part", "does a node wait here"
 """Requests of a node that waits, and of a running job."""
 
-INTERVAL = 0.3
-"""Seconds between two calls of a node that waits."""
+INTERVAL, LONGEST_INTERVAL, BACKOFF = 0.3, 3.0, 1.3
+"""Seconds between two calls of a waiting node, and their growth while the reply stays the same."""
 
 EXPIRY = 15.0
 """Seconds without a call after which a node no longer counts as waiting."""
 
 FIRST_REPORT, REPORT_INTERVAL = 2.0, 60.0
 """Seconds after which a node says whom it waits for, and repeats it if nothing changes."""
+
+LONG_WAIT = 30.0
+"""Seconds after which a node also names the likely causes of its wait."""
+
+OWN_ADDRESS, REACHED = "that is this machine", "the first machine answers"
+OTHER_SECRET = "the machine there has another GOSSIP_HVD_SECRET"
+"""What a call to a meeting address has found, as the user reads it."""
 
 Json = dict[str, Any]
 
@@ -55,6 +63,7 @@ class Meeting:
         addresses: a new job meets at the first one; a running job may answer at any.
         nodes: how many nodes a new job has; None if this one may only join.
         timeout: of a call.
+        has_moved: whether the node listens on a free port, since it could not open the meeting's.
     """
 
     def __init__(
@@ -64,9 +73,10 @@ class Meeting:
         addresses: Sequence[Address],
         nodes: int | None,
         timeout: float,
+        has_moved: bool = False,
     ) -> None:
         self._server, self._own, self._addresses = server, application, addresses
-        self._nodes, self._timeout = nodes, timeout
+        self._nodes, self._timeout, self._has_moved = nodes, timeout, has_moved
         self._lock, self._over = threading.RLock(), threading.Event()
         self._result: Json | GossipError = {}
         self._waiting: dict[int, tuple[Json, float]] = {}  # by id, with the time of the last call
@@ -81,7 +91,8 @@ class Meeting:
         Both come with this node's ``application``, which a running job has given rank numbers.
 
         Raises:
-            ConfigError: if the others have another secret, version or setting.
+            ConfigError: if the others have another version or setting, or if the machines at all
+                addresses have another secret.
             NoJobError: if the time is over, or the running job is full.
         """
         began = reported_at = time.monotonic()
@@ -91,12 +102,15 @@ class Meeting:
         for address in self._addresses:
             start_thread("meeting", self._apply, address)
         while not self._over.wait(INTERVAL):
-            now, status = time.monotonic(), self._status()
+            now = time.monotonic()
+            status = self._status(with_causes=now > began + min(LONG_WAIT, seconds))
             is_due = status != reported or now > reported_at + REPORT_INTERVAL
             if now > began + seconds:
-                self._finish(NoJobError(f"gave up after {seconds:.0f} s of {status}"))
+                longer = " To wait longer, raise GOSSIP_HVD_MEET_TIMEOUT." * bool(self._nodes)
+                text = f"this machine gave up after {seconds:.0f} s of {status}{longer}"
+                self._finish(NoJobError(text))
             elif is_due and now > began + FIRST_REPORT:
-                say(f"gossip_hvd: {status}\n")
+                say(f"gossip_hvd: this machine is {status}\n")
                 reported, reported_at = status, now
         if isinstance(self._result, GossipError):
             raise self._result
@@ -108,40 +122,88 @@ class Meeting:
                 self._result = result
                 self._over.set()
 
-    def _status(self) -> str:
+    def _status(self, with_causes: bool) -> str:
+        """Say what this node is "waiting for", and what its calls have found."""
         with self._lock:
             present = self._names() if self._waiting else self._present
-            replies = "".join(f" {Endpoint(*a)}: {text}." for a, text in self._replies.items())
+            replies = dict(self._replies)
+        sentences = [
+            f"The last call to {Endpoint(*a)} found: {text}." for a, text in replies.items()
+        ]
         if self._nodes is None:
-            return f"waiting for a running job. Is it still running?{replies}"
+            sentences.append("If the job has ended, start it again on all machines.")
+            return " ".join(["waiting for a running job to join.", *sentences])
+        missing, port = max(1, self._nodes - len(present)), self._server.address[1]
+        sentences.append(f"This machine listens on port {port}.")
+        reply = replies.get(self._addresses[0])
+        if self._has_moved and reply != REACHED:
+            sentences.append(
+                f"It could not open port {self._addresses[0][1]}, which only the first machine "
+                "needs; an ssh tunnel may have it. If this is the first machine, stop the program "
+                "that has the port, or meet at another port."
+            )
+        if with_causes:
+            sentences.append(self._likely_causes(reply, has_callers=len(present) > 1))
+        names = ", ".join(present)
+        first = f"waiting for {missing} more of {self._nodes} machines (present: {names})."
+        return " ".join([first, *sentences])
+
+    def _likely_causes(self, reply: str | None, has_callers: bool) -> str:
+        """Say what to check, given the latest reply of the first meeting address."""
+        address = Endpoint(*self._addresses[0])
+        if reply == OTHER_SECRET:
+            return (
+                f"If the machine at {address} belongs to this job, give all machines the same "
+                "GOSSIP_HVD_SECRET. Otherwise put a free address first in GOSSIP_HVD_MEET."
+            )
+        if has_callers or reply in (OWN_ADDRESS, REACHED):
+            return (
+                "Check that the missing machines have started, that their GOSSIP_HVD_MEET leads to "
+                "the first machine, that no firewall blocks its port, and that "
+                f"GOSSIP_HVD_MACHINES={self._nodes} is the number that you start."
+            )
         return (
-            f"waiting for {max(1, self._nodes - len(present))} more of {self._nodes} machines "
-            f"(present: {', '.join(present)}).{replies} This machine listens on port "
-            f"{self._server.address[1]}."
+            "The likely causes are: another machine has not started; the address is misspelled; "
+            f"a firewall blocks TCP port {address.port}, or only HTTP is forwarded there; or port "
+            f"{address.port} is forwarded to another port of the first machine, and "
+            "GOSSIP_HVD_LISTEN is not set to that port there."
         )
 
     # Calls of this node ----------------------------------------------------------------------
 
     def _apply(self, address: Address) -> None:
-        """Call one address until the meeting is over."""
-        request = {"what": APPLY, "dialed": address, "starts": address == self._addresses[0]}
+        """Call one address until the meeting is over, or it turns out to be this node's own."""
+        pause = INTERVAL
         while not self._over.is_set():
-            request["application"] = self._own
-            try:
-                server = self._server
-                answer, _ = call(Endpoint(*address), server.job, request, self._timeout, server.tls)
-                reply = self._hear(answer, address)
-            except WrongSecretError:
-                text = f"the machine at {Endpoint(*address)} has another GOSSIP_HVD_SECRET."
-                self._finish(ConfigError(f"{text} Give all machines the same one."))
-                return
-            except CallError as error:
-                # Behind a forwarded port, a machine often cannot reach its own public address.
-                hint = " (normal if that is this machine's address)" if self._nodes else ""
-                reply = f"{error}{hint}"
+            reply = self._call(address)
             with self._lock:
-                self._replies[address] = reply
-            self._over.wait(INTERVAL)
+                has_changed, self._replies[address] = reply != self._replies.get(address), reply
+                # One address may have passed to another job, while ours answers at the next.
+                if all(self._replies.get(one) == OTHER_SECRET for one in self._addresses):
+                    where = " and at ".join(f"{Endpoint(*one)}" for one in self._addresses)
+                    text = (
+                        f"the machine at {where} has another GOSSIP_HVD_SECRET. Give all machines "
+                        "the same secret. If another job runs there, meet at another port."
+                    )
+                    self._finish(ConfigError(text))
+            if reply == OWN_ADDRESS:
+                return
+            pause = INTERVAL if has_changed else min(BACKOFF * pause, LONGEST_INTERVAL)
+            self._over.wait(pause)
+
+    def _call(self, address: Address) -> str:
+        """Send this node's application to one address, and return the reply in words."""
+        request = {"what": APPLY, "dialed": address, "starts": address == self._addresses[0]}
+        request["application"], server = self._own, self._server
+        try:
+            answer, _ = call(Endpoint(*address), server.job, request, self._timeout, server.tls)
+        except WrongSecretError:
+            return OTHER_SECRET
+        except CallError as error:
+            # Behind a forwarded port, a machine often cannot reach its own public address.
+            may_be_own = self._nodes and not self._has_moved
+            return f"{error}" + " (normal if that is this machine's address)" * bool(may_be_own)
+        return self._hear(answer, address)
 
     def _hear(self, answer: Mapping[str, Any], dialed: Address | None) -> str:
         """Act on what the others say, and return it in words."""
@@ -178,7 +240,7 @@ class Meeting:
     def _register(self, request: Mapping[str, Any]) -> Json:
         theirs, now = seen_from(request["application"], request["caller"]), time.monotonic()
         if theirs["id"] == self._own["id"]:
-            return {"status": "that is this machine"}
+            return {"status": OWN_ADDRESS}
         is_open = not self._over.is_set() and now > self._invited_at + EXPIRY
         if is_open and self._nodes and request["starts"]:
             if text := difference(self._own, theirs):
@@ -190,11 +252,11 @@ class Meeting:
             self._waiting[theirs["id"]] = theirs, now
             self._start_if_complete(self._nodes)
             if not self._over.is_set():
-                return {"present": self._names(), "status": "reached"}
+                return {"present": self._names(), "status": REACHED}
         roster = self._result.get("roster", ()) if isinstance(self._result, dict) else ()
         if any(one["id"] == theirs["id"] for one in roster):
             return {"roster": roster, "from": self._own["id"]}
-        return {"status": "a job there takes no further machine now"}
+        return {"status": "the job there takes no further machine now"}
 
     def _start_if_complete(self, nodes: int) -> None:
         """Count only nodes that have called since the last one came: others may have given up."""

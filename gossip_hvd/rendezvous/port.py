@@ -11,10 +11,12 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from ipaddress import ip_address
 from typing import Any
 
 from gossip_hvd import errors
 from gossip_hvd.errors import ConfigError, GossipError
+from gossip_hvd.transport.interfaces import address_towards
 from gossip_hvd.transport.sockets.channel import Address, Endpoint, Tls, ask
 from gossip_hvd.transport.sockets.connect import WHO, bind
 from gossip_hvd.transport.sockets.server import PAUSE, Server, local_address
@@ -61,7 +63,12 @@ class NodeRanks:
 
 
 def open_port(
-    ranks: NodeRanks, machine: object, address: Address, movable: bool, job: int, tls: Tls | None
+    ranks: NodeRanks,
+    machine: object,
+    address: Address,
+    meeting_address: Address | None,
+    job: int,
+    tls: Tls | None,
 ) -> tuple[Server, int]:
     """Start this rank's server; all ranks of the node must call.
 
@@ -69,7 +76,8 @@ def open_port(
         ranks: of this node.
         machine: a value for JSON; ranks that give equal ones share a port.
         address: the interface and port to listen at; an empty host stands for all interfaces.
-        movable: whether to take any free port if another node of this job has that one.
+        meeting_address: given if the port is only the default, that of this address. Then any free
+            port is taken if another node of this job has it, or if this machine does not need it.
         job: the number of the job.
         tls: of the job's secret, if it has one.
 
@@ -84,7 +92,7 @@ def open_port(
     slot, opened = sharing.index(ranks.rank), list[socket.socket]()
 
     def listen() -> object:
-        opened.append(_listen_locally() if slot else _listen(address, movable, job, tls))
+        opened.append(_listen_locally() if slot else _listen(address, meeting_address, job, tls))
         return os.fsdecode(opened[0].getsockname()) if slot else local_address(opened[0])
 
     try:
@@ -105,23 +113,60 @@ def open_port(
     return Server(calls, job, tls=tls, address=tuple(names[sharing[0]])), slot
 
 
-def _listen(address: Address, movable: bool, job: int, tls: Tls | None) -> socket.socket:
+def _needs_the_port(meeting_address: Address) -> bool:
+    """Return whether the others can meet this machine only if it listens on the meeting's port.
+
+    That is so if the host is one of this machine's interfaces. On the loopback interface the port
+    may be a tunnel to another machine, unless this machine's torchrun is known to have it.
+    """
+    host, port = meeting_address
+    try:
+        targets = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError):
+        return False
+    hosts = [f"{target[4][0]}" for target in targets]
+    if any(ip_address(one).is_loopback for one in hosts):
+        return os.environ.get("MASTER_PORT") == f"{port}"
+    return any(address_towards(one) == one for one in hosts)
+
+
+def _listen(
+    address: Address, meeting_address: Address | None, job: int, tls: Tls | None
+) -> socket.socket:
     (host, port), deadline = address, time.monotonic() + RELEASE_TIMEOUT
+    if host == "::" and socket.has_dualstack_ipv6():
+        host = ""  # As for other servers, it stands for all interfaces, by IPv6 and IPv4.
     while True:
         try:
             return bind(host, port)
         except OSError as error:
+            if meeting_address and ask(("127.0.0.1", port), job, {"what": WHO}, 1.0, tls):
+                return bind(host, 0)
             if error.errno != errno.EADDRINUSE or time.monotonic() > deadline:
-                where = Endpoint(host, port) if host else f"port {port}"
-                reason = f"{error.strerror}".partition(" (while")[0]
-                raise ConfigError(
-                    f"{socket.gethostname()} cannot listen on {where}: {reason}. Another "
-                    "job may use it, or torchrun itself, which takes 29500 without --standalone. "
-                    "Choose another by GOSSIP_HVD_LISTEN, or by --port of launch."
-                ) from None
-        if movable and ask((host or "127.0.0.1", port), job, {"what": WHO}, 1.0, tls):
-            return bind(host, 0)
+                if meeting_address and not _needs_the_port(meeting_address):
+                    return bind(host, 0)
+                raise ConfigError(_cannot_listen(address, error)) from None
         time.sleep(5 * PAUSE)
+
+
+def _cannot_listen(address: Address, error: OSError) -> str:
+    """Return the message for a port that cannot be opened, with the remedy for its cause."""
+    where = Endpoint(*address) if address[0] else f"port {address[1]}"
+    reason = f"{error.strerror}".partition(" (while")[0]
+    choose = "another port by GOSSIP_HVD_MEET and GOSSIP_HVD_LISTEN, or by --port of launch."
+    if error.errno == errno.EADDRINUSE:
+        remedy = (
+            "Another job may use the port, or torchrun itself, which takes 29500 unless it is "
+            f"started with --standalone. Stop that program, or choose {choose}"
+        )
+    elif error.errno == errno.EACCES:
+        remedy = f"Only root may open ports below 1024. Choose {choose}"
+    else:
+        remedy = (
+            "That is no address of this machine's interfaces; a public address often belongs to a "
+            "router. Set GOSSIP_HVD_LISTEN to the port alone."
+        )
+    return f"{socket.gethostname()} cannot listen on {where}: {reason}. {remedy}"
 
 
 def _listen_locally() -> socket.socket:

@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import json
+import re
+import shlex
+import sys
 from itertools import combinations
 from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from launch import launch
+from launch import ROOT, launch
+from machines import Machines
 
+from gossip_hvd.analysis.measure.bench import BenchOptions
 from gossip_hvd.analysis.measure.busy import Usage, busy, busy_since
 from gossip_hvd.analysis.measure.links import findings, matchings
+from gossip_hvd.cli import main
+from gossip_hvd.commands.bench import _plan_command
 from gossip_hvd.costs import Measured
 
 NAMES = ("a", "b", "c", "d", "e")
@@ -115,3 +122,38 @@ def test_bench_measures_between_and_inside_declared_sites(tmp_path: Path) -> Non
     assert "Inside a site: " in done.out
     cluster = Measured.read(file)
     assert (cluster.nodes, cluster.ranks, cluster.sites) == (3, 1, (2, 1))
+    assert "Recommended" not in done.out
+    (command,) = printed_commands(done.out)
+    assert main(command) == 0
+    without_file = _plan_command(cluster, BenchOptions(nbytes=10**7), None)[3:]
+    assert {"--sites", "--uplink"} < {*without_file}
+    assert main(without_file) == 0
+
+
+def printed_commands(text: str) -> list[list[str]]:
+    """Return the arguments of every command of this package that a text shows."""
+    found = re.findall(r"python -m gossip_hvd (.*)", text)
+    return [shlex.split(line, comments=True) for line in found]
+
+
+@pytest.mark.slow
+def test_the_link_check_of_two_machines_and_every_command_that_it_prints(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    page = (ROOT / "docs" / "two-machines.md").read_text(encoding="utf-8")
+    blocks = "".join(re.findall(r"(?s)```sh\n(.*?)```", page))
+    bench, *plans = (one for one in printed_commands(blocks) if one[0] in ("bench", "plan"))
+    with Machines(tmp_path) as machines:
+        program = sys.executable, "-m", "gossip_hvd"
+        a = machines.start("a", *program, *bench)
+        b = machines.start("b", *program, "bench", "--steps", "0")
+        texts = [one.ends(limit=120).text for one in (a, b)]
+    monkeypatch.chdir(tmp_path / "a")
+    for text in texts:
+        assert "A round trip takes" in text
+        assert "Recommended" not in text, "nobody has named a model"
+        (command,) = printed_commands(text)
+        plans.append(command)
+    for command in plans:
+        assert main(command) == 0, command
+        assert "Recommended: " in capsys.readouterr().out

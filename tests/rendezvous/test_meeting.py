@@ -5,12 +5,17 @@ from __future__ import annotations
 import os
 import socket
 import stat
+import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from types import SimpleNamespace
 
 import pytest
-from launch import SLOWER
+from launch import SLOWER, launch
+from machines import Machines
+from relay import Relay
 
 from gossip_hvd.cli import main
 from gossip_hvd.errors import ConfigError, NoJobError, PeerLostError
@@ -32,6 +37,7 @@ LONG = 30 * SLOWER
 @pytest.fixture
 def stack(monkeypatch):
     monkeypatch.setattr(meeting, "INTERVAL", 0.02)
+    monkeypatch.setattr(meeting, "LONGEST_INTERVAL", 0.05)
     monkeypatch.setattr(meeting, "FIRST_REPORT", 0.0)
     with ExitStack() as one:
         yield one
@@ -43,7 +49,7 @@ def pool():
         yield one
 
 
-def node(stack, name, address=None, nodes=2, secret=SECRET, version="1", listener=None):
+def node(stack, name, address=None, nodes=2, secret=SECRET, version="1", listener=None, spare=()):
     """A meeting whose node believes that its address is 127.0.0.9."""
     server = Server(listener or socket.create_server(("127.0.0.1", 0)), 0, tls=tls_of(secret))
     stack.callback(server.close)
@@ -52,7 +58,8 @@ def node(stack, name, address=None, nodes=2, secret=SECRET, version="1", listene
         "facts": {"the version": version},
         "places": [["127.0.0.9", server.address[1], 0]],
     }
-    return Meeting(server, application, [address or server.address], nodes, 5.0), server.address
+    addresses = [address or server.address, *spare]
+    return Meeting(server, application, addresses, nodes, 5.0 * SLOWER), server.address
 
 
 def test_nodes_come_in_any_order_and_say_whom_they_wait_for(stack, pool, capfd) -> None:
@@ -95,6 +102,130 @@ def test_a_node_that_differs_is_refused_and_the_others_go_on_waiting(stack, pool
         node(stack, "b", address, version="2")[0].wait(LONG)
     assert "differ in the version: b has 2, and a has 1" in capfd.readouterr().err
     assert node(stack, "c", address)[0].wait(LONG)["roster"] == wait.result()["roster"]
+
+
+def test_a_spare_address_with_another_job_is_passed_over(stack, capfd, pool) -> None:
+    _, foreign = node(stack, "x", secret=SECRET[::-1])
+    ours = Server(socket.create_server(("127.0.0.1", 0)), 0, tls=tls_of(SECRET))
+    stack.callback(ours.close)
+    wait, said = pool.submit(node(stack, "b", foreign, spare=[ours.address])[0].wait, LONG), ""
+    while "found: the machine there has another GOSSIP_HVD_SECRET" not in said:
+        assert not wait.done(), wait.result()
+        said += capfd.readouterr().err
+    job = {"rank": 0, "places": [[0, [*ours.address, 0]]]}
+    ours.answer = lambda request: {"job": job, "application": request["application"]}
+    assert wait.result()["job"] == job
+    _, second = node(stack, "y", secret=SECRET[::-1])
+    with pytest.raises(ConfigError, match=r"at \S+ and at \S+ has another GOSSIP_HVD_SECRET"):
+        node(stack, "b", foreign, spare=[second])[0].wait(LONG)
+
+
+def test_a_node_that_has_reached_itself_stops_calling(stack) -> None:
+    listener = socket.create_server(("127.0.0.1", 0))
+    relay = stack.enter_context(closing(Relay(listener.getsockname()[1])))
+    alone, _ = node(stack, "a", relay.address, listener=listener)
+    caller = threading.Thread(target=alone._apply, args=[relay.address], daemon=True)
+    caller.start()
+    caller.join(LONG)
+    assert not caller.is_alive()
+    assert len(relay.carried) == 1
+    assert node(stack, "b", relay.address)[0].wait(LONG)["roster"], "it still answers"
+
+
+def test_calls_back_off_until_the_reply_changes() -> None:
+    """Five machines that wait stay below a tunnel's limit of 120 connections a minute."""
+    pauses: list[float] = []
+    with ExitStack() as stack:
+        waiting, _ = node(stack, "a")
+        waiting._call = lambda _: "refused" if len(pauses) < 50 else "reached"
+        waiting._over = SimpleNamespace(is_set=lambda: len(pauses) > 50, wait=pauses.append)
+        waiting._apply(waiting._addresses[0])
+    assert pauses[0] == pauses[50] == meeting.INTERVAL
+    assert pauses[:50] == sorted(pauses[:50])
+    assert 5 * 60 / pauses[49] < 120
+    assert 2 * pauses[49] < meeting.EXPIRY
+
+
+def test_a_long_wait_names_its_likely_causes(stack, capfd, monkeypatch, pool) -> None:
+    closed = stack.enter_context(socket.socket())
+    closed.bind(("127.0.0.1", 0))
+    causes = rf"firewall blocks TCP port {closed.getsockname()[1]}.*GOSSIP_HVD_LISTEN is not set"
+    with pytest.raises(NoJobError, match=f"{causes}.*raise GOSSIP_HVD_MEET_TIMEOUT"):
+        node(stack, "a", closed.getsockname())[0].wait(0.2)
+    assert "likely" not in capfd.readouterr().err
+    monkeypatch.setattr(meeting, "LONG_WAIT", 0.0)
+    first, own = node(stack, "a", nodes=3)
+    wait, said = pool.submit(first.wait, LONG), ""
+    while "GOSSIP_HVD_MACHINES=3 is the number that you start" not in said:
+        assert not wait.done(), said
+        said += capfd.readouterr().err
+    first._finish({})
+    assert f"127.0.0.1:{own[1]} found: that is this machine." in said
+
+
+ARRIVES = """
+import os
+from gossip_hvd.rendezvous import port
+from gossip_hvd.rendezvous.arrival import arrive
+from gossip_hvd.transport import mpi
+from gossip_hvd.transport.sockets.communicator import Network
+port.RELEASE_TIMEOUT = 0.0
+MPI = mpi.start() if "UNDER_MPI" in os.environ else Network.alone()
+arrival = arrive(MPI, MPI.COMM_WORLD, "continue")
+os.write(1, f"connected {arrival.nodes}\\n".encode())
+"""
+
+
+@pytest.mark.slow
+def test_a_machine_whose_tunnel_has_the_meeting_port_may_start_first(tmp_path) -> None:
+    with Machines(tmp_path) as machines:
+        target = int(machines.settings["MEET"].rpartition(":")[2])
+        with closing(Relay(target)) as tunnel:
+            meet = f"localhost:{tunnel.address[1]}"
+            second = machines.start("b", sys.executable, "-c", ARRIVES, MEET=meet)
+            second.wait_for("an ssh tunnel may have it")
+            first = machines.start("a", sys.executable, "-c", ARRIVES)
+            for one in (first, second):
+                one.wait_for("connected ((0,), (1,))")
+
+
+@pytest.mark.slow
+def test_two_ranks_share_a_port_on_all_ipv6_interfaces() -> None:
+    pytest.importorskip("mpi4py")
+    try:
+        with socket.create_server(("::1", 0), family=socket.AF_INET6) as free:
+            number = free.getsockname()[1]
+    except OSError:
+        pytest.skip("this machine has no IPv6")
+    given = {"MEET": f"[::1]:{number}", "LISTEN": f"[::]:{number}", "SECRET": SECRET}
+    environ = {f"GOSSIP_HVD_{name}": value for name, value in (given | {"MACHINES": "1"}).items()}
+    done = launch(ARRIVES, 2, environ=environ | {"UNDER_MPI": "1"})
+    assert done.out.count("connected ((0, 1),)") == 2, done.text
+
+
+TASK_OF_SRUN = """
+from gossip_hvd.job.environment import refuse_other_launchers, start_mpi
+from gossip_hvd.job.met import meet_others
+MPI = start_mpi()
+refuse_other_launchers(MPI.COMM_WORLD.Get_size())
+print("ranks", meet_others(MPI, MPI.COMM_WORLD)[0].COMM_WORLD.Get_size(), flush=True)
+"""
+
+
+@pytest.mark.slow
+def test_tasks_of_srun_meet_if_each_has_a_machine(tmp_path) -> None:
+    pytest.importorskip("mpi4py")
+    step = {"JOBID": "7", "JOB_ID": "7", "NODELIST": "localhost", "STEP_ID": "0", "STEPID": "0"}
+    step |= dict.fromkeys(("NTASKS", "NNODES", "STEP_NUM_TASKS", "STEP_NUM_NODES"), "2")
+    with Machines(tmp_path) as machines:
+        tasks = []
+        for number in "01":
+            own = step | {"PROCID": number, "NODEID": number, "LOCALID": "0"}
+            environ = {f"SLURM_{name}": value for name, value in own.items()}
+            command = sys.executable, "-c", TASK_OF_SRUN
+            tasks.append(machines.start(number, *command, environ=environ))
+        for task in tasks:
+            task.wait_for("ranks 2")
 
 
 def test_a_pair_that_cannot_connect_ends_the_job_on_all_nodes(stack, pool, monkeypatch) -> None:
@@ -141,14 +272,17 @@ def test_the_launchers_word_ends_only_ranks_that_were_never_met(stack, pool) -> 
         ({"SECRET": "my own password"}, r"SECRET=\.\.\.: expected at least 24 characters"),
         ({"SECRET": SECRET, "LISTEN": "port"}, "expected a port, or address:port"),
         ({"SECRET": SECRET, "NODES": "a:1"}, "jobs that `launch` does not start"),
-        ({"SECRET": SECRET}, r"cannot listen on port \d+: Address already in use\. Another job"),
+        ({"SECRET": SECRET}, r"cannot listen on port \d+: Address already in use\. .* torchrun"),
+        ({"SECRET": SECRET, "LISTEN": "{taken}"}, r"Address already in use\. Another job"),
     ],
 )
 def test_settings_that_cannot_work_are_refused(stack, monkeypatch, variables, says) -> None:
     monkeypatch.setattr(port, "RELEASE_TIMEOUT", 0.0)
     taken = stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
     for name, value in (variables | {"MEET": f"127.0.0.1:{taken}"}).items():
-        monkeypatch.setenv(f"GOSSIP_HVD_{name}", value)
+        monkeypatch.setenv(f"GOSSIP_HVD_{name}", value.format(taken=taken))
+    if "LISTEN" not in variables:
+        monkeypatch.setenv("MASTER_PORT", f"{taken}")
     alone = Network.alone()
     with pytest.raises(ConfigError, match=says):
         arrive(alone, alone.COMM_WORLD, "continue")

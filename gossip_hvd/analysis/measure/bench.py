@@ -34,6 +34,8 @@ from gossip_hvd.topology.sites import written
 TRANSFER, LARGEST = 0.25, 100_000_000
 """Seconds that the transfer takes of a model that the user does not name, and its most bytes."""
 
+NO_ADVICE = "Which method to choose depends on the size of your model and the time of its step."
+
 
 class Candidate(NamedTuple):
     """A method with its timing and wire dtype."""
@@ -76,6 +78,11 @@ class BenchOptions:
     segments: int = 8
     find_sites: bool = True
 
+    @property
+    def names_a_model(self) -> bool:
+        """Whether both the size of the model and the time of its step are the user's."""
+        return self.nbytes is not None and self.compute is not None
+
 
 @dataclass(frozen=True)
 class BenchResults:
@@ -89,7 +96,7 @@ class BenchResults:
         slow: sentences about slow nodes and links.
         job: the model and the computation.
         steps: each prediction, and the seconds that were measured.
-        advice: for this job.
+        advice: for this job; None if the user has named no model, and no step was measured.
         busy: sentences about machines on which other programs computed meanwhile.
         sites: their declaration; empty on a flat network. With sites, they are the nodes.
         by_bandwidth: whether simultaneous transfers have shown them; a job must then be told.
@@ -102,7 +109,7 @@ class BenchResults:
     slow: Sequence[str]
     job: Job
     steps: Sequence[tuple[Prediction, float]]
-    advice: Advice
+    advice: Advice | None
     busy: Sequence[str] = ()
     sites: str = ""
     by_bandwidth: bool = False
@@ -134,7 +141,10 @@ class BenchResults:
                 }
                 for found, seconds in self.steps
             ],
-            "advice": {"arguments": self.advice.arguments, "reason": self.advice.reason},
+            "advice": {
+                "arguments": self.advice.arguments if self.advice else "",
+                "reason": self.advice.reason if self.advice else NO_ADVICE,
+            },
         }
 
     @property
@@ -181,7 +191,8 @@ def measure(
         seconds = measure_step(team, method, job.layout, compute, options, asked.steps)
         steps.append((found, seconds))
     slow = findings(links.rates, names) + slow if hosts > 1 else []  # memory is no network
-    advice, busy = _advice(job, speeds, steps), busy_since(before, team)
+    advice = _advice(job, speeds, steps) if steps or asked.names_a_model else None
+    busy = busy_since(before, team)
     sites = written(team.cluster.nodes, hosts_of(team.world)) if cluster.sites else ""
     return BenchResults(
         cluster, names, hosts == 1, links, slow, job, steps, advice, busy, sites, bool(divided)
