@@ -66,13 +66,16 @@ NODES = 64
 YES, NO = "yes", "no"
 
 NOTES = (
-    "Each method has its default options, and every one can block. † The rule could not be "
-    "compared with the paper. ‡ The rule follows the authors' code or slides; the paper's full "
-    "text could not be read. *Backward* needs `gossip_hvd.torch` and, for gossip, SGD, Adam or "
-    "AdamW; otherwise the job blocks. *No effect*: accepted with a warning. *Tape* is "
-    "`DistributedGradientTape`. *GPU* says whether PyTorch copies chunks through host memory while "
-    "it computes, or whole tensors, as Keras always does. All methods survive lost nodes, and "
-    "work with FSDP2, though not both at once; FSDP2 refuses `staleness`."
+    "The table shows each method with its default options. Every method also works with "
+    "blocking timing. † The rule could not be compared with the paper. ‡ The rule follows the "
+    "authors' code or slides, because the paper's full text could not be read.\n\n"
+    "*Backward* timing needs `gossip_hvd.torch`, and for gossip also SGD, Adam or AdamW. "
+    "Otherwise, and where the table says *blocks*, the job uses blocking timing. *No effect* "
+    "means that the option is accepted, with a warning. *Tape* is TensorFlow's "
+    "`DistributedGradientTape`. *GPU* says how PyTorch copies values to host memory: in chunks "
+    "while the GPU computes, or as whole tensors, which Keras always does. Every method "
+    "survives lost nodes, and every method works with FSDP2, but a job cannot have both. With "
+    "FSDP2, `staleness` is refused."
 )
 
 

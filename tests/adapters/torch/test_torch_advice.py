@@ -19,7 +19,8 @@ from gossip_hvd.torch import ddp
 PACKAGE = Path(gossip_hvd.__file__).parent
 REACHED = (
     *("adapter/", "checkpoint/", "collectives/", "elastic/", "engine/", "failures/", "job/"),
-    *("methods/", "observe/", "topology/", "torch/core/", "torch/ddp/"),
+    *("methods/", "observe/", "rendezvous/", "topology/", "transport/"),
+    *("torch/core/", "torch/ddp/", "torch/trainers/"),
 )
 ONLY_WITH_HOROVOD = (
     *("adapter/elastic.py", "adapter/saved_layout.py", "adapter/variables", "methods/support.py"),
