@@ -339,7 +339,7 @@ class Model:
             return nullcontext()
         self.count_step()
         self._keep_weights()
-        self._aside = Operation(self.engine.membership.guard(self.engine.after_step()))
+        self._aside = Operation(self.engine.after_step())
         return while_waiting(self._poll_aside)
 
     def _poll_aside(self) -> None:

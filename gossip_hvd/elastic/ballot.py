@@ -65,7 +65,7 @@ class BallotMessage:
         ballot: the ballot of this message; in a heartbeat, the last one that the sender has
             promised.
         position: the sender's.
-        averaged: how many exact averages are complete on the sender, returned or not.
+        completed: the last transaction that is complete on the sender, committed or not.
         leaving: whether the sender's program has reached its end.
         halt: in a heartbeat, the commit at which all ranks are to wait for new nodes.
         ready: in a heartbeat of a new node, whether it could join now.
@@ -78,7 +78,7 @@ class BallotMessage:
     view: int
     ballot: int = 0
     position: Position = START
-    averaged: int = 0
+    completed: int = 0
     leaving: bool = False
     halt: int = 0
     ready: bool = False
@@ -239,7 +239,7 @@ def _proposal(voter: Voter, known: Known) -> View:
     commit = commits.pop() if len(commits) == 1 else 0
     begun = Position(
         max(promise.position.rounds for promise in promises),
-        max(promise.position.averages for promise in promises),
+        max(promise.position.transactions for promise in promises),
         commit,
     )
     new_node = known.new_node if commit else ()
@@ -273,7 +273,7 @@ def encode(message: BallotMessage, room: int) -> Bytes:
         message.view,
         message.ballot,
         *_numbers(message.position),
-        message.averaged,
+        message.completed,
         message.leaving,
         message.halt,
         message.ready,
@@ -297,9 +297,8 @@ def decode(data: Bytes) -> BallotMessage:
     """
     fields: NDArray[np.int64] = data.view(np.int64)
     numbers = fields.tolist()
-    kind, view, ballot, rounds, averages, commit, averaged, leaving, halt, ready, accepted = (
-        numbers[:11]
-    )
+    kind, view, ballot, *position = numbers[:6]
+    completed, leaving, halt, ready, accepted = numbers[6:11]
     proposal = None
     moved, nodes_and_one = numbers[11:13]
     if nodes_and_one:
@@ -317,8 +316,8 @@ def decode(data: Bytes) -> BallotMessage:
         BallotKind(kind),
         view,
         ballot,
-        Position(rounds, averages, commit),
-        averaged,
+        Position(*position),
+        completed,
         bool(leaving),
         halt,
         bool(ready),
@@ -329,4 +328,4 @@ def decode(data: Bytes) -> BallotMessage:
 
 
 def _numbers(position: Position) -> tuple[int, int, int]:
-    return position.rounds, position.averages, position.commit
+    return position.rounds, position.transactions, position.commit

@@ -21,39 +21,45 @@ The weights of a new node, which has not trained yet, do not count in this mean:
 
     x_i ← Σ_j m_j x_j / Σ_j m_j ,   m_j = 0 if node j is new, otherwise 1, or a site's ranks .
 
-A round that exchanges gradients cannot be repaired afterwards, since optimizers keep what they were
-given. So it has a two-phase commit: no rank steps until all have the result. After a loss either
-all survivors keep it, or all repeat the round with their own gradients. Under all-reduce weights
-and optimizer state therefore stay equal, and a new node is sent both at the step where it joins.
-``kept_state.py`` does the same for methods whose own state goes on.
+A node whose gossip of gradients is dropped steps with its own ones.
+
+A mean of gradients cannot be repaired afterwards, since optimizers keep what they were given. So it
+is a transaction (``transactions.py``): a rank steps as soon as it has the mean, and keeps a copy of
+it. After a loss the survivors that lack this mean fetch it; if none has stepped, all repeat the
+round with their own gradients. Under all-reduce weights and optimizer state therefore stay equal,
+and a new node is sent both at the step where it joins.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cache, partial
 from itertools import chain
-from typing import Any
+from typing import Any, cast
+
+import numpy as np
 
 from gossip_hvd.advice import either
 from gossip_hvd.buffer.device import cut_grains
-from gossip_hvd.buffer.memory import Memory
+from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.buffer.mixing import mean
 from gossip_hvd.elastic.service import Membership
+from gossip_hvd.elastic.transactions import Missing, Transactions
 from gossip_hvd.elastic.view import Position, View
 from gossip_hvd.engine.control import EngineControl
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.membership import FixedNodes
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rank_context import RankContext
-from gossip_hvd.engine.scheduler import Action
 from gossip_hvd.engine.shard_votes import ShardVotes
+from gossip_hvd.engine.values import Snapshot
 from gossip_hvd.errors import ConfigError, NodeLostError
-from gossip_hvd.failures.waits import Facts, Subject
+from gossip_hvd.failures.waits import Subject
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.contract import Arrival, Context, Slots, State
-from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
+from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS, Round
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import Wire
 
@@ -88,28 +94,39 @@ class MeanOfTrained(Method):
         mean([values[i] for i in counted], now, [scale * masses[i] for i in counted])
 
 
+def _averages_gradients(plan: Round) -> bool:
+    return plan.is_mean and plan.slots == (GRADIENTS,)
+
+
 class ElasticNodes(FixedNodes):
     """The membership of an engine that continues from each view to the next.
 
     Args:
         membership: this rank's; it reads from here how far this rank is.
         context_in: see ``ContextInView``.
-        node_wire: to the ranks of this node, in all views.
+        lasting_wire: to all ranks, in all views.
 
     Attributes:
         engine: whose part this is.
-        averages: how many operations of ``together`` are complete, most of them exact averages.
     """
 
     engine: Engine
 
-    def __init__(self, membership: Membership, context_in: ContextInView, node_wire: Wire) -> None:
+    def __init__(
+        self, membership: Membership, context_in: ContextInView, lasting_wire: Wire
+    ) -> None:
         self._membership, self._context_in, self._view = membership, context_in, membership.view
-        self._node_wire = node_wire
+        self._lasting_wire = lasting_wire
+        self._transactions = Transactions(membership, lasting_wire)
         self._shard_votes: ShardVotes | None = None
-        self.averages = self._rounds_begun = 0
+        self._rounds_begun = 0
         self._trained = not membership.joining
-        self._uncommitted: int | None = None  # the round of gradients that is under way
+        # Of the open transaction: what follows if ``guard`` drops it, the round that is repeated
+        # then, and the result that this rank waits for.
+        self._if_dropped: list[Callable[[], None]] = []
+        self._uncommitted: int | None = None
+        self._missing: Missing | None = None
+        self._holds_view = self._inner_guard_waits = False
 
     def first_context(self, memory: Memory) -> RankContext:
         """Return the context with which the engine is to be made."""
@@ -118,7 +135,7 @@ class ElasticNodes(FixedNodes):
     def _new_context(self, memory: Memory) -> RankContext:
         ctx = self._context_in(self._view, memory)
         if ctx.siblings:
-            ctx.shard_votes = self._shard_votes or ShardVotes(self._node_wire, ctx.siblings)
+            ctx.shard_votes = self._shard_votes or ShardVotes(self._lasting_wire, ctx.siblings)
             self._shard_votes = ctx.shard_votes
             self._shard_votes.enter_view(self._view.number)
         return ctx
@@ -136,7 +153,7 @@ class ElasticNodes(FixedNodes):
             # Entering it will leave out the pending rounds, perhaps after this rank's vote. A rank
             # that misses this view must skip them too, so the next view has to begin after them.
             rounds = self.reductions
-        return Position(max(rounds, self._rounds_begun), self.averages)
+        return Position(max(rounds, self._rounds_begun), self._transactions.committed)
 
     @property
     def steps_alike(self) -> bool:
@@ -150,23 +167,13 @@ class ElasticNodes(FixedNodes):
             self._enter_newest_view()
             yield
 
-    def may_start(self, number: int) -> bool:
-        """Return whether a round may start early, which it may not while ranks agree on a view.
-
-        If it may, any new view begins with a later round.
-        """
-        with self._membership.lock:
-            if self._membership.agreeing or self._membership.view is not self._view:
-                return False
-            if self.engine.method.when(number) == "step":
-                self._rounds_begun = number + 1
-            return True
-
     def guard(self, steps: Steps, rest: Callable[[], Steps] | None = None) -> Steps:
         """Run an operation of this engine, also if the view changes in the meantime.
 
-        After a change, the exchange in flight is dropped, and the pending rounds run in the new
-        view. Only collectives between the node's GPUs are completed first.
+        This is the one place where a new view interrupts an operation. If the view completes the
+        open transaction, the operation goes on with a survivor's result. Otherwise it is dropped
+        with its flights, its transaction is undone, and ``rest`` runs in the new view. Guards may
+        be nested, and only the innermost one acts; no transaction may contain one.
 
         Args:
             steps: the operation.
@@ -179,13 +186,15 @@ class ElasticNodes(FixedNodes):
         while True:
             # The thread of the membership must not vote while this part of the operation runs.
             with self._membership.lock:
+                self._inner_guard_waits = False
                 subject = next(steps, None)
-                changed = self._enter_newest_view()
-            if changed:
-                rest = rest or self.engine.run_pending
-                finish = self._shard_votes.finish if self._shard_votes else None
-                yield from self.guard(chain(finish() if finish else (), rest()), rest)
-                return
+                if not self._inner_guard_waits:
+                    subject = subject and (self._fetch_missing_result() or subject)
+                    if self._enter_newest_view():
+                        steps = chain(self._clean_up(), (rest or self.engine.run_pending)())
+                        since = self._membership.clock()
+                        continue
+                self._inner_guard_waits = subject is not None
             if subject is None:
                 return
             before, moved = moved, subject.moved()
@@ -194,28 +203,136 @@ class ElasticNodes(FixedNodes):
             self._membership.waited(since)
             yield subject
 
-    def together(self, operation: Callable[[], Steps]) -> Steps:
-        """Run an operation of all nodes, such as an exact mean of the weights.
+    def _fetch_missing_result(self) -> Subject | None:
+        """If a survivor has committed a result that this rank waits for, poll for its copy."""
+        missing = self._missing_result() if self._transactions.behind else None
+        return self._transactions.fetch(missing) if missing else None
 
-        It returns only when the operation is complete on all ranks. So if a node is lost in the
-        meantime, either all others have the result, or all of them repeat the operation.
+    def _missing_result(self) -> Missing | None:
+        return self._missing
+
+    def _clean_up(self) -> Steps:
+        """End a dropped operation: complete its collectives between GPUs, and undo its changes."""
+        if self._shard_votes and self._shard_votes.finish:
+            yield from self._shard_votes.finish()
+        for repair in self._if_dropped:
+            repair()
+        self._close_transaction()
+
+    def _within_node(self, steps: Steps) -> Steps:
+        """Run the rest of a committed transaction; it needs no other node, and is never dropped."""
+        self._holds_view = True
+        yield from steps
+        self._holds_view = False
+
+    # The points of a round ---------------------------------------------------------------------
+
+    def may_start(self, number: int) -> bool:
+        """Return whether a round may start early, which it may not while ranks agree on a view.
+
+        If it may, any new view begins with a later round.
         """
-        wanted = self.averages + 1
-        while self._view.start.averages < wanted:
-            view = self._view
-            yield from self.guard(operation())
-            if self._view is view:
-                self._membership.average_complete(wanted)
-                yield from self.guard(self._until_all_averaged(wanted))
-            if self._view is view:
-                break
-        self.averages = wanted
+        with self._membership.lock:
+            if self._membership.agreeing or self._membership.view is not self._view:
+                return False
+            if self.engine.method.when(number) == "step":
+                self._rounds_begun = number + 1
+            return True
 
-    def _until_all_averaged(self, count: int) -> Steps:
-        membership = self._membership
-        while membership.agreeing or not membership.all_averaged(count):
-            membership.poll()  # Its thread would let a step wait for milliseconds.
-            yield Facts(f"rank {self.engine.rank} waits until all ranks have completed an average")
+    def begin_round(self, number: int) -> Steps:
+        """Wait while ranks agree on a view; then open the transaction of a mean of gradients."""
+        yield from self._transactions.wait_for_decision()
+        engine = self.engine
+        # The round may become complete while ranks agree on a view, which must begin after it.
+        self._rounds_begun = max(self._rounds_begun, number + 1)
+        if engine.method.when(number) == "step" or engine.alone or not self._control.synchronized:
+            return
+        self._if_dropped.append(partial(self._set_gradients, self._copy_of_gradients().restore))
+        if engine.method.needs.replicated or _averages_gradients(engine.plan(number)):
+            self._repeat_if_dropped(number, engine.pending)
+            self._missing = Missing(lambda rank: {rank: engine.layout.nbytes}, self._take_gradients)
+
+    def end_round(self, number: int) -> Steps:
+        """Commit a mean of gradients, without waiting for other ranks."""
+        if self._missing is None:
+            self._close_transaction()
+            return
+        yield from self._transactions.wait_for_decision()
+        self._close_transaction()  # It frees the copy of this rank's own gradients.
+        result, nbytes = self._copy_of_gradients(), self.engine.layout.nbytes
+
+        @cache
+        def on_host() -> Bytes:
+            result.read(out := np.zeros(nbytes, np.uint8))
+            return out
+
+        self._transactions.keep(lambda rank: on_host())
+        self._transactions.commit()
+
+    def _take_gradients(self, results: Mapping[int, Bytes]) -> None:
+        """Commit with a survivor's mean; it is written once no flight receives into the slot."""
+        (result,) = results.values()
+
+        def write() -> None:
+            for chunk in cut_grains(self.engine.layout):
+                data = result[chunk.start : chunk.stop]
+                self._control.values.memory.write(GRADIENTS, chunk.start, chunk.stop, data)
+
+        self._close_transaction()
+        self._transactions.keep(lambda rank: result)
+        self._transactions.commit()
+        self._if_dropped.append(partial(self._set_gradients, write))
+
+    def _copy_of_gradients(self) -> Snapshot:
+        self._control.values.memory.load([GRADIENTS])
+        return self._control.values.snapshot_in_place(GRADIENTS)
+
+    def _set_gradients(self, write: Callable[[], None]) -> None:
+        self._control.values.memory.load([GRADIENTS])
+        write()
+        self._control.values.memory.save([GRADIENTS])
+
+    # Transactions ------------------------------------------------------------------------------
+
+    def transaction(self, steps: Iterable[Subject]) -> Generator[Subject, None, Any]:
+        """Run an exchange of all ranks with a two-phase commit, and return what it returns."""
+        alone = self.engine.alone  # Ranks that know this may not even call, so it is not counted.
+        result = yield from cast("Generator[Subject, None, Any]", steps)
+        if not alone:
+            yield from self._transactions.commit_in_two_phases()
+        self._close_transaction()
+        return result
+
+    def together(
+        self,
+        drain: Callable[[], Steps],
+        operation: Callable[[], Steps],
+        afterwards: Callable[[], Steps],
+    ) -> Steps:
+        """Drain and run the operation, as often as it takes to complete it in one view."""
+        committed = False
+
+        def attempt() -> Steps:
+            nonlocal committed
+            yield from self.transaction(operation())
+            committed = True
+            yield from self._within_node(afterwards())
+
+        while not committed:
+            yield from drain()
+            yield from self.guard(attempt(), rest=lambda: iter(()))
+
+    def _repeat_if_dropped(self, number: int, pending: int) -> None:
+        """Let this round be due again in the next view, unless the open transaction commits."""
+
+        def rewind() -> None:
+            self.engine.continue_at(number, pending=pending, begun=self._control.method_has_begun)
+
+        self._uncommitted, self._rounds_begun = number, min(self._rounds_begun, number)
+        self._if_dropped.append(rewind)
+
+    def _close_transaction(self) -> None:
+        self._if_dropped, self._uncommitted, self._missing = [], None, None
 
     # Commits: where nodes join ------------------------------------------------------------------
 
@@ -227,13 +344,12 @@ class ElasticNodes(FixedNodes):
     @property
     def counters(self) -> tuple[Any, ...]:
         """The arguments of ``join_at`` on a new node, as plain values."""
-        return self.reductions, self.averages
+        return (self.reductions,)
 
-    def join_at(self, reductions: int, averages: int, *more: Any) -> None:
+    def join_at(self, reductions: int, *more: Any) -> None:
         """Take over the counters of the other nodes, before this node joins."""
         with self._membership.lock:
             self.engine.continue_at(reductions)
-            self.averages = averages
 
     def reduced_alone(self) -> None:
         """Count a reduction while there is no other node, since another one may join later.
@@ -271,14 +387,18 @@ class ElasticNodes(FixedNodes):
     # From one view to the next -----------------------------------------------------------------
 
     def _enter_newest_view(self) -> bool:
-        """Move the engine to the newest view; return whether that view is new for it."""
+        """Move the engine to the newest view; return whether it has moved.
+
+        It stays until it has completed all transactions that a survivor has committed.
+        """
         membership = self._membership
         if membership.failure:
             raise NodeLostError(membership.failure)
-        if membership.view is self._view:
+        if membership.view is self._view or self._transactions.behind or self._holds_view:
             return False
         before, view = self._control.values, membership.view
         joined, self._view = view.joined != self._view.joined, view
+        self._transactions.enter(view)
         together = joined or self._begins_at_commit(self._view)
         if together:
             self._rounds_begun = self.reductions
@@ -289,68 +409,6 @@ class ElasticNodes(FixedNodes):
     def _regroup(self, ctx: RankContext, *, together: bool) -> None:
         self._control.regroup(self._view.start.rounds, together=together)
         self._control.set_context(ctx)
-
-    def run(self, action: Action, round_: Callable[[], Steps]) -> Steps:
-        """Run, skip or replace a round by the mean, once all ranks agree on the view."""
-        yield from self._wait_for_agreement()
-        if self.engine.method.when(action.number) == "reduction" and action.kind != "skip":
-            yield from self._run_gradient_round(action.number, round_)
-            return
-        # This round may become complete while the ranks agree on a new view. So from now on a new
-        # view begins with a later round.
-        self._rounds_begun = action.number + 1
-        if action.kind == "post":
-            yield from round_()
-            return
-        if action.kind == "resynchronize":
-            yield from self.resynchronize()
-        self._control.apply_action(action)
-
-    def _wait_for_agreement(self) -> Steps:
-        membership, rank = self._membership, self.engine.rank
-        while membership.agreeing or membership.view is not self._view:
-            yield Facts(f"rank {rank} waits until all ranks agree on the remaining nodes")
-
-    def _run_gradient_round(self, number: int, round_: Callable[[], Steps]) -> Steps:
-        """Run a round of gradients until all nodes of one view have its result."""
-        engine, pending = self.engine, self.engine.pending
-        values = self._control.values
-        values.memory.load([GRADIENTS])
-        restore = values.snapshot(GRADIENTS, cut_grains(engine.layout), on_device=True)
-
-        def attempt() -> Steps:
-            yield from self._wait_for_agreement()
-            if not self._control.synchronized:
-                yield from self.resynchronize()
-            yield from round_()
-
-        self._uncommitted = number
-        while not (yield from self._run_with_commit(attempt())):
-            restore()
-            self._control.values.memory.save([GRADIENTS])
-            engine.continue_at(number, pending=pending)
-        self._uncommitted = None
-
-    def _run_in_this_view(self, steps: Steps) -> Steps:
-        """Run an operation until it is complete, or the view changes."""
-        return self.guard(steps, rest=lambda: iter(()))
-
-    def _run_with_commit(self, steps: Steps) -> Generator[Subject, None, bool]:
-        """Run an operation of all nodes with a two-phase commit.
-
-        Returns:
-            On all remaining ranks alike, True if it is complete, or False if they must undo it.
-        """
-        view, wanted = self._view, self.averages + 1
-        yield from self._run_in_this_view(steps)
-        if self._view is view and len(view.nodes) == 1:
-            return True  # It is not counted: ranks that know that they are alone run no round.
-        if self._view is view:
-            self._membership.average_complete(wanted)
-            yield from self._run_in_this_view(self._until_all_averaged(wanted))
-        if self._view is view or self._view.start.averages >= wanted:
-            self.averages = wanted
-        return self.averages == wanted
 
     def resynchronize(self) -> Steps:
         """Give all ranks the exact mean of what rounds exchange, and let the method start from it.

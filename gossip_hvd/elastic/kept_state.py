@@ -1,35 +1,40 @@
 """The membership of an engine whose method keeps its state when nodes change.
 
-Whatever changes that state is a transaction: a blocking round, the merge of a delayed one, an
-average. Each rank copies the chunks that will change, and goes on only when all ranks are done.
+Whatever changes that state is a transaction (``transactions.py``), so all survivors keep the same
+bits of the shared model θ.
 
-    a node is lost   all others have completed the transaction, or all take it back. A blocking
-                     round is then repeated. A delayed one is dropped, as are those that only some
-                     nodes had posted: its progress is still unsent. Nothing else travels.
-    a node joins     it trains at once, from the weights that it has fetched. Beside each round the
-                     oldest node sends it a piece of ``Method.surviving`` (``catch_up.py``). All
-                     wait only for what is left at an exact mean.
-
-Cost: a one-way trip and a copy of the chunks of each round that exchanges something.
+    a sparse round   A node applies it as soon as all its ranks have their messages. It waits for no
+                     commit, and copies only those messages. After a loss, survivors that lack them
+                     fetch them from one that has applied the round. If none has, the round is
+                     dropped, as are those that only some nodes had sent: its progress stays unsent.
+    a dense round    An exact mean, such as DiLoCo's outer step, changes the weights while it
+                     travels. So each rank copies what it will change, and commits in two phases.
+                     After a loss all survivors keep it, or all put the copy back and repeat it.
+    a node joins     It trains at once, from the weights that it has fetched. Beside each round the
+                     oldest node sends it a piece of ``Method.surviving`` (``catch_up.py``), which
+                     commits in two phases. All wait for the rest at an exact mean.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
+from itertools import chain
 from typing import Any
 
 from gossip_hvd.buffer.layout import ALIGN
 from gossip_hvd.elastic.catch_up import Piece
 from gossip_hvd.elastic.engine import ContextInView, ElasticNodes
 from gossip_hvd.elastic.service import Membership
+from gossip_hvd.elastic.transactions import Missing
 from gossip_hvd.engine.control import EngineControl
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.scheduler import Action
-from gossip_hvd.failures.waits import Facts, Subject
-from gossip_hvd.methods.contract import restored
+from gossip_hvd.engine.update import Update
+from gossip_hvd.failures.waits import Facts
+from gossip_hvd.methods.contract import State, restored
 from gossip_hvd.methods.plan import WEIGHTS, Round, exact_mean
 from gossip_hvd.transport import Wire
 
@@ -49,50 +54,44 @@ class Progressing:
 
 
 class Undo:
-    """Copies of all that a round may change on this rank.
+    """Copies, on the host, of all that a dense round may change; the weights must be loaded."""
 
-    Those of a sparse round stay on a GPU. A dense one is rare, and its copies might not fit there.
-    """
-
-    def __init__(self, engine: Engine, control: EngineControl, plan: Round) -> None:
+    def __init__(self, engine: Engine, control: EngineControl, plan: Round, state: State) -> None:
         self._engine, self._control = engine, control
-        ctx, values = control.ctx, control.values
-        self._state, self._origin = engine.state, control.origin
-        values.memory.load([WEIGHTS])
-        units = {(s.grid, t.unit): s for s in plan.stages for t in (*s.sends, *s.receives)}
-        own = [f.place for (_, u), s in units.items() for f in ctx.carried(s, u, WEIGHTS)]
-        every = (chunk for grid, unit in units for chunk in ctx.grid(grid).by_unit[unit])
-        of_siblings = sorted({*every} - {*own}, key=lambda chunk: chunk.start)
-        on_device = bool(plan.sparse)
-        self._restores = (
-            values.snapshot(WEIGHTS, own, on_device=on_device, with_arrays=True),
-            values.snapshot(WEIGHTS, of_siblings, on_device=on_device),
-        )
+        self._state, self._origin, ctx = state, control.origin, control.ctx
+        stages = {(s.grid, t.unit): s for s in plan.stages for t in (*s.sends, *s.receives)}
+        own = [f.place for (_, i), s in stages.items() for f in ctx.carried(s, i, WEIGHTS)]
+        every = (chunk for grid, i in stages for chunk in ctx.grid(grid).by_unit[i])
+        self._snapshot = control.values.snapshot(WEIGHTS, every, own)
 
     def apply(self) -> None:
         """Put them back, also in a later view."""
         engine, memory = self._engine, self._control.values.memory
         memory.load([WEIGHTS])
-        for restore in self._restores:
-            restore()
+        self._snapshot.restore()
         memory.save([WEIGHTS])
         engine.state = engine.method.regrouped(self._state, len(engine.cluster.nodes))
         self._control.origin = self._origin or self._control.origin
 
 
 class KeepingNodes(ElasticNodes):
-    """See ``ElasticNodes`` for the arguments."""
+    """The membership for a method with ``surviving`` arrays; see ``ElasticNodes``."""
 
-    def __init__(self, membership: Membership, context_in: ContextInView, node_wire: Wire) -> None:
-        super().__init__(membership, context_in, node_wire)
+    keeps_state = True
+
+    def __init__(
+        self, membership: Membership, context_in: ContextInView, lasting_wire: Wire
+    ) -> None:
+        super().__init__(membership, context_in, lasting_wire)
         self._holders = frozenset() if membership.joining else self._view.ranks  # of the state
-        self._origin_in_flight = 0.0
+        self._awaited: Update | None = None
         self._piece: Piece | None = None
         self._joined, self._copied, self._rounds_left = 0, 0, ROUNDS
 
     def attach(self, engine: Engine, control: EngineControl) -> None:
         """No transaction can have been completed without this rank."""
-        self.engine, self._control = engine, control
+        self.engine, self._control, self._state_before_round = engine, control, engine.state
+        control.skip_to(self._view.start.rounds)
         self._membership.position = self._position
 
     @property
@@ -100,107 +99,119 @@ class KeepingNodes(ElasticNodes):
         """With the method's state."""
         return *super().counters, asdict(self.engine.state)
 
-    def join_at(self, reductions: int, averages: int, *more: Any) -> None:
+    def join_at(self, reductions: int, *more: Any) -> None:
         """See ``counters``."""
-        super().join_at(reductions, averages)
+        super().join_at(reductions)
         self.engine.state = restored(self.engine.state, *more)
-
-    def may_start(self, number: int) -> bool:
-        """A transaction begins after the step."""
-        return False
 
     def _regroup(self, ctx: RankContext, *, together: bool) -> None:
         control = self._control
-        # The nodes must still compare the weights with which they have begun.
-        origin = control.origin or (self._origin_in_flight if self.engine.in_flight else 0.0)
         control.set_context(ctx, keep_state=True)
-        control.origin, self._piece, self._rounds_left = origin, None, ROUNDS
+        control.skip_to(self._view.start.rounds)
+        self._awaited, self._piece, self._rounds_left = None, None, ROUNDS
         if self._joined != self._view.joined:
             self._joined, self._copied = self._view.joined, 0
             # New ranks have no pending rounds. A view without them may be missed, and drops none.
             self.engine.continue_at(self.reductions, begun=control.method_has_begun)
 
-    # Transactions ------------------------------------------------------------------------------
+    # The points of a round ---------------------------------------------------------------------
 
-    def _transaction(self, plan: Round, steps: Steps) -> Generator[Subject, None, bool]:
-        """Complete an operation on the chunks of a plan, or change nothing; returns which."""
-        undo = Undo(self.engine, self._control, plan)
-        if not (complete := (yield from self._run_with_commit(steps))):
-            undo.apply()
-        return complete
+    def may_start(self, number: int) -> bool:
+        """A transaction begins after the step."""
+        return False
 
-    def settle(self) -> Steps:
+    def begin_round(self, number: int) -> Steps:
+        """An exact mean needs the whole state on new nodes."""
+        yield from self._take_piece()
+        skipped = number < self._view.start.rounds
+        if self.catching_up and not skipped and self.engine.plan(number).blocking:
+            yield from self._catch_up()
+        yield from super().begin_round(number)
+        self._state_before_round = self.engine.state
+
+    def apply_update(self, update: Update, steps: Steps) -> Steps:
+        """Apply a round on all survivors, or on none."""
+        yield from self._take_piece()
+        if update.plan.sparse:
+            yield from self._commit_messages(update)
+            yield from self._within_node(steps)
+        elif update.plan.stages:
+            self._keep_undo_copy(update)
+            yield from self.transaction(chain(steps, self._replicate(update.plan)))
+        else:
+            yield from steps
+
+    def end_round(self, number: int) -> Steps:
+        """Let the next piece for new nodes travel during the step."""
+        if self.catching_up:
+            ahead = range(1, self._rounds_left)
+            means = (i for i in ahead if self.engine.plan(number + i).blocking)
+            self._send_piece(next(means, self._rounds_left))
+        yield from ()
+
+    def after_drain(self) -> Steps:
         """Afterwards all nodes have the same state."""
-        yield from self._merge()
+        yield from self._take_piece()
         yield from self._catch_up()
 
-    def _merge(self) -> Steps:
-        """Take the piece and the round that are in flight, each on all nodes or on none."""
-        control = self._control
-        yield from self._take_piece()
-        if (plan := control.plan_in_flight) and plan.stages:
-            complete = yield from self._transaction(plan, control.merge_all())
-            control.origin = control.origin or (0.0 if complete else self._origin_in_flight)
+    def before_mean(self) -> None:
+        """Copy all weights and arrays."""
+        ctx = self._control.ctx
+        everything = exact_mean(0, ctx.node, len(ctx.cluster.nodes))
+        self._if_dropped.append(
+            Undo(self.engine, self._control, everything, self.engine.state).apply
+        )
 
-    def run(self, action: Action, round_: Callable[[], Steps]) -> Steps:
-        """Run a round, unless another node has posted it in an earlier view."""
-        engine, number, membership = self.engine, action.number, self._membership
-        yield from self._merge()
-        while engine.number == number:
-            if membership.agreeing or membership.view is not self._view:
-                yield from self._run_in_this_view(self._wait_for_agreement())
-            elif number < self._view.start.rounds:
-                self._control.apply_action(Action("skip", number))
-            elif (plan := engine.plan(number)).blocking and self.catching_up:
-                yield from self._catch_up()
-            elif self._blocks(plan):
-                pending, self._uncommitted = engine.pending, number
-                if not (yield from self._transaction(plan, self._replicated(plan, round_()))):
-                    engine.continue_at(
-                        number, pending=pending, begun=self._control.method_has_begun
-                    )
-                self._uncommitted = None
-            else:
-                self._rounds_begun, self._origin_in_flight = number + 1, self._control.origin
-                yield from self._run_in_this_view(round_())
-        if self.catching_up and number >= self._view.start.rounds:
-            ahead = range(1, self._rounds_left)
-            means = (i for i in ahead if engine.plan(number + i).blocking)
-            self._send_piece(next(means, self._rounds_left))
+    # Sparse rounds -----------------------------------------------------------------------------
 
-    def _blocks(self, plan: Round) -> bool:
-        engine = self.engine
-        is_late = self._control.is_delayed(plan) and not engine.method.tunes(engine.state)
-        return bool(plan.stages) and not is_late
+    def _commit_messages(self, update: Update) -> Steps:
+        """Commit once the whole node has its messages, so that it can pass them all on."""
+        self._awaited = update
+        yield from update.wait_for_messages()
+        self._awaited = None
+        self._transactions.keep(update.copy_result())
+        yield from update.wait_for_siblings()
+        yield from self._transactions.wait_for_decision()
+        self._transactions.commit()
 
-    def _replicated(self, plan: Round, round_: Steps) -> Steps:
-        """The round; then the method brings up to date what other nodes have computed."""
+    def _missing_result(self) -> Missing | None:
+        update = self._awaited or self._control.delayed_update
+        if update is None or update.arrived or not update.plan.sparse:
+            return None
+        return Missing(update.sizes_from, update.supply)
+
+    # Dense rounds ------------------------------------------------------------------------------
+
+    def _keep_undo_copy(self, update: Update) -> None:
+        engine, state = self.engine, self._state_before_round
+        if update.delayed:
+            state = engine.state
+            self._control.values.memory.load([WEIGHTS])
+        else:
+            self._repeat_if_dropped(update.plan.number, engine.pending + 1)
+        self._if_dropped.append(Undo(engine, self._control, update.plan, state).apply)
+
+    def _replicate(self, plan: Round) -> Steps:
+        """Let the method bring its arrays up to date where other nodes have computed the mean."""
         ctx, last = self._control.ctx, plan.stages[-1]
-        yield from round_
         for transfer in last.receives if last.rule == "copy" else ():
             for chunk in ctx.chunks(last.grid, transfer.unit):
                 with ctx.values.opened(chunk) as slots:
                     self.engine.method.replicate(slots)
-
-    def together(self, operation: Callable[[], Steps]) -> Steps:
-        """Drain, and repeat the operation until it is complete in one view."""
-        engine, complete = self.engine, False
-        yield from self.guard(engine.drain(), engine.drain)
-        while not complete:
-            everything = exact_mean(0, self._control.ctx.node, len(self._control.ctx.cluster.nodes))
-            complete = yield from self._transaction(everything, operation())
+        yield from ()
 
     # New nodes ---------------------------------------------------------------------------------
 
     def average_with_new_nodes(self) -> Steps:
         """No mean: a new node begins with the weights that it has fetched, as does a lonely one."""
+        if self._transactions.behind and self._membership.view.joined != self._view.joined:
+            yield from self.engine.finish_in_flight()  # ``staleness`` has let this node lag.
         self._enter_newest_view()
         if not (self._trained or self.engine.alone):
             if edits := self.engine.edits:  # Steps that were taken alone are no edit.
                 edits.restore({})
             self._control.apply_action(Action("begin", self.engine.number))
             self._control.origin, self._trained = 0.0, True
-        yield from ()
 
     def reduced_alone(self) -> None:
         """Without rounds, the arrays fall behind the weights."""
@@ -229,7 +240,8 @@ class KeepingNodes(ElasticNodes):
 
     def _take_piece(self) -> Steps:
         piece, self._piece = self._piece, None
-        if piece and (yield from self._run_with_commit(piece.complete())):
+        if piece:
+            yield from self.transaction(piece.complete())
             piece.apply()
             self._copied = piece.stop
             if piece.stop == self.engine.layout.nbytes:

@@ -116,6 +116,7 @@ class Membership:
     Attributes:
         clock: as given.
         position: a function that returns how far this rank is.
+        after_poll: functions that every ``poll`` calls at its end, with the lock.
         leaving: whether this rank's program has reached its end.
         lock: held while this rank votes. Hold it to change what ``position`` returns.
         room: as given.
@@ -134,6 +135,7 @@ class Membership:
     ) -> None:
         self.lock = threading.RLock()
         self.position: Callable[[], Position] = Position
+        self.after_poll: list[Callable[[], None]] = []
         self._link, self.room = link, room or room_for(len(view.nodes))
         # Until this node has joined, its view contains only itself.
         self._before_joining = View(-1, (own,)) if own else None
@@ -151,13 +153,13 @@ class Membership:
         for rank in sorted({*(own or view.ranks)} - {link.rank}):
             self.add_rank(rank)
         self._to_itself: deque[BallotMessage] = deque()
-        self._averages = dict.fromkeys(view.ranks, 0)
+        self._completed_by: dict[int, int] = {}  # see ``report_complete``
         self._next_heartbeat = self._last_poll = now
         self._resumed = float("-inf")
         self._pauses = Pauses(pace.patience, now)
         self._next_ballot: float | None = None
         self._undecided_since: float | None = None
-        self._averaged = 0
+        self._completed = 0
         self._moved: dict[int, int] = {}  # by rank; see ``report_moved``
         self._moved_at = float("-inf")
 
@@ -197,15 +199,20 @@ class Membership:
         """Whether a ballot is under way; until its decision this rank begins no round."""
         return self._voter.promised > 0
 
-    def all_averaged(self, count: int) -> bool:
-        """Whether ``count`` exact averages are complete on every rank of the view."""
-        others = self.view.ranks - {self._link.rank}
-        return self._averaged >= count and all(self._averages[rank] >= count for rank in others)
+    def not_complete(self, transaction: int) -> tuple[int, ...]:
+        """The other ranks of the view that have not said that this transaction is complete."""
+        others = sorted(self.view.ranks - {self._link.rank})
+        return tuple(rank for rank in others if self._completed_by.get(rank, 0) < transaction)
 
-    def average_complete(self, count: int) -> None:
-        """Tell all ranks that ``count`` exact averages are complete on this one."""
-        self._averaged = count
-        self._next_heartbeat = self.clock()
+    def report_complete(self, transaction: int) -> None:
+        """Tell all ranks, with the next poll, that this transaction is complete on this one."""
+        if transaction != self._completed:
+            self._completed, self._next_heartbeat = transaction, self.clock()
+
+    def awaited_in_ballot(self) -> tuple[int, ...]:
+        """The ranks because of which this one waits for a view: the lost ones, or else all."""
+        others = self.view.ranks - {self._link.rank}
+        return tuple(sorted(others & self._lost(self.clock()) or others))
 
     def report_moved(self, count: int) -> None:
         """Report a number that grows while this rank receives a long message that others await."""
@@ -283,6 +290,8 @@ class Membership:
         with self.lock:
             if self._before_joining is not None or not self._voter.excluded:
                 self._poll(self.clock())
+                for function in self.after_poll:
+                    function()
 
     def _poll(self, now: float) -> None:
         before = self.others
@@ -377,7 +386,7 @@ class Membership:
             voter.view.number,
             voter.promised,
             Position(commit=self.halt.waits_at),
-            averaged=self._averaged,
+            completed=self._completed,
             leaving=self.leaving,
             halt=self.halt.planned,
             ready=reaches_all and self.joining and self.halt.ready_in == voter.view.number,
@@ -411,7 +420,7 @@ class Membership:
                 if message.kind == BallotKind.HEARTBEAT:
                     self._note_moved(sender, message.moved)
                 if message.kind == BallotKind.HEARTBEAT and message.view == self.others.number:
-                    self._averages[sender] = message.averaged
+                    self._completed_by[sender] = message.completed
                     self.halt.receive(sender, message)
                     if message.leaving:
                         self._left.add(sender)
@@ -473,7 +482,8 @@ class Membership:
         """Start with a new view, and tell the excluded ranks, which may only have been stopped."""
         self._next_ballot = self._undecided_since = None
         view = self._voter.view
-        self._averages, self._averaged = dict.fromkeys(view.ranks, 0), 0
+        # What was complete here but not committed may be dropped, and its number be used again.
+        self._completed_by, self._completed = {}, known.position.transactions
         self.halt.enter(view)
         if not self._voter.excluded:
             for rank in before.ranks - view.ranks:

@@ -16,12 +16,12 @@ class Position:
 
     Attributes:
         rounds: how many rounds it has begun; the next round has this number.
-        averages: how many exact averages the program has called that are complete.
+        transactions: the number of the last one that it has committed; see ``transactions.py``.
         commit: the commit at which the rank waits for new nodes; 0 if it does not wait.
     """
 
     rounds: int = 0
-    averages: int = 0
+    transactions: int = 0
     commit: int = 0
 
 
@@ -41,8 +41,8 @@ class View:
     Attributes:
         number: 0 for the view in which the job starts, then 1, 2, …
         nodes: the world ranks of each node.
-        start: the first round in which all these nodes take part, the number of exact averages that
-            are complete on all of them, and the commit at which all of them waited (0 if none).
+        start: the first round in which all these nodes take part, the last transaction that all of
+            them complete, and the commit at which all of them waited (0 if none).
         joined: how many nodes have joined the job so far. A rank may go from one view to a later
             one than the next, and sees by this number that nodes have joined in between.
     """

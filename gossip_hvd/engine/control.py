@@ -8,9 +8,9 @@ from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.rounds import Rounds
 from gossip_hvd.engine.scheduler import Action
+from gossip_hvd.engine.update import Update
 from gossip_hvd.engine.values import Values
 from gossip_hvd.methods.contract import Method
-from gossip_hvd.methods.plan import Round
 
 
 class EngineControl:
@@ -45,18 +45,23 @@ class EngineControl:
 
     def set_context(self, ctx: RankContext, *, keep_state: bool = False) -> None:
         """Move to other nodes. Flights are dropped, and the method restarts unless it is kept."""
-        rounds, state = self._rounds, self._rounds.state
+        rounds, state, origin = self._rounds, self._rounds.state, self.origin
         if keep_state:
             assert ctx.shard == rounds.ctx.shard
             ctx.values = rounds.ctx.values
         rounds.set_context(ctx)
         if keep_state:
             rounds.state = rounds.method.regrouped(state, len(ctx.cluster.nodes))
+            rounds.origin = origin  # The nodes must still compare their first weights.
         self._on_new_context(keep_state)
 
     def regroup(self, start: int, *, together: bool = False) -> None:
         """Count rounds among other nodes, whose first common round is ``start``."""
         self._rounds.scheduler = self._rounds.scheduler.regrouped(start, together=together)
+
+    def skip_to(self, start: int) -> None:
+        """Let other nodes that keep their state skip all rounds before ``start``."""
+        self._rounds.scheduler = self._rounds.scheduler.starting_at(start)
 
     @property
     def synchronized(self) -> bool:
@@ -78,24 +83,17 @@ class EngineControl:
     @property
     def origin(self) -> float:
         """The checksum of the first weights, until a round has compared it; otherwise 0."""
-        return self._rounds.origin
+        return self._rounds.origin or self._rounds.origin_in_flight
 
     @origin.setter
     def origin(self, checksum: float) -> None:
         self._rounds.origin = checksum
 
-    def is_delayed(self, plan: Round) -> bool:
-        """Return whether this round would travel during the next step."""
-        return self._rounds.scheduler.is_delayed(plan)
-
     @property
-    def plan_in_flight(self) -> Round | None:
-        """The plan of the oldest delayed round that is not merged; None if there is none."""
-        return self._rounds.flying[0].spec.plan if self._rounds.flying else None
-
-    def merge_all(self) -> Steps:
-        """Wait for all rounds in flight, and merge them; all ranks must call."""
-        return self._rounds.merge_all()
+    def delayed_update(self) -> Update | None:
+        """The oldest round that travels in the background; None if there is none."""
+        rounds = self._rounds
+        return Update(rounds.flying[0], rounds.progress) if rounds.flying else None
 
     def average_slot(self, ctx: RankContext, slot: str, method: Method) -> Steps:
         """Replace a slot by its mean over the nodes of ``ctx``, as ``method`` computes it."""

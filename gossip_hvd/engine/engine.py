@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from copy import copy
 from dataclasses import replace
+from functools import partial
 
 from gossip_hvd.buffer.device import Device
 from gossip_hvd.buffer.layout import Layout
@@ -30,6 +31,7 @@ from gossip_hvd.engine.deferred import Deferred
 from gossip_hvd.engine.edits import Edits
 from gossip_hvd.engine.lead import Lead
 from gossip_hvd.engine.membership import FixedNodes
+from gossip_hvd.engine.merge import Merge
 from gossip_hvd.engine.notices import Notices, Warn
 from gossip_hvd.engine.progress import Progress, Steps
 from gossip_hvd.engine.rank_context import RankContext
@@ -78,8 +80,8 @@ class Engine:
         membership: FixedNodes | None = None,
         warn: Warn | None = None,
     ) -> None:
-        self.rounds = Rounds(ctx, method, seed, timing, staleness, progress)
         self.staleness, self.tuner, self.membership = staleness, tuner, membership or FixedNodes()
+        self.rounds = Rounds(ctx, method, seed, timing, staleness, progress, self.membership)
         self.loss: float | None = None
         self._notices = Notices(self.rounds, warn)
         self._changes, self._backward_blocks = WeightChanges(self.rounds, self._notices), False
@@ -124,9 +126,9 @@ class Engine:
             actions = list(self.scheduler.actions("reduced"))
             while actions and actions[0].kind not in ROUNDS:
                 self._apply_action(actions.pop(0))
-        return (
-            self.membership.guard(self._run_actions(actions), self._after_step) if actions else None
-        )
+        if not actions:
+            return None
+        return self.membership.guard(self._run_actions(actions), self._rounds_of_step)
 
     def before_step(self, *, closure: bool = False) -> None:
         """Let the method prepare the weights; call it just before the optimizer steps.
@@ -150,15 +152,16 @@ class Engine:
 
     def after_step(self) -> Steps:
         """Run the rounds that are due, after the optimizer has stepped or skipped its step."""
-        return self.membership.guard(self._after_step(), self._after_step)
-
-    def _after_step(self) -> Steps:
         if self.rounds.vectors and self.in_step:
             self.rounds.vectors.reducer.stepped()
-        actions = list(self.scheduler.actions("after_step"))
-        if actions and actions[0].kind == "after_step":  # The method's hook completes the step.
-            self._apply_action(actions.pop(0))
-        yield from self._changes.after_step(self._run_actions(actions))
+        for action in self.scheduler.actions("after_step"):
+            if action.kind == "after_step":  # The method's hook completes the step.
+                self._apply_action(action)
+        yield from self._changes.after_step(self._restartable(self._rounds_of_step))
+
+    def _rounds_of_step(self) -> Steps:
+        actions = self.scheduler.actions("after_step")
+        yield from self._run_actions([one for one in actions if one.kind != "after_step"])
 
     def step_failed(self) -> bool:
         """End a step that has raised; return whether the method had changed the weights for it."""
@@ -183,14 +186,28 @@ class Engine:
             if action.kind not in ROUNDS:
                 self._apply_action(action)
             elif not (late and action.may_wait):
-                yield from self.membership.run(action, self._run_round)
+                yield from self._run_round(action)
 
-    def _run_round(self) -> Steps:
+    def _run_round(self, action: Action) -> Steps:
+        """Run a round; after nodes have changed, skip it or take a mean in its place."""
+
         def run() -> Steps:  # The tuner may change timing and method first.
             yield from self.rounds.run(self._method_context())
             self._notices.note_round()
 
-        return self.tuner.timed(self.rounds, self.number, run()) if self.tuner else run()
+        if action.kind == "resynchronize" and self.method.when(action.number) == "reduction":
+            yield from self.membership.resynchronize()  # The step needs the round all the same.
+        elif action.kind != "post":
+            yield from self.membership.begin_round(action.number)
+            if action.kind == "resynchronize":
+                yield from self.membership.resynchronize()
+            self._apply_action(action)
+            return
+        yield from self.tuner.timed(self.rounds, self.number, run()) if self.tuner else run()
+
+    def _restartable(self, operation: Callable[[], Steps]) -> Steps:
+        """Run an operation that asks the scheduler what is due; again, if the nodes change."""
+        return self.membership.guard(operation(), operation)
 
     def _apply_action(self, action: Action) -> None:
         """Carry out an action of the scheduler that needs no other rank."""
@@ -225,15 +242,16 @@ class Engine:
 
     def run_pending(self) -> Steps:
         """Run every pending round, even if staleness allows to wait: peers may need it."""
-        mixes = bool(self.pending) and not self.defers
-        yield from (
-            self._changes.between_steps(self._run_due_rounds(), self.replaced)
-            if mixes
-            else self._run_due_rounds()
-        )
+        mixes, steps = self.pending and not self.defers, self._restartable(self._run_due_rounds)
+        yield from self._changes.between_steps(steps, self.replaced) if mixes else steps
 
     def _run_due_rounds(self) -> Steps:
         yield from self._run_actions(self.scheduler.due_rounds(awaited=True))
+
+    def finish_in_flight(self) -> Steps:
+        """Wait for the rounds in flight and merge them; pending rounds stay pending."""
+        steps = self._restartable(self.rounds.merge_all)
+        yield from steps if self.defers else self._changes.between_steps(steps, self.replaced)
 
     def drain(self) -> Steps:
         """Run every pending round, and merge those in flight."""
@@ -242,9 +260,12 @@ class Engine:
 
     def _drain(self) -> Steps:
         self.commit()
+        yield from self._restartable(self._finish_all_rounds)
+
+    def _finish_all_rounds(self) -> Steps:
         yield from self._run_due_rounds()
-        yield from self.membership.settle()
         yield from self.rounds.merge_all()
+        yield from self.membership.after_drain()
 
     def discard(self) -> Steps:
         """Finish all rounds, since peers wait for them, and change no weights."""
@@ -252,19 +273,24 @@ class Engine:
             self.defer()
         yield from self.run_pending()
         self.replaced()
-        yield from self.membership.settle()
-        yield from self.rounds.merge_all()
+        yield from self._restartable(self._finish_all_rounds)
 
-    def together(self, operation: Callable[[], Steps]) -> Steps:
-        """Drain, then run an operation that all nodes have to complete."""
+    def together(
+        self, operation: Callable[[], Steps], afterwards: Callable[[], Steps] = lambda: iter(())
+    ) -> Steps:
+        """Drain, then run an operation that all nodes have to complete.
 
-        def drained_first() -> Steps:
-            yield from self.drain()
+        Args:
+            operation: is repeated if a node is lost in it.
+            afterwards: runs once, when it is complete; it may wait for ranks of this node only.
+        """
+
+        def synchronized_first() -> Steps:
             if not self.scheduler.synchronized:
                 yield from self.membership.resynchronize()
             yield from operation()
 
-        return self.membership.together(drained_first)
+        return self.membership.together(self.drain, synchronized_first, afterwards)
 
     def average(self, slot: str = WEIGHTS, *, exact: bool = False) -> Steps:
         """Replace a slot by its exact mean over nodes, the same bits on every rank.
@@ -273,30 +299,8 @@ class Engine:
         program has just edited them. With a lead, the next step goes on from the replica.
         """
         edited = self._changes.changed_suddenly()  # The drain takes an edit for seen.
-        yield from self.together(lambda: self._average(slot, exact=exact, edited=edited))
-        self._changes.lead.end_merge()  # Only now is it sure that the average is not repeated.
-
-    def _average(self, slot: str, *, exact: bool, edited: bool) -> Steps:
-        self._changes.notice_edit(self.replaced)
-        self.ctx.values.memory.load([slot])
-        # The method knows how much each node counts in the mean of the weights.
-        method, lead = self.method if slot == WEIGHTS else Method(), self._changes.lead
-        keeps_replica, how = method.step_factors(self.state, self.number) is not None, "unshared"
-        if method.needs.shared and (keeps_replica or not exact) and not self.alone:
-            compares = (edited or lead.shows_merge) and not exact
-            checksum = self.ctx.values.checksum() if compares else 0.0
-            how = yield from self.rounds.choose_merge(edited=edited or exact, checksum=checksum)
-        if how != "unshared" and keeps_replica:
-            lead.begin_merge()
-        elif slot == WEIGHTS:
-            lead.clear()
-        if how == "shared":
-            yield from self.rounds.take_shared()
-        elif how != "equal":
-            yield from self.rounds.mean_of(self.ctx, slot, Method() if how == "edited" else method)
-        self.state = method.levelled(self.state)
-        self.ctx.values.memory.save([slot])
-        self._changes.made_equal(or_back=True)
+        merge = Merge(self.rounds, self._changes, slot, exact=exact, edited=edited)
+        yield from self.together(partial(merge.between_nodes, self.replaced), merge.within_node)
 
     def before_broadcast(self, *, edited: bool, whole: bool) -> Steps:
         """Finish all rounds before one rank's weights replace the others'; all ranks must call.

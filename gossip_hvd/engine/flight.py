@@ -156,6 +156,12 @@ class Flight:
             self._advance()
         return self.state is FlightState.DONE
 
+    def stop_waiting(self) -> None:
+        """Count a sparse sum as arrived; ``Update.supply`` has filled in all its messages."""
+        for stage in self.stages:
+            stage.stop_waiting()
+        self._update_state()
+
     def unpin_wire(self) -> None:
         """Let the flight's wire be freed, once all messages are complete or the wire is closed."""
         if _pinned_wires.pop(id(self), None) is not None:

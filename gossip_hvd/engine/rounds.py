@@ -15,7 +15,6 @@ their weights would differ otherwise.
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Sequence
-from typing import Literal
 
 import numpy as np
 
@@ -31,24 +30,22 @@ from gossip_hvd.engine.backward import (
 from gossip_hvd.engine.chunks import Buffers, SentSnapshot
 from gossip_hvd.engine.flight import Flight
 from gossip_hvd.engine.flight_state import FlightState
-from gossip_hvd.engine.gather import gather_for
+from gossip_hvd.engine.membership import FixedNodes
 from gossip_hvd.engine.progress import CallerProgress, Progress, Steps
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.scheduler import Action, Scheduler
 from gossip_hvd.engine.spec import RoundSpec
+from gossip_hvd.engine.update import Update
 from gossip_hvd.engine.vectors import Vectors
-from gossip_hvd.engine.vote import intact_everywhere, largest_everywhere, unanimous_in_node
-from gossip_hvd.failures.waits import Facts, Subject
+from gossip_hvd.engine.vote import intact_everywhere, unanimous_in_node
+from gossip_hvd.failures.waits import Subject
 from gossip_hvd.methods.contract import WAIT, Context, Method, State
 from gossip_hvd.methods.plan import (
     BACKWARD,
     BLOCKING,
     DELAYED,
     GRADIENTS,
-    WEIGHTS,
     Round,
-    Stage,
-    Transfer,
     exact_mean,
     halved,
     of_method,
@@ -69,6 +66,7 @@ class Rounds:
         vectors: what the method averages in place of the gradients; None if it has no ``Reducer``.
         unpruned: whether this step has yet to clear the method's arrays where weights are zero.
         origin: see ``Context``.
+        origin_in_flight: the origin that the last round has sent, until its notes have arrived.
     """
 
     def __init__(
@@ -79,10 +77,11 @@ class Rounds:
         timing: str,
         staleness: int,
         progress: Progress | None,
+        membership: FixedNodes,
     ) -> None:
         self.method, self.staleness, self._seed, self._timing = method, staleness, seed, timing
         self.scheduler = Scheduler.of(method, timing, staleness)
-        self.progress = progress or CallerProgress()
+        self.progress, self.membership = progress or CallerProgress(), membership
         self.flying: list[Flight] = []
         self.early: Flight | None = None
         self.set_context(ctx)
@@ -102,7 +101,7 @@ class Rounds:
             Buffers() for _ in range(self.scheduler.max_in_flight + 1 - len(ctx.buffers))
         ]
         self.ctx, self.flying, self.early, self.sequence, self.unpruned = ctx, [], None, 0, False
-        self.origin = 0.0
+        self.origin = self.origin_in_flight = 0.0
         self._unreported: set[int] = set()  # the flights whose notes the method has yet to get
         self.state = method.start(len(ctx.cluster.nodes), len(ctx.layout.segments), self._seed)
         self.vectors = Vectors.of(ctx, method, self.timing, self.staleness)
@@ -158,16 +157,31 @@ class Rounds:
 
     def run(self, context: Context) -> Steps:
         """Run the round that is due; a delayed one is left in flight."""
+        number = self.number
+        previous = None if self.vectors else (yield from self._merge_older_flights())
+        yield from self.membership.begin_round(number)
         if self.vectors:
             yield from self._average_vectors(self.vectors)
-            return
+        else:
+            yield from self._exchange(context, previous)
+        yield from self.membership.end_round(number)
+
+    def _exchange(self, context: Context, previous: Flight | None) -> Steps:
+        """Send the round, and wait for it; if it is delayed, for ``previous`` instead."""
         # Start, unless backward has. All ranks of a mean must start it in the same way.
         if not self.early and self.backward and self.method.needs.replicated:
             self.start_early(context, None)
         early = self._take_early()
-        plan, previous = yield from self._prepare_round(context, early.spec if early else None)
+        plan = self._count_round(context, early.spec if early else None)
         timing = DELAYED if self.scheduler.is_delayed(plan) else BLOCKING
-        flight, self.origin = early or self._start(plan, timing, context), 0.0
+        if timing == BLOCKING:  # It needs all older rounds in the weights.
+            yield from self._finish_flights(self.flying)
+            yield from self._wait_until_done(previous) if previous else ()
+            previous = None
+        self.ctx.values.memory.load((*(() if previous else self.method.writes), *self.method.reads))
+        self._clear_pruned_entries(plan)
+        flight = early or self._start(plan, timing, context)
+        self.origin, self.origin_in_flight = 0.0, self.origin
         # Admit the chunks that are left; behind a delayed round, each when that has merged it.
         if previous:
             yield from self._wait_until_merged(previous, flight)
@@ -181,29 +195,15 @@ class Rounds:
             self._poll_in_background(flight)
             yield from self._wait_until_done(previous) if previous else ()
         else:
-            flight.start_merging()
-            yield from self._wait_until_done(flight)
+            yield from self._finish_flights([flight])
 
-    def _prepare_round(
-        self, context: Context, started: RoundSpec | None
-    ) -> Generator[Subject, None, tuple[Round, Flight | None]]:
-        """Merge older rounds, plan and count the next one, and load its values.
-
-        Returns:
-            The plan, and the delayed flight that is still being merged; None if there is none.
-        """
-        method, number = self.method, self.number
-        previous = yield from self._merge_older_flights()
-        self.state = started.state if started else method.observe(self.state, number, context)
+    def _count_round(self, context: Context, started: RoundSpec | None) -> Round:
+        """Plan the next round, unless backward has ``started`` it, and count it as sent."""
+        number = self.number
+        self.state = started.state if started else self.method.observe(self.state, number, context)
         plan = started.plan if started else self.plan(number)
         self.scheduler = self.scheduler.after(Action("post", number))
-        if not self.scheduler.is_delayed(plan):  # It needs all older rounds in the weights.
-            yield from self._finish_flights(self.flying)
-            yield from self._wait_until_done(previous) if previous else ()
-            previous = None
-        self.ctx.values.memory.load((*(() if previous else method.writes), *method.reads))
-        self._clear_pruned_entries(plan)
-        return plan, previous
+        return plan
 
     def _start(
         self,
@@ -271,6 +271,7 @@ class Rounds:
         if spec.sequence not in self._unreported:
             return
         self._unreported.remove(spec.sequence)
+        self.origin_in_flight = 0.0
         # Nodes with a shared model must agree on the next plan.
         if self.method.needs.shared or not spec.ignored:
             self.state = self.method.finish(self.state, spec.plan, spec.note, flight.notes)
@@ -354,7 +355,9 @@ class Rounds:
 
     def _merge_older_flights(self) -> Generator[Subject, None, Flight | None]:
         """Merge the flights that may not stay; return one that the next round can follow."""
-        if self.scheduler.max_in_flight:
+        if self.membership.keeps_state:
+            yield from self._finish_flights(self.flying)
+        elif self.scheduler.max_in_flight:
             arrived, must_merge = (yield from self.arrived()), self.scheduler.must_merge
             due = [f for f in self.flying if f in arrived or must_merge(f.spec.plan.number)]
             yield from self._finish_flights(due)
@@ -367,8 +370,17 @@ class Rounds:
         return previous
 
     def _finish_flights(self, flights: Sequence[Flight]) -> Steps:
+        """Wait for each of these flights and apply it, at the time that the membership allows."""
         for flight in tuple(flights):
-            yield from self._wait_until_done(self._take_over(flight))
+            update = Update(flight, self.progress)
+            yield from self.membership.apply_update(update, self._apply(flight))
+
+    def _apply(self, flight: Flight) -> Steps:
+        if flight in self.flying:
+            self._take_over(flight)
+        else:
+            flight.start_merging()
+        yield from self._wait_until_done(flight)
 
     def merge_all(self) -> Steps:
         """Complete all that is in flight; all ranks must call."""
@@ -407,41 +419,6 @@ class Rounds:
         flight = self._start_mean(ctx, method, weighted(plan, ctx.cluster.shares, ctx.node))
         while not flight.poll():
             yield flight
-
-    def choose_merge(
-        self, *, edited: bool, checksum: float
-    ) -> Generator[Subject, None, Literal["unshared", "equal", "edited", "shared"]]:
-        """Agree on how nodes with a shared model are merged; drain first.
-
-        Args:
-            edited: whether the program has just edited this rank's weights.
-            checksum: of these weights; 0 if they are sure to differ from those of other nodes.
-
-        Returns:
-            ``"unshared"`` if the nodes are not known to have the same shared model; ``"equal"`` if
-            all have the same weights already; ``"edited"`` if some have weights that the shared
-            model knows nothing of; otherwise ``"shared"``.
-        """
-        unsure = self.origin or not (self.scheduler.begun and self.plan(self.number).sparse)
-        mine = unsure, edited, checksum, -checksum
-        found = yield from largest_everywhere(self.ctx, self.sequence, mine, "merge their models")
-        if found[0]:
-            return "unshared"
-        return "equal" if 0 < found[2] == -found[3] else "edited" if found[1] else "shared"
-
-    def take_shared(self) -> Steps:
-        """Let the weights be the method's shared model, if all nodes have the same one."""
-        ctx, values = self.ctx, self.ctx.values
-        for chunk in values.shard_chunks():
-            with values.opened(chunk, [WEIGHTS]) as slots:
-                slots[WEIGHTS][...] = slots[self.method.needs.shared]
-        self.sequence += 1
-        every = tuple(Transfer(ctx.node, unit) for unit in range(len(ctx.layout.segments)))
-        gather = gather_for(ctx, Round(self.number, (Stage(every, ()),)), self.sequence)
-        gather.release_all()
-        while not gather.done:
-            yield Facts(f"rank {ctx.rank} waits for the shards of its node", tuple(ctx.siblings))
-            gather.poll()
 
     def _start_mean(self, ctx: RankContext, method: Method, plan: Round) -> Flight:
         flight = self._start(plan, BLOCKING, on=(ctx, method))

@@ -150,15 +150,15 @@ class Scheduler:
         for number in numbers:
             recent = self.reductions - number <= self.max_pending
             may_wait = recent and number > needed and not awaited
-            if synchronized:
-                yield Action("post", number, may_wait)
-            elif number < self.start:  # The others are further.
+            if number < self.start and not self.method.needs.replicated:  # The others are further.
                 yield Action("skip", number)
-            elif may_wait:
-                # The ranks of a node may learn of these nodes in different steps, but must take the
-                # mean in the same one: later they vote on which rounds have arrived. None has begun
-                # this round before, so none has taken the step in which it can wait no longer.
+            elif may_wait and (not synchronized or 0 < number == self.start):
+                # The ranks of a node may learn of these nodes in different steps, but must begin
+                # with them in the same one: later they vote on which rounds have arrived. None has
+                # begun this round before, so none has taken the step in which it cannot wait.
                 return
+            elif synchronized:
+                yield Action("post", number, may_wait)
             else:
                 yield Action("resynchronize", number)
                 synchronized = True
@@ -195,6 +195,10 @@ class Scheduler:
     def continued_at(self, number: int, *, pending: int = 0, begun: bool = False) -> Scheduler:
         """Return the scheduler of a run that continues with this round."""
         return replace(self, next_round=number, pending=pending, begun=begun)
+
+    def starting_at(self, start: int) -> Scheduler:
+        """Return the scheduler for other nodes, which keep their state and skip to this round."""
+        return replace(self, start=start)
 
     def regrouped(self, start: int, *, together: bool) -> Scheduler:
         """Return the scheduler for other nodes, whose first common round is ``start``.

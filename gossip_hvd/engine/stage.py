@@ -203,6 +203,13 @@ class StageRun:
                     self._merging.prepare(state)
         yield from self._merged_by_device()
 
+    def stop_waiting(self) -> None:
+        """Give up all transfers, since the memory of every message has been filled otherwise."""
+        self.exchange = Exchange(self._spec.ctx.wire, self._spec.sequence, self.index)
+        self._missing_notes.clear()
+        for state in self.open.values():
+            state.missing = 0
+
     def freed_by(self, previous: StageRun) -> list[int]:
         """Return the waiting chunks that a stage with the same buffers has sent and merged."""
         grids = {one._spec.plan.stages[one.index].grid for one in (self, previous)}

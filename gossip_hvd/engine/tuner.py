@@ -177,7 +177,8 @@ class MethodTuner(AutoTuner):
         """All nodes wait for every link, and the one that computes longest for nothing else."""
         method, ctx = rounds.method, rounds.ctx
         room, transfer = map(median, zip(*self._times, strict=True))
-        room, least = yield from largest_everywhere(ctx, rounds.sequence, (room, -transfer), "tune")
+        vote = largest_everywhere(ctx, rounds.sequence, (room, -transfer), "tune")
+        room, least = yield from rounds.membership.transaction(vote)
         rounds.state, self._times = method.tuned(rounds.state, -least / max(room, 1e-6)), []
         if not method.tunes(rounds.state):
             self._say(

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import accumulate
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -33,6 +33,18 @@ class Views(dict[str, Array]):
         super().__init__()
         self.start, self.stop = start, stop
         self.gathered: list[str] = []
+
+
+class Snapshot(NamedTuple):
+    """Copies of some chunks of a slot.
+
+    Attributes:
+        restore: puts them back; the slot must be loaded before, and saved afterwards.
+        read: writes them to their addresses in an array of the layout's size; any thread may.
+    """
+
+    restore: Callable[[], None]
+    read: Callable[[Bytes], None]
 
 
 class MethodArrays:
@@ -179,28 +191,10 @@ class Values:
         inputs = {slot: None if copy[0] is None else copy, **arrays}
         return device.call(chunks, inputs, work, writes=writes)
 
-    def snapshot(
-        self, slot: str, chunks: Iterable[Chunk], *, on_device: bool, with_arrays: bool = False
-    ) -> Callable[[], None]:
-        """Copy some chunks of a loaded slot; returns the function that puts the copies back.
-
-        Args:
-            slot: is to be saved after that function.
-            chunks: this rank's own, if ``with_arrays``.
-            on_device: whether a GPU keeps the copies of its values, so that nothing waits for it.
-            with_arrays: whether to copy the same chunks of the method's arrays too.
-        """
-        if on_device and self.device is not None:
-            compute = partial(self.compute, slot, with_arrays=with_arrays)
-            events = [(one, compute(one, _copies, writes=False)) for one in chunk_batches(chunks)]
-
-            def restore_on_device() -> None:
-                for batch, event in events:
-                    compute(batch, partial(_put_back, event.wait()), writes=True)
-
-            return restore_on_device
+    def snapshot(self, slot: str, chunks: Iterable[Chunk], own: Sequence[Chunk] = ()) -> Snapshot:
+        """Copy some chunks of a loaded slot to the host, and the method's arrays in ``own``."""
         copies = [(chunk, self._copy(slot, chunk.start, chunk.stop)) for chunk in chunks]
-        places = [self.in_arrays(chunk.start, chunk.stop) for chunk, _ in copies if with_arrays]
+        places = [self.in_arrays(chunk.start, chunk.stop) for chunk in own]
         arrays = [(k, place, m[place].copy()) for place in places for k, m in self.arrays.items()]
 
         def restore() -> None:
@@ -209,7 +203,30 @@ class Values:
             for name, place, copy in arrays:
                 self.arrays[name][place] = copy
 
-        return restore
+        def read(out: Bytes) -> None:
+            for chunk, copy in copies:
+                out[chunk.start : chunk.stop] = copy
+
+        return Snapshot(restore, read)
+
+    def snapshot_in_place(self, slot: str) -> Snapshot:
+        """Copy all of a loaded slot; a GPU keeps the copy of its values, so that nothing waits."""
+        if (device := self.device) is None:
+            return self.snapshot(slot, cut_grains(self._layout))
+        compute = partial(self.compute, slot, with_arrays=False)
+        batches = map(joined, chunk_batches(cut_grains(self._layout)))
+        events = [(batch, compute(batch, _copies, writes=False)) for batch in batches]
+
+        def restore() -> None:
+            for batch, event in events:
+                compute(batch, partial(_put_back, event.wait()), writes=True)
+
+        def read(out: Bytes) -> None:
+            for batch, event in events:
+                parts = [out[chunk.start : chunk.stop] for chunk in batch]
+                device.call(batch, {slot: parts}, partial(_put_back, event.wait()), writes=True)
+
+        return Snapshot(restore, read)
 
     def compute_whole(self, work: Callable[[Slots], None]) -> None:
         """Let ``work`` change all weights and replicas in place, one flat piece at a time.

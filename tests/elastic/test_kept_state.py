@@ -41,18 +41,20 @@ def test_every_outer_step_has_the_momentum_of_those_before(timing, monkeypatch):
     """Whoever takes part, θ follows the paper's recursion, and no outer step is lost."""
     eta, mu, period = 0.8, 0.7, 4
     use(monkeypatch, DiLoCo(period=period, outer_rate=eta, outer_momentum=mu))
-    transaction, seen, ends = KeepingNodes._transaction, defaultdict(dict), Counter()
+    apply, undo = KeepingNodes.apply_update, kept_state.Undo.apply
+    seen, ends = defaultdict(dict), Counter()
 
-    def recorded(nodes, plan, steps):
+    def recorded(nodes, update, steps):
         engine, before = nodes.engine, weights_of(nodes.engine)
-        node, count, is_round = engine.ctx.node, len(engine.ctx.nodes), nodes._uncommitted
-        complete = yield from transaction(nodes, plan, steps)
-        ends["undone"] += not complete
-        if complete and is_round:
-            seen[plan.number][node] = before, weights_of(engine), count
-        return complete
+        node, count = engine.ctx.node, len(engine.ctx.nodes)
+        yield from apply(nodes, update, steps)
+        if update.plan.stages:
+            seen[update.plan.number][node] = before, weights_of(engine), count
 
-    monkeypatch.setattr(KeepingNodes, "_transaction", recorded)
+    monkeypatch.setattr(KeepingNodes, "apply_update", recorded)
+    monkeypatch.setattr(
+        kept_state.Undo, "apply", lambda self: ends.update([undo(self) or "undone"])
+    )
     for seed in range(repeats(24)):
         seen.clear()
         ends["joined"] += "joined" in losses_training.run("tried", timing, seed)
@@ -88,21 +90,10 @@ def test_sparse_nodes_share_one_model_without_a_dense_mean(timing, ratio, monkey
 
     def counted(nodes):
         yield from take(nodes)
-        ends["beside rounds"] += nodes._uncommitted is None and 0 < nodes._copied < 512
+        ends["beside rounds"] += 0 < nodes._copied < 512
 
     monkeypatch.setattr(Rounds, "_start", no_dense)
     monkeypatch.setattr(KeepingNodes, "_take_piece", counted)
     for seed in range(repeats(8)):
         losses_training.run("tried", timing, seed)
     assert ends["beside rounds"]
-
-
-@pytest.mark.slow
-def test_the_shared_models_differ_if_nothing_is_taken_back(monkeypatch):
-    """Tests the check itself. About one seed in thirty loses a node at such a moment."""
-    use(monkeypatch, Sparse(compression_ratio=20, gain=1.0))
-    with monkeypatch.context() as broken, pytest.raises(AssertionError, match="differ"):
-        broken.setattr(kept_state.Undo, "apply", lambda self: None)
-        for seed in range(100, 400):
-            losses_training.run("tried", "awc", seed)
-    losses_training.run("tried", "awc", seed)

@@ -10,7 +10,7 @@ import pytest
 from repeats import repeats
 from rows import ROWS, Row
 
-from gossip_hvd.engine import flight, rounds
+from gossip_hvd.engine import flight, merge
 from gossip_hvd.engine.gather import DeviceGather, Gather
 from gossip_hvd.methods import Sparse
 from gossip_hvd.topology.nodes import Cluster
@@ -74,7 +74,7 @@ def calls(monkeypatch):
             return Gather(ctx, round_, sequence, discards=discards)
         return DeviceGather(ctx, round_, sequence, Collective(ctx, found), discards=discards)
 
-    for module in (flight, rounds):
+    for module in (flight, merge):
         monkeypatch.setattr(module, "gather_for", gather_for)
     return found
 

@@ -19,7 +19,7 @@ SURFACE = {
     *("before_update", "after_update", "step_failed", "replaced"),
     # Operations between steps.
     *("poll", "defer", "commit", "run_pending", "drain", "discard", "together", "average"),
-    *("before_broadcast", "after_broadcast", "continue_at", "resume", "close"),
+    *("before_broadcast", "after_broadcast", "continue_at", "resume", "close", "finish_in_flight"),
     # What it was given.
     *("method", "timing", "backward", "staleness", "membership", "layout", "memory", "record"),
     *("cluster", "rank", "node_ranks", "siblings", "device"),
@@ -33,7 +33,7 @@ EXCEPTIONS = {"observe/": {"ctx", "scheduler"}}
 
 PARTS = {
     *("flight", "stage", "rounds", "spec", "timing", "coders", "gather", "vote", "vectors"),
-    *("deferred", "weight_changes"),
+    *("deferred", "weight_changes", "merge"),
 }
 """The modules that no other folder imports."""
 

@@ -207,7 +207,7 @@ class VectorRounds:
         self._note_mixing(or_back=True)
 
     def _take_shared(self, mean: Round, *, edited: bool) -> None:
-        """Merge as ``Rounds.choose_merge`` says."""
+        """Merge as ``engine/merge.py`` says."""
         weights, compares = self.table[WEIGHTS], any(one.shows_merge for one in self._leads)
         if (edited or compares) and (weights == weights[0]).all():
             return

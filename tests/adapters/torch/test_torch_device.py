@@ -23,13 +23,13 @@ from gossip_hvd.buffer import device as devices
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.compression.codec import Side
 from gossip_hvd.compression.sparse import TopK
-from gossip_hvd.elastic.kept_state import Undo
 from gossip_hvd.engine.choice import Choice
-from gossip_hvd.engine.control import EngineControl
 from gossip_hvd.engine.device_stage import runs_on_device
 from gossip_hvd.engine.engine import Engine
+from gossip_hvd.engine.flight_state import FlightState
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.tuner import AutoTuner
+from gossip_hvd.engine.update import Update
 from gossip_hvd.errors import NotFiniteError, PlanError
 from gossip_hvd.methods import (
     METHODS,
@@ -349,32 +349,47 @@ def test_whole_replicas_are_computed_as_on_the_cpu(monkeypatch: pytest.MonkeyPat
     assert np.frombuffer(expected[0], np.float32).sum() == 3 * sum(SIZES)
 
 
-@pytest.mark.parametrize("deferred", [False, True])
-def test_a_sparse_round_is_undone_on_the_gpu(deferred: bool, monkeypatch: Any) -> None:
+def test_a_copy_of_the_gradients_stays_on_the_gpu_until_it_is_read(monkeypatch: Any) -> None:
     monkeypatch.setattr(devices, "BATCH", 3000)
     with a_card() as device:
-        nodes = Nodes(device, Sparse(100, turns=1), "atc")
+        nodes = Nodes(device, METHODS["allreduce"](), "atc")
     nodes.train(2)
     engine = nodes.sim.engines[0]
-    values = engine.ctx.values
-    control = EngineControl(engine.rounds, print, print)
-
-    def state() -> list[bytes]:
-        values.memory.read(WEIGHTS, 0, engine.layout.nbytes, weights)
-        return [weights.tobytes(), *(array.tobytes() for array in values.arrays.values())]
-
-    weights = np.empty(engine.layout.nbytes, np.uint8)
-    if deferred:
-        engine.defer()
-    before = state()
+    values, nbytes = engine.ctx.values, engine.layout.nbytes
+    before, copied, after = (np.zeros(nbytes, np.uint8) for _ in range(3))
+    values.memory.read(GRADIENTS, 0, nbytes, before)
     with mock.patch.object(DeviceMemory, "fetch", None):
-        undo = Undo(engine, control, engine.plan(engine.number))
-    values.memory.write(WEIGHTS, 0, len(weights), np.zeros_like(weights))
-    for array in values.arrays.values():
-        array[...] = 0
-    assert all(map(bytes.__ne__, state(), before))
-    undo.apply()
-    assert state() == before
+        snapshot = values.snapshot_in_place(GRADIENTS)
+    values.memory.write(GRADIENTS, 0, nbytes, np.zeros_like(before))
+    snapshot.read(copied)
+    values.memory.read(GRADIENTS, 0, nbytes, after)
+    assert (before.any(), after.any()) == (True, False)
+    snapshot.restore()
+    values.memory.read(GRADIENTS, 0, nbytes, after)
+    assert before.tobytes() == copied.tobytes() == after.tobytes()
+
+
+def test_a_sparse_round_is_completed_on_the_gpu_with_the_result_of_another_node() -> None:
+    def trained(*, supplied: bool) -> torch.Tensor:
+        with a_card() as device:
+            nodes = Nodes(device, Sparse(100, turns=1), "awc", node_size=1)
+        engines = nodes.sim.engines
+        nodes.sim.drain, drain = lambda: None, nodes.sim.drain
+        nodes.train(1)
+        lacking, *others = (Update(e.rounds.flying[0], e.rounds.progress) for e in engines)
+        if supplied:
+            nodes.sim.run([one.wait_for_messages() for one in (lacking, *others)])
+            flight, result = engines[0].rounds.flying[0], others[0].copy_result()(0)
+            for state in flight.stages[-1].states:
+                for _, message in state.received:
+                    message[...], state.missing = 0, 1
+            flight.state = FlightState.IN_TRANSIT
+            assert lacking.sizes_from(1) == {1: result.nbytes}
+            lacking.supply({1: result})
+        drain()
+        return torch.cat(nodes.slots[0][WEIGHTS]).cpu()
+
+    assert torch.equal(trained(supplied=True), trained(supplied=False))
 
 
 @pytest.mark.parametrize("method", [Crossover(), Sparse(100)], ids=["crossover", "sparse"])
