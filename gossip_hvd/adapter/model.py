@@ -254,6 +254,8 @@ class Model:
             return
         if self.run_overdue():
             self.count_step()
+        shares, data_rank = self.session.sample_weight.shares, self.session.data_rank_of
+        self.engine.samples_of = (lambda rank: shares[data_rank(rank)]) if shares else None
         if (steps := self.engine.reduced()) is not None:
             if self.engine.weights_pending:
                 self._keep_weights()

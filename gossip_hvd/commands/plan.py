@@ -17,6 +17,7 @@ from gossip_hvd.analysis.costs.advice import passed_over
 from gossip_hvd.analysis.costs.job import NODES, RANKS, SAMPLE
 from gossip_hvd.analysis.costs.one_machine import OneMachine
 from gossip_hvd.analysis.costs.sites import in_sites
+from gossip_hvd.analysis.costs.unequal_machines import UnequalMachines
 from gossip_hvd.analysis.costs.wires import BITS
 from gossip_hvd.commands import peers, sites
 from gossip_hvd.commands.arguments import (
@@ -39,6 +40,7 @@ from gossip_hvd.quantities import (
     counted,
     figure,
     in_words,
+    read_ratio,
     seconds,
 )
 from gossip_hvd.serialization.json_values import as_json
@@ -64,6 +66,8 @@ OF_COSTS = (
     "compute_ms",
     "local",
     "late",
+    "speeds",
+    "batch_size",
     "framework",
     "equal_gradients",
     "node_loss",
@@ -80,6 +84,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--local", type=whole(most=RANKS), help="ranks of each machine (default 1)")
     add("--model-mb", type=megabytes, help="megabytes of weights, in float32 (required)")
     add("--compute-ms", type=milliseconds, help="a step without other machines (required)")
+    add(
+        "--speeds",
+        type=_machine_speeds,
+        metavar="A,B",
+        help="of each machine, if they differ, such as 1,1/3; --compute-ms is the fastest one's",
+    )
+    add("--batch-size", type=whole(most=1 << 16), help="with --speeds: a rank's samples in a step")
     add("--bandwidth", help="of a machine's link, such as 25gbit (default 10gbit)")
     add("--sites", type=sites.site_sizes, help=f"{sites.HELP}; needs --uplink")
     add("--uplink", help="the bandwidth that the machines of a site share, such as 200mbit")
@@ -115,11 +126,21 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     earlier.add_argument("--seed", type=int, help="see peers")
 
 
+def _machine_speeds(text: str) -> tuple[float, ...]:
+    try:
+        return tuple(map(read_ratio, text.strip(" ,").split(",")))
+    except ValueError:
+        raise argparse.ArgumentTypeError(
+            f"{text!r:.50}: expected a positive number for each machine, such as 1,0.5 or 1,1/3"
+        ) from None
+
+
 def run(given: argparse.Namespace) -> int:
     """Print the predictions and a recommendation."""
     refuse_unknown()
     if not (given.json or given.all) and all(getattr(given, name) is None for name in OF_COSTS):
         return _as_peers(given)
+    unequal = _unequal_machines(given)
     job, speeds = _asked(given)
     names = sorted(METHODS) if given.method is None else given.method.replace(" ", "").split(",")
     named = [Sparse() if name == Sparse.name else name for name in names]
@@ -142,14 +163,19 @@ def run(given: argparse.Namespace) -> int:
         launch = f" To go on without lost nodes, start the job with `{NODE_LOSS.text}`."
         advice = dataclasses.replace(advice, reason=advice.reason + launch)
     alone = _one_machine(job, advice, given.compute_ms / 1e3)
+    if alone and unequal:
+        alone = dataclasses.replace(alone, worth=unequal.divided.achieved)
     if given.json:
-        print(as_json(_plain(job, speeds, found, advice, alone), indent=2))
+        plain = _plain(job, speeds, found, advice, alone)
+        print(as_json(plain | {"speeds": unequal and unequal.plain()}, indent=2))
     else:
         found.sort(key=lambda one: one.method)
         key = (name, advice.choice.timing, advice.choice.wire_dtype)
         row = next(one for one in found if (one.method, one.timing, one.wire_dtype) == key)
         advice = dataclasses.replace(advice, choice=row)
         _print(job, speeds, found, advice, whole_table=given.all or given.method is not None)
+        if unequal is not None:
+            console().print(f"\n{unequal.verdict}", style="bold")
         if alone is not None:
             console().print(f"\n{alone.verdict}", style="bold")
             console().print(alone.assumption)
@@ -168,6 +194,24 @@ def _as_peers(given: argparse.Namespace) -> int:
         file=sys.stderr,
     )
     return code
+
+
+def _unequal_machines(given: argparse.Namespace) -> UnequalMachines | None:
+    """The machines of --speeds, which also give their number; None if all are equally fast."""
+    if given.speeds is None:
+        if given.batch_size is not None:
+            raise ConfigError("plan: --batch-size is expected only with --speeds, such as 1,1/3.")
+        return None
+    count = len(given.speeds)
+    require_at_most(count, NODES, "speeds", "Give fewer.")
+    machines = sum(given.sites) if len(given.sites or ()) > 1 else given.nodes or count
+    if machines != count:
+        raise ConfigError(
+            f"plan: --speeds has {counted(count, 'number')}; expected one for each of {machines} "
+            "machines."
+        )
+    given.nodes = given.nodes or count
+    return UnequalMachines(given.speeds, given.batch_size) if len({*given.speeds}) > 1 else None
 
 
 def _asked(given: argparse.Namespace) -> tuple[Job, Speeds]:

@@ -83,6 +83,10 @@ class LastingSession(Session):
         connector = self.job.connector
         return connector.shards[self.job.links.rank], connector.shard_count
 
+    def data_rank_of(self, rank: int) -> int:
+        """The engines keep the numbers with which ranks have connected."""
+        return self.job.connector.shards[rank]
+
     @property
     def is_joining(self) -> bool:
         """Until the others have taken it in."""

@@ -65,6 +65,7 @@ class Engine:
     Attributes:
         rounds: runs the rounds, and keeps what they change.
         loss: of this node, equal on all its ranks; for methods with ``needs_loss``.
+        samples_of: returns a rank's samples in a step; None if they are not known.
     """
 
     def __init__(
@@ -83,6 +84,7 @@ class Engine:
         self.staleness, self.tuner, self.membership = staleness, tuner, membership or FixedNodes()
         self.rounds = Rounds(ctx, method, seed, timing, staleness, progress, self.membership)
         self.loss: float | None = None
+        self.samples_of: Callable[[int], float] | None = None
         self._notices = Notices(self.rounds, warn)
         self._changes, self._backward_blocks = WeightChanges(self.rounds, self._notices), False
         if tuner:
@@ -224,6 +226,9 @@ class Engine:
 
     def _method_context(self) -> Context:
         context = Context.of(self.method, self.ctx.values.rates, self.loss, self.timing)
+        if self.samples_of is not None:
+            samples = (self.ctx.sharded or self.ctx.cluster).node_samples(self.samples_of)
+            context = context.with_samples(samples, self.ctx.node)
         return replace(context, origin=self.rounds.origin) if self.rounds.origin else context
 
     # Between two steps -------------------------------------------------------------------------

@@ -23,6 +23,7 @@ from gossip_hvd.job.agreement import (
     require_agreement,
     require_success,
 )
+from gossip_hvd.job.machine_speeds import MachineSpeed
 from gossip_hvd.job.notices import Notices
 from gossip_hvd.job.reports import Reports
 from gossip_hvd.job.sample_weight import SampleWeight
@@ -89,6 +90,7 @@ class Session:
         shard_set: Horovod's process set of the ranks of this site that hold the same shards of a
             sharded model; None if this rank is the only one.
         sample_weight: the factor for this rank's gradients, if batches differ in size.
+        speeds: on rank 0, what each node has measured lately; empty in the first seconds.
         emulated: the slow link that the models' rounds take, if the user asks for one.
         own_job: if machines meet by address, what this node's launcher has started: MPI's module
             or the sockets that replace it, and the communicator of these ranks.
@@ -117,6 +119,7 @@ class Session:
     machine_comm: Any = None
     shard_set: Any = None
     sample_weight: SampleWeight = field(default_factory=SampleWeight)
+    speeds: Sequence[MachineSpeed] = ()
     emulated: EmulatedLink | None = None
     own_job: tuple[Any, Any] | None = None
 
@@ -202,6 +205,10 @@ class Session:
     def data_shard(self) -> tuple[int, int]:
         """This rank's part of the training data, and the number of parts."""
         return self.world.rank, self.world.size
+
+    def data_rank_of(self, rank: int) -> int:
+        """The part of the training data of a rank, which is numbered as the engines do."""
+        return rank
 
     @property
     def is_joining(self) -> bool:

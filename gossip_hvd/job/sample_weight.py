@@ -123,15 +123,17 @@ class SampleWeight:
         accumulation_differs: whether a sampler has planned different numbers of passes for them.
         in_graph: whether a traced graph has the declared weight as a constant.
         hooked: those that must hear when it is first used.
-        synchronize: whether a backward pass is to wait for the GPU when it ends, so that its work
-            does not count as a wait for other ranks.
+        follows_speeds: whether a loader measures every step, to divide batches by speed.
+        timers: those that measure this step for a report. A measured backward pass waits for
+            the GPU when it ends, or the GPU's work would count as a wait for other ranks.
     """
 
     def __init__(self) -> None:
         self.nodes: Nodes = ()
         self.declared: Position | None = None
         self.user = ""
-        self.is_uneven = self.accumulation_differs = self.in_graph = self.synchronize = False
+        self.is_uneven = self.accumulation_differs = self.in_graph = False
+        self.follows_speeds, self.timers = False, weakref.WeakSet[object]()
         self.hooked: weakref.WeakSet[Hooked] = weakref.WeakSet()
         self._positions: dict[object, Position] = {}  # of each loop; the newest last
         self._taken: Counter[object] = Counter()  # batches of each loop since the last backward
@@ -146,12 +148,15 @@ class SampleWeight:
         position = self.position
         return 1.0 if position is None else position.weight(self.nodes, optimizer)
 
-    def node_samples(self) -> tuple[int, ...]:
-        """The samples of each node in a full step; empty if they are not known."""
-        if (position := self.position) is None:
-            return ()
-        shares = position.division.shares
-        return tuple(sum(shares[rank] for rank in node) for node in self.nodes)
+    @property
+    def shares(self) -> tuple[int, ...]:
+        """The samples of each data rank in a full step; empty if they are not known."""
+        return () if self.position is None else self.position.division.shares
+
+    @property
+    def divides_data(self) -> bool:
+        """Whether the program's batches come from a sampler or a loader of this library."""
+        return bool(self._positions) or self.user in (LOADER, SAMPLER)
 
     def constant(self, *, traced: bool) -> float:
         """The factor for a framework that does not say which batch a gradient belongs to."""

@@ -192,7 +192,7 @@ NODE_LOSS = Choice(
 )
 
 
-def multiple_on(measured: Mapping[int, float], nodes: int) -> float:
+def multiple_on(measured: Mapping[int, float], nodes: float) -> float:
     """Interpolate in the logarithm of the number of nodes; beyond the ends take the nearest."""
     return float(np.interp(np.log(nodes), np.log(list(measured)), list(measured.values())))
 

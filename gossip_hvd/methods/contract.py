@@ -36,6 +36,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, is_dataclass, replace
 from functools import cached_property
+from statistics import fmean
 from typing import Any, ClassVar, Literal, NamedTuple, Protocol, TypeVar
 
 from gossip_hvd.buffer.layout import Layout
@@ -90,7 +91,7 @@ def restored(start: S, plain: Mapping[str, Any]) -> S:
 
     Args:
         start: any state of the same method, from ``Method.start``; it has the right classes.
-        plain: the values.
+        plain: the values; they may lack a field whose metadata has ``"optional"``.
 
     Returns:
         The state with these values.
@@ -110,9 +111,8 @@ def restored(start: S, plain: Mapping[str, Any]) -> S:
             return tuple(revive(a, b) for a, b in zip(old, new, strict=True))
         return tuple(new) if isinstance(new, list) else new
 
-    return replace(
-        start, **{f.name: revive(getattr(start, f.name), plain[f.name]) for f in fields(start)}
-    )
+    names = [f.name for f in fields(start) if f.name in plain or not f.metadata.get("optional")]
+    return replace(start, **{name: revive(getattr(start, name), plain[name]) for name in names})
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,12 +126,21 @@ class Context:
         timing: ``"atc"`` or ``"awc"``.
         origin: for a method with a shared model, a checksum of the weights if ``begin`` has been
             called since the last round; otherwise 0.
+        share: this node's samples in a step, over those of the node that has the most.
+        mean_share: the mean of that over all nodes. Both are 1 unless the samples are known.
     """
 
     rate: float | None = None
     loss: float | None = None
     timing: str = "atc"
     origin: float = 0.0
+    share: float = 1.0
+    mean_share: float = 1.0
+
+    def with_samples(self, samples: Sequence[float], node: int) -> Context:
+        """This context on one of some nodes that have these samples in a step."""
+        most = max(samples)
+        return replace(self, share=samples[node] / most, mean_share=fmean(samples) / most)
 
     @classmethod
     def of(

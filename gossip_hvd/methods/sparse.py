@@ -28,6 +28,12 @@ Two nodes send c_i to each other, and both take the clipped sum without a second
   first lag. Optimizers whose momentum is not known get no lead, and a lower gain.
 - If the nodes' data differ, c_i − c̄ points the same way in every turn. δ moves the replica against
   it, as SCAFFOLD's control variate does, but without an array for it.
+- Nodes may have different numbers of samples in a step: node i has r_i times those of the largest,
+  so n nodes are worth w = Σ r_i such nodes. Adam makes a small batch's step as long as a large
+  one's, while its signal falls with the root of the batch, so s is multiplied by √r_i. The gain is
+  that of w nodes: each node sends u c_i with u = √(n / w), which needs no agreement, and takes u
+  out again in its own terms of the merge. SGD's gradients have been weighted by their samples
+  already, so it only needs a smaller u, and a limit on the largest node's step.
 
 θ only moves by sums, so it must begin equal. Nodes that begin, or begin again after the program
 has changed the weights, compare a checksum. If it differs, the next round is an exact mean.
@@ -86,6 +92,9 @@ RATE_OF_SGD = 0.8
 CANCELLED_LAG, LONGEST_LEAD = 0.9, 20
 """Which part of the momentum's lag the default lead cancels, and the largest default c."""
 
+LARGEST_WEIGHT = 1.15
+"""The most that one node's message may count in θ with u; this bounds u g / n."""
+
 SGD_AMPLIFICATION = 3
 """The lead multiplies an oscillation from step to step by s (1 + 2c). Adam's steps are bounded,
 but SGD diverges where all-reduce does not if this factor is much larger."""
@@ -114,6 +123,16 @@ def _widened(x: Any) -> Array:
     return wide
 
 
+def _unsent(slots: Slots) -> Array:
+    """d = x − θ + e."""
+    x = slots[WEIGHTS]
+    d = _widened(x)
+    d -= slots[SHARED]
+    d[x == slots[SHARED]] = 0  # Equal infinities do not differ.
+    d += slots[RESIDUAL]
+    return d
+
+
 @dataclass(frozen=True)
 class SparseState(State):
     """The state of ``Sparse``.
@@ -123,12 +142,15 @@ class SparseState(State):
         trials: how often the link is still to be measured, for ``"auto"``.
         apart: whether the nodes have begun with different θ.
         version: of the rule that this run follows; a resumed run keeps the one that it has had.
+        share, mean_share: r_i of this node, and w / n, as the last round's ``Context`` had them.
     """
 
     ratio: float
     trials: int = 0
     apart: bool = False
     version: int = 2
+    share: float = field(default=1.0, metadata={"optional": True})
+    mean_share: float = field(default=1.0, metadata={"optional": True})
 
 
 @dataclass(frozen=True)
@@ -238,19 +260,47 @@ class Sparse(Method):
         full = min(DRIFT, DRIFT_OF_MANY * state.nodes / (state.nodes - 1))
         return full * (1 + min(1, state.ratio / 200)) / 2
 
+    def _local_rate_in(self, state: SparseState) -> float:
+        """s for nodes with equally many samples."""
+        shortens = self.optimizer == "SGD" and not self.gain
+        return self.local_rate or (RATE_OF_SGD / state.nodes ** (1 / 3) if shortens else 1.0)
+
+    def _shortening_in(self, state: SparseState) -> float:
+        """The factor that keeps SGD's step on the largest node at most that of a node alone."""
+        return min(1.0, state.mean_share / self._local_rate_in(state))
+
+    def message_factor_in(self, state: SparseState) -> float:
+        """u: 1 if all nodes have equally many samples."""
+        if state.mean_share == 1 or state.version == 1:
+            return 1.0
+        weight = self.gain_in(state) / state.nodes
+        if self.optimizer == "SGD":
+            wanted = state.mean_share**-0.25 / self._shortening_in(state)
+        else:
+            wanted = state.mean_share**-0.5
+        return float(max(1.0, min(wanted, LARGEST_WEIGHT / weight)))
+
+    def observe(self, state: State, number: int, context: Context) -> State:
+        """Take over how the samples are divided among the nodes."""
+        assert isinstance(state, SparseState)
+        if (state.share, state.mean_share) == (context.share, context.mean_share):
+            return state
+        return replace(state, share=context.share, mean_share=context.mean_share)
+
     def step_factors(self, state: State, number: int) -> StepFactors | None:
         """s and c."""
         assert isinstance(state, SparseState)
         if state.version == 1:
             return None
         sgd, beta, steps = self.optimizer == "SGD", self.momentum, number + 1
-        usual = RATE_OF_SGD / state.nodes ** (1 / 3) if sgd and not self.gain else 1.0
-        scale = self.local_rate or usual
+        scale = self._local_rate_in(state)
+        scale *= self._shortening_in(state) if sgd else math.sqrt(state.share)
         if not 0 < beta < 1:
             return StepFactors(scale, self.lead or 0.0)
         lag = beta / (1 - beta)
         longest: float = LONGEST_LEAD if ADAM.fullmatch(self.optimizer) else 0
-        longest = min(LONGEST_LEAD, (SGD_AMPLIFICATION / scale - 1) / 2) if sgd else longest
+        if sgd:  # The largest node's gradient has the factor n / w.
+            longest = min(LONGEST_LEAD, (SGD_AMPLIFICATION / (scale / state.mean_share) - 1) / 2)
         lead = min(longest, CANCELLED_LAG * lag) if self.lead is None else self.lead
         # The mean age of the gradients in the momentum, which is 0 in the first step.
         age = lag - steps * beta**steps / (1 - beta**steps)
@@ -303,12 +353,11 @@ class Sparse(Method):
         return not plan.blocking
 
     def message(self, state: State, number: int, slot: str, unit: int, slots: Slots) -> Array:
-        """d = x − θ + e."""
-        x = slots[WEIGHTS]
-        d = _widened(x)
-        d -= slots[SHARED]
-        d[x == slots[SHARED]] = 0  # Equal infinities do not differ.
-        d += slots[RESIDUAL]
+        """u d."""
+        assert isinstance(state, SparseState)
+        d = _unsent(slots)
+        if (factor := self.message_factor_in(state)) != 1:
+            d *= factor
         return d
 
     def apply(self, state: State, arrival: Arrival, slots: Slots) -> None:
@@ -320,12 +369,12 @@ class Sparse(Method):
         assert isinstance(state, SparseState)
         x, theta, e = slots[WEIGHTS], slots[SHARED], slots[RESIDUAL]
         own, (mean,) = arrival.sent, arrival.received
-        d = self.message(state, arrival.number, WEIGHTS, arrival.unit, slots)
+        d, factor = _unsent(slots), self.message_factor_in(state)
         own *= mean != 0  # What the owner has left out stays unsent.
-        d -= own
+        d -= own if factor == 1 else own / factor
         if state.version > 1:
             own -= mean
-            own *= self.drift_in(state)
+            own *= self.drift_in(state) / factor
             d -= own
         mean *= self.gain_in(state)
         theta += mean

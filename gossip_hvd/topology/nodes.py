@@ -7,7 +7,7 @@ belong to machines (``Cluster.flat``), which share no disk and no memory.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -119,6 +119,13 @@ class Cluster:
         """
         sizes, total = self.node_sizes, self.size
         return tuple(n / total for n in sizes) if self.machines and len(set(sizes)) > 1 else ()
+
+    def node_samples(self, samples_of: Callable[[int], float]) -> list[float]:
+        """What each node counts by, given each rank's samples; ``shares`` has counted the ranks."""
+        totals = [sum(map(samples_of, ranks)) for ranks in self.nodes]
+        if not self.shares:
+            return totals
+        return [total / size for total, size in zip(totals, self.node_sizes, strict=True)]
 
     def gradient_scale(self, node: int) -> float:
         """The factor n·Lᵢ/ΣL for the mean gradient of a node of Lᵢ ranks, with n nodes.

@@ -273,3 +273,29 @@ def test_quantized_allreduce_is_another_name(capsys: pytest.CaptureFixture[str])
             assert main([*command.split(), "--method", name]) == 0
             printed.add(capsys.readouterr().out)
         assert len(printed) == 1
+
+
+@pytest.mark.parametrize(
+    ("more", "equal", "divided", "words"),
+    [
+        ("--speeds 1,1/3", 2 / 3, 4 / 3, "Start machine 1 with GOSSIP_HVD_SPEED=0.33."),
+        ("--speeds 50%,2,1,1 --nodes 4", 1, 2.25, "waits for machine 0, which computes 4 times"),
+        ("--speeds 1,0.1 --batch-size 4", 0.2, 0.3, "Train without machine 1"),
+    ],
+)
+def test_plan_takes_the_machines_speeds(more, equal, divided, words, capsys) -> None:
+    asked = f"plan --model-mb 10 --compute-ms 200 --segments 2 --method none {more}".split()
+    assert main([*asked, "--json"]) == 0
+    plain = json.loads(capsys.readouterr().out)
+    speeds, alone = plain["speeds"], plain["one_machine"]
+    assert [speeds["equal_batches"], speeds["divided_batches"]] == pytest.approx([equal, divided])
+    assert speeds["is_slower_than_alone"] == (equal < 1)
+    assert alone["is_faster"] == (divided < 1)
+    assert main(asked) == 0
+    assert words in " ".join(capsys.readouterr().out.split())
+
+
+@pytest.mark.parametrize("more", ["--speeds 1,0.5 --nodes 3", "--batch-size 8"])
+def test_plan_refuses_speeds_that_do_not_fit(more, capsys) -> None:
+    assert main(f"plan --model-mb 10 --compute-ms 200 {more}".split()) == 2
+    assert "--speeds" in capsys.readouterr().err

@@ -15,7 +15,16 @@ PACKAGE = Path(gossip_hvd.__file__).parent
 
 SURFACE = {
     # The events of a step.
-    *("learn", "loss", "ready", "end_of_backward", "reduced", "before_step", "after_step"),
+    *(
+        "learn",
+        "loss",
+        "samples_of",
+        "ready",
+        "end_of_backward",
+        "reduced",
+        "before_step",
+        "after_step",
+    ),
     *("before_update", "after_update", "step_failed", "replaced"),
     # Operations between steps.
     *("poll", "defer", "commit", "run_pending", "drain", "discard", "together", "average"),
@@ -77,4 +86,9 @@ def test_a_use_of_a_part_is_found(source):
 
 
 def test_the_surface_exists():
-    assert SURFACE - set(vars(Engine)) == {"loss", "staleness", "membership"}  # of the instance
+    assert SURFACE - set(vars(Engine)) == {
+        "loss",
+        "samples_of",
+        "staleness",
+        "membership",
+    }  # of the instance

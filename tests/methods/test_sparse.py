@@ -20,6 +20,7 @@ from gossip_hvd.engine.state import checked, plain_state, set_state
 from gossip_hvd.engine.tuner import MethodTuner
 from gossip_hvd.errors import ConfigError, NotFiniteError
 from gossip_hvd.methods import Pull, Schedule, Sparse
+from gossip_hvd.methods.contract import Context
 from gossip_hvd.simulate import Simulation, VectorSimulation
 from gossip_hvd.transport.traffic import Traffic
 
@@ -488,3 +489,53 @@ def test_a_small_round_on_a_long_link_is_one_message_and_one_request_for_each_pe
     assert run.engines[0].rounds.flying[0].needs_few_polls
     run.drain()
     assert sorted(peers) == sorted([*range(1, nodes)] * 2 * stages * 5)
+
+
+def with_samples(run: Simulation, samples: Sequence[int]) -> Simulation:
+    for engine in run.engines:
+        engine.samples_of = samples.__getitem__
+    return run
+
+
+def test_machines_count_by_the_root_of_their_samples_and_the_gain_by_their_worth() -> None:
+    """One of nine and three of one are worth 4 / 3; every node's step is the same here."""
+    method = Sparse(gain=2, lead=0, drift=0, kept=1, turns=1).fitted("AdamW")
+    moves = []
+    for samples in ((5, 5, 5, 5), (9, 1, 1, 1)):
+        run = with_samples(simulation([1] * 4, timing="blocking", method=method), samples)
+        run.step()
+        before, due = shared(run).copy(), np.arange(SIZE) % 4096 < 4
+        # Each node moves one value of its own in every block, so that nothing is left unsent.
+        run.train(lambda node, x: np.float32(-64) * (np.arange(x.size) % 4096 == node), sgd)
+        moves.append((shared(run) - before)[due].reshape(-1, 4).mean(axis=0))
+        np.testing.assert_allclose(run.nodes(), [shared(run)] * 4, atol=0.01)
+    np.testing.assert_allclose(moves[0], 2 / 4, rtol=0.01)
+    np.testing.assert_allclose(moves[1] / moves[0], 3**0.5 / np.array([1, 3, 3, 3]), rtol=0.02)
+
+
+def test_sgd_on_the_largest_machine_steps_no_further_than_alone() -> None:
+    method = Sparse().fitted("SGD").with_momentum(0.9)
+    for samples in ([4, 1], [64, *[2] * 15]):
+        context = Context().with_samples(samples, 0)
+        state = method.observe(method.start(len(samples), 1, 0), 0, context)
+        scale, lead = method.step_factors(state, 1000)
+        rate = scale * len(samples) * samples[0] / sum(samples)  # Its gradient has been weighted.
+        assert rate <= 1 + 1e-9
+        assert rate * (1 + 2 * lead) <= 3 + 1e-9
+        assert 1 < method.message_factor_in(state) <= 1.15 * len(samples) / method.gain_in(state)
+
+
+@pytest.mark.parametrize("sizes", [(1, 1), (2, 1, 1)])
+def test_unequal_samples_keep_one_model_and_an_exact_resume(sizes: Sequence[int]) -> None:
+    samples = [8, 2, 3, 2][: sum(sizes)]
+    run, resumed = (with_samples(simulation(sizes, order=order), samples) for order in (0, 5))
+    train(run, range(7))
+    resumed.fill(run.nodes())
+    for old, new in zip(run.engines, resumed.engines, strict=True):
+        set_state(new, checked(plain_state(old), new))
+    equal = simulation(sizes)
+    train(equal, range(14))
+    for one in (run, resumed):
+        train(one, range(7, 14))
+    assert np.array_equal(shared(run), shared(resumed))
+    assert not np.array_equal(shared(run), shared(equal))

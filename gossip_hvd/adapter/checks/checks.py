@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import weakref
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from types import TracebackType
 from typing import Any
 
@@ -16,6 +17,7 @@ from gossip_hvd.adapter.checks.rare_rows import RareRows
 from gossip_hvd.adapter.checks.replicas import START, Replicas, Sketch
 from gossip_hvd.adapter.checks.sampling import Sample, is_sampled
 from gossip_hvd.adapter.checks.shared_updates import Probe, SharedUpdates
+from gossip_hvd.adapter.checks.slow_machines import SlowMachines
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.advice import either
 from gossip_hvd.job.agreement import gather_values
@@ -68,6 +70,11 @@ class Checks:
         watches_rows = self._on and exchanges and current.world.rank == 0
         self.rows = RareRows(method.name, self.warn, enabled=watches_rows, gossips=self._gossips)
         self.overlap = Overlap(self.warn)
+        self._speeds: SlowMachines | None = None
+        if method.needs.exchanges and not current.stays_alone:
+            send = partial(self._reports.send, [0], number, "speed")
+            warn = self._reports.warn if self._on else lambda topic, text: None
+            self._speeds = SlowMachines(current, lambda content: send(**content), warn)
         model.warn = self.warn
         self._reports.listen(number, self)
 
@@ -148,6 +155,8 @@ class Checks:
     def stepping(self, reading: Reading | None = None) -> None:
         """The optimizer steps, with these hyperparameters if they are wanted."""
         self._steps += 1
+        if self._speeds is not None:
+            self._speeds.stepping(self.count)
         if reading is not None and self.count >= FIRST:
             self._hyperparameters.stepping(self.count, reading)
 
@@ -184,6 +193,8 @@ class Checks:
             known, self._differed = self._differed, True
             if not known and self._reports.rank == 0:
                 self._send(range(1, self._reports.size), "differs")
+        elif message["kind"] == "speed" and self._speeds is not None:
+            self._speeds.hear(message)
         elif message["era"] != self._era:
             return
         elif message["kind"] == "probe":

@@ -31,6 +31,8 @@ class OneMachine:
         compute: seconds of a step on one machine alone.
         step: the predicted seconds of a step on all machines, without ``STEP_OVERHEAD``.
         steps: the multiple of all-reduce's steps that they need.
+        worth: if they differ in speed, the multiple of the fastest one's samples that they have in
+            a step of its length.
 
     Example:
         >>> from gossip_hvd.analysis.costs.one_machine import OneMachine
@@ -42,11 +44,12 @@ class OneMachine:
     compute: float
     step: float
     steps: float
+    worth: float | None = None
 
     @property
     def steps_alone(self) -> float:
         """The multiple of all-reduce's steps that one machine is assumed to need."""
-        return multiple_on(STEPS_ALONE, self.machines)
+        return multiple_on(STEPS_ALONE, self.worth or self.machines)
 
     @property
     def speedup(self) -> float:
@@ -56,7 +59,7 @@ class OneMachine:
     @property
     def best_speedup(self) -> float:
         """The speedup of a task for which n times the batch is worth n times the steps."""
-        return self.speedup * self.machines / self.steps_alone
+        return self.speedup * (self.worth or self.machines) / self.steps_alone
 
     @property
     def is_faster(self) -> bool:
@@ -73,7 +76,7 @@ class OneMachine:
             )
         return (
             f"These {self.machines} machines reach the same loss about {figure(self.speedup, 2)} "
-            "times as fast as one."
+            f"times as fast as {'the fastest ' * bool(self.worth)}one."
         )
 
     @property
@@ -81,8 +84,9 @@ class OneMachine:
         """What the verdict rests on, and the speedup without that assumption."""
         most = max(STEPS_ALONE)
         measured = f" with {most} machines, the most that were tried" * (self.machines > most)
+        batches = "batches are divided by speed" if self.worth else "each machine keeps its batch"
         return (
-            "This assumes that each machine keeps its batch, that this choice needs "
+            f"This assumes that {batches}, that this choice needs "
             f"{self.steps:.3g} times the steps of all-reduce, and that one machine needs "
             f"{self.steps_alone:.2g} times, as on three small tasks{measured}. If your task gains "
             f"in full from the larger batch, they are {figure(self.best_speedup, 2)} times as fast "

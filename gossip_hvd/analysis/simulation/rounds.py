@@ -62,6 +62,7 @@ class VectorRounds:
         scheduler: which rounds have run, and what follows from an event.
         states: the method's state on each node; equal states are the same object.
         losses: of each node, for methods that need them.
+        samples: of each node in a step, for methods that weigh by them; None if they are equal.
         sent: bytes that each node has sent so far, shape (nodes,).
     """
 
@@ -88,6 +89,7 @@ class VectorRounds:
         self.states = [method.start(nodes, len(layout.segments), seed)] * nodes
         self.sent = np.zeros(nodes, np.int64)
         self.losses: Sequence[float] | None = None
+        self.samples: Sequence[float] | None = None
         self.scheduler, self._timing = Scheduler.of(method, timing, staleness), timing
         self._flying: list[Flying] = []
         ranges = [layout.ranges(n, striped=bool(cluster.machines)) for n in set(cluster.node_sizes)]
@@ -397,8 +399,12 @@ class VectorRounds:
         """What each node reports to the method."""
         method, rates, timing = self.method, self.table.rates, self._timing
         if self.losses is None or not method.needs_loss:
-            return [Context.of(method, rates, None, timing)] * len(self.states)
-        return [Context.of(method, rates, loss, timing) for loss in self.losses]
+            contexts = [Context.of(method, rates, None, timing)] * len(self.states)
+        else:
+            contexts = [Context.of(method, rates, loss, timing) for loss in self.losses]
+        if self.samples is None:
+            return contexts
+        return [one.with_samples(self.samples, node) for node, one in enumerate(contexts)]
 
     # Hooks -----------------------------------------------------------------------------------
 

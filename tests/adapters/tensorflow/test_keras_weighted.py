@@ -8,8 +8,10 @@ import keras
 import numpy as np
 import pytest
 from keras_models import BOTH, backend, compiled, data, on, small, values
+from paced import paced
 from rank import Rank
 from ranks import Job, on_ranks
+from warned import warned
 
 import gossip_hvd.keras as hvd
 from gossip_hvd.job import session
@@ -50,3 +52,18 @@ def test_a_traced_step_reads_a_factor_that_changes_with_the_sites(me: Rank) -> N
             for one in (model, alone):
                 one.train_on_batch(*data(0, 4))
     np.testing.assert_allclose(values(model), values(alone), atol=1e-6)
+
+
+@on_ranks(on(BOTH, [Job(2)]))
+def test_a_slow_machine_is_named_and_the_sparse_recipe_weighs_by_samples(me: Rank) -> None:
+    size, words = (8, 4)[me.rank], ("waits for machine 1", "hvd.weigh_by_samples", "needs 0.12")
+    hvd.weigh_by_samples(size)
+    with warned(me, *words), paced((3, 12)[me.rank], 12) as pass_step:
+        optimizer = hvd.DistributedOptimizer(keras.optimizers.Adam(), recipe="sparse")
+        model = compiled(optimizer, small())
+        hvd.broadcast_variables(model.weights, 0)
+        for _ in range(5):
+            pass_step()
+            model.train_on_batch(*data(me.rank, size))
+            me.settle()
+    assert optimizer.gossip._model.engine.state.share == size / 8

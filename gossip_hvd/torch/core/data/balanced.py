@@ -140,7 +140,7 @@ class BalancedDataLoader(DataLoader[Any]):
         self._holds_batch = False  # whether the program has one that the follower has not counted
         self._done, self._begun = 0, False  # samples handed out; whether a batch is complete
         self._loop = object()  # identifies the newest one
-        current.sample_weight.synchronize |= sampler.follower.measures
+        current.sample_weight.follows_speeds |= sampler.follower.measures
         if current.data_shard[1] > 1:
             current.sample_weight.use(LOADER)
 

@@ -1,0 +1,192 @@
+"""Measures each machine's speed, and warns if the job is slower than its fastest machine alone.
+
+Every rank times a few steps at the end of each window, without its waits for other ranks, and
+sends the result to rank 0. Nobody waits for that message. Only the timed steps wait for the GPU.
+"""
+
+from __future__ import annotations
+
+import socket
+import statistics
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from gossip_hvd.advice import either
+from gossip_hvd.failures.waits import seconds_waited
+from gossip_hvd.job.context import Session
+from gossip_hvd.job.machine_speeds import Imbalance, MachineSpeed
+from gossip_hvd.job.sample_weight import LOADER
+from gossip_hvd.job.shares import LEAST
+from gossip_hvd.quantities import figure
+from gossip_hvd.settings import setting
+
+FIRST_WINDOWS, LATER_WINDOW = (8.0, 8.0, 8.0), 30.0
+"""The seconds of a window before its steps are timed."""
+
+TIMED_STEPS, TIMED_SECONDS = 9, 2.0
+"""A window ends after so many timed steps, or after timed steps of so many seconds."""
+
+SHORTEST_STEP, MOST_WAITING = 0.02, 0.5
+"""A machine is no cause if it computes for fewer seconds, or waits for more of its own time:
+then fixed costs or the link limit the job."""
+
+
+class Reading(NamedTuple):
+    """The wall clock and the sum of all waits at one moment, in seconds."""
+
+    time: float
+    waited: float
+
+
+class StepTimer:
+    """Times this rank's steps in windows.
+
+    Attributes:
+        is_timing: whether the step that has begun is one of the timed ones.
+    """
+
+    def __init__(self) -> None:
+        self.is_timing, self._windows = False, iter(FIRST_WINDOWS)
+        self._previous, self._steps = Reading(time.monotonic(), seconds_waited()), 0
+        self._start: Reading | None = None
+        self._timed: list[float] = []
+        self._timed_from = self._due = 0.0
+
+    def step(self) -> dict[str, float] | None:
+        """Note that a step has ended; at the end of a window, returns what it has measured."""
+        now, previous = Reading(time.monotonic(), seconds_waited()), self._previous
+        self._previous, self._steps, result = now, self._steps + 1, None
+        if self._start is not None and self.is_timing:
+            self._timed.append(now.time - previous.time - (now.waited - previous.waited))
+            if len(self._timed) >= TIMED_STEPS or now.time >= self._timed_from + TIMED_SECONDS:
+                wall = max(1e-9, now.time - self._start.time)
+                result = {
+                    "step_seconds": wall / self._steps,
+                    # The median ignores a step in which the program has saved or evaluated.
+                    "compute_seconds": max(1e-9, statistics.median(self._timed)),
+                    "waiting": min(1.0, (now.waited - self._start.waited) / wall),
+                }
+        if self._start is None or result:  # The first step, which may compile, is in no window.
+            self._start, self._steps, self._timed, self.is_timing = now, 0, [], False
+            self._due = now.time + next(self._windows, LATER_WINDOW)
+        if not self.is_timing and now.time + (now.time - previous.time) >= self._due:
+            self.is_timing, self._timed_from = True, now.time
+        return result
+
+
+class SlowMachines:
+    """One model's measurement of speeds on this rank; rank 0 keeps ``Session.speeds`` up to date.
+
+    Args:
+        current: the running session.
+        send: sends a measurement to rank 0, which passes it to ``hear``.
+        warn: takes a topic and a text.
+    """
+
+    def __init__(
+        self,
+        current: Session,
+        send: Callable[[dict[str, Any]], None],
+        warn: Callable[[str, str], None],
+    ) -> None:
+        self._session, self._send, self._warn = current, send, warn
+        self._timer, self._reductions = StepTimer(), 0
+        self._heard: dict[int, dict[str, Any]] = {}  # by data rank, since the last verdict
+        self._suspect: Sequence[int] = ()  # the data ranks of the last verdict's cause
+
+    def stepping(self, reductions: int) -> None:
+        """The optimizer steps after so many reductions; a tape reports the same step too."""
+        weight, before = self._session.sample_weight, self._reductions
+        if reductions == before:
+            return
+        if not before and setting("SPEED") and not weight.divides_data:
+            self._warn(
+                "unused speed",
+                f"GOSSIP_HVD_SPEED is set on {socket.gethostname()}, but it has no effect, since "
+                f"the program makes its batches itself. {self._how_to_divide()}.",
+            )
+        self._reductions, measured = reductions, self._timer.step()
+        (weight.timers.add if self._timer.is_timing else weight.timers.discard)(self._timer)
+        if measured:
+            rank = self._session.data_shard[0]
+            about = {"rank": rank, "host": socket.gethostname(), "measured": measured}
+            self._send(about | {"samples": weight.shares[rank] if weight.shares else None})
+
+    def hear(self, message: dict[str, Any]) -> None:
+        """On rank 0: keep a rank's measurement, and judge once all ranks have sent a new one."""
+        current, weight = self._session, self._session.sample_weight
+        self._heard[message["rank"]] = message
+        if not all(rank in self._heard for node in weight.nodes for rank in node):
+            return
+        nodes = sorted(weight.nodes, key=min)
+        current.speeds = [self._speed_of(node) for node in nodes]
+        self._heard.clear()
+        is_known = all(one.samples is not None for one in current.speeds)
+        shares = [max(1, one.samples or 0) if is_known else one.ranks for one in current.speeds]
+        speeds = [n / one.compute_seconds for n, one in zip(shares, current.speeds, strict=True)]
+        imbalance = Imbalance(shares, speeds)
+        slowest, before = current.speeds[imbalance.slowest], self._suspect
+        is_cause = slowest.compute_seconds >= SHORTEST_STEP and slowest.waiting <= MOST_WAITING
+        is_slower = is_cause and imbalance.is_slower_than_alone
+        self._suspect = nodes[imbalance.slowest] if is_slower else ()
+        if is_slower and self._suspect == before:  # in two windows in a row
+            names = [f"machine {i} ({one.host})" for i, one in enumerate(current.speeds)]
+            if remedy := self._remedy(imbalance, names):
+                self._warn("slow machine", f"{imbalance.verdict(names)} {remedy}")
+
+    def _speed_of(self, node: Sequence[int]) -> MachineSpeed:
+        shares = [self._heard[rank]["samples"] for rank in node]
+        samples = None if None in shares else sum(shares)
+        measured = (self._heard[rank]["measured"] for rank in node)
+        slowest = max(measured, key=lambda one: one["compute_seconds"])
+        return MachineSpeed(self._heard[node[0]]["host"], len(node), samples, **slowest)
+
+    def _remedy(self, imbalance: Imbalance, names: Sequence[str]) -> str:
+        """What to type; empty while a loader that follows speeds can still shrink the share."""
+        weight, machines = self._session.sample_weight, self._session.speeds
+        slowest, cause = machines[imbalance.slowest], names[imbalance.slowest]
+        if slowest.samples is not None and slowest.samples <= LEAST * slowest.ranks:
+            return (
+                f"Its batch cannot become smaller, so train without {cause}, or give the other "
+                "machines more samples in a step, by larger batches or by accumulation."
+            )
+        if weight.follows_speeds:
+            return ""
+        of_ranks = [
+            speed / one.ranks for speed, one in zip(imbalance.speeds, machines, strict=True)
+        ]
+        relative = [figure(speed / max(of_ranks), 2) for speed in of_ranks]
+        settings = ", and ".join(
+            f"{name} with GOSSIP_HVD_SPEED={speed}"
+            for name, speed in zip(names, relative, strict=True)
+            if float(speed) < 0.9
+        )
+        gain = f"With batches by speed it would be {figure(imbalance.possible, 2)} times."
+        if slowest.samples is None:
+            gain += " (This assumes that all ranks have the same batch size.)"
+        if self._uses_keras:
+            return f"{gain} {self._how_to_divide()}; {cause} needs {relative[imbalance.slowest]}."
+        if weight.user == LOADER:
+            return f"{gain} Declare no speeds, so that {LOADER} measures them."
+        if not settings:  # The ranks are equally fast, and their batches differ.
+            return f"{gain} Give every rank the same batch size and accumulation."
+        if weight.divides_data:
+            return f"{gain} Start {settings}."
+        return f"{gain} {self._how_to_divide()}, and start {settings}."
+
+    @property
+    def _uses_keras(self) -> bool:
+        return "keras" in self._session.compared or "torch" not in self._session.frameworks
+
+    def _how_to_divide(self) -> str:
+        if self._uses_keras:
+            call = either(horovod="hvd.weigh_by_samples", attach="ddp.weigh_by_samples")
+            return (
+                f"Call {call}(batch_size) on all ranks, and multiply the batch size and the data "
+                "of a slower machine by its relative speed"
+            )
+        return either(
+            horovod="Load the data with hvd.BalancedDataLoader",
+            attach="Give the DataLoader batch_sampler=ddp.DistributedSampler(data).batches(size)",
+        )

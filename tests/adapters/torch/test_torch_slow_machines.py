@@ -1,0 +1,71 @@
+"""A job says within its first minute if a slow machine makes it slower than one machine alone."""
+
+from __future__ import annotations
+
+import itertools
+import os
+from unittest import mock
+
+import pytest
+import torch
+from academic import mlp, sgd
+from paced import paced
+from rank import Rank
+from ranks import Job, on_ranks
+from warned import warned
+
+import gossip_hvd.torch as hvd
+from gossip_hvd.job import session
+from gossip_hvd.torch import ddp
+
+
+def train_for_a_minute(me: Rank, compute: list[float], step: float, batch_size: int = 0, **options):
+    """Each rank computes so many seconds of a step; with a batch size, a sampler divides data."""
+    model, torch_seed = mlp(), torch.Generator().manual_seed(me.rank)
+    batches, options = itertools.repeat([0]), options or {"method": "crossover"}
+    if batch_size:
+        batches = ddp.DistributedSampler(range(96)).batches(batch_size).endless()
+    with paced(compute[me.rank], step) as pass_step:
+        optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters(), **options)
+        for _ in itertools.islice(batches, int(60 / step)):
+            pass_step()
+            optimizer.zero_grad()
+            inputs = torch.randn(4, 5, dtype=torch.float64, generator=torch_seed)
+            model(inputs).square().mean().backward()
+            optimizer.step()
+            me.settle()  # Real steps take long enough for a message to arrive.
+    hvd.average_parameters(model)
+    return optimizer
+
+
+@on_ranks([Job(2)])
+def test_a_slow_machine_is_named_with_what_to_type(me: Rank) -> None:
+    slower = "slower than its fastest machine alone: it computes 0.67 times", "waits for machine 1"
+    with warned(me, *slower, "machine 1 (", "GOSSIP_HVD_SPEED=0.33", "1.3 times"):
+        train_for_a_minute(me, [5, 15], 15)
+    with warned(me, *slower, "times. Start machine 1"):
+        train_for_a_minute(me, [1, 3], 3, 8, recipe="sparse")
+    if me.rank == 0:
+        fast, slow = session.current().speeds
+        assert (fast.samples_per_second, fast.waiting) == pytest.approx((8 / 3, 2 / 3))
+        assert (slow.compute_seconds, slow.waiting) == (3, 0)
+    with warned(me, "waits for machine 0", "cannot become smaller, so train without machine 0"):
+        train_for_a_minute(me, [6, 1], 6, 1, method="allreduce")
+
+
+@on_ranks([Job(2)])
+def test_nothing_is_said_if_the_job_gains_or_the_link_is_the_cause(me: Rank) -> None:
+    with warned(me):
+        train_for_a_minute(me, [4, 6], 6)
+        train_for_a_minute(me, [0.5, 2], 6)
+        with mock.patch.dict(os.environ, {"GOSSIP_HVD_SPEED": "0.25" if me.rank else ""}):
+            optimizer = train_for_a_minute(me, [6, 6], 6, 8, recipe="sparse")
+    state = optimizer.gossip._model.engine.state
+    assert (state.share, state.mean_share) == ((1, 0.25)[me.rank], 0.625)
+
+
+@on_ranks([Job(2)])
+def test_a_speed_that_nothing_uses_is_named(me: Rank) -> None:
+    variables = {"GOSSIP_HVD_SPEED": "0.5" if me.rank else ""}
+    with warned(me, "GOSSIP_HVD_SPEED is set", "no effect"), mock.patch.dict(os.environ, variables):
+        train_for_a_minute(me, [30, 30], 30)

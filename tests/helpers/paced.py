@@ -1,0 +1,25 @@
+"""A clock for the measurement of speeds, on which ranks compute and wait as long as a test says."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from types import SimpleNamespace
+from unittest import mock
+
+from gossip_hvd.adapter.checks import slow_machines
+from gossip_hvd.job import session
+
+
+@contextmanager
+def paced(compute: float, step: float):
+    """Yield a function that lets one step pass; create the optimizer inside."""
+    now = SimpleNamespace(time=0.0, waited=0.0)
+
+    def pass_step() -> None:
+        now.time, now.waited = now.time + step, now.waited + step - compute
+
+    clock = SimpleNamespace(monotonic=lambda: now.time)
+    if (reports := session.current().reports) is not None:
+        reports._said -= {"slow machine", "unused speed"}  # Each is said once in a job.
+    with mock.patch.multiple(slow_machines, time=clock, seconds_waited=lambda: now.waited):
+        yield pass_step
