@@ -66,15 +66,15 @@ class FirstRounds:
         ranks = len(engine.node_ranks)
         each = rounds * (sent - self._sent[begin]) * ranks / (complete - begin)
         return (
-            f"method {engine.method.name!r} on {len(engine.cluster.nodes)} nodes: each node sends "
-            f"{amount(each)} in a step{self._overlap(engine)}."
+            f"with method {engine.method.name!r} on {len(engine.cluster.nodes)} nodes, each node "
+            f"sends {amount(each)} in a step{self._overlap(engine)}."
         )
 
     def _overlap(self, engine: Engine) -> str:
         """The end of the sentence: how much of the exchange the computation hides, or could."""
         if engine.timing == "atc" and not engine.backward:
             could = "awc" in engine.method.timings
-            return "; on a slow link, timing='delayed' sends while the next step computes" * could
+            return ". On a slow link, pass timing='delayed' to send during the next step" * could
         events = [e for e in list(engine.record.events) if e.time >= self._waits[0][0]]
         part = hidden(events, engine.siblings, self._waits)
         return "" if part is None else f", and computation hides {part:.0%} of the exchange"

@@ -195,8 +195,9 @@ class Joining(Commits):
         for name in {**here, **there}:
             if here.get(name) != there.get(name):
                 raise ConfigError(
-                    f"this node cannot join: it has {name} {here.get(name)}, and the others have "
-                    f"{there.get(name)}. Start it with the same program and settings."
+                    f"this node cannot join the running job, because they differ in {name}: this "
+                    f"node has {here.get(name)}, and the job has {there.get(name)}. Start this "
+                    "node with the same program and settings as the others."
                 )
         for model, counters in zip(self._state.models(), facts["models"], strict=True):
             model.engine.membership.join_at(*counters)

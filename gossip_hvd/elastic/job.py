@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -34,6 +34,7 @@ from gossip_hvd.rendezvous.arrival import arrive, machines_of
 from gossip_hvd.settings import setting, shared_settings
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import FAR
+from gossip_hvd.transport.sockets.channel import Endpoint
 from gossip_hvd.transport.sockets.links import SocketPost, SocketWire
 from gossip_hvd.transport.world import SHUTDOWN, Part, World
 
@@ -153,7 +154,7 @@ class LastingJob:
             self._end_waits()
             view = self.membership.view
             if view is not previous and self.links.rank == min(view.ranks, default=-1):
-                _report(previous, view)
+                _report(previous, view, self.connector.addresses)
             previous = view
 
     def _end_waits(self) -> None:
@@ -164,13 +165,22 @@ class LastingJob:
                 wait.over = wait.over or NodeLostError(membership.failure)
 
 
-def _report(previous: View, view: View) -> None:
+def _report(previous: View, view: View, addresses: Mapping[int, Endpoint]) -> None:
     """Print which ranks are lost or have joined, and record it; called on the lowest rank."""
     lost, joined = sorted(previous.ranks - view.ranks), sorted(view.ranks - previous.ranks)
     nodes, start = len(view.nodes), view.start.rounds
     change = Change(view.number, start, nodes, tuple(lost), tuple(joined), time.time())
-    renumbered = either(horovod="; hvd.rank() now counts them from 0", attach="")
-    say(f"gossip_hvd: {change}. Ranks {sorted(view.ranks)} take part{renumbered}.\n")
+    sentences = [f"{change}."]
+    if lost:
+        where = " and ".join(dict.fromkeys(addresses[rank].host for rank in lost))
+        sentences.append(
+            "To bring the machine back, start the same command on it again"
+            if setting("MEET")
+            else "To bring the node back, start it by `launch --join`, unless `--restart` does so"
+        )
+        sentences[-1] += f"; its address was {where}."
+    sentences.append(either(horovod="hvd.rank() now numbers the job's ranks from 0.", attach=""))
+    say(f"gossip_hvd: {' '.join(sentences).rstrip()}\n")
     if folder := setting("RECORD_DIR"):
         write_change(Path(folder), min(view.ranks), change)
 

@@ -202,14 +202,18 @@ class Connector:
         if self._ranks_per_node not in (0, size):
             refusal = (
                 f"the nodes of the job have {self._ranks_per_node} ranks each, and this one has "
-                f"{size}: start it with --ranks {self._ranks_per_node}."
+                f"{size}. Start it with --ranks {self._ranks_per_node}."
             )
         if refusal:
             report_refusal(refusal, self._reported)
             return {"refused": refusal}
         if application["id"] not in self._admitted and self._is_settled(view):
             if len(view.nodes) >= self.membership.room:
-                return {"refused": "the job already has its maximum number of nodes.", "full": True}
+                refusal = (
+                    f"the running job already has its maximum number of nodes, {len(view.nodes)}. "
+                    "Try again when it has lost one, or start a new job on all machines."
+                )
+                return {"refused": refusal, "full": True}
             if self.links.rank == min(view.ranks):
                 self._tell_members(application | self._allocate(size))
             else:

@@ -327,10 +327,17 @@ class Membership:
             # A rank that still starts, and so holds Python's lock, may be silent for some seconds.
             given_up = known.ended | self._silence.silent(now - self._pace.isolation)
             if own := sorted(self.view.ranks & given_up):
-                return f"rank {me} cannot join: rank {own[0]} of its node has ended or is silent."
+                return (
+                    f"rank {me} cannot join: rank {own[0]} of its node has ended or is silent. "
+                    "Look for that rank's error in the output, and then start this node again."
+                )
             reached = self.others.ranks & self.connected
             if reached and reached <= known.ended | known.silent:
-                return f"rank {me} reaches no rank of the job that this node was to join."
+                return (
+                    f"rank {me} reaches no rank of the job that this node was to join. If the job "
+                    "still runs, check the network and start this node again. If it has ended, "
+                    "start all nodes again."
+                )
         elif self._voter.excluded:
             return (
                 f"rank {me}: the other nodes have lost contact with a rank of this node, and "

@@ -42,11 +42,20 @@ class Change:
     time: float
 
     def __str__(self) -> str:
-        changes = [f"ranks {list(self.lost)} are lost"] * bool(self.lost)
-        changes += [f"ranks {list(self.joined)} have joined"] * bool(self.joined)
-        change = " and ".join(changes) or "a rank was silent, and answers again"
-        nodes = "1 node trains" if self.nodes == 1 else f"{self.nodes} nodes train"
-        return f"{change}; {nodes} on from round {self.round}"
+        changes = []
+        if self.lost:
+            changes.append(_ranks_that(self.lost, "was lost", "were lost"))
+        if self.joined:
+            changes.append(_ranks_that(self.joined, "has joined", "have joined"))
+        change = " and ".join(changes) or "a rank was silent and answers again"
+        nodes = "1 node" if self.nodes == 1 else f"{self.nodes} nodes"
+        return f"{change}. Training continues on {nodes} from round {self.round}"
+
+
+def _ranks_that(ranks: tuple[int, ...], singular: str, plural: str) -> str:
+    """Return a clause such as "rank 1 was lost" or "ranks 2, 3 and 4 were lost"."""
+    *others, last = map(str, ranks)
+    return f"ranks {', '.join(others)} and {last} {plural}" if others else f"rank {last} {singular}"
 
 
 def write_change(folder: Path, rank: int, change: Change) -> None:

@@ -13,19 +13,27 @@ from gossip_hvd.topology.nodes import Cluster
 
 log = logging.getLogger("gossip_hvd")
 
+TIMING_EFFECTS = {
+    "blocking": "make the step wait",
+    "backward": "overlap with the backward pass",
+    "delayed": "overlap with the next step",
+    "auto": "are measured in the first rounds, to choose how they overlap with computation",
+}
+"""What the first line of a run says that exchanges do under each timing."""
+
 
 def one_node(ranks: int) -> str:
     """What a job of one node is told, with what to type."""
     if ranks == 1:
         launcher = either(horovod="horovodrun -np 4 python", attach="torchrun --nproc-per-node 4")
         return (
-            "one rank: there is nobody to gossip with. To try gossip on this machine: "
-            f"GOSSIP_HVD_NODE_SIZE=1 {launcher} your_script.py"
+            "this job has one rank, so there is nobody to gossip with. To try gossip on this "
+            f"machine, run: GOSSIP_HVD_NODE_SIZE=1 {launcher} your_script.py"
         )
     return (
-        f"one node of {ranks} ranks: they average their gradients as with Horovod, and there is "
-        "nobody to gossip with. To make each rank a node, put GOSSIP_HVD_NODE_SIZE=1 before your "
-        f"command, or call {name_of('hvd.init')}(node_size=1)."
+        f"all {ranks} ranks of this job form one node, so they average their gradients by "
+        "all-reduce, and there is nobody to gossip with. To try gossip, make each rank a node: put "
+        f"GOSSIP_HVD_NODE_SIZE=1 before your command, or call {name_of('hvd.init')}(node_size=1)."
     )
 
 
@@ -79,15 +87,18 @@ class Notices:
             return
         self._begun = True
         reason = f", since {start.reason}" if start.reason else ""
+        timing = plain_name(start.timing)
         line = (
-            f"{self._nodes} nodes train by method {start.method!r} "
-            f"(timing {plain_name(start.timing)!r}{reason}): how many nodes there are "
-            f"decides the result. {start.note}"
+            f"training starts on {self._nodes} nodes with method {start.method!r}. Exchanges "
+            f"between nodes {TIMING_EFFECTS[timing]} (timing {timing!r}{reason}). The result "
+            "depends on the number of nodes, so tune hyperparameters on as many as you will use. "
+            f"{start.note}"
         ).rstrip()
         if not start.chosen:
             line += (
-                " This is the default method: each node keeps weights of its own and mixes them "
-                "with other nodes' after every step. method='allreduce' is what Horovod does."
+                " This is the default method: each node has its own weights, and averages them "
+                "with those of other nodes after every step. To keep the weights of all nodes "
+                "equal, as Horovod and DDP do, pass method='allreduce'."
             )
         if start.loud:
             log.warning("gossip_hvd: %s", line)

@@ -20,8 +20,8 @@ from gossip_hvd.transport.world import World
 log = logging.getLogger("gossip_hvd")
 
 ONE_SITE = (
-    "all machines are in one site: they average their gradients as with Horovod, and there is "
-    "nobody to gossip with. Semicolons separate sites, as in 'a1,a2;b1'."
+    "all machines are in one site, so they average their gradients by all-reduce, and there is "
+    "nobody to gossip with. To declare several sites, separate them by semicolons: 'a1,a2;b1'."
 )
 
 
@@ -53,8 +53,8 @@ def described(cluster: Cluster) -> str:
     """What the first line of a job says of its sites."""
     sizes = [f"{len(machines)}" for machines in cluster.machines]
     return (
-        f"{counted(len(sizes), 'site')} of {sites.listed(sizes).replace(', ', ' + ')} machines. "
-        "Each is one node, whose ranks average their gradients exactly"
+        f"this job has {counted(len(sizes), 'site')} of {sites.listed(sizes).replace(', ', ' + ')} "
+        "machines. Each site is one node, whose ranks average their gradients exactly"
     )
 
 

@@ -17,6 +17,7 @@ from typing import Any
 from gossip_hvd import __version__
 from gossip_hvd.errors import ConfigError, GossipError
 from gossip_hvd.failures.output import say
+from gossip_hvd.quantities import counted
 from gossip_hvd.rendezvous.connectivity import require_connected
 from gossip_hvd.rendezvous.meeting import Json, Meeting
 from gossip_hvd.rendezvous.port import NodeRanks, open_port
@@ -86,8 +87,8 @@ def configured_tls() -> Tls | None:
         return tls_of(secret)
     if setting("MEET"):
         raise ConfigError(
-            f"{PREFIX}MEET needs {PREFIX}SECRET, the same on all machines. Make one with "
-            "`python -m gossip_hvd secret`."
+            f"{PREFIX}MEET is set, but {PREFIX}SECRET is not. Make a secret with "
+            "`python -m gossip_hvd secret`, and set the variable to it on every machine."
         )
     return None
 
@@ -150,7 +151,10 @@ def _stated_nodes(size: int) -> list[list[Address]]:
     listed, node, sizes = setting("NODES"), setting("NODE"), setting("NODE_RANKS")
     if setting("MEET"):
         if listed or setting("JOIN"):
-            raise ConfigError(f"{PREFIX}MEET is for jobs that `launch` does not start: unset it.")
+            raise ConfigError(
+                f"{PREFIX}MEET is set, but it is only for jobs that `launch` does not start. Unset "
+                "it, or start the program on each machine yourself."
+            )
         return []
     if listed is None or node is None or (not setting("JOIN") and node >= len(sizes or listed)):
         raise ConfigError(
@@ -162,8 +166,8 @@ def _stated_nodes(size: int) -> list[list[Address]]:
         return [[address] * size for address in listed]
     if (sum(sizes), sizes[0 if setting("JOIN") else node]) != (len(listed), size):
         raise ConfigError(
-            f"this site has {size} ranks, which {PREFIX}NODE_RANKS and {PREFIX}NODES do not say. "
-            "Give launch the program itself, without mpirun."
+            f"this site has {size} ranks, but {PREFIX}NODE_RANKS and {PREFIX}NODES give it another "
+            "number. Give launch the program itself, without mpirun."
         )
     return [[listed[rank] for rank in node] for node in _numbered(sizes)]
 
@@ -200,9 +204,20 @@ def _begin(
     seconds = float("inf") if has_met else startup_timeout()
     require_connected(links, names, names if has_met else (), seconds)
     if has_met and not ranks.rank:
-        machines = ", ".join(f"{one['name']} with {len(one['places'])}" for one in roster)
-        say(f"gossip_hvd: the machines have met, with these numbers of ranks: {machines}.\n")
+        say(f"gossip_hvd: {describe_roster(roster, number)}\n")
     return Arrival(links, nodes, has_met or bool(setting("NODE_RANKS")), application, addresses)
+
+
+def describe_roster(roster: Sequence[Json], number: int) -> str:
+    """Say which machines have met, and which of them this one is."""
+    if len(roster) == 1:
+        return f"this machine starts alone, since {PREFIX}MACHINES is 1."
+    machines = [
+        f"node {i} ({one['name']}{', this machine' * (i == number)}) has "
+        f"{counted(len(one['places']), 'rank')}"
+        for i, one in enumerate(roster)
+    ]
+    return f"all {len(roster)} machines have met: {', '.join(machines[:-1])}, and {machines[-1]}."
 
 
 def _mesh(roster: Sequence[Json], nodes: Nodes, rank: int, server: Server) -> Mesh:

@@ -47,8 +47,8 @@ def require_connected(
     check = _Check(links, names, running)
     if (missing := links.wait_for_peers(seconds, check.is_over)) and not check.failure:
         check.failure = (
-            f"{cannot_connect(links, missing[0], names)} If the second only takes more than "
-            f"{seconds:.0f} s to reach init, raise GOSSIP_HVD_STALL_TIMEOUT."
+            f"{cannot_connect(links, missing[0], names)} If {names[missing[0]]} only needs more "
+            f"than {seconds:.0f} s to start, raise GOSSIP_HVD_STALL_TIMEOUT."
         )
     check.tell_peers()
     if check.failure:
@@ -63,15 +63,15 @@ def cannot_connect(links: Mesh, peer: int, names: Mapping[int, str]) -> str:
     """Return the error for a peer that this rank has never reached, with its remedy."""
     me, other = names[links.rank], names[peer]
     remedy = (
-        "open or forward its port (GOSSIP_HVD_LISTEN) and set GOSSIP_HVD_ANNOUNCE there to its "
-        "public host:port"
+        "open or forward the port of GOSSIP_HVD_LISTEN, and set GOSSIP_HVD_ANNOUNCE to the public "
+        "host:port that leads there"
         if setting("MEET")
-        else "open a port in its firewall and give it to launch by --port"
+        else "open a port in the firewall and give it to launch by --port"
     )
     return (
-        f"{me} and {other} cannot connect. The first has tried {links.attempts(peer)}, and no call "
-        f"of the second has arrived at {links.endpoints[links.rank]}. One of the two must accept "
-        f"TCP connections from the other: {remedy}, or join them by a VPN."
+        f"{me} and {other} cannot connect. Calls to {other} have failed at {links.attempts(peer)}, "
+        f"and none of its calls has arrived at {links.endpoints[links.rank]}. One of the two must "
+        f"accept TCP connections from the other. On one of them, {remedy}; or put both in a VPN."
     )
 
 
@@ -121,7 +121,10 @@ class _Check:
         if missing and now > self._reported_at + REPORT_INTERVAL and not self.failure:
             self._reported_at, peer = now, missing[0]
             if not links.endpoints[links.rank].slot:
-                say(f"gossip_hvd: waiting for {self._names[peer]} at {links.attempts(peer)}.\n")
+                say(
+                    f"gossip_hvd: this machine is waiting for {self._names[peer]}, which it has "
+                    f"called at {links.attempts(peer)}.\n"
+                )
         # A rank that was connected and has become silent is a lost one, which is not our matter.
         awaited = links.met - self._complete - ended
         is_quiet = all(now > self._heard_at.setdefault(r, now) + links.timeout for r in awaited)

@@ -298,7 +298,7 @@ def difference(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> str:
         if (other := theirs["facts"].get(name)) != value:
             return (
                 f"the machines differ in {name}: {theirs['name']} has {other}, and {ours['name']} "
-                f"has {value}. Start all with the same."
+                f"has {value}. Make it the same on all machines."
             )
     return ""
 
@@ -307,4 +307,4 @@ def report_refusal(text: str, reported: set[str]) -> None:
     """Print why a node is refused, unless that is in ``reported`` already."""
     if text not in reported:
         reported.add(text)
-        say(f"gossip_hvd: a machine cannot take part: {text}\n")
+        say(f"gossip_hvd: another machine was refused, and this one goes on. The reason: {text}\n")

@@ -208,7 +208,8 @@ def test_a_new_node_ends_if_one_of_its_ranks_is_lost() -> None:
     while job.now < 3000 and not job.members[second].failure:
         job.run_turn()
     assert job.members[second].failure == (
-        f"rank {second} cannot join: rank {first} of its node has ended or is silent."
+        f"rank {second} cannot join: rank {first} of its node has ended or is silent. "
+        "Look for that rank's error in the output, and then start this node again."
     )
 
 

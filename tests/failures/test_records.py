@@ -316,10 +316,12 @@ def test_a_postmortem_says_which_ranks_were_lost_and_why(tmp_path: Path) -> None
     report = examine(tmp_path)
     assert [change.number for change in report.changes] == [1, 2, 3]
     text = as_text(report)
-    assert "ranks [1] are lost; 3 nodes train on from round 20" in text
+    assert "rank 1 was lost. Training continues on 3 nodes from round 20" in text
     assert "rank 1 (host host-a) ended: NodeLostError: the others continue" in text
-    assert "ranks [4] have joined; 4 nodes train on from round 40" in text
+    assert "rank 4 has joined. Training continues on 4 nodes from round 40" in text
     assert "rank 0 left no record: it was killed" in text
+    several = Change(4, 50, 1, (2, 3, 4), (5, 6), 0.0)
+    assert f"{several}".startswith("ranks 2, 3 and 4 were lost and ranks 5 and 6 have joined. ")
     assert not report.refused
     assert json.loads(as_json(report))["changes"][2]["lost"] == [0]
 

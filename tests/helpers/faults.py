@@ -32,8 +32,8 @@ from faults_signals import PAUSE, SIGNALS
 AWC = "options={'timing': 'awc'}"
 
 UNSAID = (
-    r"^fault at [0-9.]+\s*gossip_hvd: 2 nodes train by method .* decides the result\.\s*"
-    r"(gossip_hvd: method .* of the exchange\.\s*)?$"
+    r"^fault at [0-9.]+\s*gossip_hvd: training starts on 2 nodes .* as you will use\.\s*"
+    r"(gossip_hvd: with method .* of the exchange\.\s*)?$"
 )
 """The output if the launcher itself receives the signal: no process prints a reason."""
 

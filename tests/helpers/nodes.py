@@ -43,8 +43,8 @@ def train(
 def train_and_return(program: list[str], limit: float, environ: Mapping[str, str]) -> None:
     """Run a program that kills node 1 of 3; it must join again, and all print the same result."""
     outcome = train(program, "--restart", "1", lost=0, limit=limit, environ=environ)
-    assert "ranks [1] are lost; 2 nodes train on from round " in outcome.err
-    assert "ranks [3] have joined; 3 nodes train on from round " in outcome.err
+    assert "rank 1 was lost. Training continues on 2 nodes from round " in outcome.err
+    assert "rank 3 has joined. Training continues on 3 nodes from round " in outcome.err
     lines = sorted(outcome.out.splitlines())
     assert [line.partition(":")[0] for line in lines] == [f"rank {i} of 3" for i in range(3)]
     assert len({line.partition(":")[2] for line in lines}) == 1, outcome.out

@@ -150,8 +150,9 @@ def test_nodes_that_run_and_cannot_connect_end_the_job_and_are_not_restarted(
         assert main([*TWO, "--restart", "1", *program]) == 1
     out, err = capfd.readouterr()
     last = err.splitlines()[-1]
-    assert f"cannot connect. The first has tried {address} (" in last
-    assert last.endswith("give it to launch by --port, or join them by a VPN.")
+    assert "cannot connect. Calls to node " in last
+    assert f"have failed at {address} (" in last
+    assert last.endswith("give it to launch by --port; or put both in a VPN.")
     assert not out
 
 

@@ -187,6 +187,9 @@ def test_a_machine_whose_tunnel_has_the_meeting_port_may_start_first(tmp_path) -
             first = machines.start("a", sys.executable, "-c", ARRIVES)
             for one in (first, second):
                 one.wait_for("connected ((0,), (1,))")
+    name = socket.gethostname()
+    met = f"node 0 ({name}) has 1 rank, and node 1 ({name}, this machine) has 1 rank."
+    assert f"all 2 machines have met: {met}" in second.text
 
 
 @pytest.mark.slow
@@ -268,7 +271,7 @@ def test_the_launchers_word_ends_only_ranks_that_were_never_met(stack, pool) -> 
 @pytest.mark.parametrize(
     ("variables", "says"),
     [
-        ({}, "MEET needs GOSSIP_HVD_SECRET"),
+        ({}, "MEET is set, but GOSSIP_HVD_SECRET is not"),
         ({"SECRET": "my own password"}, r"SECRET=\.\.\.: expected at least 24 characters"),
         ({"SECRET": SECRET, "LISTEN": "port"}, "expected a port, or address:port"),
         ({"SECRET": SECRET, "NODES": "a:1"}, "jobs that `launch` does not start"),

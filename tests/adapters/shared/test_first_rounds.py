@@ -62,7 +62,7 @@ def test_the_line_comes_after_the_first_rounds_with_an_exchange(
         sim.step(lambda node, weights: np.add(weights, 1, out=weights))
         lines.append(first.waited(sim.engines[0], since))
     assert lines[:-1] == [None] * (rounds - 1)
-    assert f"on 4 nodes: each node sends {sent} in a step" in str(lines[-1])
+    assert f"on 4 nodes, each node sends {sent} in a step" in str(lines[-1])
     assert "hides" not in str(lines[-1])
     assert ("timing='delayed'" in str(lines[-1])) == ("awc" in method.timings)
 

@@ -27,8 +27,8 @@ def test_training_continues_until_one_node_is_left(tmp_path: Path) -> None:
     records = {"GOSSIP_HVD_RECORD_DIR": str(tmp_path / "records")}
     outcome = train([str(LOSING_TWO), "atc", str(tmp_path)], lost=2, environ=records)
     assert [change.lost for change in read_changes(tmp_path / "records")] == [(0,), (2,)]
-    assert "ranks [0] are lost; 2 nodes train on from round " in outcome.err
-    assert "ranks [2] are lost; 1 node trains on from round " in outcome.err
+    assert "rank 0 was lost. Training continues on 2 nodes from round " in outcome.err
+    assert "rank 2 was lost. Training continues on 1 node from round " in outcome.err
     assert outcome.err.count("has ended: 137 (SIGKILL)") == 2
     assert outcome.out.startswith("rank 0 of 1 has done ")
     run = read_run(tmp_path)

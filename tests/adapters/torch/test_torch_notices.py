@@ -15,7 +15,7 @@ from ranks import Job, on_ranks
 
 import gossip_hvd.torch as hvd
 
-NEVER, DECIDES = "were never made one model", "decides the result"
+NEVER, DECIDES = "were never made one model", "depends on the number of nodes"
 
 UNCHANGED = """
 import torch
@@ -149,7 +149,7 @@ def test_rank_0_says_once_what_decides_the_result(me: Rank) -> None:
         found = [line for line in lines if DECIDES in line[1]]
         assert len(found) == int(me.rank == 0 and len(me.nodes) > 1), lines
         for level, line in found:
-            assert "2 nodes train by method 'crossover'" in line
+            assert "training starts on 2 nodes with method 'crossover'" in line
             assert ("delayed" if options else "backward") in line
             assert level == ("INFO" if options else "WARNING")
             assert ("allreduce" in line) == (not options)

@@ -27,7 +27,7 @@ from gossip_hvd.adapter.start import start_session
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.children import in_child
 from gossip_hvd.job import session
-from gossip_hvd.job.environment import several_ranks
+from gossip_hvd.job.environment import require_room_for_slurm_tasks, several_ranks
 from gossip_hvd.rendezvous.arrival import configured_tls
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.sites import Sites
@@ -49,9 +49,11 @@ _gatherings = itertools.count()
 
 def start(node_size: int | None, sites: Sites | None) -> None:
     """Start the session; all ranks of the default process group must call, if there is one."""
-    if not dist.is_initialized() and several_ranks():
+    if not dist.is_initialized() and (variable := several_ranks()):
+        require_room_for_slurm_tasks()
         raise ConfigError(
-            "call torch.distributed.init_process_group first, and start the program by torchrun."
+            f"{variable} says that several ranks were started, but they have no process group. "
+            "Call torch.distributed.init_process_group first, and start the program by torchrun."
         )
     if not setting("MEET") and (setting("ON_NODE_LOSS") != "abort" or setting("SCOPE") != "node"):
         raise ConfigError(
@@ -65,8 +67,9 @@ def start(node_size: int | None, sites: Sites | None) -> None:
     shard, shards = session.current().data_shard
     if shard >= shards:
         raise ConfigError(
-            f"the running job divides its data among {shards} ranks, and too few of these are "
-            "missing to make room for this machine's. To add ranks, start all machines again."
+            f"this machine cannot join: the running job divides its data among {shards} ranks, and "
+            "has not lost as many as this machine has. Start it with no more ranks than were lost. "
+            "To add ranks to a job, start all its machines again."
         )
     if dist.is_initialized():
         _warn_of_shared_store()

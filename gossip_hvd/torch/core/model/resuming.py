@@ -51,8 +51,9 @@ class Steps:
         if self._has_joined and not session.number("node_rank"):
             rank, size = session.current().data_shard
             say(
-                f"gossip_hvd: this machine has joined the running job from rank {rank} of {size} "
-                f"on. Resume the data at step {self.start}, which is steps.start.\n"
+                f"gossip_hvd: this machine has joined the running job at step {self.start}, and "
+                f"its first rank is rank {rank} of {size}. If your script positions its own data "
+                "loader, continue the data at steps.start.\n"
             )
 
     def __len__(self) -> int:
@@ -83,7 +84,10 @@ class Steps:
             for name, state in states.items():
                 self._parts[name].load_state_dict(state)
         except (RuntimeError, ValueError) as error:
-            raise ConfigError(f"the running job has another model or state: {error}") from None
+            raise ConfigError(
+                f"the running job has another model or state: {f'{error}'.strip().rstrip('.')}. "
+                "Start this machine with the same script and arguments as the others."
+            ) from None
 
 
 def has_state(value: Any) -> bool:
