@@ -31,14 +31,15 @@ from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.tuner import AutoTuner, MethodTuner
 from gossip_hvd.errors import BrokenOffError, ConfigError
 from gossip_hvd.failures.children import in_child
-from gossip_hvd.failures.events import Recorder
 from gossip_hvd.failures.interrupts import put_off
 from gossip_hvd.failures.waits import while_waiting
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import WEIGHTS, of_method
+from gossip_hvd.observe.waits import with_waits_marked
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import Wire
+from gossip_hvd.transport.recorder import Recorder
 
 log = logging.getLogger("gossip_hvd")
 _counter = itertools.count()
@@ -405,6 +406,8 @@ class Model:
                 "Restore a checkpoint in a new job, or end this one."
             ) from self._broken
         steps = self.engine.membership.guard(steps)
+        if self._record.heard is not None:
+            steps = with_waits_marked(steps, self._record)
         # Wait: first for an operation that was interrupted.
         number = self.engine.number
         since = time.monotonic() if self._first else 0.0

@@ -43,7 +43,7 @@ POLL = 0.01
 """Seconds between two checks of a program that waits for the background thread."""
 
 
-class Rounds(Protocol):
+class SkippingModel(Protocol):
     """The part of ``Model`` that is needed here."""
 
     key: str
@@ -71,7 +71,7 @@ class SkippedSteps:
 
     KINDS: ClassVar[tuple[str, ...]] = ("awaited", "blocked", "run", "resumed", "released")
 
-    def __init__(self, model: Rounds, allowed: Callable[[], bool | None]) -> None:
+    def __init__(self, model: SkippingModel, allowed: Callable[[], bool | None]) -> None:
         self._model, self._allowed, self._key = weakref.ref(model), allowed, model.key
         self._session, self._watch = model.session, model.session.watch
         self.engaged = self._warned = False
@@ -169,7 +169,7 @@ class SkippedSteps:
 
     # The background thread ---------------------------------------------------------------------
 
-    def _run(self, model: Rounds) -> None:
+    def _run(self, model: SkippingModel) -> None:
         if not self._warned and self._watch.rank == self._node[0]:
             self._warned = True
             output.warn(

@@ -39,7 +39,7 @@ JOINED = {
     "engine.backward": "trust",
     "engine.chunks": "cells lane lowering widths",
     "engine.coders": "distances narrow outbox",
-    "engine.merging": "finite",
+    "engine.applying": "finite merging",
     "engine.stage": "notes",
     "engine.values": "hooks reports",
     "failures.activity": "stack",

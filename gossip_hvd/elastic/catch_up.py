@@ -1,7 +1,7 @@
 """Copies a range of a method's surviving arrays from the oldest node to new ones, beside a round.
 
 A new node has begun with θ' of its own. It keeps its progress since: x ← θ + (x − θ'). No round is
-merged while a piece travels, so from then on this range of θ has the bits of the other nodes.
+applied while a piece travels, so from then on this range of θ has the bits of the other nodes.
 """
 
 from __future__ import annotations
@@ -22,6 +22,10 @@ from gossip_hvd.transport.exchange import tag_of
 
 TAG = tag_of("vote", 0, 0, slot=1)
 """No vote has it; the messages of a pair of ranks keep their order."""
+
+
+Transfer = tuple[int, Any]
+"""The rank at the other end, and the wire's handle."""
 
 
 class Piece:
@@ -45,7 +49,7 @@ class Piece:
     ) -> None:
         ctx = self._ctx = control.ctx
         self._control, self._names, self.stop = control, arrays, stop
-        self._handles: list[Any] = []
+        self._transfers: list[Transfer] = []
         self._own: list[tuple[Chunk, Bytes, Bytes]] = []  # with its arrays, and the received ones
         self._weights: dict[Chunk, Bytes] = {}
         for whole in ctx.grid("segments").cells if ctx.node in (0, *new) else ():
@@ -60,16 +64,20 @@ class Piece:
                 self._weights[chunk] = np.empty(chunk.nbytes, np.uint8)
             if holder != ctx.rank:
                 if ctx.node:
-                    self._handles.append(ctx.wire.receive(holder, TAG, self._weights[chunk]))
+                    self._transfers.append(self._receive(holder, self._weights[chunk]))
                 continue
             mine = np.concatenate(self._arrays(chunk))
             if ctx.node:
                 self._own.append((chunk, mine, room := np.empty_like(mine)))
-                self._handles.insert(
-                    0, ctx.wire.receive(ctx.holder("segments", whole, 0), TAG, room)
-                )
+                self._transfers.insert(0, self._receive(ctx.holder("segments", whole, 0), room))
             for node in () if ctx.node else new:
-                self._handles.append(ctx.wire.send(ctx.holder("segments", whole, node), TAG, mine))
+                self._transfers.append(self._send(ctx.holder("segments", whole, node), mine))
+
+    def _send(self, rank: int, data: Bytes) -> Transfer:
+        return rank, self._ctx.wire.send(rank, TAG, data)
+
+    def _receive(self, rank: int, room: Bytes) -> Transfer:
+        return rank, self._ctx.wire.receive(rank, TAG, room)
 
     def _arrays(self, chunk: Chunk) -> list[Bytes]:
         values = self._ctx.values
@@ -79,7 +87,7 @@ class Piece:
     def complete(self) -> Steps:
         """Wait for the arrays, and share the new weights in the node; nothing is changed yet."""
         ctx = self._ctx
-        arriving, rest = self._handles[: len(self._own)], self._handles[len(self._own) :]
+        arriving, rest = self._transfers[: len(self._own)], self._transfers[len(self._own) :]
         yield from self._wait(arriving)
         if self._own:
             ctx.values.memory.load([WEIGHTS])
@@ -93,15 +101,16 @@ class Piece:
                 moved[...] = np.where(theta == own, x, shifted)
             else:  # The program has set other weights since, from which the method starts again.
                 moved[...], received[...] = x, now
-            rest += [ctx.wire.send(rank, TAG, self._weights[chunk]) for rank in ctx.siblings]
+            rest += [self._send(rank, self._weights[chunk]) for rank in ctx.siblings]
         yield from self._wait(rest)
 
-    def _wait(self, handles: list[Any]) -> Steps:
-        while handles:
-            for i in sorted(self._ctx.wire.test(handles), reverse=True):
-                del handles[i]
-            if handles:
-                yield Facts(f"rank {self._ctx.rank} waits for the state that a new node gets")
+    def _wait(self, transfers: list[Transfer]) -> Steps:
+        text = f"rank {self._ctx.rank} waits for the state that a new node gets"
+        while transfers:
+            for i in sorted(self._ctx.wire.test([handle for _, handle in transfers]), reverse=True):
+                del transfers[i]
+            if transfers:
+                yield Facts(text, tuple(dict.fromkeys(rank for rank, _ in transfers)), travels=True)
 
     def apply(self) -> None:
         """All ranks are done: write what this one has received."""

@@ -1,9 +1,9 @@
 """Lets an engine's rounds continue when nodes are lost, or new nodes join.
 
 A round that waits for a lost peer goes on waiting until the ranks have agreed on a new view (see
-``service.py``). ``guard`` then drops the operation, and ``Rounds.set_context`` drops its flights:
-chunks that were merged stay merged, and all others keep this node's own values. Nothing is undone,
-which would need copies of the weights of several rounds.
+``service.py``). ``guard`` then drops the operation and its flights: chunks that were applied stay
+applied, and all others keep this node's own values. Gossip is not undone, which would need copies
+of the weights of several rounds.
 
 The view after a loss begins with round R, which no rank had begun before. A node that is behind
 takes its steps up to R without exchanges. Then all remaining nodes take the exact mean of their

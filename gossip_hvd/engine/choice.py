@@ -64,7 +64,7 @@ def exposed(transfer: float, latency: float, hidden: float, mixing: float = 0.0)
 
 
 def pipelined(compute: float, transfer: float, latency: float) -> float:
-    """Seconds from one delayed exchange to the next, if each chunk is sent again once it is merged.
+    """Seconds from one delayed exchange to the next, if each chunk is sent again once applied.
 
     Two rounds are then under way at a time, so a round has two steps for its bytes and its latency.
     """

@@ -190,13 +190,13 @@ class ChunkState:
         destinations: the ranks that get this rank's values.
         received: each transfer, and the memory that its values are received into.
         outgoing: the memory that holds a copy of what this rank sends; None if there is none.
-        room: the memory for the change, if it may be computed before the merge.
-        change: what the merge adds, if it is known; then ``received`` is no longer valid.
-        copy: this rank's values as they were sent; None if memory keeps them until the merge.
-        in_place: True if the merge must wait for the sends, which read the same memory.
-        renewed: True if the merge has put its result into ``copy`` too, for the next round.
-        missing: messages that must be complete before the merge.
-        pending: its sends and merges that are not complete; at 0 the next round may use its memory.
+        room: the memory for the change, if it may be computed before it is applied.
+        change: what applying it adds, if it is known; then ``received`` is no longer valid.
+        copy: this rank's values as they were sent; None if memory keeps them until then.
+        in_place: True if applying it must wait for the sends, which read the same memory.
+        renewed: True if applying it has put the result into ``copy`` too, for the next round.
+        missing: messages that must be complete before it is applied.
+        pending: its unfinished sends, plus 1 until it is applied; at 0 its memory is free.
         key: the slot's name and the chunk's index.
         fetching: ends when a GPU has written what this rank sends; None if the host has.
     """

@@ -36,10 +36,10 @@ from gossip_hvd.engine.chunks import Arena, ChunkMessage, ChunkState, Key, Kind
 from gossip_hvd.engine.spec import RoundSpec
 from gossip_hvd.engine.values import Values
 from gossip_hvd.errors import NotFiniteError
-from gossip_hvd.failures.events import Recorder
 from gossip_hvd.methods.contract import Slots
 from gossip_hvd.methods.plan import SHARED_SLOTS, VARIANCE
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
+from gossip_hvd.transport.recorder import Recorder
 
 DIVERGED = 1e12
 """No weight of a run that learns moves so far between two rounds."""
@@ -63,11 +63,11 @@ class Outbox:
         distances: of the peers' values from this node's, for a relative codec.
         sharded: whether each rank of a node holds another part of the model.
         record: is told of messages that had to be sent again.
-        late: whether the program changes the next chunks before they are merged.
+        late: whether the program changes the next chunks before they are applied.
         read: gives their values; None for those in memory.
         before: what a stopped job had sent of each chunk, and its message if that is known.
-        copied: the chunks whose last merge has left their values in the arena.
-        merging: whether chunks are merged as they arrive.
+        copied: the chunks whose values the last round has left in the arena.
+        applying: whether chunks are applied as they arrive.
     """
 
     values: Values
@@ -87,7 +87,7 @@ class Outbox:
     read: Callable[[Chunk, Bytes], None] | None = None
     before: Mapping[Key, tuple[Bytes, Bytes | None]] = field(default_factory=dict)
     copied: set[Key] = field(default_factory=set)
-    merging: bool = False
+    applying: bool = False
 
     @cached_property
     def key(self) -> int:
@@ -113,12 +113,12 @@ class Coder:
         box, form, place = self._outbox, state.format, state.format.place
         memory, other, copied = box.values.memory, self._other(state), state.key in box.copied
         lying = None if copied or box.late else memory.stretch(state.slot, place.start, place.stop)
-        # From where the values lie; then their merge must wait until they are sent.
+        # From where the values lie; then they are applied only once they are sent.
         unchanged = other is None and not box.late and not form.rounded
         if unchanged and lying is not None:
             state.in_place = bool(state.sources)
             return lying
-        # From a copy; if the values may differ from it, their merge subtracts it.
+        # From a copy; if the values may differ from it, it is subtracted when they are applied.
         outgoing = box.arena.place(state.key, form.copied)[: form.copied]
         copy, message = form.parts(outgoing)
         if not unchanged:
@@ -166,8 +166,8 @@ class Coder:
     def mixed(self, state: ChunkState, now: Array | None) -> None:
         """A chunk that was read has been mixed into ``now``; None if that is on a GPU."""
 
-    def start_merging(self) -> None:
-        """Note that chunks are merged as they arrive from now on."""
+    def start_applying(self) -> None:
+        """Note that chunks are applied as they arrive from now on."""
 
     def _read(self, slot: str, place: Chunk, out: Bytes) -> None:
         self._outbox.values.memory.read(slot, place.start, place.stop, out)
@@ -456,14 +456,14 @@ class RelativeCoder(EncodingCoder):
         values, distances = self._decoded(state, data)
         self._last = {(state, peer): (values, distances)}  # Usually it is mixed next.
         unread = np.isinf(distances)
-        if unread.all() and self._outbox.sharded and not self._outbox.merging:
-            # In the first round this is every chunk: until the merge it would take another shard.
+        if unread.all() and self._outbox.sharded and not self._outbox.applying:
+            # In the first round this is every chunk: until they are applied it takes another shard.
             self._unanswered.append((state, peer, unread))
         else:
             self._answer(state, peer, unread)
         return not unread.any()
 
-    def start_merging(self) -> None:
+    def start_applying(self) -> None:
         """See ``Coder``."""
         while self._unanswered:
             self._answer(*self._unanswered.pop(0))

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rank_context import RankContext
-from gossip_hvd.engine.rounds import Rounds
+from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.engine.scheduler import Action
 from gossip_hvd.engine.update import Update
 from gossip_hvd.engine.values import Values
@@ -27,7 +27,7 @@ class EngineControl:
 
     def __init__(
         self,
-        rounds: Rounds,
+        rounds: RoundRunner,
         apply_action: Callable[[Action], None],
         on_new_context: Callable[[bool], None],
     ) -> None:

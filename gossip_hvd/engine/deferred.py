@@ -71,10 +71,10 @@ class Deferred:
         self.under.load(changed)
         for slot in changed:
             for start, stop, dtype in self._layout.grains:
-                self._merge(slot, start, stop, dtype)
+                self._commit_grain(slot, start, stop, dtype)
         self.under.save(changed)
 
-    def _merge(self, slot: str, start: int, stop: int, dtype: str) -> None:
+    def _commit_grain(self, slot: str, start: int, stop: int, dtype: str) -> None:
         then, now = self.then[slot][start:stop], self.now[slot][start:stop]
         if np.array_equal(then, now):
             return

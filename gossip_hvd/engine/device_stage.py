@@ -6,7 +6,7 @@
     sparse     select, encode ─► send, receive ─► decode, apply     only messages leave the GPU
 
 Nothing here waits for the GPU: the stage polls its events. All other arithmetic is that of
-``Merging``, on a copy of one chunk.
+``ChunkApplier``, on a copy of one chunk.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.buffer.turns import BLOCK
+from gossip_hvd.engine.applying import ChunkApplier, finite, policy_of, refusal, too_large
 from gossip_hvd.engine.backward import DeviceSource
 from gossip_hvd.engine.chunks import ChunkState, Key, Kind
 from gossip_hvd.engine.coders import DIVERGED, Coder, Outbox, SparseCoder, diverged
-from gossip_hvd.engine.merging import Merging, finite, policy_of, refusal, too_large
 from gossip_hvd.methods.contract import Method, Slots
 from gossip_hvd.methods.plan import DELAYED, VARIANCE, Stage
 
@@ -44,8 +44,8 @@ def runs_on_device(method: Method) -> bool:
     return plain or bool(method.needs.shared)
 
 
-class DeviceStage(Merging):
-    """Fetches and merges the chunks of one stage on a GPU; see ``Merging`` for the arguments.
+class DeviceStage(ChunkApplier):
+    """Fetches and applies the chunks of one stage on a GPU; see ``ChunkApplier`` for the arguments.
 
     Attributes:
         messages: those of fetched chunks that have not been sent.
@@ -66,8 +66,8 @@ class DeviceStage(Merging):
         # A second stage would take the first one's buffers while the GPU still reads them.
         self._linear = linear and len(spec.plan.stages) == 1
         self._order = {state: i for i, state in enumerate(states)}
-        self._merged = [*_batches([*filter(self._merges, states)])]
-        self._prepared, self._complete = Collector(self._merged), Collector(self._merged)
+        self._batches = [*_batches([*filter(self._applies, states)])]
+        self._prepared, self._complete = Collector(self._batches), Collector(self._batches)
         self._due: deque[Batch] = deque()
         self._differences: dict[Key, Event] = {}
 
@@ -96,7 +96,7 @@ class DeviceStage(Merging):
     def in_whole_batches(self, indices: list[int]) -> list[int]:
         """Return these chunks, without those that share a batch with a chunk that is missing."""
         given, apart = set(indices), set[int]()
-        for batch in self._merged:
+        for batch in self._batches:
             members = {state.key[1] for state in batch if state.fetching is None}
             apart |= members if members - given else set()
         return [index for index in indices if index not in apart]
@@ -122,7 +122,7 @@ class DeviceStage(Merging):
             first = next(s for s, copy in zip(batch, copies, strict=True) if not finite(copy))
             raise too_large(self.about(first), "float16")
 
-    # Merging -----------------------------------------------------------------------------------
+    # Applying -----------------------------------------------------------------------------------
 
     def prepare(self, chunk: ChunkState) -> None:
         """Begin to compute the change of a chunk whose messages are complete."""
@@ -133,33 +133,33 @@ class DeviceStage(Merging):
             if self._spec.timing == DELAYED and (batch := self._prepared.add(chunk)):
                 self._start_difference(batch)
 
-    def merge(self, chunk: ChunkState) -> None:
-        """Merge one chunk on the host; a mean replaces the values, so these are not read."""
+    def apply(self, chunk: ChunkState) -> None:
+        """Apply one chunk on the host; a mean replaces the values, so these are not read."""
         if self._stage.rule == "copy" and self._spec.standard:
             place, ((_, mean),) = chunk.format.place, self._read(chunk)
             self._values.memory.write(chunk.slot, place.start, place.stop, mean.view(np.uint8))
         else:
-            super().merge(chunk)
+            super().apply(chunk)
 
     def takes(self, chunk: ChunkState) -> bool:
-        """Take a chunk whose messages are complete, unless the host has to merge it."""
+        """Take a chunk whose messages are complete, unless the host has to apply it."""
         if taken := chunk in self._complete:
             self._due.extend(filter(None, [self._complete.add(chunk)]))
         return taken
 
-    def merged(self) -> Iterator[ChunkState]:
-        """Queue the merges of complete batches; yields their chunks."""
-        while self._due and self._merge_batch(self._due[0]):
+    def applied(self) -> Iterator[ChunkState]:
+        """Let the GPU apply the batches that are complete; yield their chunks."""
+        while self._due and self._apply_batch(self._due[0]):
             yield from self._due.popleft()
 
-    def _merges(self, chunk: ChunkState) -> bool:
-        """Return whether the GPU merges this chunk. A variance must not fall below zero."""
+    def _applies(self, chunk: ChunkState) -> bool:
+        """Return whether the GPU applies this chunk. A variance must not fall below zero."""
         if self._stage.sparse:
             return self._stage is self._spec.plan.stages[-1]
         simple = chunk.slot != VARIANCE and policy_of(self._nan_policy, chunk.slot) != "skip"
         return self._linear and simple and bool(chunk.sources)
 
-    def _merge_batch(self, batch: Batch) -> bool:
+    def _apply_batch(self, batch: Batch) -> bool:
         """Return False if it has to be tried again, since the GPU still reads the buffers."""
         first, spec = batch[0], self._spec
         if spec.ignored:
@@ -169,7 +169,7 @@ class DeviceStage(Merging):
             return True
         if self._deferred:
             for chunk in batch:
-                self.merge(chunk)
+                self.apply(chunk)
             return True
         if spec.timing != DELAYED:
             sent, terms = self._terms(batch)

@@ -5,7 +5,7 @@
     before_step   the optimizer begins    the method may prepare the weights
     after_step    it has stepped          send the chunks that are left, wait, mix
 
-``Scheduler.actions`` says what follows from each event, and ``Rounds.run`` runs each round.
+``Scheduler.actions`` says what follows from each event, and ``RoundRunner.run`` runs each round.
 
 Every operation that waits is a generator that yields what it waits for. A caller may block on it
 (``progress.drive``), poll it from a hook, or, in a simulation, alternate with other ranks.
@@ -35,14 +35,14 @@ from gossip_hvd.engine.merge import Merge
 from gossip_hvd.engine.notices import Notices, Warn
 from gossip_hvd.engine.progress import Progress, Steps
 from gossip_hvd.engine.rank_context import RankContext
-from gossip_hvd.engine.rounds import Rounds
+from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.engine.scheduler import ROUNDS, Action, Scheduler
 from gossip_hvd.engine.tuner import AutoTuner
 from gossip_hvd.engine.weight_changes import WeightChanges
-from gossip_hvd.failures.events import Recorder
 from gossip_hvd.methods.contract import Context, Method, State
 from gossip_hvd.methods.plan import BLOCKING, GRADIENTS, WEIGHTS, Round
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.transport.recorder import Recorder
 
 
 class Engine:
@@ -82,7 +82,7 @@ class Engine:
         warn: Warn | None = None,
     ) -> None:
         self.staleness, self.tuner, self.membership = staleness, tuner, membership or FixedNodes()
-        self.rounds = Rounds(ctx, method, seed, timing, staleness, progress, self.membership)
+        self.rounds = RoundRunner(ctx, method, seed, timing, staleness, progress, self.membership)
         self.loss: float | None = None
         self.samples_of: Callable[[int], float] | None = None
         self._notices = Notices(self.rounds, warn)
@@ -254,12 +254,12 @@ class Engine:
         yield from self._run_actions(self.scheduler.due_rounds(awaited=True))
 
     def finish_in_flight(self) -> Steps:
-        """Wait for the rounds in flight and merge them; pending rounds stay pending."""
-        steps = self._restartable(self.rounds.merge_all)
+        """Wait for the rounds in flight and apply them; pending rounds stay pending."""
+        steps = self._restartable(self.rounds.apply_all)
         yield from steps if self.defers else self._changes.between_steps(steps, self.replaced)
 
     def drain(self) -> Steps:
-        """Run every pending round, and merge those in flight."""
+        """Run every pending round, and apply those in flight."""
         mixes, steps = self.weights_pending or self.defers, self._drain()
         yield from self._changes.between_steps(steps, self.replaced) if mixes else steps
 
@@ -269,7 +269,7 @@ class Engine:
 
     def _finish_all_rounds(self) -> Steps:
         yield from self._run_due_rounds()
-        yield from self.rounds.merge_all()
+        yield from self.rounds.apply_all()
         yield from self.membership.after_drain()
 
     def discard(self) -> Steps:
@@ -321,7 +321,7 @@ class Engine:
             self.replaced()
         elif whole:
             self.rounds.forget()
-        for flight in self.rounds.unmerged:
+        for flight in self.rounds.unapplied:
             flight.spec.keeps_own_values = flight.spec.ignored
         yield from self._drain()
         self._changes.before_broadcast(goes_on=whole and not edited and self.scheduler.begun)

@@ -1,9 +1,9 @@
-"""Runs one round on one rank: its chunks are admitted, travel, are merged, and reach the node.
+"""Runs one round on one rank: its chunks are admitted, travel, are applied, and reach the node.
 
     admit ─► stage 0 ─► stage 1 ─► (copy back) ─► gather in the node
 
-Each chunk goes this way by itself. ``Rounds`` makes two calls, ``admit_remaining`` and then
-``start_merging``, and polls; ``flight_state.py`` has the states through which these lead, and
+Each chunk goes this way by itself. ``RoundRunner`` makes two calls, ``admit_remaining`` and then
+``start_applying``, and polls; ``flight_state.py`` has the states through which these lead, and
 ``timing.py`` says when each timing makes the calls.
 
 The two stages of a mean of gradients run at the same time, and exact results are received in place.
@@ -118,11 +118,11 @@ class Flight:
             self._admit_chunks(chunks)
         self._update_state()
 
-    def admit_chunks_merged_by(self, previous: Flight) -> None:
-        """Admit the chunks that a flight with the same buffers has merged, since these are final.
+    def admit_chunks_applied_by(self, previous: Flight) -> None:
+        """Admit the chunks that a flight with the same buffers has applied, since these are final.
 
         So the link is not idle between two rounds, and a late chunk does not delay others. If the
-        two rounds use the buffers in different ways, nothing is admitted until all are merged.
+        two rounds use the buffers in different ways, nothing is admitted until all are applied.
         """
         if self.stages and previous.stages:
             first = self.stages[0]
@@ -136,17 +136,17 @@ class Flight:
         if self.ready and self._device:
             cast(DeviceSource, self.ready.source).wait()
 
-    def start_merging(self) -> None:
-        """Merge what has arrived into the model now, and let ``poll`` merge the rest."""
+    def start_applying(self) -> None:
+        """Apply what has arrived to the model now, and let ``poll`` apply the rest."""
         if not self.stages:
             return
-        spec, self.state = self.spec, self.state.to(FlightState.MERGING)
+        spec, self.state = self.spec, self.state.to(FlightState.APPLYING)
         if spec.ctx.siblings and not self._gather and self.touches_model:
             discards = spec.keeps_own_values
             self._gather = gather_for(spec.ctx, spec.plan, spec.sequence, discards=discards)
         self._deliver_final_chunks()
         for stage in self.stages:
-            self._forward_chunks(stage, stage.start_merging())
+            self._forward_chunks(stage, stage.start_applying())
         self._update_state()
 
     def poll(self) -> bool:
@@ -211,8 +211,8 @@ class Flight:
     def _begin_stage(self, buffers: Buffers) -> StageRun:
         stage = StageRun(self._stage_spec, len(self.stages), buffers, self.notes)
         self.stages.append(stage)
-        if self._copies or self.state >= FlightState.MERGING:  # A copy may change at any time.
-            self._forward_chunks(stage, stage.start_merging())
+        if self._copies or self.state >= FlightState.APPLYING:  # A copy may change at any time.
+            self._forward_chunks(stage, stage.start_applying())
         return stage
 
     def _advance(self) -> None:
@@ -246,13 +246,13 @@ class Flight:
         grid = self.spec.plan.stages[-1].grid
         for state in final:
             self._final.append((state.slot, state.format.place))
-            if self._gather is not None and self.state < FlightState.MERGING:
+            if self._gather is not None and self.state < FlightState.APPLYING:
                 self._gather.release(grid, *state.key)
             self._deliver_final_chunks()
 
     def _deliver_final_chunks(self) -> None:
         """Once the model may change, copy final chunks into it, and send them to the node."""
-        while self._final and self.state >= FlightState.MERGING:
+        while self._final and self.state >= FlightState.APPLYING:
             slot, chunk = self._final.popleft()
             written = self._copy.write_back(chunk) if self._copy and self.touches_model else [chunk]
             if self._gather is not None:
@@ -271,12 +271,12 @@ class Flight:
             if gathered and all(stage.exchange.done and not stage.fetching for stage in stages):
                 self.state = self.state.to(FlightState.ARRIVED)
         all_begun = len(stages) == len(self.spec.plan.stages)
-        if self.state is FlightState.MERGING and all_begun and all(stage.done for stage in stages):
+        if self.state is FlightState.APPLYING and all_begun and all(stage.done for stage in stages):
             self.state = self.state.to(FlightState.GATHERING)
 
     @property
     def arrived(self) -> bool:
-        """Whether the flight needs no more polls: it waits for ``start_merging``, or is done."""
+        """Whether the flight needs no more polls: it waits for ``start_applying``, or is done."""
         return self.state in (FlightState.ARRIVED, FlightState.DONE)
 
     @property

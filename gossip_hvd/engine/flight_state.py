@@ -6,21 +6,21 @@ from enum import IntEnum
 
 
 class FlightState(IntEnum):
-    """Says how far a round is on one rank; before ``MERGING`` it changes nothing of the model.
+    """Says how far a round is on one rank; before ``APPLYING`` it changes nothing of the model.
 
     Attributes:
         ADMITTING: some chunks have not been admitted. The others already travel.
         IN_TRANSIT: all chunks are admitted, and some messages are not complete.
-        ARRIVED: all messages that can travel before the merge are complete; it needs no polls.
-        MERGING: chunks are merged into the model as they arrive.
-        GATHERING: this rank's shard is merged; the ranks of the node exchange their shards.
+        ARRIVED: all messages that can travel before ``APPLYING`` are complete; it needs no polls.
+        APPLYING: chunks are applied to the model as they arrive.
+        GATHERING: this rank's shard is applied; the ranks of the node exchange their shards.
         DONE: nothing is left to do.
     """
 
     ADMITTING = 0
     IN_TRANSIT = 1
     ARRIVED = 2
-    MERGING = 3
+    APPLYING = 3
     GATHERING = 4
     DONE = 5
 
@@ -34,8 +34,8 @@ class FlightState(IntEnum):
 TRANSITIONS = {
     (FlightState.ADMITTING, FlightState.IN_TRANSIT),
     (FlightState.IN_TRANSIT, FlightState.ARRIVED),
-    (FlightState.IN_TRANSIT, FlightState.MERGING),
-    (FlightState.ARRIVED, FlightState.MERGING),
-    (FlightState.MERGING, FlightState.GATHERING),
+    (FlightState.IN_TRANSIT, FlightState.APPLYING),
+    (FlightState.ARRIVED, FlightState.APPLYING),
+    (FlightState.APPLYING, FlightState.GATHERING),
     (FlightState.GATHERING, FlightState.DONE),
 }

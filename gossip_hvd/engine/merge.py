@@ -12,7 +12,7 @@ from typing import Literal
 
 from gossip_hvd.engine.gather import gather_for
 from gossip_hvd.engine.progress import Steps
-from gossip_hvd.engine.rounds import Rounds
+from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.engine.vote import largest_everywhere
 from gossip_hvd.engine.weight_changes import WeightChanges
 from gossip_hvd.failures.waits import Facts, Subject
@@ -37,7 +37,7 @@ class Merge:
     """
 
     def __init__(
-        self, rounds: Rounds, changes: WeightChanges, slot: str, *, exact: bool, edited: bool
+        self, rounds: RoundRunner, changes: WeightChanges, slot: str, *, exact: bool, edited: bool
     ) -> None:
         self._rounds, self._changes = rounds, changes
         self._slot, self._exact, self._edited = slot, exact, edited

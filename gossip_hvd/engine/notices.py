@@ -12,7 +12,7 @@ from gossip_hvd.buffer.calm import RARE
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.chunks import narrow_slots
 from gossip_hvd.engine.edits import VALUES, places_in, sample_of
-from gossip_hvd.engine.rounds import Rounds
+from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.methods.plan import WEIGHTS
 
 log = logging.getLogger("gossip_hvd")
@@ -33,7 +33,7 @@ BLOCKED = RARE + 20
 class Notices:
     """Gives each warning once, on rank 0: to ``warn``, or without one to the log."""
 
-    def __init__(self, rounds: Rounds, warn: Warn | None = None) -> None:
+    def __init__(self, rounds: RoundRunner, warn: Warn | None = None) -> None:
         self._rounds, self._said = rounds, set[str]()
         self._report = warn or (lambda _, text: log.warning("gossip_hvd: %s", text))
         self._restarts: deque[int] = deque(maxlen=RESTARTS)

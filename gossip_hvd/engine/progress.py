@@ -65,7 +65,7 @@ class Progress(Protocol):
         """Poll ``flight`` from now on."""
 
     def arrived(self, flight: Polled) -> bool:
-        """Return whether ``flight`` may be merged; raise the error of a failed transfer."""
+        """Return whether ``flight`` may be applied; raise the error of a failed transfer."""
 
     def wake(self) -> None:
         """Resume frequent polls, since a flight that was idle has more to send."""

@@ -22,10 +22,10 @@ from gossip_hvd.engine.chunks import (
 )
 from gossip_hvd.engine.shard_votes import ShardVotes
 from gossip_hvd.engine.values import Values
-from gossip_hvd.failures.events import Recorder
 from gossip_hvd.methods.plan import Stage
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import Wire
+from gossip_hvd.transport.recorder import Recorder
 from gossip_hvd.transport.traffic import Traffic
 
 
@@ -45,7 +45,7 @@ class RankContext:
         largest: bytes of the largest chunk, as its weights travel.
         asking: limits what this rank requests at once.
         sending: limits what it sends at once of what others have requested.
-        nan_policy: one of ``merging.NAN_POLICIES``.
+        nan_policy: one of ``applying.NAN_POLICIES``.
         record: the last events.
         saved_chunk: bytes in memory of the largest chunk, if a resumed job had smaller ones.
         large: bytes from which a field has chunks of its own in a mean.

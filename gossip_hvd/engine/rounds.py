@@ -1,15 +1,18 @@
 """Runs the rounds of one model on one rank: starts each, admits its chunks, and finishes it.
 
-``Rounds.run`` does so for every timing and method. A round may have been started during backward,
-and a delayed one is finished by a later call.
+``RoundRunner.run`` does so for every timing and method, with and without fault tolerance. A round
+may have been started during backward, and a delayed one is finished by a later call. A step waits
+for its peers in ``_wait_until_applied`` and ``_wait_until_done``, and under fault tolerance at the
+points that ``membership.py`` lists.
 
-Delayed rounds follow each other chunk by chunk. A merged chunk is final, so it is sent for the next
-round at once, while other chunks are still awaited. So the link never pauses between two rounds,
-and a late peer delays its own chunks only. The values are those of rounds that wait for each other.
+Delayed rounds follow each other chunk by chunk. An applied chunk is final, so it is sent for the
+next round at once, while other chunks are still awaited. So the link never pauses between two
+rounds, and a late peer delays its own chunks only. The values are those of rounds that wait for
+each other.
 
-With ``staleness`` a node whose peer is late starts its next round in buffers of its own, and merges
-each round when it has arrived or is too old. The ranks of a node vote on what has arrived, since
-their weights would differ otherwise.
+With ``staleness`` a node whose peer is late starts its next round in buffers of its own, and
+applies each round when it has arrived or is too old. The ranks of a node vote on what has arrived,
+since their weights would differ otherwise.
 """
 
 from __future__ import annotations
@@ -53,7 +56,7 @@ from gossip_hvd.methods.plan import (
 )
 
 
-class Rounds:
+class RoundRunner:
     """Plans and runs rounds; see ``Engine`` for the arguments.
 
     Attributes:
@@ -158,7 +161,7 @@ class Rounds:
     def run(self, context: Context) -> Steps:
         """Run the round that is due; a delayed one is left in flight."""
         number = self.number
-        previous = None if self.vectors else (yield from self._merge_older_flights())
+        previous = None if self.vectors else (yield from self._apply_older_flights())
         yield from self.membership.begin_round(number)
         if self.vectors:
             yield from self._average_vectors(self.vectors)
@@ -182,12 +185,12 @@ class Rounds:
         self._clear_pruned_entries(plan)
         flight = early or self._start(plan, timing, context)
         self.origin, self.origin_in_flight = 0.0, self.origin
-        # Admit the chunks that are left; behind a delayed round, each when that has merged it.
+        # Admit the chunks that are left; behind a delayed round, each when that has applied it.
         if previous:
-            yield from self._wait_until_merged(previous, flight)
+            yield from self._wait_until_applied(previous, flight)
         flight.admit_remaining()
         if flight.spec.rules.copies_gradients and not (yield from intact_everywhere(flight)):
-            yield from self._finish_without_merging(flight)
+            yield from self._finish_without_applying(flight)
             flight = self._start(plan, timing, context)
             flight.admit_remaining()
         # Finish it, or else the delayed round before it.
@@ -233,31 +236,31 @@ class Rounds:
         self.progress.take(flight)
 
     def _take_over(self, flight: Flight) -> Flight:
-        """Take a flight back from the background, and start to merge it unless it already does."""
+        """Take a flight back from the background, and start to apply it unless it already does."""
         self.progress.release(flight)
         self.flying.remove(flight)
         if flight.spec.late:
             self.ctx.values.memory.load(self.method.writes)
             self._clear_pruned_entries(flight.spec.plan)
-            flight.start_merging()
+            flight.start_applying()
         return flight
 
-    def _wait_until_merged(self, flight: Flight, following: Flight | None = None) -> Steps:
-        """Wait until this rank's shard is merged, and admit each merged chunk to ``following``."""
+    def _wait_until_applied(self, flight: Flight, following: Flight | None = None) -> Steps:
+        """Wait until this rank's shard is applied; admit each chunk to ``following`` once it is."""
         if following:
-            following.admit_chunks_merged_by(flight)
+            following.admit_chunks_applied_by(flight)
         while not flight.poll() and flight.state < FlightState.GATHERING:
             self.poll()
             if following:
-                following.admit_chunks_merged_by(flight)
+                following.admit_chunks_applied_by(flight)
                 following.poll()
             yield flight
         if following:
-            following.admit_chunks_merged_by(flight)
+            following.admit_chunks_applied_by(flight)
         self._report_notes(flight)
 
     def _wait_until_done(self, flight: Flight) -> Steps:
-        """Wait until a flight is merged, and the ranks of the node have each other's shards."""
+        """Wait until a flight is applied, and the ranks of the node have each other's shards."""
         while not flight.poll():
             self.poll()
             yield flight
@@ -315,11 +318,11 @@ class Rounds:
             self.progress.release(early)
         return early
 
-    def _finish_without_merging(self, flight: Flight) -> Steps:
+    def _finish_without_applying(self, flight: Flight) -> Steps:
         """Complete a flight's messages, and change nothing."""
         flight.spec.ignored = flight.spec.keeps_own_values = True
         flight.admit_remaining()
-        flight.start_merging()
+        flight.start_applying()
         yield from self._wait_until_done(flight)
 
     # Flights that travel while the program computes --------------------------------------------
@@ -335,14 +338,14 @@ class Rounds:
                 self.progress.arrived(flight)
 
     @property
-    def unmerged(self) -> list[Flight]:
+    def unapplied(self) -> list[Flight]:
         """The flights in the background that will change the weights."""
         return [flight for flight in self._in_flight if flight.spec.late]
 
     def forget(self) -> None:
-        """Ignore the results of all unmerged flights and of deferred rounds; for new weights."""
+        """Ignore the results of all unapplied flights and of deferred rounds; for new weights."""
         self.ctx.values.undefer(commit=False)
-        for flight in self.unmerged:
+        for flight in self.unapplied:
             flight.spec.ignored = True
         self.state = self.method.levelled(self.state)
 
@@ -353,19 +356,19 @@ class Rounds:
             found = yield from unanimous_in_node(self.ctx, self.sequence + 1, found, self.poll)
         return [flight for flight, yes in zip(self.flying, found, strict=True) if yes]
 
-    def _merge_older_flights(self) -> Generator[Subject, None, Flight | None]:
-        """Merge the flights that may not stay; return one that the next round can follow."""
+    def _apply_older_flights(self) -> Generator[Subject, None, Flight | None]:
+        """Apply the flights that may not stay; return one that the next round can follow."""
         if self.membership.keeps_state:
             yield from self._finish_flights(self.flying)
         elif self.scheduler.max_in_flight:
-            arrived, must_merge = (yield from self.arrived()), self.scheduler.must_merge
-            due = [f for f in self.flying if f in arrived or must_merge(f.spec.plan.number)]
+            arrived, must_apply = (yield from self.arrived()), self.scheduler.must_apply
+            due = [f for f in self.flying if f in arrived or must_apply(f.spec.plan.number)]
             yield from self._finish_flights(due)
         if self.scheduler.max_in_flight or not self.flying:
             return None
         previous = self._take_over(self.flying[0])
         if previous.spec.note.size:  # The next plan may depend on notes.
-            yield from self._wait_until_merged(previous)
+            yield from self._wait_until_applied(previous)
         self._report_notes(previous)
         return previous
 
@@ -379,15 +382,15 @@ class Rounds:
         if flight in self.flying:
             self._take_over(flight)
         else:
-            flight.start_merging()
+            flight.start_applying()
         yield from self._wait_until_done(flight)
 
-    def merge_all(self) -> Steps:
+    def apply_all(self) -> Steps:
         """Complete all that is in flight; all ranks must call."""
         if early := self._take_early():  # It is not due, so its backward has raised.
             if early.spec.predicted:
                 self.ctx.values.memory.load(self.method.writes)
-            yield from self._finish_without_merging(early)
+            yield from self._finish_without_applying(early)
         yield from self._finish_flights(self.flying)
 
     @property
@@ -423,7 +426,7 @@ class Rounds:
     def _start_mean(self, ctx: RankContext, method: Method, plan: Round) -> Flight:
         flight = self._start(plan, BLOCKING, on=(ctx, method))
         flight.admit_remaining()
-        flight.start_merging()
+        flight.start_applying()
         return flight
 
     def _start_vector(self, vectors: Vectors, key: str, number: int) -> None:

@@ -39,9 +39,9 @@ class Action(NamedTuple):
     Attributes:
         kind: ``"count"``: count a reduction, whose round is still to be started; ``"begin"``,
             ``"before_step"``, ``"after_step"``, ``"end_step"``: call this function of the method;
-            ``"post"``: merge the exchanges under way, except those that may stay late, and send the
+            ``"post"``: apply the exchanges under way, except those that may stay late, and send the
             round; ``"resynchronize"``: give all nodes the mean of their weights in its place;
-            ``"skip"``: only count it; ``"forget"``: merge nothing of the exchanges under way.
+            ``"skip"``: only count it; ``"forget"``: apply nothing of the exchanges under way.
         number: of the round.
         may_wait: whether it waits for another step while an older exchange has not arrived.
     """
@@ -105,10 +105,10 @@ class Scheduler:
         return damped(plan, damping(self.max_in_flight))
 
     def is_delayed(self, plan: Round) -> bool:
-        """Return whether a round travels during the next step, or else is merged at once."""
+        """Return whether a round travels during the next step, or else is applied at once."""
         return self.delayed and self.method.overlaps(plan)
 
-    def must_merge(self, number: int) -> bool:
+    def must_apply(self, number: int) -> bool:
         """Return whether this round is too old to stay in flight when the next one starts."""
         return number < self.next_round - self.max_in_flight
 
@@ -116,7 +116,7 @@ class Scheduler:
         """Yield the actions that follow from an event; a step has the first three, in order.
 
         Gradients are averaged, and a round is pending. The optimizer steps. Then each round that is
-        due starts: what is under way is merged, and the new weights are sent. They are merged at
+        due starts: what is under way is applied, and the new weights are sent. They are applied at
         once, or under delayed timing when the next round starts.
         """
         number = self.reductions
@@ -132,7 +132,7 @@ class Scheduler:
             case "after_step" if self.current_step is not None:  # It has changed them.
                 rounds = tuple(self.due_rounds())
                 yield Action("after_step", self.current_step)
-                yield from rounds  # What is due is sent, and what has arrived is merged.
+                yield from rounds  # What is due is sent, and what has arrived is applied.
                 if all(action.kind != "resynchronize" for action in rounds):
                     yield Action("end_step", self.current_step)
             case "after_step":  # The step was left out.

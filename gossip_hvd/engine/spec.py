@@ -31,8 +31,8 @@ class RoundSpec:
         keeps_own_values: whether the ranks of the node may have different weights, as before a
             broadcast of what one has loaded. Then none takes the others' shards.
         rules: what follows from its timing.
-        predicted: whether it sends predictions of the values that it is merged into.
-        late: whether it sends a snapshot, and is merged in difference form after a local step.
+        predicted: whether it sends predictions of the values that it is applied to.
+        late: whether it sends a snapshot, and is applied in difference form after a local step.
         standard: whether the method's ``message`` and ``apply`` are those of ``Method``.
         pipelined: whether its two stages run at the same time. Only a mean of gradients may be
             received in place; any other would take one more shard of memory for this.
@@ -51,7 +51,7 @@ class RoundSpec:
 
     def __post_init__(self) -> None:
         self.rules = rules_for(self.timing, self.plan)
-        self.predicted, self.late = self.rules.sends_prediction, self.rules.merges_difference
+        self.predicted, self.late = self.rules.sends_prediction, self.rules.applies_difference
         self.standard = self.predicted or self.method.standard_mixing
         self.pipelined = self.standard and self.plan.is_mean and self.plan.slots == (GRADIENTS,)
         self.pipelined |= self.plan.sparse and len(self.plan.stages) == 2

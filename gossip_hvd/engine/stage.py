@@ -7,7 +7,7 @@ several peers add a snapshot, a quantized copy or more shards.
 
 A sparse sum touches messages only. Its first stage sends each node's encoded ``message`` to the
 chunk's owner, and its second the encoded sum to all. Neither changes the model, so both can travel
-during the next step; ``apply`` runs when merging starts.
+during the next step; ``Method.apply`` runs when the flight starts to apply its chunks.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ import numpy as np
 from gossip_hvd.buffer.device import Event
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.engine.applying import ChunkApplier, too_large
 from gossip_hvd.engine.backward import DeviceSource, Source
 from gossip_hvd.engine.chunks import Buffers, ChunkMessage, ChunkState, Key, SentSnapshot, aligned
 from gossip_hvd.engine.coders import Outbox, coders_of
 from gossip_hvd.engine.device_stage import DeviceStage
-from gossip_hvd.engine.merging import Merging, too_large
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.spec import RoundSpec
 from gossip_hvd.methods.plan import SHARED_SLOTS, Stage, Transfer
@@ -89,14 +89,14 @@ class StageRun:
         self.waiting = dict(self.chunks)
         self.fetching: deque[tuple[list[ChunkState], Event]] = deque()
         self.open: dict[Key, ChunkState] = {}
-        # A chunk's change is computed on arrival, unless the merge needs ŷ and r separately, or
+        # A chunk's change is computed on arrival, unless applying it needs ŷ and r separately, or
         # the changes would take one more shard of a sharded model.
         needs_parts = spec.predicted if ctx.wire_dtype is None else ctx.sharded
         self._precomputes = (
             spec.late and spec.method.linear and stage.rule == "mix" and not needs_parts
         )
         self._sizes, self._buffers_laid = self._buffer_sizes(), False
-        # Notes travel first: the merge of a chunk needs those of its senders.
+        # Notes travel first: applying a chunk needs those of its senders.
         rooms, tag = rooms_for_notes(stage, spec.note), tag_of("note", spec.sequence, index)
         self.notes, self._missing_notes = {**notes, **rooms}, set(rooms)
         notes_in = notes_to_receive(ctx, rooms, tag)
@@ -129,7 +129,7 @@ class StageRun:
             record=ctx.record,
             instead=partial(spec.method.message, spec.state, spec.plan.number) if own else None,
             final=index == len(spec.plan.stages) - 1,
-            merging=stage.sparse and spec.pipelined and not index,  # It does not touch the model.
+            applying=stage.sparse and spec.pipelined and not index,  # It does not touch the model.
         )
         self._coders = coders_of(self._outbox, self.states)
         self._device: DeviceStage | None = None
@@ -137,12 +137,12 @@ class StageRun:
             self._device = DeviceStage(self._outbox, stage, self._coders, self.notes, self.states)
             if not stage.sparse:  # The host packs those small messages for each copy.
                 buffers.incoming.allocate = buffers.outgoing.allocate = device.pinned
-        self._merging = self._device or Merging(spec, stage, self._coders, self.notes)
+        self._applier = self._device or ChunkApplier(spec, stage, self._coders, self.notes)
 
     @property
     def done(self) -> bool:
         """Whether all chunks are sent and mixed."""
-        return self._outbox.merging and self.exchange.done and not (self.open or self.fetching)
+        return self._outbox.applying and self.exchange.done and not (self.open or self.fetching)
 
     def request(self, indices: Iterable[int]) -> None:
         """Tell peers that they may send these chunks."""
@@ -174,16 +174,16 @@ class StageRun:
                 yield from self._request_and_send(batch)
                 continue
             self.fetching.append((batch, event))
-            for state in batch:  # They are neither merged nor free until they have been sent.
+            for state in batch:  # They are neither applied nor free until they have been sent.
                 state.missing, state.pending = state.missing + 1, state.pending + 1
 
-    def start_merging(self) -> Final:
+    def start_applying(self) -> Final:
         """Mix what has arrived now, and the rest as it arrives."""
-        self._outbox.merging = True
+        self._outbox.applying = True
         for coder in self._coders.values():
-            coder.start_merging()
+            coder.start_applying()
         for state in [state for state in self.open.values() if not state.missing]:
-            yield from self._merge_chunk(state)
+            yield from self._apply_chunk(state)
 
     def poll(self) -> Final:
         """Move the messages, and mix the chunks that are complete."""
@@ -197,11 +197,11 @@ class StageRun:
                 state.missing -= 1
                 if state.missing:
                     continue
-                if self._outbox.merging:
-                    yield from self._merge_chunk(state)
+                if self._outbox.applying:
+                    yield from self._apply_chunk(state)
                 else:
-                    self._merging.prepare(state)
-        yield from self._merged_by_device()
+                    self._applier.prepare(state)
+        yield from self._applied_by_device()
 
     def stop_waiting(self) -> None:
         """Give up all transfers, since the memory of every message has been filled otherwise."""
@@ -211,7 +211,7 @@ class StageRun:
             state.missing = 0
 
     def freed_by(self, previous: StageRun) -> list[int]:
-        """Return the waiting chunks that a stage with the same buffers has sent and merged."""
+        """Return the waiting chunks that a stage with the same buffers has sent and applied."""
         grids = {one._spec.plan.stages[one.index].grid for one in (self, previous)}
         if len(grids) > 1 or self._sizes != previous._sizes:
             return []
@@ -284,8 +284,8 @@ class StageRun:
         for state in states:
             if state.key not in self.open:
                 yield state
-            elif self._outbox.merging and not state.missing:
-                yield from self._merge_chunk(state)
+            elif self._outbox.applying and not state.missing:
+                yield from self._apply_chunk(state)
 
     def _is_sent(self, state: ChunkState) -> bool:
         """Return whether the chunk needs a message, if only for this rank's own use."""
@@ -305,7 +305,7 @@ class StageRun:
         for i, (transfer, peer) in enumerate(state.sources):
             data = memory[i * form.room :][: form.nbytes]
             state.received.append((transfer, self._coders[form.kind].room(state, data)))
-            # The merge needs the note of each node that the values come from.
+            # Applying it needs the note of each node that the values come from.
             state.missing += 1 + (transfer.peer in self._missing_notes)
             messages.append(ChunkMessage(peer, self._tag(state), data, state.key[1], state=state))
         if self._precomputes and (form.rounded or not self._spec.predicted):
@@ -332,14 +332,14 @@ class StageRun:
         try:
             return self._coders[state.format.kind].put(state)
         except FloatingPointError:
-            raise too_large(self._merging.about(state), self._spec.ctx.wire_dtype) from None
+            raise too_large(self._applier.about(state), self._spec.ctx.wire_dtype) from None
 
     def _tag(self, state: ChunkState) -> int:
         slot, index = state.key
         return tag_of("data", self._spec.sequence, self.index, index, SHARED_SLOTS.index(slot))
 
     def _count_completed(self, what: str, message: Message) -> list[ChunkState]:
-        """Count a complete message; returns the chunks whose merge has waited for it."""
+        """Count a complete message; returns the chunks that have waited for it."""
         if isinstance(message, NoteMessage):
             node = message.node
             self._missing_notes.remove(node)
@@ -352,30 +352,30 @@ class StageRun:
         state.pending -= what == "send"
         return [state] if what != "send" or state.in_place else []
 
-    def _merge_chunk(self, state: ChunkState) -> Final:
-        """Merge a chunk whose messages are complete; a GPU does so once its batch is."""
+    def _apply_chunk(self, state: ChunkState) -> Final:
+        """Apply a chunk whose messages are complete; a GPU does so once its batch is."""
         if state.format.kind == "sparse":  # Peers need the sum, even if this node ignores it.
             self._coders["sparse"].read(state)
         if self._device and self._device.takes(state):
-            yield from self._merged_by_device()
+            yield from self._applied_by_device()
             return
-        self._release(state)  # first, since a merge refills only a copy that nothing waits for
+        self._release(state)  # first, since applying refills only a copy that nothing waits for
         if not self._spec.ignored:
-            self._merging.merge(state)
-        yield self._record_merge(state)
+            self._applier.apply(state)
+        yield self._record_applied(state)
 
-    def _merged_by_device(self) -> Final:
-        """Yield the chunks that the GPU has merged since the last call."""
-        for state in self._device.merged() if self._device else ():
+    def _applied_by_device(self) -> Final:
+        """Yield the chunks that the GPU has applied since the last call."""
+        for state in self._device.applied() if self._device else ():
             self._release(state)
-            yield self._record_merge(state)
+            yield self._record_applied(state)
 
     def _release(self, state: ChunkState) -> None:
-        """Let a chunk's buffers no longer wait for its merge."""
+        """Let a chunk's buffers no longer wait for it to be applied."""
         del self.open[state.key]
         state.pending -= 1
 
-    def _record_merge(self, state: ChunkState) -> ChunkState:
+    def _record_applied(self, state: ChunkState) -> ChunkState:
         self._record("mixed", self._spec.sequence, self.index, state.key[1])
         return state
 

@@ -1,10 +1,10 @@
 """What differs between the timings of a round; ``Flight`` and ``StageRun`` only read these rules.
 
-timing            chunks are admitted         merging starts        what travels
+timing            chunks are admitted         applying starts        what travels
 blocking          after the step              at once               the values, where they lie
 backward          as gradients become ready   after the step        a prediction
 backward, a mean  the same                    after backward        a copy of the gradients
-delayed           as the last round merges    after the next step   a snapshot
+delayed           as the last round applies    after the next step   a snapshot
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class TimingRules:
     ends_in_next_step: bool = False
 
     @property
-    def merges_difference(self) -> bool:
+    def applies_difference(self) -> bool:
         """Whether the weights change after they are sent, so that x ← x + Σ w (received − sent)."""
         return self.sends_prediction or self.ends_in_next_step
 

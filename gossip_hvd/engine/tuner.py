@@ -10,7 +10,7 @@ from typing import Any
 from gossip_hvd.compression.modulo import WIDTHS
 from gossip_hvd.engine.choice import AUTO, Choice, Times, choose, possible
 from gossip_hvd.engine.progress import Steps
-from gossip_hvd.engine.rounds import Rounds
+from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.engine.vote import largest_everywhere
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.methods.contract import Method
@@ -51,7 +51,7 @@ class AutoTuner:
         self._say, self._clock = say, clock
         self.chosen: Choice | None = None
 
-    def use(self, rounds: Rounds, chosen: Choice | None) -> None:
+    def use(self, rounds: RoundRunner, chosen: Choice | None) -> None:
         """Go on with this choice, or measure anew; all ranks must call, with nothing in flight."""
         self.chosen = chosen
         timing, wire_dtype = chosen or self._choices[0]
@@ -82,7 +82,7 @@ class AutoTuner:
         """The first gradient is ready, and the adapter could send it."""
         self._began = self._clock()
 
-    def timed(self, rounds: Rounds, number: int, round_: Steps) -> Steps:
+    def timed(self, rounds: RoundRunner, number: int, round_: Steps) -> Steps:
         """Run a round that has not begun yet; choose before it, if the trial is over."""
         if self.chosen is None and len(self._computed) == self._trial:
             yield from self._choose(rounds, number)
@@ -100,7 +100,7 @@ class AutoTuner:
         if nbytes:
             self._exchanges.append((self._ended - begin, nbytes))
 
-    def _measured(self, rounds: Rounds) -> Times:
+    def _measured(self, rounds: RoundRunner) -> Times:
         compute, fields = median(self._computed), rounds.ctx.layout.fields
         if not self._exchanges:
             return Times(compute, 0.0, 0.0, 0.0, 0.0)
@@ -127,8 +127,8 @@ class AutoTuner:
         values = sum(field.size for field in fields)
         return times._replace(values=values, latency=2 * latency, split=bits[1] / bits[0])
 
-    def _choose(self, rounds: Rounds, number: int) -> Steps:
-        yield from rounds.merge_all()
+    def _choose(self, rounds: RoundRunner, number: int) -> Steps:
+        yield from rounds.apply_all()
         mine, purpose = self._measured(rounds), "choose timing and wire"
         times = Times(*(yield from largest_everywhere(rounds.ctx, rounds.sequence, mine, purpose)))
         if not times.part:
@@ -143,7 +143,7 @@ class AutoTuner:
 class MethodTuner(AutoTuner):
     """Times rounds for a method that ``tunes`` an option of its own, and keeps it in its state."""
 
-    def use(self, rounds: Rounds, chosen: Choice | None) -> None:
+    def use(self, rounds: RoundRunner, chosen: Choice | None) -> None:
         """Begin a trial."""
         self._ended = self._clock()
         self._times: list[tuple[float, float]] = []
@@ -152,7 +152,7 @@ class MethodTuner(AutoTuner):
         """Timing and wire are given."""
         return None
 
-    def timed(self, rounds: Rounds, number: int, round_: Steps) -> Steps:
+    def timed(self, rounds: RoundRunner, number: int, round_: Steps) -> Steps:
         """Run a round; during a trial, wait for its messages at once."""
         method, ctx = rounds.method, rounds.ctx
         compute = self._clock() - self._ended
@@ -168,12 +168,12 @@ class MethodTuner(AutoTuner):
         latency *= len(rounds.plan(number).stages)
         if rounds.flying:
             self._times.append((HIDDEN * compute - latency, self._clock() - begin - latency))
-        yield from rounds.merge_all()
+        yield from rounds.apply_all()
         if len(self._times) == TRIAL // 2:
             yield from self._choose(rounds, number)
         self._ended = self._clock()
 
-    def _choose(self, rounds: Rounds, number: int) -> Steps:
+    def _choose(self, rounds: RoundRunner, number: int) -> Steps:
         """All nodes wait for every link, and the one that computes longest for nothing else."""
         method, ctx = rounds.method, rounds.ctx
         room, transfer = map(median, zip(*self._times, strict=True))
@@ -186,11 +186,11 @@ class MethodTuner(AutoTuner):
             )
 
 
-def _bits_of(method: Method, rounds: Rounds) -> int:
+def _bits_of(method: Method, rounds: RoundRunner) -> int:
     return method.plan(rounds.state, 0, rounds.ctx.node).stages[0].bits or 32
 
 
-def _mixed_bytes(rounds: Rounds, number: int) -> int:
+def _mixed_bytes(rounds: RoundRunner, number: int) -> int:
     """What this rank will receive in a round; exact means of weights always block."""
     if rounds.method.needs.replicated:
         pairs = ((stage, t) for stage in rounds.plan(number).stages for t in stage.receives)

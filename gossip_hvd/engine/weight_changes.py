@@ -14,7 +14,7 @@ from gossip_hvd.engine.edits import Edits, clears_pruned, sample_of
 from gossip_hvd.engine.lead import Lead
 from gossip_hvd.engine.notices import Notices
 from gossip_hvd.engine.progress import Steps
-from gossip_hvd.engine.rounds import Rounds
+from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.methods.contract import StepFactors
 from gossip_hvd.methods.plan import WEIGHTS
 
@@ -28,7 +28,7 @@ class WeightChanges:
         lead: of the weights over the replica; it does nothing for a method without one.
     """
 
-    def __init__(self, rounds: Rounds, notices: Notices) -> None:
+    def __init__(self, rounds: RoundRunner, notices: Notices) -> None:
         self._rounds, self._notices = rounds, notices
         self.reset()
 

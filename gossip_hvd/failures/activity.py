@@ -12,7 +12,7 @@ from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
 
-from gossip_hvd.failures.events import Recorder
+from gossip_hvd.failures.events import TransferLog
 from gossip_hvd.failures.waits import Calls, current_waits, facts_of
 
 DEBUGGERS = ("bdb.py", "pdb.py", "pydevd.py", "pydevd_frame.py")
@@ -40,7 +40,7 @@ class Activity:
     def __init__(self, rank: int, size: int, host: str) -> None:
         self.rank, self.size, self.host = rank, size, host
         self.node, self.left = -1, False
-        self.recorders: weakref.WeakSet[Recorder] = weakref.WeakSet()
+        self.recorders: weakref.WeakSet[TransferLog] = weakref.WeakSet()
         self.calls: weakref.WeakSet[Calls] = weakref.WeakSet()
 
     def state(self) -> str:

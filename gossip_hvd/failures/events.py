@@ -1,15 +1,9 @@
-"""Keeps the last events of one model's transfers on this rank, for profiles and post-mortems.
-
-An observer makes the recorder keep all events, together with a few marks: a round begins, the
-program's thread enters or leaves rounds, it waits for its node. That is the whole contract between
-the engine and ``observe/``. Without an observer it costs one comparison for each event.
-"""
+"""The events of a model's transfers, as a rank's record for post-mortems stores them."""
 
 from __future__ import annotations
 
-import time
 from collections import deque
-from typing import Any, NamedTuple
+from typing import NamedTuple, Protocol
 
 
 class Event(NamedTuple):
@@ -35,74 +29,14 @@ class Event(NamedTuple):
     nbytes: int = 0
 
 
-class Mark(NamedTuple):
-    """Something beside the transfers that only an observer needs to know.
+class TransferLog(Protocol):
+    """What a post-mortem reads of a ``transport.recorder.Recorder``, which explains the members."""
 
-    Attributes:
-        time: seconds on this machine's monotonic clock.
-        what: ``round``: a flight begins; ``enter``, ``leave``: the program's thread runs rounds
-            until then; ``reduce``, ``reduced``: it waits for the node's gradients until then.
-        flight: sequence number of the flight, or -1.
-        number: rounds posted so far, or -1.
-        about: the plan of the round, or None.
-    """
-
-    time: float
-    what: str
-    flight: int = -1
-    number: int = -1
-    about: Any = None
-
-
-class Recorder:
-    """Keeps the last events; cheap enough to be always on (one tuple an event).
-
-    Args:
-        capacity: events that are kept.
-        key: of the model whose transfers these are.
-
-    Attributes:
-        events: the last ones, oldest first.
-        count: of all events so far.
-        bytes_sent: to other nodes, so far.
-        bytes_received: from other nodes, so far.
-        bytes_shared: sent to ranks of the same node, so far.
-        broken: True once a transfer has failed: nothing more is sent.
-        early: the flight that has started during backward, until its round is due; else None.
-        heard: every event and mark that an observer has not read yet; None if nobody observes (see
-            ``gossip_hvd/observe``).
-    """
-
-    def __init__(self, capacity: int = 4096, key: str = "") -> None:
-        self.key = key
-        self.events: deque[Event] = deque(maxlen=capacity)
-        self.count = 0
-        self.bytes_sent = self.bytes_received = 0
-        self.bytes_shared = 0
-        self.broken = False
-        self.early: int | None = None
-        self.heard: list[Event | Mark] | None = None
+    key: str
+    events: deque[Event]
+    bytes_sent: int
+    bytes_received: int
 
     @property
     def flights(self) -> int:
-        """Number of the latest flight of which anything is kept; 0 once one has failed."""
-        if self.broken:
-            return 0  # Nobody need wait for what was begun.
-        if (early := self.early) is not None:
-            return early - 1  # Peers may wait for chunks that only its step will send.
-        return max((event.flight for event in list(self.events)), default=0)
-
-    def __call__(
-        self, what: str, flight: int, stage: int, cell: int = -1, peer: int = -1, nbytes: int = 0
-    ) -> None:
-        """Note that ``what`` happened now."""
-        self.count += 1
-        event = Event(time.monotonic(), what, flight, stage, cell, peer, nbytes)
-        self.events.append(event)
-        if self.heard is not None:
-            self.heard.append(event)
-
-    def mark(self, what: str, flight: int = -1, number: int = -1, about: Any = None) -> None:
-        """Tell an observer; does nothing if nobody observes."""
-        if self.heard is not None:
-            self.heard.append(Mark(time.monotonic(), what, flight, number, about))
+        """Number of the latest flight."""

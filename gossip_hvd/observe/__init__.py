@@ -1,8 +1,8 @@
 """What did a job spend its time on?
 
-Every model has a ``Recorder`` (``failures/events.py``), which is told of every event of its
+Every model has a ``Recorder`` (``transport/recorder.py``), which is told of every event of its
 transfers. If somebody observes, the recorder also keeps them in a list, ``heard``; if not, that
 costs one comparison an event. ``account`` reads the list and says what each step and each round
-took. ``observation`` tells this to a file (``lines``), to TensorBoard and to the user's callback.
-``analysis/report`` reads these files.
+took; ``waits`` adds the waits that leave no event. ``observation`` tells this to a file
+(``lines``), to TensorBoard and to the user's callback. ``analysis/report`` reads these files.
 """

@@ -2,7 +2,8 @@
 
 One rule divides the time. A moment that ends when a message of a peer is complete was a wait for
 this peer: an *exposed* wait while the program's thread runs rounds, a *hidden* one while it
-computes. Every other moment within rounds is work: planning, copying and mixing.
+computes. So is a moment that begins with the mark of a wait (``waits.py``). Every other moment
+within rounds is work: planning, copying and mixing.
 
 A round that starts during backward has pauses, in which it waits for gradients and not for peers.
 So there a hidden wait for a message begins no earlier than its chunk was ready.
@@ -14,8 +15,9 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from operator import itemgetter
 
-from gossip_hvd.failures.events import Event, Mark, Recorder
+from gossip_hvd.failures.events import Event
 from gossip_hvd.methods.plan import Round
+from gossip_hvd.transport.recorder import Mark, Recorder
 
 MESSAGES = frozenset({"request", "sent", "received"})
 """Events by which a message of a peer, or to it, is complete."""
@@ -25,6 +27,9 @@ COMPUTE, NODE, ROUNDS = "compute", "node", "rounds"
 
 BEGINS = {"reduce": NODE, "reduced": COMPUTE, "enter": ROUNDS, "leave": COMPUTE}
 """What it does after each mark."""
+
+WAIT, WAITED = "wait", "waited"
+"""The marks at which a wait for a peer begins, and ends unless an event has ended it."""
 
 READY = "ready"
 """The event from which on a chunk travels, in a round that has started during backward."""
@@ -124,6 +129,7 @@ class Account:
         self._step = StepTaken(whole=False)
         self._under_way: dict[int, _Flight] = {}
         self._over: list[int] = []
+        self._awaited: int | None = None
 
     def read(self) -> tuple[list[StepTaken], list[RoundTaken]]:
         """The steps and rounds that have ended since the last call."""
@@ -133,11 +139,13 @@ class Account:
             if not self._at:
                 self._at = self._part = self._moved = item.time
             gap, self._at = max(0.0, item.time - self._at), max(item.time, self._at)
-            if isinstance(item, Event):
-                self._event(item, gap)
-                continue
             if self._doing == ROUNDS:
-                self._step.work += gap
+                self._book(gap, item)
+            if isinstance(item, Event):
+                self._event(item)
+                continue
+            if item.what in (WAIT, WAITED):
+                continue
             if item.what == "round":
                 self._round_begins(item)
                 continue
@@ -164,15 +172,19 @@ class Account:
         del heard[: len(items)]
         return sorted(items, key=itemgetter(0))
 
-    def _event(self, event: Event, gap: float) -> None:
+    def _book(self, seconds: float, end: Event | Mark) -> None:
+        """Count the time within rounds before an event or a mark as a wait, or as work."""
+        peer = end.peer if isinstance(end, Event) and end.what in MESSAGES else self._awaited
+        if peer is None:
+            self._step.work += seconds
+        else:
+            self._step.waits[peer] += seconds
+        self._awaited = end.about if isinstance(end, Mark) and end.what == WAIT else None
+
+    def _event(self, event: Event) -> None:
         complete, flight = event.what in MESSAGES, self._under_way.get(event.flight)
         early = flight is not None and flight.early
-        if self._doing == ROUNDS:
-            if complete:
-                self._step.waits[event.peer] += gap
-            else:
-                self._step.work += gap
-        elif complete:
+        if complete and self._doing != ROUNDS:
             since = flight.ready_since(event) if flight and early else self._moved
             self._step.hidden += max(0.0, event.time - max(since, self._moved))
         if not early or event.what in ("sent", "received"):

@@ -6,11 +6,11 @@ from typing import Any, NamedTuple, cast
 
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.rank_context import RankContext
-from gossip_hvd.failures.events import Recorder
 from gossip_hvd.methods.plan import BACKWARD
 from gossip_hvd.observe.account import Account, RoundTaken, StepTaken
 from gossip_hvd.observe.consensus import TAGS, Estimate, WeightSamples
 from gossip_hvd.transport import Wire
+from gossip_hvd.transport.recorder import Recorder
 
 
 def period_of(engine: Engine) -> float | None:

@@ -7,13 +7,12 @@ import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from gossip_hvd.advice import name_of
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.activity import Activity
-from gossip_hvd.failures.events import Recorder
 from gossip_hvd.observe.clocks import common_clock
 from gossip_hvd.observe.command import command_line
 from gossip_hvd.observe.entries import facts_of_round, facts_of_step
@@ -25,6 +24,7 @@ from gossip_hvd.observe.threads import processor_seconds
 from gossip_hvd.observe.totals import PREFIX, Totals
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import Wire
+from gossip_hvd.transport.recorder import Recorder
 from gossip_hvd.transport.world import World
 
 Callback = Callable[[dict[str, float], int], object]
@@ -179,7 +179,7 @@ class Observation:
         self._latest = {} if self._wire else {NODES: len(self._nodes)}
         self.reset()
         for record in list(self._activity.recorders):
-            self.hear(record)
+            self.hear(cast(Recorder, record))
 
     def compare_clocks(self) -> None:
         """Note how far clocks have drifted apart since the start; all ranks must call."""

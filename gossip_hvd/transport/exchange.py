@@ -26,12 +26,12 @@ import numpy as np
 
 from gossip_hvd.errors import PlanError
 from gossip_hvd.failures.deadlock import OWN_DECISION
-from gossip_hvd.failures.events import Recorder
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.backlog import Backlog
 from gossip_hvd.transport.flows import REST, Flows, Piece
 from gossip_hvd.transport.messages import MAX_FUSED_PARTS, Expected, PlannedFusion, fuse, fuse_small
 from gossip_hvd.transport.messages import Message as Message
+from gossip_hvd.transport.recorder import Recorder
 from gossip_hvd.transport.traffic import Traffic
 
 KINDS = {"data": 0, "request": 1, "note": 2, "gather": 3, "vote": 4, "answer": 5, "again": 6}

@@ -21,9 +21,9 @@ from gossip_hvd.analysis.costs.advice import among
 from gossip_hvd.analysis.costs.one_machine import STEP_OVERHEAD, STEPS_ALONE
 from gossip_hvd.cli import main
 from gossip_hvd.costs import Job, Speeds, Study, in_sites, predict, recommend
+from gossip_hvd.engine.applying import NAN_POLICIES
 from gossip_hvd.engine.choice import GOSSIP, Times, after_first_gradient, choose
 from gossip_hvd.engine.chunks import NARROW
-from gossip_hvd.engine.merging import NAN_POLICIES
 from gossip_hvd.engine.state import checked, plain_state
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, GossipPGA, RoundedAllReduce, Schedule, Sparse, method_of

@@ -13,7 +13,7 @@ from rows import ROWS
 from gossip_hvd.elastic import kept_state
 from gossip_hvd.elastic.kept_state import KeepingNodes
 from gossip_hvd.engine.engine import Engine
-from gossip_hvd.engine.rounds import Rounds
+from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.methods import DiLoCo, Sparse
 from gossip_hvd.methods.plan import WEIGHTS
 
@@ -82,7 +82,7 @@ def test_every_outer_step_has_the_momentum_of_those_before(timing, monkeypatch):
 def test_sparse_nodes_share_one_model_without_a_dense_mean(timing, ratio, monkeypatch):
     """At the end each node takes its own θ, and ``run`` compares their bits."""
     use(monkeypatch, Sparse(compression_ratio=ratio, gain=1.0))
-    start, take, ends = Rounds._start, KeepingNodes._take_piece, Counter()
+    start, take, ends = RoundRunner._start, KeepingNodes._take_piece, Counter()
 
     def no_dense(rounds, plan, *more, **options):
         assert plan.sparse or not plan.stages
@@ -92,7 +92,7 @@ def test_sparse_nodes_share_one_model_without_a_dense_mean(timing, ratio, monkey
         yield from take(nodes)
         ends["beside rounds"] += 0 < nodes._copied < 512
 
-    monkeypatch.setattr(Rounds, "_start", no_dense)
+    monkeypatch.setattr(RoundRunner, "_start", no_dense)
     monkeypatch.setattr(KeepingNodes, "_take_piece", counted)
     for seed in range(repeats(8)):
         losses_training.run("tried", timing, seed)

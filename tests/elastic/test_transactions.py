@@ -13,7 +13,9 @@ from tolerant_job import LAYOUT, TolerantJob
 
 from gossip_hvd.elastic.transactions import Transactions
 from gossip_hvd.engine.values import Values
-from gossip_hvd.methods import AllReduce, Crossover, Sparse, SplitAllReduce
+from gossip_hvd.methods import AllReduce, Crossover, DiLoCo, Sparse, SplitAllReduce
+from gossip_hvd.observe.account import Account
+from gossip_hvd.observe.waits import with_waits_marked
 
 SPARSE, SPLIT = Sparse(50, gain=1.0, turns=2), SplitAllReduce(warm_up=1)
 
@@ -227,3 +229,34 @@ def test_the_copy_of_a_mean_is_freed_once_all_ranks_have_committed():
     for _ in range(10):
         job.tick()
     assert not any(one._kept for one in transactions)
+
+
+# How waits are booked -----------------------------------------------------------------------------
+
+
+class ObservedJob(TolerantJob):
+    """Marks the operations of its ranks as an adapter does; work takes no virtual time."""
+
+    def run(self, engine, operation):
+        engine.record.mark("reduced")
+        engine.record.mark("enter")
+        yield from with_waits_marked(operation, engine.record)
+        engine.record.mark("leave", number=engine.number)
+
+
+@pytest.mark.parametrize("lost", [False, True])
+def test_waits_for_a_commit_or_a_lost_node_are_booked_with_their_peer(lost, monkeypatch):
+    """DiLoCo's outer step commits in two phases."""
+    job = ObservedJob((1, 1, 1), DiLoCo(period=2), "blocking", steps=4, round_trip=0.2)
+    monkeypatch.setattr("time.monotonic", job.network.clock)
+    account = Account(job.engines[0].record)
+    if lost:
+        killed_at(job, 1, 2, cut=2)
+    job.finish()
+    monkeypatch.undo()
+    steps, _ = account.read()
+    waits = sum((Counter(step.waits) for step in steps), Counter())
+    assert waits.keys() == {1, 2}
+    assert waits[2] > 0.1
+    # The end of a wait is known to within one poll.
+    assert sum(step.work for step in steps) < 0.05 * sum(waits.values())

@@ -24,7 +24,6 @@ from gossip_hvd.engine.flight import Flight
 from gossip_hvd.engine.progress import CallerProgress, Steps, ThreadProgress, drive
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.errors import ConfigError, StallError
-from gossip_hvd.failures.events import Recorder
 from gossip_hvd.failures.watch import Patience, Watch
 from gossip_hvd.methods import (
     METHODS,
@@ -44,6 +43,7 @@ from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS, Round, Stage
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology import Custom, Ring
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.transport.recorder import Recorder
 
 LAYOUT = Layout.blocks(
     [

@@ -38,7 +38,7 @@ def test_rounds_take_every_transition_and_change_no_weight_before_they_merge(mon
     def checked_poll(flight):
         weights[flight] = flight.spec.ctx.values.memory["weights"].copy()
         done = poll(flight)
-        if flight.state < FlightState.MERGING:
+        if flight.state < FlightState.APPLYING:
             assert np.array_equal(weights[flight], flight.spec.ctx.values.memory["weights"])
         return done
 
@@ -60,12 +60,12 @@ def test_a_flight_refuses_to_merge_before_all_is_admitted_or_twice():
     job = simulation("crossover", "backward")
     job.engines[0].ready([], job._backwards[0])
     flight = job.engines[0].rounds.early
-    with pytest.raises(AssertionError, match="from ADMITTING to MERGING"):
-        flight.start_merging()
+    with pytest.raises(AssertionError, match="from ADMITTING to APPLYING"):
+        flight.start_applying()
     flight.admit_remaining()
-    flight.start_merging()
-    with pytest.raises(AssertionError, match="from MERGING to MERGING"):
-        flight.start_merging()
+    flight.start_applying()
+    with pytest.raises(AssertionError, match="from APPLYING to APPLYING"):
+        flight.start_applying()
     flight.unpin_wire()
 
 

@@ -211,7 +211,7 @@ def test_what_is_merged_before_round_3_and_whether_it_flies_late(
 ) -> None:
     scheduler = Scheduler.of(method, timing, staleness).continued_at(3)
     assert scheduler.is_delayed(method.plan(method.start(2, 1, 0), 3, 0)) == late
-    assert list(filter(scheduler.must_merge, range(3))) == merged
+    assert list(filter(scheduler.must_apply, range(3))) == merged
 
 
 def test_a_node_that_is_behind_skips_rounds_up_to_the_mean_of_new_nodes() -> None:

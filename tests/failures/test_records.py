@@ -16,7 +16,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from gossip_hvd.cli import main
-from gossip_hvd.failures.events import Event, Recorder
+from gossip_hvd.failures.events import Event
 from gossip_hvd.failures.memberships import Change, read_changes, write_change
 from gossip_hvd.failures.postmortem import Postmortem, as_json, as_text, examine
 from gossip_hvd.failures.record import (
@@ -27,6 +27,7 @@ from gossip_hvd.failures.record import (
     read_record,
     write_record,
 )
+from gossip_hvd.transport.recorder import Recorder
 
 EVENTS = [
     Event(1000.25, "post", 3, 0),

@@ -22,7 +22,6 @@ import gossip_hvd
 from gossip_hvd.errors import StallError
 from gossip_hvd.failures import watch as watch_module
 from gossip_hvd.failures.activity import user_line
-from gossip_hvd.failures.events import Recorder
 from gossip_hvd.failures.exits import STALLED
 from gossip_hvd.failures.inquiry import FEW, Inquiry
 from gossip_hvd.failures.messages import Mailbox
@@ -30,6 +29,7 @@ from gossip_hvd.failures.record import forget_earlier_job, path_of, read_record
 from gossip_hvd.failures.sigterm import Terminator
 from gossip_hvd.failures.waits import Facts, current_waits, waiting
 from gossip_hvd.failures.watch import TICK, Patience, Watch
+from gossip_hvd.transport.recorder import Recorder
 
 
 class Ended:

@@ -25,6 +25,7 @@ from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.transport.recorder import Recorder
 from gossip_hvd.transport.simulated import CHANNEL, Switchboard
 from gossip_hvd.transport.virtual_network import VirtualNetwork
 
@@ -90,7 +91,7 @@ class TolerantJob:
         self.alive = set(self.engines)
 
     def _start(self, rank, method, tolerant, **options):
-        first, wires = View(0, self.nodes), []
+        first, wires, record = View(0, self.nodes), [], Recorder()
         memory = PlainMemory((s, np.zeros(LAYOUT.nbytes, np.uint8)) for s in (WEIGHTS, GRADIENTS))
 
         def context_in(view, memory):
@@ -100,6 +101,7 @@ class TolerantJob:
             asking, sending = EngineOptions().traffic(), EngineOptions().traffic()
             asking.clock = sending.clock = self.network.clock
             how = {"wire_dtype": self._wire_dtype, "asking": asking, "sending": sending}
+            how["record"] = record
             return RankContext(Cluster(view.nodes), rank, LAYOUT, wires[0], memory, **how)
 
         if not tolerant:

@@ -19,7 +19,6 @@ from gossip_hvd.analysis.report.trace import HOROVOD, lanes, trace
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.cli import main
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.failures.events import Recorder
 from gossip_hvd.failures.record import path_of as path_of_record
 from gossip_hvd.methods import Crossover, GossipPGA, Method, method_of
 from gossip_hvd.methods.plan import Round, Stage
@@ -32,6 +31,7 @@ from gossip_hvd.observe.model import ObservedModel
 from gossip_hvd.observe.observation import Wanted
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.transport.recorder import Recorder
 from gossip_hvd.transport.simulated import Switchboard
 
 MIX = Round(0, (Stage((), ()),))

@@ -10,9 +10,9 @@ import quick_torch  # noqa: F401
 import torch
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.engine.rounds import Rounds
+from gossip_hvd.engine.rounds import RoundRunner
 
-start, means = Rounds._start, []
+start, means = RoundRunner._start, []
 
 
 def recorded(rounds, plan, *more, **options):
@@ -20,7 +20,7 @@ def recorded(rounds, plan, *more, **options):
     return start(rounds, plan, *more, **options)
 
 
-Rounds._start = recorded
+RoundRunner._start = recorded
 hvd.init()
 nodes = 0 if "GOSSIP_HVD_JOIN" in os.environ else hvd.nodes()
 doomed = nodes and hvd.node() == 0

@@ -16,7 +16,6 @@ from repeats import repeats
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import PeerLostError, PlanError
-from gossip_hvd.failures.events import Recorder
 from gossip_hvd.transport import EAGER
 from gossip_hvd.transport.estimator import (
     QUEUE_TIME,
@@ -36,6 +35,7 @@ from gossip_hvd.transport.exchange import (
 )
 from gossip_hvd.transport.flows import REST
 from gossip_hvd.transport.messages import MAX_FUSED_PART_BYTES, MAX_FUSED_PARTS
+from gossip_hvd.transport.recorder import Recorder
 from gossip_hvd.transport.simulated import MemoryWire, Switchboard
 from gossip_hvd.transport.traffic import (
     MAX_PIECES,

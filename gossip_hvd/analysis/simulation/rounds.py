@@ -289,7 +289,7 @@ class VectorRounds:
     def _post(self, action: Action) -> None:
         """Merge the rounds that may not be later, and send the next one."""
         method, number = self.method, action.number
-        self._bring_in([f for f in self._flying if self.scheduler.must_merge(f.turn.number)])
+        self._bring_in([f for f in self._flying if self.scheduler.must_apply(f.turn.number)])
         contexts = self._contexts()
         if self._origins.any():
             contexts = [replace(c, origin=o) for c, o in zip(contexts, self._origins, strict=True)]

@@ -19,8 +19,8 @@ from gossip_hvd.compression.relative import (
     rows_of,
     values_of,
 )
+from gossip_hvd.engine.applying import too_large
 from gossip_hvd.engine.chunks import ChunkFormat, narrow_slots, on_wire, wire_dtypes
-from gossip_hvd.engine.merging import too_large
 from gossip_hvd.errors import unknown
 from gossip_hvd.methods.plan import VARIANCE
 

@@ -58,7 +58,7 @@ EXPONENT = {"float16": 0x7C00, "bfloat16": 0x7F80}
 """The bits of a 16-bit float that are all 1 where it is not finite."""
 
 
-class Merging:
+class ChunkApplier:
     """The arithmetic of a stage.
 
     Args:
@@ -89,41 +89,41 @@ class Merging:
             return
         arrived = self._arrived(chunk, chunk.copy)
         values = [found for _, found in arrived]
-        # If a value is not finite, the merge must still see which node has sent it.
+        # If a value is not finite, ``apply`` must still see which node has sent it.
         raises = policy_of(self._nan_policy, chunk.slot) == "raise"
         if values and not (raises and not all(map(finite, values))):
             with np.errstate(invalid="ignore", over="ignore"):
                 difference(chunk.copy, values, [t.weight for t, _ in arrived], out=chunk.room)
             chunk.change, chunk.received = chunk.room, []
 
-    def merge(self, chunk: ChunkState) -> None:
+    def apply(self, chunk: ChunkState) -> None:
         """Mix a chunk whose messages are complete into the present values."""
         place, values = chunk.format.place, self._values
         if isinstance(coder := self._coders[chunk.format.kind], SparseCoder):
             if self._stage is self._spec.plan.stages[-1]:
                 with values.opened(place, [chunk.slot]) as slots, np.errstate(invalid="ignore"):
-                    self._apply(coder, chunk, slots)
+                    self._apply_sum(coder, chunk, slots)
         elif self.plain:
             now, gathered = values.unpadded(chunk.slot, place)
-            self._merge(chunk, now, None, gathered)
+            self._mix(chunk, now, None, gathered)
             if gathered:
                 values.memory.write(chunk.slot, place.start, place.stop, now.view(np.uint8))
         elif self._spec.standard:
             now = values.of(chunk.slot, place)
-            self._merge(chunk, now, {chunk.slot: now}, False)
+            self._mix(chunk, now, {chunk.slot: now}, False)
             if not values.lies_in_place(chunk.slot, place):
                 values.memory.write(chunk.slot, place.start, place.stop, now.view(np.uint8))
         else:
             with values.opened(place, self._slots) as views:
-                self._merge(chunk, views[chunk.slot], views, chunk.slot in views.gathered)
+                self._mix(chunk, views[chunk.slot], views, chunk.slot in views.gathered)
         chunk.received = []  # The next quantized chunk is decoded into the same memory.
 
-    def _apply(self, coder: SparseCoder, chunk: ChunkState, slots: Slots) -> None:
+    def _apply_sum(self, coder: SparseCoder, chunk: ChunkState, slots: Slots) -> None:
         sent, total = coder.decoded(chunk)
         arrival = replace(self._arrival(chunk, sent, ()), received=[total])
         self._spec.method.apply(self._spec.state, arrival, slots)
 
-    def _merge(self, chunk: ChunkState, now: Array, slots: Slots | None, gathered: bool) -> None:
+    def _mix(self, chunk: ChunkState, now: Array, slots: Slots | None, gathered: bool) -> None:
         """Mix into ``now``; by the method's own arithmetic if it is given ``slots``."""
         sent = now if chunk.copy is None else chunk.copy
         arrived: Arrived = ()
