@@ -131,7 +131,7 @@ VARIABLES: dict[str, Variable] = {
         _link,
         None,
         "a bandwidth, and perhaps a round trip of up to 10 s, such as 20mbit,40ms",
-        "slows the rounds between nodes down, to try a slow link on one machine",
+        "slows the link between nodes down, to try a slow link on one machine",
     ),
     "METHOD": Variable(
         _name_of(METHODS, **ALIASES),

@@ -125,6 +125,7 @@ class Testbed:
         loss: the part of the packets of each host that are lost; needs a ``round_trip``.
         congestion: TCP's congestion control, such as ``"bbr"``; None for the system's, or with
             sites for CUBIC, which most machines have.
+        congestion_locked: whether programs may not choose another, as without root on most hosts.
         sites: None for a flat network.
     """
 
@@ -140,13 +141,16 @@ class Testbed:
         round_trip: float | None = None,
         loss: float = 0.0,
         congestion: str | None = None,
+        congestion_locked: bool = False,
         sites: Sites | None = None,
     ) -> None:
         if sites:
             if hosts not in (None, sum(sites.sizes)):
                 raise TestbedError(f"{hosts} hosts, but the sites have {sum(sites.sizes)}.")
             hosts, congestion = sum(sites.sizes), congestion or "cubic"
-        self._sites = sites
+        if congestion_locked and not congestion:
+            raise TestbedError("name the congestion control that is to be locked, such as cubic.")
+        self._sites, self._lock = sites, ["lock"] * congestion_locked
         if not 0 <= loss < 1 or (round_trip or 0) < 0 or (loss and round_trip is None):
             raise TestbedError("expected a round trip of 0 ms or more, and a loss from 0 to 1.")
         self._round_trip, self._loss, self._congestion = round_trip, loss, congestion
@@ -436,9 +440,8 @@ class Testbed:
             _shape(host, LINK, self._rate)
             _shape(switch, port, self._rate)
         if self._congestion:
-            _ip(
-                "-n", host, "route", "change", self.subnet, "dev", LINK, "congctl", self._congestion
-            )
+            route = "route", "change", self.subnet, "dev", LINK
+            _ip("-n", host, *route, "congctl", *self._lock, self._congestion)
 
     def _lay_cable(self, name: str, near: str, far: str, milliseconds: float, loss: float) -> None:
         CABLES.mkdir(exist_ok=True)

@@ -13,6 +13,11 @@ from typing import Any
 from benchmarks.testbed import NAME, NETWORK, Sites, Testbed, TestbedError, refusal, site_sizes
 
 
+def fraction(text: str) -> float:
+    """Read ``0.02`` or ``2%``."""
+    return float(text.removesuffix("%")) / (100 if text.endswith("%") else 1)
+
+
 def parser() -> argparse.ArgumentParser:
     """The parser of the command line."""
     made = argparse.ArgumentParser(prog="python -m benchmarks.testbed", description=__doc__)
@@ -23,8 +28,9 @@ def parser() -> argparse.ArgumentParser:
     up.add_argument("sizes", type=site_sizes, metavar="N", help="or sites, such as 3+5 or 3x3")
     up.add_argument("--rate", help="rate of every link in each direction, such as 200mbit")
     up.add_argument("--round-trip", type=float, metavar="MS", help="between any two hosts")
-    up.add_argument("--loss", type=float, default=0.0, help="part of the packets, such as 0.001")
+    up.add_argument("--loss", type=fraction, default=0.0, help="of the packets: 0.02 or 2%%")
     up.add_argument("--congestion", help="TCP's congestion control, such as cubic")
+    up.add_argument("--congestion-locked", action="store_true", help="programs may not change it")
     up.add_argument("--uplink", metavar="RATE", help="of each site's uplink, such as 200mbit")
     up.add_argument("--uplink-round-trip", type=float, metavar="MS", help="between two sites")
     up.add_argument("--interleaved", action="store_true", help="hosts join the sites in turn")
@@ -48,7 +54,8 @@ def parser() -> argparse.ArgumentParser:
 
 def _new_hosts(asked: argparse.Namespace) -> dict[str, Any]:
     """The arguments of ``Testbed`` that `up` was given."""
-    links = {name: getattr(asked, name) for name in ("rate", "round_trip", "loss", "congestion")}
+    names = "rate", "round_trip", "loss", "congestion", "congestion_locked"
+    links = {name: getattr(asked, name) for name in names}
     uplink = asked.uplink, asked.uplink_round_trip, asked.interleaved
     sites = Sites(asked.sizes, *uplink) if len(asked.sizes) > 1 or any(uplink) else None
     return {"hosts": sum(asked.sizes), "sites": sites, **links}

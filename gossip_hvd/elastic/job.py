@@ -28,6 +28,7 @@ from gossip_hvd.failures.memberships import Change, write_change
 from gossip_hvd.failures.output import say
 from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.failures.waits import current_waits
+from gossip_hvd.job.met import emulate_link
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.support import why_no_node_loss
 from gossip_hvd.rendezvous.arrival import arrive, machines_of
@@ -314,6 +315,7 @@ def start_lasting(mpi: Any, comm: MPI.Intracomm, arguments: dict[str, Any]) -> L
             "the sites: give them by `launch --sites` or GOSSIP_HVD_SITES, not only to init."
         )
     arrival = arrive(mpi, comm, "continue")
+    emulate_link(arrival)
     connector = Connector(arrival)
     if arrival.job:
         connector.wait_until_connected()

@@ -53,6 +53,7 @@ def bare_job() -> Iterator[tuple[World, Cluster]]:
     world = getattr(MPI, "World", World)(MPI, MPI.COMM_WORLD)
     post = world.post()
     watch.connect(post)
+    world.monitor_packet_loss(watch)
     try:
         yield world, met or find_nodes(world, setting("NODE_SIZE"), setting("SITES"))
     except ConfigError:

@@ -37,12 +37,16 @@ def one_node(ranks: int) -> str:
     )
 
 
-def emulating(bits: float, round_trip: float, nodes: int) -> str:
-    """What a job on an emulated link is told."""
+def emulating(bits: float, round_trip: float, *, everything: bool) -> str:
+    """What a job on an emulated link is told; under MPI not ``everything`` takes that link."""
+    slowed = (
+        "everything that gossip_hvd sends between nodes"
+        if everything
+        else "training steps and merges, but not broadcasts or your own collectives"
+    )
     return (
-        f"EMULATED link of {bits / 1e6:g} Mbit/s and {round_trip * 1e3:g} ms for each of {nodes} "
-        "nodes, by GOSSIP_HVD_EMULATE_LINK. It slows down training steps and merges, but not "
-        "broadcasts or your own collectives."
+        f"EMULATED link of {bits / 1e6:g} Mbit/s and {round_trip * 1e3:g} ms for each node, by "
+        f"GOSSIP_HVD_EMULATE_LINK. It slows down {slowed}."
     )
 
 

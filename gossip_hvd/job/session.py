@@ -156,12 +156,8 @@ def init(
         "sites": setting("SITES", None if sites is None else read(sites)),
         "on_node_loss": on_node_loss_setting(on_node_loss),
     }
-    plain = (arguments["horovod_scope"], arguments["on_node_loss"]) == ("node", "abort")
-    if setting("EMULATE_LINK") and not plain:
-        raise ConfigError(
-            "GOSSIP_HVD_EMULATE_LINK works neither in scope 'world' nor with fault tolerance: "
-            "unset it."
-        )
+    if setting("EMULATE_LINK") and arguments["horovod_scope"] != "node":
+        raise ConfigError("GOSSIP_HVD_EMULATE_LINK does not work in scope 'world': unset it.")
     divides = arguments["node_size"] or not isinstance(arguments["sites"], str)
     if setting("MEET") and (divides or arguments["horovod_scope"] != "node"):
         raise ConfigError(
@@ -391,11 +387,12 @@ def _connected(
     session = Session(
         world, watch, cluster, scope, node_comm, arguments, operations, post, notices, terminator
     )
-    if link:
+    world.monitor_packet_loss(watch)
+    if link and not met:  # Machines that meet have slowed their sockets down.
         bits, round_trip = link
         session.emulated = EmulatedLink(bits, round_trip, session.node_ranks)
         if not world.rank:
-            log.warning("gossip_hvd: %s", emulating(bits, round_trip, len(cluster.nodes)))
+            log.warning("gossip_hvd: %s", emulating(bits, round_trip, everything=False))
     if cluster.machines:
         session.machine_comm = world.split(cluster.flat.node_of(world.rank))
     return session

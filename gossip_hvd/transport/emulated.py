@@ -1,5 +1,8 @@
 """An emulated slow link, which needs no root: a wire that holds each message back.
 
+It serves the ranks of one ``mpirun`` or ``torchrun``. Nodes that are jobs of their own have
+``sockets/emulation.py``.
+
 A message to another node leaves when those before it have had their time on the link, and half a
 round trip has passed. Each rank has an equal part of its node's bandwidth. Only sending is limited,
 and there is no TCP: no slow start, no headers, no loss.

@@ -18,10 +18,12 @@ from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import OperationError
 from gossip_hvd.failures.children import refuse_in_child
 from gossip_hvd.failures.waits import Calls, Facts, Wait, waiting
+from gossip_hvd.failures.watch import Watch
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import EAGER, FAR, PAUSE
 from gossip_hvd.transport.backlog import tcp_sockets
 from gossip_hvd.transport.mpi import MpiWire, Post, paths
+from gossip_hvd.transport.packet_loss import MpiLossMonitor
 from gossip_hvd.transport.uplinks import Uplinks
 
 if TYPE_CHECKING:
@@ -217,6 +219,12 @@ class World(Part):
         if self.uplinks:
             self._sockets -= paths.near_sockets(self._sockets, FAR / 2)
             self._fragment = EAGER // min(max(cluster.node_sizes), SPLIT)
+
+    def monitor_packet_loss(self, watch: Watch) -> None:
+        """Let the watch switch MPI's connections to BBR if they lose packets."""
+        if self.round_trip >= FAR:
+            self._loss_monitor = MpiLossMonitor(set(self._sockets), warns=not self.local_rank)
+            watch.add_listener(self._loss_monitor)  # It holds only a weak reference.
 
     def round_trips(self, targets: Sequence[int], sources: Sequence[int]) -> list[float]:
         """See ``paths.round_trips``."""

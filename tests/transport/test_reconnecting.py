@@ -259,6 +259,8 @@ def test_the_wire_knows_the_round_trip_and_no_buffer_size_is_pinned(stack) -> No
         Header(4, 0, 64, 0, -FRAME),
         Header(4, 0, 64, 0, 1),
         Header(4, 0, 64, -1, 0),
+        Header(4, 0, 64, 0, 0, 0),
+        Header(4, 0, 1 << 30, 0, 0, 1 << 30),
         Header(ACK, 0, 0, 1 << 60, 0),
     ],
     ids=str,

@@ -24,6 +24,7 @@ from gossip_hvd.errors import PeerLostError
 from gossip_hvd.failures.children import refuse_in_child
 from gossip_hvd.failures.exits import end_with
 from gossip_hvd.failures.threads import start_thread
+from gossip_hvd.failures.watch import Watch
 from gossip_hvd.transport import EAGER, FAR, PAUSE
 from gossip_hvd.transport.sockets.links import Links, SocketMessage, SocketPost
 from gossip_hvd.transport.world import SHUTDOWN, Part, World
@@ -218,6 +219,9 @@ class SocketWorld(World):
         refuse_in_child()
         self._mpi.links.far = self.round_trip >= FAR  # Equal on all ranks.
         return self._mpi.links.wire(self._channel())
+
+    def monitor_packet_loss(self, watch: Watch) -> None:
+        """The sockets watch their own links."""
 
     def post(self) -> Any:
         return _Post(self._mpi.links, self._channel())

@@ -21,6 +21,7 @@ from typing import Any
 
 from gossip_hvd.errors import ConfigError, PeerLostError
 from gossip_hvd.failures.threads import start_thread
+from gossip_hvd.transport import FAR
 from gossip_hvd.transport.sockets.channel import (
     TIMEOUT,
     WELCOME,
@@ -31,7 +32,7 @@ from gossip_hvd.transport.sockets.channel import (
 )
 from gossip_hvd.transport.sockets.channel import Address as Address
 from gossip_hvd.transport.sockets.exit_notifier import ENDED, ExitNotifier
-from gossip_hvd.transport.sockets.links import BULK_TIMEOUT, Links
+from gossip_hvd.transport.sockets.links import BULK_TIMEOUT, Links, SocketPost
 from gossip_hvd.transport.sockets.liveness import BeatReader
 from gossip_hvd.transport.sockets.server import Server
 from gossip_hvd.transport.sockets.streams import CONTROL, Peer
@@ -46,6 +47,12 @@ WHO = "who takes part"
 
 BULK_STREAMS = 8
 """Connections to a peer for large messages: enough for 1 Gbit/s at a round trip of 200 ms."""
+
+LOSSY_BULK_STREAMS = 32
+"""The same on a link that loses packets, if one of the two ranks may not use BBR."""
+
+MORE_STREAMS = (1 << 40) - 100
+"""The channel on which a rank tells a peer so, since only one of the two opens bulk streams."""
 
 BEATS = -1
 """The stream for the beats of the two ranks' exit notifiers; see ``liveness``."""
@@ -103,7 +110,8 @@ class Mesh(Links):
         self._calling: set[tuple[int, int]] = set()  # peer and stream
         self._routes: dict[int, Endpoint] = {}  # by peer, where this rank calls it
         self._beats: dict[int, BeatReader] = {}  # by peer
-        self._wants_beats = False
+        self._wants_beats = self._has_named_loss = False
+        self._lossy: set[int] = set()  # the peers that get ``LOSSY_BULK_STREAMS``
         self._failures: dict[int, dict[str, str]] = {}  # by peer and address, why a call failed
         self._exit_notifier = ExitNotifier(self.server, rank, self.instance)
         if self._exit_notifier.problem:
@@ -230,12 +238,32 @@ class Mesh(Links):
         if not self._exit_notifier.problem and self._exit_notifier.has_died:
             self._exit_notifier.problem = "has died"
             _warn_of_notifier(self.rank, "has died")
+        self._check_loss()
         super()._check_progress(seconds)
+
+    # Packet loss -----------------------------------------------------------------------------
+
+    def _check_loss(self) -> None:
+        """Switch lossy links to BBR; where the kernel refuses, ask for more streams, and warn."""
+        while message := self._channels[MORE_STREAMS].take():
+            self._lossy.add(message[0])
+        for rank, peer in self._peers.items():
+            if rank in self._excluded or self._round_trips.get(rank, 0.0) < FAR:
+                continue
+            peer.check_loss()
+            if peer.loss.lacks_bbr and rank not in self._lossy:
+                self._lossy.add(rank)
+                SocketPost(self, MORE_STREAMS).send(rank, b"")
+            speaks = not (self._has_named_loss or self.endpoints[self.rank].slot)
+            if speaks and (text := peer.loss.warning(self.endpoints[rank].host)):
+                self._has_named_loss = True
+                log.warning("gossip_hvd: %s", text)
 
     # Calls of this rank ----------------------------------------------------------------------
 
     def _connections_changed(self, peer: int) -> None:
-        bulk = bulk_streams(len(self._peers) - len(self._excluded))
+        wanted = LOSSY_BULK_STREAMS if peer in self._lossy else BULK_STREAMS
+        bulk = bulk_streams(len(self._peers) - len(self._excluded), wanted)
         for stream in (CONTROL, *[BEATS] * self._wants_beats, *range(1, 1 + bulk)):
             if (peer, stream) not in self._calling and self._lacks(peer, stream):
                 # Python 3.12 may start no thread at exit; the peer then counts as silent.
@@ -327,7 +355,7 @@ class Mesh(Links):
             self.instances.setdefault(peer, request["from"])
         elif request["instance"] != self.instance:
             return False
-        return self.knows(peer, request["from"]) and stream in range(BEATS, 1 + BULK_STREAMS)
+        return self.knows(peer, request["from"]) and stream in range(BEATS, 1 + LOSSY_BULK_STREAMS)
 
     def _accept(self, request: Mapping[str, Any], channel: Channel) -> None:
         with self._lock:
@@ -344,11 +372,11 @@ def _warn_of_notifier(rank: int, problem: str) -> None:
     )
 
 
-def bulk_streams(peers: int) -> int:
-    """The number of bulk streams to each of so many peers."""
+def bulk_streams(peers: int, wanted: int = BULK_STREAMS) -> int:
+    """The number of bulk streams to one of so many peers."""
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     total = MAX_BULK_STREAMS if files < 0 else min(MAX_BULK_STREAMS, files // 4)
-    return min(BULK_STREAMS, total // max(1, peers))
+    return min(wanted, total // max(1, peers))
 
 
 def connect_all(

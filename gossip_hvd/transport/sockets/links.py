@@ -29,6 +29,7 @@ from gossip_hvd.errors import PeerLostError
 from gossip_hvd.failures.children import off_in_children
 from gossip_hvd.transport.backlog import unsent_bytes
 from gossip_hvd.transport.sockets.channel import TIMEOUT, Channel
+from gossip_hvd.transport.sockets.emulation import EmulatedUplink
 from gossip_hvd.transport.sockets.streams import CONTROL, FRAME, Connection, Header, Peer
 from gossip_hvd.transport.sockets.streams import HEADER as HEADER
 from gossip_hvd.transport.sockets.streams import SocketMessage as SocketMessage
@@ -53,16 +54,18 @@ class _Incoming:
     Attributes:
         transfer: its receive.
         size: as its sender says.
+        frame_size: the same for its frames.
         frames: by offset, those that have arrived; None if one is in the receive's buffer.
     """
 
     transfer: SocketMessage | None = None
     size: int | None = None
+    frame_size: int = FRAME
     frames: dict[int, memoryview | None] = field(default_factory=dict)
 
     @property
     def complete(self) -> bool:
-        return self.size is not None and len(self.frames) * FRAME >= max(1, self.size)
+        return self.size is not None and len(self.frames) * self.frame_size >= max(1, self.size)
 
 
 class _Channel:
@@ -116,11 +119,12 @@ class _Channel:
         if not self.needs(peer, header):
             return None
         message = self._messages[peer, header.tag, header.number]
-        if message.size not in (None, header.size):
+        sizes = header.size, header.frame_size
+        if message.size is not None and (message.size, message.frame_size) != sizes:
             raise ValueError(f"{header} in a message of {message.size} bytes")
-        message.size = header.size
+        message.size, message.frame_size = sizes
         if message.transfer is not None and len(message.transfer.data) == header.size:
-            return message.transfer.data[header.offset : header.offset + FRAME]
+            return message.transfer.data[header.offset : header.offset + header.length]
         self._deliver(peer, header.tag)  # A wrong size is reported at once.
         return memoryview(_Stored(header.length)) if self.needs(peer, header) else None
 
@@ -141,7 +145,7 @@ class _Channel:
             elif message.complete:
                 for offset, data in message.frames.items():
                     if data is not None:
-                        transfer.data[offset : offset + FRAME] = data
+                        transfer.data[offset : offset + len(data)] = data
                 transfer.done = True
             else:
                 return
@@ -186,6 +190,7 @@ class Links:
         self.rank, self.timeout = rank, timeout
         self.far: bool | None = None
         self._round_trips: dict[int, float] = {}
+        self._emulated: EmulatedUplink | None = None
         self._lock = threading.RLock()
         self._selector = selectors.DefaultSelector()
         self._peers: dict[int, Peer] = {}
@@ -224,7 +229,8 @@ class Links:
     def round_trip(self) -> float:
         """Seconds to the farthest peer and back, as measured while connections were made."""
         with self._lock:
-            return max(self._round_trips.values(), default=0.0)
+            emulated = self._emulated.round_trip if self._emulated else 0.0
+            return max(self._round_trips.values(), default=0.0) + emulated
 
     def round_trips(self) -> dict[int, float]:
         """The same for each peer of which the kernel has told it."""
@@ -235,7 +241,16 @@ class Links:
         """Bytes that wait in the sockets to the ranks that are not excluded."""
         with self._lock:
             peers = (peer for rank, peer in self._peers.items() if rank not in self._excluded)
-            return unsent_bytes(c.socket.fileno() for p in peers for c in p.connections.values())
+            sockets = (one.socket.fileno() for peer in peers for one in peer.connections.values())
+            return unsent_bytes(sockets) + (self._emulated.backlog() if self._emulated else 0)
+
+    def emulate(self, link: EmulatedUplink) -> None:
+        """From now on, send to other nodes over an emulated link; it is taken over."""
+        with self._lock:
+            self._emulated = link
+            for rank in self._peers.keys() - link.near:
+                for connection in self._peers[rank].connections.values():
+                    connection.emulated = link
 
     def streams(self, peer: int) -> frozenset[int]:
         """The streams to a rank that are connected."""
@@ -259,6 +274,8 @@ class Links:
             if stream in connections:
                 self._remove(connections[stream])
             connections[stream] = Connection(channel, peer, stream, timeout)
+            if self._emulated and peer not in self._emulated.near:
+                connections[stream].emulated = self._emulated
             self._selector.register(channel.socket, selectors.EVENT_READ, connections[stream])
             if peer not in self._excluded and (trip := tcp_info(channel.socket).round_trip):
                 self._round_trips[peer] = min(trip, self._round_trips.get(peer, trip))
@@ -312,6 +329,8 @@ class Links:
         """Close all connections; see ``flush``."""
         with self._lock:
             self._closed.set()
+            if self._emulated:
+                self._emulated.close(self.timeout)
             self.close_sockets()
             self._selector.close()
 

@@ -12,6 +12,10 @@ stays open until then, since the peer may only be busy. An idle connection is pr
 Stream 0, the control stream, carries heartbeats and other small messages. Large messages are spread
 over the bulk streams, since one connection carries at most one socket buffer (4 MiB by default) per
 round trip. Either kind takes over while the other is down.
+
+On a link that loses packets, each connection is slow unless it has BBR (see ``packet_loss``), and
+some are much slower than others. Without BBR, messages are therefore cut into short frames, which
+go to whichever of many connections has room.
 """
 
 from __future__ import annotations
@@ -24,14 +28,17 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import NamedTuple, Protocol
 
+from gossip_hvd.transport.packet_loss import LossMonitor
 from gossip_hvd.transport.sockets.channel import NO_SIGPIPE, Channel
+from gossip_hvd.transport.sockets.emulation import EmulatedUplink
 from gossip_hvd.transport.tcp import set_option
 
 HEADER = struct.Struct("<qqq")
 """The start of a frame: channel, tag and size of its message."""
 
-PLACE = struct.Struct("<qq")
-"""Follows ``HEADER``: the message's number among those of its tag, and the frame's offset."""
+PLACE = struct.Struct("<qqq")
+"""Follows ``HEADER``: the message's number among those of its tag, the frame's offset, and the
+size of the message's frames."""
 
 ACK = -(1 << 63)
 """The channel of an acknowledgment; its number counts the frames received on this connection."""
@@ -50,6 +57,9 @@ SMALL = 1 << 13
 
 FRAME = 1 << 17
 """Bytes of data in a frame, and the most unsent bytes that the kernel takes for a connection."""
+
+SHORT_FRAME = 1 << 14
+"""The same on a lossy link without BBR."""
 
 MAX_MESSAGE = 1 << 40
 """Bytes of the largest message."""
@@ -84,11 +94,12 @@ class Header(NamedTuple):
     size: int
     number: int
     offset: int
+    frame_size: int = FRAME
 
     @property
     def length(self) -> int:
         """Bytes of data in this frame."""
-        return min(FRAME, self.size - self.offset)
+        return min(self.frame_size, self.size - self.offset)
 
     def pack(self) -> bytes:
         """As it is sent."""
@@ -138,6 +149,7 @@ class Connection:
 
     Attributes:
         stalled: whether nothing has arrived for ``timeout`` although frames are unacknowledged.
+        emulated: the slow link that its bytes take, if the user asks for one.
     """
 
     def __init__(self, channel: Channel, peer: int, stream: int, timeout: float) -> None:
@@ -155,6 +167,7 @@ class Connection:
         ):
             set_option(connected, name, value)
         self.stalled, self._timeout = False, timeout
+        self.emulated: EmulatedUplink | None = None
         self._quiet = 0.0  # seconds without an arrival, or since an answer became due
         self._has_read = self._owes_acknowledgment = False
         self.unacknowledged: deque[_Frame] = deque()
@@ -203,6 +216,8 @@ class Connection:
             self.resume()
 
     def _send(self, data: bytes | memoryview) -> int:
+        if self.emulated:
+            return self.emulated.send(self.socket, data, urgent=self.stream == CONTROL)
         try:
             return self.socket.send(data, NO_SIGPIPE)
         except BlockingIOError:
@@ -213,6 +228,8 @@ class Connection:
 
     def shut_down(self) -> None:
         """End the connection, also if a forked child has a copy of the socket."""
+        if self.emulated:
+            self.emulated.discard(self.socket)
         with suppress(OSError):
             self.socket.shutdown(socket.SHUT_RDWR)
 
@@ -262,7 +279,8 @@ class Connection:
             self._received, self._owes_acknowledgment = self._received + 1, True
             self._unfilled = start
             return
-        inside = 0 <= header.offset < max(1, header.size) and header.offset % FRAME == 0
+        is_cut = header.frame_size in (FRAME, SHORT_FRAME) and not header.offset % header.frame_size
+        inside = is_cut and 0 <= header.offset < max(1, header.size)
         if not (0 <= header.size <= MAX_MESSAGE and header.number >= 0 and inside):
             raise ValueError(header)
         self._header, self._data = header, receiver.buffer_for(self.peer, header)
@@ -274,15 +292,19 @@ class Peer:
 
     Attributes:
         connections: by stream, those that are open.
+        loss: whether the link to this rank loses packets.
     """
 
     def __init__(self) -> None:
         self.connections: dict[int, Connection] = {}
+        self.loss = LossMonitor()
         # By priority: heartbeats, small messages, large messages.
         self._queues: list[deque[_Frame | _Uncut]] = [deque(), deque(), deque()]
 
     def send(self, header: Header, transfer: SocketMessage) -> None:
         """Queue a message; it is done once all its frames are copied."""
+        if self.loss.lacks_bbr:
+            header = header._replace(frame_size=SHORT_FRAME)
         self._queue_of(header).append(_Uncut(header, transfer.data, transfer))
 
     def write(self) -> bool:
@@ -304,6 +326,13 @@ class Peer:
         for connection in self.connections.values():
             if connection.check_progress(seconds):
                 self._queue_again(connection)
+
+    def check_loss(self) -> None:
+        """See ``LossMonitor.check``; without BBR, a socket then takes only a short frame ahead."""
+        sockets = [one.socket for one in self.connections.values()]
+        self.loss.check(sockets)
+        for one in sockets if self.loss.lacks_bbr else ():
+            set_option(one, "TCP_NOTSENT_LOWAT", SHORT_FRAME)
 
     def remove(self, stream: int) -> None:
         """Forget a connection, and queue again what may not have arrived over it."""
@@ -357,9 +386,10 @@ def _take_frame(queue: deque[_Frame | _Uncut]) -> _Frame:
         queue.popleft()
         return first
     header = first.header
-    frame = _Frame(header, header.pack() + first.rest[:FRAME])
-    if len(first.rest) > FRAME:
-        first.header, first.rest = header._replace(offset=header.offset + FRAME), first.rest[FRAME:]
+    size = header.frame_size
+    frame = _Frame(header, header.pack() + first.rest[:size])
+    if len(first.rest) > size:
+        first.header, first.rest = header._replace(offset=header.offset + size), first.rest[size:]
     else:
         first.transfer.done = True
         queue.popleft()
