@@ -602,7 +602,8 @@ class Silence:
 
     def silent(self, now: float) -> frozenset[int]:
         """The ranks that have sent nothing for too long, and are not known to be running."""
-        return self._unheard(now) - self.busy(now)
+        unheard = self._unheard(now)
+        return unheard and unheard - self.busy(now)
 
     def busy(self, now: float) -> frozenset[int]:
         """The ranks that have sent nothing for too long, but are known to be running."""

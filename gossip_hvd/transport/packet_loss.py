@@ -76,8 +76,8 @@ class LossMonitor:
             f"{self._algorithm}, then uses only a fraction of the bandwidth, and this program may "
             "not choose BBR instead. Run `sudo modprobe tcp_bbr` and `sudo sysctl -w "
             "net.ipv4.tcp_congestion_control=bbr` on every machine, and start the job again. In a "
-            "container, run the first on its host, and give `docker run` the second by `--sysctl`. "
-            "Without root, send fewer bytes, or use a cable in place of Wi-Fi."
+            "container, run both on its host. Without root, send fewer bytes, or use a cable in "
+            "place of Wi-Fi."
         )
 
     def _count(self, connections: Iterable[socket.socket]) -> None:
