@@ -315,6 +315,14 @@ def _text(name: str, environ: Mapping[str, str] | None = None) -> str:
     return text[1:-1] if text[:1] + text[-1:] in ('""', "''") else text
 
 
+def busy_limit() -> float:
+    """Seconds for which a rank waits for another one that is alive and busy.
+
+    It is 0 under a single launcher, where only the stall timeout counts.
+    """
+    return float(setting("SHUTDOWN_TIMEOUT")) if given("MEET") or given("NODES") else 0.0
+
+
 def stall_limits(environ: Mapping[str, str] | None = None) -> tuple[float, float]:
     """Seconds without progress after which a wait is reported, and after which it ends the job.
 

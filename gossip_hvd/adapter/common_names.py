@@ -27,3 +27,4 @@ from gossip_hvd.job.session import (
     on_terminate as on_terminate,
     shutdown as shutdown,
 )
+from gossip_hvd.job.stopping import request_stop as request_stop

@@ -17,7 +17,7 @@ from gossip_hvd.engine.consensus import copy_of_weights, mean_over_nodes, square
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.state import begin_at, plain_state, set_state
 from gossip_hvd.errors import CheckpointError
-from gossip_hvd.job.agreement import require_agreement
+from gossip_hvd.job.agreement import Gatherer, gather_values, require_agreement
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import WEIGHTS
 
@@ -142,7 +142,7 @@ class Gossip(OldMembers):
 
         Raises:
             ConfigError: if ranks name different rounds; with ``on_node_loss="continue"``, for a
-                round that is over.
+                round that is over, once nodes have been lost or have joined.
 
         Example:
             >>> def resume(optimizer, saved_round):  # on all ranks
@@ -151,7 +151,7 @@ class Gossip(OldMembers):
         with suppress(TypeError):  # A broadcast gives a tensor; the engine refuses all else.
             number = operator.index(number)
         model = self._resuming()
-        model.session.require_reachable(number)
+        model.session.require_reachable(number, model.engine.reductions)
         if not model.ended:
             advice = (
                 f"Give all ranks the number of rank 0: {name_of('hvd.broadcast_object')}(number)."
@@ -179,6 +179,8 @@ class Gossip(OldMembers):
             >>> def merge(optimizer):  # on all ranks, before an evaluation
             ...     optimizer.gossip.average_parameters()
         """
+        if not self._model.ended:
+            self._model.session.count_alike("average_parameters", run_all_pending)
         self._model.run(self._model.engine.average(WEIGHTS, exact=exact))
         self._model.session.notices.knows()
         self._model.session.notices.levels()
@@ -203,7 +205,11 @@ class Gossip(OldMembers):
             yield from mean_over_nodes(model.engine, memory)
             mean[WEIGHTS] = memory[WEIGHTS]
 
-        model.run(model.engine.together(measure))
-        square = squared_distance(model.engine, mean[WEIGHTS])
-        total = model.session.world.sum([square], "consensus_distance")[0]
-        return float((total / len(model.session.cluster.nodes)) ** 0.5)
+        def distance(ranks: Gatherer) -> float:
+            model.run(model.engine.together(measure))
+            square = squared_distance(model.engine, mean[WEIGHTS])
+            squares = gather_values(ranks, square, "consensus_distance")
+            return float((sum(squares) / len(model.session.cluster.nodes)) ** 0.5)
+
+        # The mean and the distances from it must be those of the same nodes.
+        return model.session.with_same_ranks(distance)

@@ -52,6 +52,8 @@ def reduced(model: Model) -> None:
     terminator.count(model.number)
     if terminator.searching:
         _search(model.session).mark(Event(model.number, is_step=False))
+    elif search := model.session.closers.pop(STOP, None):
+        search()  # Another node has left, and this one trains on.
 
 
 def stepped(model: Model, *, on_loop_thread: bool = True) -> None:
@@ -62,6 +64,12 @@ def stepped(model: Model, *, on_loop_thread: bool = True) -> None:
     if terminator.searching:
         terminator.announce_step(model.number)
         _search(model.session).mark(Event(model.number, is_step=True))
+
+
+def follow_stop(current: Session) -> None:
+    """On a rank in ``join``: the others have announced ``STOP``, so save and stop with them."""
+    current.operations.step(STOP)
+    current.terminator.leave()
 
 
 def _search(current: Session) -> _Search:

@@ -168,7 +168,7 @@ class Model:
             self.run(self.engine.discard())
         current, before = self.session, getattr(self, "engine", None)
         if before is not None:
-            current.before_rebuilding(before.close)
+            before.close()
         late = self.options.timing != "atc" and not current.stays_alone
         progress = ThreadProgress() if late and self.options.progress != "hooks" else None
         self._built = self._engine(layout, memory, progress)
@@ -222,6 +222,7 @@ class Model:
         if self.method.needs.shared and AUTO in self.method.options().values():
             tuner = MethodTuner(self.method, asked, self.session.notices.tells)
         how = {"timing": chosen.timing, "staleness": chosen.staleness, "tuner": tuner}
+        how["sharded"] = self.sharded
         return self._new_engine(
             make_context, memory, seed=chosen.seed, progress=progress, warn=self.warn, **how
         )

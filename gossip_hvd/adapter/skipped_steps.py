@@ -25,6 +25,7 @@ from typing import Any, ClassVar, Protocol
 
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.failures import output
+from gossip_hvd.failures.activity import COLLECTIVES
 from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.failures.waits import current_waits, facts_of, waiting
 from gossip_hvd.job.context import Session
@@ -32,9 +33,6 @@ from gossip_hvd.job.context import Session
 IN_COLLECTIVE, IN_OTHER_CALL = 1.0, 10.0
 """Seconds for which a program must be blocked: in a call that is known to be a collective, and in
 any other call, which may be just slow."""
-
-COLLECTIVES = ("torch.distributed.", "horovod.")
-"""Modules whose functions block only to wait for other ranks."""
 
 BACKWARD = "torch.autograd"
 """The module in which a program's thread stays during backward, which ends by itself."""
@@ -145,7 +143,7 @@ class SkippedSteps:
         models = (one._model() for one in self._watch.listeners if isinstance(one, SkippedSteps))
         module = frame.f_globals.get("__name__", "") if frame else ""
         busy = module.startswith(BACKWARD) or any(one and one.in_rounds for one in models)
-        if frame is None or busy or not self._allowed():
+        if frame is None or busy or self._session.terminator.undecided or not self._allowed():
             self._place = None
             return False
         waits = current_waits()  # This library's own operations poll, so their frames change.

@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
+import weakref
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -20,17 +21,17 @@ from gossip_hvd.advice import either
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.collectives.named import Handle
 from gossip_hvd.collectives.request import Response
+from gossip_hvd.elastic.followers import FollowingMembership
 from gossip_hvd.elastic.new_nodes import Connector
-from gossip_hvd.elastic.operations import LastingOperations
-from gossip_hvd.elastic.view import View
+from gossip_hvd.elastic.operations import LastingOperations, counterparts_at
+from gossip_hvd.elastic.service import Membership
+from gossip_hvd.elastic.view import Nodes, View
 from gossip_hvd.errors import ConfigError, NodeLostError, OperationError
 from gossip_hvd.failures.memberships import Change, write_change
 from gossip_hvd.failures.output import say
 from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.failures.waits import current_waits
 from gossip_hvd.job.met import emulate_link
-from gossip_hvd.methods import Method
-from gossip_hvd.methods.support import why_no_node_loss
 from gossip_hvd.rendezvous.arrival import arrive, machines_of
 from gossip_hvd.settings import setting, shared_settings
 from gossip_hvd.topology.nodes import Cluster
@@ -71,6 +72,8 @@ class LastingJob:
         post: sends the messages of ``operations``.
         states: sends the program's state to nodes that join.
         operations: the world-wide operations.
+        common_view: one that all ranks have seen at the same point of the program, after which no
+            node has joined; valid once the membership is closed.
         facts: versions and settings by name; those of a node that joins must be equal.
         sync_calls: how often the program has called ``state.sync()``.
         shuffles: how many wires for sample shuffles there were; a new node takes over the number.
@@ -83,17 +86,11 @@ class LastingJob:
         self.links, self.membership = connector.links, connector.membership
         self.post, self.states = SocketPost(self.links, OPERATIONS), SocketPost(self.links, STATES)
         self.operations = LastingOperations(self.post, self.membership, connector.has_sites)
-        self._has_model = False
-        self._wire: SocketWire | None = None
+        self.operations.machines = self.machines
+        self.common_view = self.membership.view
+        self._followers: list[tuple[weakref.ref[Membership], SocketWire]] = []
         self._closed = threading.Event()
         self._thread = start_thread("membership", self._run)
-
-    def new_wire(self, view: View) -> SocketWire:
-        """Make the wire for the rounds of a view, and close the wire of the previous view."""
-        if self._wire is not None:
-            self._wire.close()
-        self._wire = self.links.wire(ROUNDS + view.number)
-        return self._wire
 
     def machines(self, view: View) -> list[tuple[int, ...]]:
         """The ranks of each machine; two nodes on one host count as two machines."""
@@ -113,25 +110,18 @@ class LastingJob:
         self.shuffles += 1
         return self.links.wire(SHUFFLES + self.shuffles)
 
-    def add_model(self, method: Method, nan_policy: str) -> None:
-        """Refuse a second model, and methods that cannot continue if a node is lost.
+    def follow(self, channel: int, nodes: Nodes) -> Membership:
+        """Make a membership that follows the job's; it is polled for as long as it exists."""
+        follower = FollowingMembership(self.links, channel, self.membership, nodes)
+        self._followers.append((weakref.ref(follower), follower.wire))
+        return follower
 
-        Raises:
-            ConfigError: names what does not work with ``on_node_loss="continue"``.
-        """
-        if self._has_model:
-            raise ConfigError(
-                "on_node_loss='continue' works with one optimizer in a job, and this is the "
-                f"second.{without_fault_tolerance()}"
-            )
-        self._has_model = True
-        if nan_policy == "skip":
-            raise ConfigError(
-                "nan_policy='skip' does not work with on_node_loss='continue': after a loss the "
-                "nodes take an exact mean, which cannot leave values out. Use nan_policy='raise'."
-            )
-        if reason := why_no_node_loss(method, len(self.membership.others.nodes)):
-            raise ConfigError(f"on_node_loss='continue': {reason}{without_fault_tolerance()}")
+    def withdraw(self, reason: str) -> None:
+        """Return once the other nodes have agreed to continue without this one."""
+        self.membership.withdraw(reason)
+        while not self.membership.failure:  # At the latest when this rank counts as isolated.
+            time.sleep(IDLE_PAUSE)
+        self.links.flush(MEMBERSHIP)
 
     def stop(self) -> None:
         """Stop the thread once the others have all they need; call it at the end of the program."""
@@ -143,7 +133,9 @@ class LastingJob:
     @property
     def _busy(self) -> bool:
         """Whether this rank or others wait for messages."""
-        return self.operations.pending or self.membership.busy or self.links.busy
+        followers = (reference() for reference, _ in self._followers)
+        voting = self.membership.busy or any(one and one.busy for one in followers)
+        return self.operations.pending or voting or self.links.busy
 
     def _run(self) -> None:
         previous = self.membership.view
@@ -151,6 +143,7 @@ class LastingJob:
             self.membership.report_moved(self.links.moved(OPERATIONS) + self.links.moved(STATES))
             self.connector.poll()
             self.membership.poll()
+            self._poll_followers()
             self.operations.poll()
             self._end_waits()
             view = self.membership.view
@@ -158,10 +151,18 @@ class LastingJob:
                 _report(previous, view, self.connector.addresses)
             previous = view
 
+    def _poll_followers(self) -> None:
+        for entry in [*self._followers]:
+            if (follower := entry[0]()) is not None:
+                follower.poll()
+            else:  # The program has dropped its model.
+                self._followers.remove(entry)
+                entry[1].close()
+
     def _end_waits(self) -> None:
-        """A site that cannot go on must not wait in Horovod for a host that it has lost."""
+        """A rank that cannot go on must not wait, for example in Horovod for a lost host."""
         membership = self.membership
-        if membership.failure and self.connector.has_sites and not membership.joining:
+        if membership.failure and not membership.joining:
             for wait in current_waits():
                 wait.over = wait.over or NodeLostError(membership.failure)
 
@@ -186,7 +187,54 @@ def _report(previous: View, view: View, addresses: Mapping[int, Endpoint]) -> No
         write_change(Path(folder), min(view.ranks), change)
 
 
-class LastingWorld(World):
+class LastingPart(Part):
+    """Ranks whose collectives end alike on all survivors of a loss; by default all ranks."""
+
+    _lasting: LastingJob
+    _members = 0
+
+    def allgather(self, data: bytes, what: str) -> list[bytes]:
+        """See ``Part.allgather``."""
+        values = np.frombuffer(data, np.uint8)
+        (gathered,), response = _of_all_ranks(self._submit("allgather", what, values), what)
+        stops = np.cumsum([rows[0] for rows in response.rows]).tolist()
+        return [gathered[a:b].tobytes() for a, b in zip([0, *stops], stops, strict=False)]
+
+    def broadcast(self, data: Bytes, root: int, what: str) -> None:
+        """See ``Part.broadcast``."""
+        _of_all_ranks(self._submit("broadcast", what, data, outputs=[data], root=root), what)
+
+    def reduce(self, values: NDArray[Any], op: str, what: str) -> None:
+        """See ``Part.reduce``."""
+        flat, name = values.reshape(-1), {"PROD": "product"}.get(op, op.lower())
+        _of_all_ranks(self._submit("allreduce", what, flat, outputs=[flat], op=name), what)
+
+    def _submit(self, kind: str, what: str, values: NDArray[Any], **details: Any) -> Handle:
+        name, submit = self._next(what), self._lasting.operations.submit
+        return submit(kind, name, [values], [values.shape], members=self._members, **details)
+
+    def _next(self, what: str) -> str:
+        """The name of the next operation; a remark in parentheses may differ between ranks."""
+        return self._lasting.operations.next_name(f"world.{what.partition(' (')[0]}", self._members)
+
+
+class Counterparts(LastingPart):
+    """The ranks with this one's position in their machines; see ``Session.counterparts``."""
+
+    def __init__(self, lasting: LastingJob) -> None:
+        me, machines = lasting.links.rank, lasting.machines(lasting.operations.program_view)
+        self.rank, self.size = next(i for i, m in enumerate(machines) if me in m), len(machines)
+        self._index, self._lasting = machines[self.rank].index(me), lasting
+        self._members = counterparts_at(self._index)
+
+    def broadcast(self, data: Bytes, root: int, what: str) -> None:
+        """See ``Part.broadcast``; ``root`` counts the machines."""
+        view = self._lasting.operations.program_view
+        rank = self._lasting.machines(view)[root][self._index]
+        super().broadcast(data, view.order.index(rank), what)
+
+
+class LastingWorld(LastingPart, World):
     """All ranks that take part, with the interface of ``World``.
 
     Args:
@@ -219,31 +267,6 @@ class LastingWorld(World):
         cross = [some for some in machines if len(some) > self.local_rank]
         self.cross_rank, self.cross_size = cross.index(mine), len(cross)
 
-    def allgather(self, data: bytes, what: str) -> list[bytes]:
-        """See ``Part.allgather``."""
-        values = np.frombuffer(data, np.uint8)
-        handle = self._lasting.operations.submit(
-            "allgather", self._next(what), [values], [values.shape]
-        )
-        (gathered,), response = _of_all_ranks(handle, what)
-        stops = np.cumsum([rows[0] for rows in response.rows]).tolist()
-        return [gathered[a:b].tobytes() for a, b in zip([0, *stops], stops, strict=False)]
-
-    def broadcast(self, data: Bytes, root: int, what: str) -> None:
-        """See ``Part.broadcast``."""
-        name = self._next(what)
-        submit = self._lasting.operations.submit
-        handle = submit("broadcast", name, [data], [data.shape], [data], root=root)
-        _of_all_ranks(handle, what)
-
-    def reduce(self, values: NDArray[Any], op: str, what: str) -> None:
-        """See ``Part.reduce``."""
-        flat = values.reshape(-1)
-        name = {"PROD": "product"}.get(op, op.lower())
-        submit = self._lasting.operations.submit
-        handle = submit("allreduce", self._next(what), [flat], [flat.shape], [flat], op=name)
-        _of_all_ranks(handle, what)
-
     def sum(self, values: Sequence[float], what: str) -> NDArray[np.float64]:
         """See ``Part.sum``."""
         total = np.array(values, np.float64)
@@ -260,17 +283,19 @@ class LastingWorld(World):
             self._closing = True
             self._lasting.stop()
 
+    def part(self, comm: MPI.Intracomm, ranks: Sequence[int]) -> Part:
+        """See ``World.part``; its waits name ranks as the watchdog does, by their first numbers."""
+        order = self._lasting.operations.program_view.order
+        return Part(self._mpi, comm, [order[rank] for rank in ranks], self._lasting.links.rank)
+
     def wire(self, number: int | None = None) -> Any:
-        """Raises an error: wires belong to a view, see ``LastingJob.new_wire``."""
+        """Raises an error: wires belong to a view, see ``elastic/models.py``."""
         raise ConfigError("on_node_loss='continue' has no wires between all ranks.")
 
     def free(self) -> None:
         """Close the connections."""
         self._lasting.links.close()
         self._node.comm.Free()
-
-    def _next(self, what: str) -> str:
-        return self._lasting.operations.next_name(f"world.{what}")
 
 
 def _of_all_ranks(handle: Handle, what: str) -> tuple[list[Any], Response]:
@@ -320,12 +345,6 @@ def start_lasting(mpi: Any, comm: MPI.Intracomm, arguments: dict[str, Any]) -> L
     if arrival.job:
         connector.wait_until_connected()
     return LastingJob(connector)
-
-
-def without_fault_tolerance() -> str:
-    """Return the remedy for a refusal, if machines that meet by address have one."""
-    remedy = " Set GOSSIP_HVD_ON_NODE_LOSS=abort on all machines; then a lost one ends the job."
-    return remedy if setting("MEET") else ""
 
 
 def facts_of(mpi: Any) -> dict[str, object]:

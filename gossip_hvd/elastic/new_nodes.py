@@ -204,6 +204,8 @@ class Connector:
                 f"the nodes of the job have {self._ranks_per_node} ranks each, and this one has "
                 f"{size}. Start it with --ranks {self._ranks_per_node}."
             )
+        if (what := self.membership.closed_by) and self._is_settled(view):
+            refusal = f"no machine can join a job with {what}. Start all machines again."
         if refusal:
             report_refusal(refusal, self._reported)
             return {"refused": refusal}

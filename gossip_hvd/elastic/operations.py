@@ -39,6 +39,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from operator import attrgetter
 from struct import Struct
 
 import numpy as np
@@ -52,7 +53,8 @@ from gossip_hvd.collectives.request import REDUCTIONS, Request, Response, agreed
 from gossip_hvd.elastic.results import results_of, sum_of_site, values_of_joined
 from gossip_hvd.elastic.service import Membership
 from gossip_hvd.elastic.view import View
-from gossip_hvd.errors import ConfigError, NodeLostError, OperationError
+from gossip_hvd.errors import NodeLostError, OperationError
+from gossip_hvd.failures.sigterm import Terminator
 from gossip_hvd.transport.sockets.links import SocketPost
 
 HEADER = Struct("<4q")
@@ -69,6 +71,9 @@ RELAYED_FROM = 1 << 16
 REMEMBERED = 1024
 """A rank remembers this number of operations that it has delivered."""
 
+STOP = "terminator: "
+"""Begins the names of the terminator's counters."""
+
 Key = tuple[int, str]
 """The members of an operation, and its name."""
 
@@ -76,8 +81,16 @@ JOIN: Key = (0, "join")
 """The operation that is complete when all ranks are out of data."""
 
 
+def counterparts_at(index: int) -> int:
+    """The number of the process set of the ranks with this position in their machines.
+
+    It exists without being added, and unlike added ones it loses ranks as the job does.
+    """
+    return -1 - index
+
+
 class LastingOperations(NamedOperations):
-    """Named operations on which all remaining ranks agree; their only process set is 0.
+    """Named operations on which all remaining ranks agree.
 
     Args:
         post: sends messages to the other ranks.
@@ -90,6 +103,9 @@ class LastingOperations(NamedOperations):
         listeners: functions that are called with each new ``program_view``.
         numbers: by kind, how many operations without a name there were; equal on all ranks at the
             same point of the program.
+        terminator: its counters travel to a new node with those of the operations.
+        machines: returns the ranks of each machine of a view.
+        fix_nodes: called on all ranks when a process set is added, which needs all its ranks.
     """
 
     def __init__(self, post: SocketPost, membership: Membership, has_sites: bool = False) -> None:
@@ -98,6 +114,11 @@ class LastingOperations(NamedOperations):
         self.listeners: list[Callable[[View], None]] = []
         self._view = self.program_view = self._newest = membership.view
         self._keeps_ranks = False
+        self.terminator: Terminator | None = None
+        self.fix_nodes: Callable[[str], None] = lambda what: None
+        self.machines: Callable[[View], Sequence[tuple[int, ...]]] = attrgetter("nodes")
+        self._process_sets: dict[int, tuple[int, ...]] = {}
+        self._set_numbers = itertools.count(1)
         self._joining = JoinedRanks()  # only this rank joins there
         super().__init__(*self._numbering(), StepCounter())
         self._views = {self._view.number: self._view}
@@ -114,22 +135,46 @@ class LastingOperations(NamedOperations):
     def _numbering(self) -> tuple[int, dict[int, tuple[int, ...]]]:
         """This rank and the process sets, if the remaining ranks are counted from 0."""
         order = self.program_view.order
-        return order.index(self._me), {0: tuple(range(len(order)))}
+        return order.index(self._me), {0: tuple(range(len(order))), **self._process_sets}
 
     @property
     def pending(self) -> bool:
         """Whether this rank waits for an operation."""
         return bool(self._pending)
 
+    def has_pending(self, name: str) -> bool:
+        """Whether this rank has submitted an operation of this name, and has no result yet."""
+        with self._state_lock:
+            return any(key[1] == name for key in self._pending)
+
+    def missing_from(self, request: Request) -> list[int]:
+        """The ranks whose requests a pending operation lacks, except those that are out of data."""
+        with self._state_lock:
+            key = request.members, request.name
+            if key not in self._pending or key == JOIN:
+                return []
+            return sorted(self._contributions.missing(key, self._ranks_of(key, self._view)))
+
+    def _ranks_of(self, key: Key, view: View) -> tuple[int, ...]:
+        """The ranks of a view that an operation's process set has, in order."""
+        if not key[0]:
+            return view.order
+        if key[0] < 0:
+            return tuple(ranks[-1 - key[0]] for ranks in self.machines(view))
+        order = self.program_view.order  # It no longer changes.
+        return tuple(order[rank] for rank in self._process_sets.get(key[0], ()))
+
     def _submit(
         self, request: Request, inputs: Sequence[Array], outputs: list[Array], awaited: bool
     ) -> Handle:
         kind, name = request.kind, request.name
-        if kind in ("add_process_set", "remove_process_set"):
-            raise ConfigError(
-                "on_node_loss='continue' does not support process sets other than all ranks."
-            )
         with self._state_lock:
+            if self._membership.failure:
+                raise NodeLostError(self._membership.failure)
+            if request.members > 0 and request.members not in self.sets:
+                raise OperationError(
+                    f"process set {request.members} does not exist or has been removed."
+                )
             self._enter_newest_view()  # The program may already see it.
             ranks = self.program_view.order
             if kind == "broadcast":
@@ -152,25 +197,36 @@ class LastingOperations(NamedOperations):
             only_receives = kind == "broadcast" and request.root != self._me
             values = b"" if only_receives else b"".join(array.tobytes() for array in inputs)
             text = encode([packed(request, inputs, self._me)])
-            pending.relayed = kind in ("broadcast", "allgather") and len(values) >= RELAYED_FROM
-            self._send_request(pending.serial, text, values, stay=self._by_sites(request))
+            if request.members:
+                header = HEADER.pack(REQUEST, pending.serial, 0, len(text))
+                self._send(self._ranks_of(key, self._view), header + text + values)
+            else:
+                pending.relayed = kind in ("broadcast", "allgather") and len(values) >= RELAYED_FROM
+                self._send_request(pending.serial, text, values, stay=self._by_sites(request))
             self._add(self._me, key, Contribution(pending.serial, request, values))
             self._continue(key)
         return handle
 
     def next_name(self, kind: str, members: int = 0) -> str:
         """See ``NamedOperations.next_name``."""
+        kind = f"{kind}.set{members}" if members else kind  # Other ranks do not count these.
         self.numbers[kind] += 1
         return f"{kind}.noname.{self.numbers['join']}.{self.numbers[kind]}"
 
     @property
     def counters(self) -> dict[str, int]:
         """How many operations and steps there were, for a node that joins."""
-        return {**self.numbers, "steps": self._steps.count}
+        stops = self.terminator.counters if self.terminator else {}
+        counters = {**self.numbers, "steps": self._steps.count}
+        return counters | {f"{STOP}{name}": count for name, count in stops.items()}
 
     def take_over(self, counters: Mapping[str, int]) -> None:
         """On a node that joins: continue with the counters of the others."""
         self.numbers = defaultdict(int, counters)
+        names = [name for name in counters if name.startswith(STOP)]
+        stops = {name.removeprefix(STOP): self.numbers.pop(name) for name in names}
+        if self.terminator:
+            self.terminator.take_over(stops)
         self._steps.count, self._steps.phase = self.numbers.pop("steps"), self.numbers["join"]
         self._joining.phase = self._steps.phase
 
@@ -309,7 +365,8 @@ class LastingOperations(NamedOperations):
         pending, view = self._pending.get(key), self._view
         if pending is None or self._entering:
             return
-        members, ready = self._contributions.members(key, view.ranks), pending.ready[view.number]
+        members = self._contributions.members(key, self._ranks_of(key, view))
+        ready = pending.ready[view.number]
         by_sites = self._by_sites(pending.handle.request)
         if by_sites:
             self._send_sum(key, pending)
@@ -324,7 +381,8 @@ class LastingOperations(NamedOperations):
             self._deliver(key, view)
 
     def _by_sites(self, request: Request) -> bool:
-        return self._has_sites and request.kind in REDUCTIONS and not is_small(request)
+        reduces = request.kind in REDUCTIONS and not request.members
+        return self._has_sites and reduces and not is_small(request)
 
     def _send_sum(self, key: Key, pending: Submitted) -> None:
         """The lowest rank of a site that takes part sums, once it has the values of the site."""
@@ -355,7 +413,8 @@ class LastingOperations(NamedOperations):
             # If all ranks have joined, they also have all values of earlier operations.
             for earlier in [one for one in self._pending if one != JOIN]:
                 self._deliver(earlier, view)
-        pending, taken = self._pending.pop(key), self._contributions.take(key, view.ranks)
+        ranks = self._ranks_of(key, view)
+        pending, taken = self._pending.pop(key), self._contributions.take(key, ranks)
         self._delivered.append((view.number, {r: one.serial for r, one in taken.items()}))
         self.show(view)
         found = (self._contributions.sums.pop((r, one.serial), None) for r, one in taken.items())
@@ -364,7 +423,11 @@ class LastingOperations(NamedOperations):
             self._all_have_joined(pending.handle, taken)
             return
         # All ranks judge the same requests, so all fail or none does.
-        requests, ranks = {rank: one.request for rank, one in taken.items()}, view.order
+        requests = {rank: one.request for rank, one in taken.items()}
+        if pending.handle.request.kind in ("add_process_set", "remove_process_set"):
+            renumbered = {ranks.index(rank): request for rank, request in requests.items()}
+            self._change_process_sets(pending.handle, agreed(renumbered, range(len(ranks))))
+            return
         response = agreed(requests, ranks)
         roots = {request.root for request in requests.values()} - view.ranks
         if pending.handle.request.kind == "broadcast" and roots:
@@ -380,6 +443,27 @@ class LastingOperations(NamedOperations):
         for target, result in zip(pending.outputs, results, strict=False):
             target[...] = result
         pending.handle.finish(response, pending.outputs or results)
+
+    def _change_process_sets(self, handle: Handle, response: Response) -> None:
+        request = response.request
+        adds = request.kind == "add_process_set"
+        if error := response.error or self._why_no_change(request):
+            handle.fail(OperationError(error))
+            return
+        if adds:
+            self.fix_nodes("process sets")
+            self._process_sets[number := next(self._set_numbers)] = request.ranks
+        else:
+            del self._process_sets[number := request.process_set]
+        self.rank, self.sets = self._numbering()
+        handle.finish(response, [np.array([number])])
+
+    def _why_no_change(self, request: Request) -> str:
+        if request.kind == "add_process_set" and request.ranks in self.sets.values():
+            return f"Attempted to add a duplicate process set: {list(request.ranks)}"
+        if request.kind == "remove_process_set" and request.process_set not in self._process_sets:
+            return f"There is no process set {request.process_set}."
+        return ""
 
     # Ranks that are out of data ----------------------------------------------------------------
 
@@ -413,7 +497,8 @@ class LastingOperations(NamedOperations):
         """All ranks are out of data: begin anew."""
         self._contributions.drop_older(taken)
         halt = self._membership.halt
-        halt.commits, halt.paused = max(one.commits for one in taken.values()), False
+        halt.commits = max(one.commits for one in taken.values())
+        halt.paused = bool(self._membership.closed_by)
         self.numbers = defaultdict(int, join=self.numbers["join"] + 1)
         error = self._joining.finish()
         self._steps.restart()
@@ -554,6 +639,10 @@ class Contributions:
         if missing and (key == JOIN or missing - self.joined.keys()):
             return frozenset()
         return members
+
+    def missing(self, key: Key, ranks: Collection[int]) -> set[int]:
+        """Those of these ranks that have not contributed to an operation, and still have data."""
+        return {rank for rank in ranks if not self._takes_part(key, rank)} - self.joined.keys()
 
     def first(self, key: Key, rank: int) -> Contribution:
         """The oldest contribution of a rank to an operation."""

@@ -122,6 +122,7 @@ class Membership:
         room: as given.
         halt: the commit at which this rank waits for new nodes.
         failure: why this rank cannot continue; empty if it can.
+        closed_by: the feature because of which no node can join; empty if nodes can.
     """
 
     def __init__(
@@ -142,6 +143,8 @@ class Membership:
         self.halt = Halt()
         self.clock, self._pace = clock, pace
         self.leaving, self.failure = False, ""
+        self.closed_by = self._withdrawn = self._fixed_by = ""
+        self._needed: frozenset[int] = frozenset()
         self._left: set[int] = set()  # ranks whose programs have reached their end
         self._not_awaited: frozenset[int] = frozenset()
         self._voter = Voter(link.rank, view)
@@ -236,6 +239,42 @@ class Membership:
         since = max(since, self._moved_at)
         if self.clock() - since > self._pace.patience and not self.leaving:
             self._not_awaited = frozenset(self._left)
+
+    def withdraw(self, reason: str) -> None:
+        """Let the others continue without this rank's node; ``failure`` becomes the reason.
+
+        This rank votes until they have decided, so they need no confirmation of its end.
+        """
+        with self.lock:
+            self.leaving, self._withdrawn = True, self._withdrawn or reason
+            own = (node for node in self.view.nodes if self._link.rank in node)
+            self._not_awaited = self._not_awaited.union(*own)
+
+    def close(self, what: str) -> None:
+        """Let no node join from now on, because of this feature of the program."""
+        self.closed_by, self.halt.paused = self.closed_by or what, True
+
+    def fix(self, ranks: frozenset[int], what: str) -> None:
+        """Fail as soon as one of these ranks is lost, since this feature needs them all."""
+        self.close(what)
+        self._fixed_by, self._needed = what, ranks
+        if failure := self._lacks_needed_ranks():
+            self.failure = self.failure or failure
+
+    @property
+    def fixed(self) -> bool:
+        """Whether the loss of any rank ends the job."""
+        return bool(self._needed)
+
+    def _lacks_needed_ranks(self) -> str:
+        lost = sorted(self._needed - self.view.ranks)
+        if not lost:
+            return ""
+        return (
+            f"rank {self._link.rank}: ranks {lost} are lost or have left, and with "
+            f"{self._fixed_by} the job cannot continue without them. Start all machines again, "
+            "from the last checkpoint."
+        )
 
     def add_rank(self, rank: int, node: tuple[int, ...] = ()) -> None:
         """Exchange messages with one more rank.
@@ -339,7 +378,7 @@ class Membership:
                     "start all nodes again."
                 )
         elif self._voter.excluded:
-            return (
+            return self._withdrawn or (
                 f"rank {me}: the other nodes have lost contact with a rank of this node, and "
                 f"continue without this node. {self._cause_and_remedy(now)}"
             )
@@ -350,7 +389,7 @@ class Membership:
                 f"rank {me} reaches too few of the {len(self.view.ranks)} ranks of the job to "
                 f"continue. The others may continue without it. {self._cause_and_remedy(now)}"
             )
-        return ""
+        return self._lacks_needed_ranks()
 
     def _cause_and_remedy(self, now: float) -> str:
         """Why the others may have lost this node, and how it can return."""

@@ -3,31 +3,34 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
-from dataclasses import dataclass, field
-from typing import Any, NoReturn
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from typing import Any
+from weakref import WeakValueDictionary
 
-from gossip_hvd.buffer.memory import Bytes, Memory
+from gossip_hvd.advice import name_of
+from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.elastic.commits import Joining
 from gossip_hvd.elastic.detection import advise_sites
-from gossip_hvd.elastic.engine import ElasticNodes
 from gossip_hvd.elastic.job import (
     SHUFFLES,
+    Counterparts,
     LastingJob,
     LastingWorld,
     facts_of,
     start_lasting,
-    without_fault_tolerance,
 )
-from gossip_hvd.elastic.kept_state import KeepingNodes
+from gossip_hvd.elastic.models import ModelEngines
+from gossip_hvd.elastic.out_of_steps import OutOfSteps
 from gossip_hvd.elastic.shuffle import LastingShuffle
-from gossip_hvd.elastic.view import View
+from gossip_hvd.elastic.view import Nodes, View
 from gossip_hvd.engine.engine import Engine
-from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.state import Saved
-from gossip_hvd.errors import ConfigError, NodeLostError
+from gossip_hvd.errors import ConfigError, NodeLostError, OperationError
+from gossip_hvd.failures import output
 from gossip_hvd.failures.sigterm import Terminator
+from gossip_hvd.failures.waits import Facts
 from gossip_hvd.failures.watch import Watch
 from gossip_hvd.job.agreement import (
     BENEATH,
@@ -37,20 +40,21 @@ from gossip_hvd.job.agreement import (
     require_agreement,
     versions,
 )
-from gossip_hvd.job.context import Commits, MakeContext, ProgramState, Session, T
+from gossip_hvd.job.context import Commits, ProgramState, Session, T
 from gossip_hvd.job.notices import Notices
 from gossip_hvd.job.reports import Reports
 from gossip_hvd.job.shuffle import RingShuffle
 from gossip_hvd.job.sites import described
 from gossip_hvd.methods import Method
+from gossip_hvd.methods.support import why_no_node_loss
 from gossip_hvd.observe.observation import Observation, Wanted
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.topology.sites import AUTO
 from gossip_hvd.transport.sockets.links import SocketPost
-from gossip_hvd.transport.world import World
+from gossip_hvd.transport.world import Part, World
 
-REPORTS, SHARD_VOTES = SHUFFLES - 1, SHUFFLES - 4
-"""The channels of ``Session.reports`` and of the votes inside a node; ``new_nodes.py`` and
+REPORTS, WATCH = SHUFFLES - 1, SHUFFLES - 4
+"""The channels of ``Session.reports`` and of the watchdog; ``new_nodes.py`` and
 ``rendezvous/connectivity.py`` have the two between them."""
 
 
@@ -60,12 +64,16 @@ class LastingSession(Session):
 
     Attributes:
         job: this rank's connections and membership.
-        nodes: the membership of the job's only model, once it has one.
+        models: by their numbers, what makes the engines of the models that still exist.
+        model_count: how many models the job has had.
+        out_of_steps: the watchdog's listener of this name.
     """
 
     world: LastingWorld = field(kw_only=False)
     job: LastingJob
-    nodes: ElasticNodes | None = None
+    models: WeakValueDictionary[int, ModelEngines] = field(default_factory=WeakValueDictionary)
+    model_count: int = 0
+    out_of_steps: OutOfSteps | None = None
 
     @property
     def most_nodes(self) -> float:
@@ -124,39 +132,42 @@ class LastingSession(Session):
         return summed or self.job.connector.has_sites
 
     def add_model(self, method: Method, nan_policy: str) -> Callable[..., Engine]:
-        """Its engine takes a new context in every view."""
-        job = self.job
-        job.add_model(method, nan_policy)
-        post = SocketPost(job.links, REPORTS)
-        self.reports = Reports(post, post.rank, lambda: job.operations.program_view.order)
+        """Its engine takes a new context in every view, unless the model needs all nodes."""
+        job, number = self.job, self.model_count
+        self.model_count += 1
+        if nan_policy == "skip":  # The exact mean after a loss cannot leave values out.
+            self.keep_nodes("nan_policy='skip'")
+        elif why_no_node_loss(method, len(job.membership.others.nodes)):
+            self.keep_nodes(f"method {method.name!r}, which needs this number of nodes")
+        elif number:
+            self.refuse_new_nodes("several optimizers")
+        if self.reports is None:
+            post = SocketPost(job.links, REPORTS)
+            self.reports = Reports(post, post.rank, lambda: job.operations.program_view.order)
+        self.models[number] = engines = ModelEngines(job, method, number)
+        return engines
 
-        def make(make_context: MakeContext, memory: Memory, **options: Any) -> Engine:
-            def take(view: View, memory: Memory) -> RankContext:
-                job.operations.show(view)
-                return make_context(job.cluster(view), job.links.rank, job.new_wire(view), memory)
-
-            kind = KeepingNodes if method.surviving else ElasticNodes
-            self.nodes = nodes = kind(job.membership, take, job.links.wire(SHARD_VOTES))
-            return Engine(nodes.first_context(memory), method, membership=nodes, **options)
-
-        return make
+    def reductions(self) -> dict[int, int]:
+        """By the number of each model, its gradient reductions so far."""
+        return {number: model.reductions for number, model in [*self.models.items()]}
 
     def resume(self, restore: Callable[[], None]) -> None:
         """A loop also begins again when a node has joined; then the job is ahead of its files."""
-        if not (self.nodes and self.nodes.reductions):
+        newest = self.reductions().get(self.model_count - 1)
+        if not newest:
             restore()
 
-    def require_reachable(self, number: int) -> None:
-        """No round that has begun, since the ranks agree on a view by the number of a round."""
-        if self.nodes and (earliest := self.nodes.reductions) and number < earliest:
+    def require_reachable(self, number: int, reductions: int) -> None:
+        """The ranks agree on a view by the number of a round, so that number must not fall."""
+        if number >= reductions:
+            return
+        self._agree_on_view(what := "a return to an earlier round")
+        if self.job.operations.program_view.number:
             raise ConfigError(
-                f"this job is at round {earliest}, and with on_node_loss='continue' it "
-                f"cannot go back to round {number}: restore a checkpoint before the first step."
+                f"this job is at round {reductions}, and since nodes have been lost or have joined "
+                f"it cannot go back to round {number}: restore a checkpoint before the first step."
             )
-
-    def before_rebuilding(self, finish: Callable[[], None]) -> None:
-        """Refused: the membership counts the rounds of one engine."""
-        _refuse("a change of the parameters that are trained")
+        self.fix_nodes(what)
 
     def shuffle(self, shard: Sequence[Bytes], batch: int, seed: int) -> RingShuffle:
         """A ring that is closed anew in every epoch."""
@@ -165,10 +176,6 @@ class LastingSession(Session):
     def require_equal(self, facts: Mapping[str, object]) -> None:
         """Compare them now, and on nodes that join later."""
         _require_equal(self.world, self.job, facts)
-
-    def on_terminate(self, callback: Callable[[], None]) -> None:
-        """Refused: the agreement rests on rank 0, which may be lost."""
-        _refuse("on_terminate")
 
     def before_saving(self, drain: Callable[[], None]) -> None:
         """Merge the exchange: no node can rely on another one to send its part again."""
@@ -181,8 +188,11 @@ class LastingSession(Session):
         return mean()
 
     def agreed_state(self, state: Mapping[str, Any], engine: Engine) -> Saved:
-        """Refused, see ``before_saving``."""
-        _refuse("gossip.load_state_dict")
+        """A state belongs to certain nodes, which must all send their parts of it again."""
+        self.keep_nodes(f"gossip.load_state_dict (unlike {name_of('hvd.restore')})")
+        saved = super().agreed_state(state, engine)
+        self.require_reachable(saved.round, engine.reductions)
+        return saved
 
     def commits(self, state: ProgramState, known: Commits) -> Commits:
         """Nodes join there."""
@@ -191,8 +201,58 @@ class LastingSession(Session):
         return Joining(self.job, state, self._observe_new_nodes)
 
     def keep_nodes(self, what: str) -> None:
-        """Refused."""
-        _refuse(what)
+        """Say once that a loss will end the job."""
+        if not self.job.membership.fixed:
+            self._agree_on_view(what)
+            self.fix_nodes(what)
+
+    def fix_nodes(self, what: str) -> None:
+        """As ``keep_nodes``, right after an operation of all ranks."""
+        if not self.job.membership.fixed:
+            self.job.common_view = view = self.job.operations.program_view
+            self.job.membership.fix(view.ranks, what)
+            self._warn_on_each_machine(
+                f"with {what}, this job needs all its nodes, and no other can join. It trains on, "
+                "but the loss of a node will end it: save checkpoints as you train."
+            )
+
+    def refuse_new_nodes(self, what: str) -> None:
+        """Say so once; the job still survives a loss."""
+        membership = self.job.membership
+        if membership.fixed:
+            return
+        self._agree_on_view(what)
+        self.job.common_view = self.job.operations.program_view
+        if not membership.closed_by:
+            membership.close(what)
+            self._warn_on_each_machine(
+                f"with {what}, this job continues if a node is lost, but no node can join it. To "
+                "bring one back, start all again from a checkpoint."
+            )
+
+    def _agree_on_view(self, what: str) -> None:
+        if self.job.membership.joining:
+            raise ConfigError(
+                f"no node can join a running job with {what}. Start all nodes again, from the "
+                "last checkpoint."
+            )
+        self.world.barrier(what)
+
+    def _warn_on_each_machine(self, text: str) -> None:
+        """Machines that meet by address have a terminal each; ``launch`` has one for all."""
+        if self.world.rank == (self.node_ranks[0] if self.own_job else 0):
+            output.warn(text)
+
+    @contextmanager
+    def counterparts(self) -> Iterator[Part]:
+        """Their collectives survive a loss."""
+        yield Counterparts(self.job)
+
+    def waits_for(self, ranks: Iterable[int], what: str, **more: Any) -> Facts:
+        """The watchdog knows ranks by their first numbers, not as the program counts them now."""
+        facts = super().waits_for(ranks, what, **more)
+        order = self.job.operations.program_view.order
+        return replace(facts, peers=tuple(order[rank] for rank in facts.peers if rank < len(order)))
 
     def count_alike(self, what: str, run_pending: Callable[[], None]) -> None:
         """Ranks notice a loss at different steps, but not after a common operation."""
@@ -217,6 +277,16 @@ class LastingSession(Session):
             with suppress(RanksChangedError):
                 return action(SameRanks(self.world, self.job))
 
+    def from_rank_0(self, broadcast: Callable[[], T]) -> T:
+        """Call it again if it has failed since rank 0 is lost."""
+        while True:
+            root = self.job.operations.program_view.order[0]
+            try:
+                return broadcast()
+            except OperationError:
+                if root in self.job.operations.program_view.ranks:
+                    raise
+
     def observe(self, wanted: Wanted) -> Observation:
         """Observe without a wire between all ranks."""
         self.end_observation()
@@ -240,11 +310,38 @@ class LastingSession(Session):
 
     def meet_at_the_end(self) -> None:
         """If the others train on, this program has ended early."""
-        self.job.membership.leaving = True
+        membership = self.job.membership
+        has_left, membership.leaving = bool(membership.failure), True
+        steps = max(self.reductions().values(), default=0)
         try:
             super().meet_at_the_end()
         except NodeLostError:
+            if not has_left and self.world.rank == self.node_ranks[0]:
+                output.warn(
+                    f"the program has ended here after {steps} steps, without the other nodes: "
+                    f"{membership.failure}"
+                )
+            self.terminator.close()
             self.job.stop()
+
+    def watch_over_nodes(self) -> None:
+        """Connect the watchdog, and with it the agreement on a stop, to the ranks of each view."""
+        job, membership = self.job, self.job.membership
+
+        def nodes() -> Nodes:
+            view = membership.view
+            return () if membership.joining else (view.order,) if membership.fixed else view.nodes
+
+        def withdraw() -> None:
+            self.siblings.barrier("leaving the job")  # Some may still be saving.
+            job.withdraw(f"rank {job.links.rank} has left the job after SIGTERM.")
+
+        self.terminator.nodes, self.terminator.withdraw = nodes, withdraw
+        job.operations.terminator = self.terminator
+        self.out_of_steps = OutOfSteps(job, self.watch, self.reductions)
+        self.watch.add_listener(self.out_of_steps)
+        self.watch.outlive_others(job.links.rank, lambda: membership.view.order)
+        self.watch.connect(SocketPost(job.links, WATCH), self.terminator)
 
     def enter(self, view: View) -> None:
         """Count the ranks and nodes of this view from 0, also in this rank's record."""
@@ -280,20 +377,16 @@ def lasting_session(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]
         job.operations,
         job.post,
         Notices(world.rank, len(cluster.nodes)),
-        Terminator(world.rank, world.size, watch.mailbox),
+        Terminator(job.links.rank, world.size, watch.mailbox),
         job=job,
     )
     if len(cluster.flat.nodes) > len(cluster.nodes) and not session.joins_sites:
         session.notices.tells(f"{described(cluster)}.")
     session.enter(view)
     job.operations.listeners.append(session.enter)
+    job.operations.fix_nodes = session.fix_nodes
+    session.watch_over_nodes()
     return session
-
-
-def _refuse(what: str) -> NoReturn:
-    raise ConfigError(
-        f"{what} does not work with on_node_loss='continue'.{without_fault_tolerance()}"
-    )
 
 
 def _require_equal(world: World, job: LastingJob, facts: Mapping[str, object]) -> None:

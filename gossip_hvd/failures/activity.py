@@ -18,6 +18,9 @@ from gossip_hvd.failures.waits import Calls, current_waits, facts_of
 DEBUGGERS = ("bdb.py", "pdb.py", "pydevd.py", "pydevd_frame.py")
 """Files of Python's own debugger, and of the debugger that editors use."""
 
+COLLECTIVES = ("torch.distributed.", "horovod.")
+"""Modules whose functions block only to wait for other ranks."""
+
 _OURS = str(Path(__file__).parent.parent)  # the whole package
 _FOREIGN = tuple({_OURS, *(sysconfig.get_paths()[name] for name in ("stdlib", "purelib"))})
 
@@ -51,6 +54,12 @@ class Activity:
             return "paused"
         return "waiting" if current_waits() else "computing"
 
+    def is_busy(self) -> bool:
+        """Whether the program works by itself: it waits neither here nor in another library."""
+        innermost = next(_frames(), None)
+        module = innermost.f_globals.get("__name__", "") if innermost else ""
+        return self.state() == "computing" and not module.startswith(COLLECTIVES)
+
     def begun(self) -> dict[str, int]:
         """By key, the last exchange or call that this rank has begun."""
         flights = {record.key: record.flights for record in self.recorders}
@@ -68,6 +77,7 @@ class Activity:
             "host": self.host,
             "state": self.state(),
             "holder": self.rank if in_debugger() else holder,
+            "busy": self.is_busy(),
             "where": user_line(),
             "text": facts.text if facts else "",
             "key": facts.key if facts else "",

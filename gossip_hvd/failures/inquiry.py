@@ -109,6 +109,17 @@ class Inquiry:
         self.ask(holders, now)
         return next((rank for rank in holders if self.paused(rank, now)), NOBODY)
 
+    def busy_among(self, ranks: Sequence[int], now: float) -> int:
+        """One of these ranks that says it is busy with work of its own, or ``NOBODY``."""
+        self.ask(ranks, now)
+        return next((rank for rank in ranks if self._said(rank, now).get("busy") is True), NOBODY)
+
+    def all_blocked(self, ranks: Sequence[int], now: float) -> bool:
+        """Whether all these ranks answer, and each waits for others, in whichever library."""
+        if self.busy_among(ranks, now) != NOBODY:
+            return False
+        return all(self._said(rank, now).get("state") not in (None, "paused") for rank in ranks)
+
     def holder(self, rank: int, now: float) -> int:
         """The rank, perhaps itself, that this rank says a debugger holds, or ``NOBODY``."""
         found = self._said(rank, now).get("holder")
@@ -172,6 +183,8 @@ class Inquiry:
                 return f"{name} is held by a debugger."
             case "waiting":
                 return f"{name} waits too: {said.get('text')}."
+            case "computing" if said.get("busy") is False:
+                return f"{name} waits in a collective of another library, at {said.get('where')}."
             case "computing":
                 return f"{name} waits for nobody: it is at {said.get('where')}."
         peer = self._peers.get(rank, _Peer())
@@ -181,7 +194,8 @@ class Inquiry:
 
     def _is_telling(self, rank: int, now: float) -> bool:
         """Whether a clock, or the job's end, depends on this rank's next answer."""
-        return self.holder(rank, now) >= 0 or self._said(rank, now).get("state") == "left"
+        said = self._said(rank, now)
+        return self.holder(rank, now) >= 0 or said.get("state") == "left" or bool(said.get("busy"))
 
     def _said(self, rank: int, now: float) -> dict[str, Any]:
         peer = self._peers.get(rank)

@@ -1,9 +1,8 @@
-"""On SIGTERM, as batch systems send it: all ranks stop after the same iteration, save, and exit.
+"""On SIGTERM or on request: all ranks save after the same iteration, and stop or train on.
 
-All ranks count their gradient reductions. A rank that receives SIGTERM tells rank 0, which asks
-every rank for the number of its present one. The largest of these numbers belongs to the job's last
-iteration; until a rank knows it, the rank does not go beyond the number that it has named. So no
-rank waits for one that has stopped. These messages travel with the watchdog's, twice a second.
+All ranks count their gradient reductions, and agree on the one that belongs to the last iteration
+(``stop_agreement.py``). After it all ranks call the functions of ``on_terminate``, so these may
+save together. Then all exit; in a fault-tolerant job only the nodes that have received SIGTERM do.
 
 The program may say where an iteration ends; otherwise ``adapter.iterations`` finds out.
 """
@@ -12,14 +11,15 @@ from __future__ import annotations
 
 import signal
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple, NoReturn
 
 from gossip_hvd.advice import name_of
 from gossip_hvd.failures import output
 from gossip_hvd.failures.messages import Mailbox
 from gossip_hvd.failures.signals import give_back, take
+from gossip_hvd.failures.stop_agreement import Nodes, Outcome, StopAgreement, Wish
 from gossip_hvd.failures.waits import Facts, waiting
 
 LOOK = 0.1
@@ -30,6 +30,22 @@ NO_LOOP = 16
 
 EXIT = 128 + signal.SIGTERM
 """Exit code of a rank that has ended on SIGTERM."""
+
+
+class Decision(NamedTuple):
+    """What follows the step that has just ended; all ranks get one after the same step.
+
+    Attributes:
+        reason: who has asked for it, and why.
+        save: whether all ranks save a checkpoint now, also those that train on.
+        stop: whether all ranks end their training loops.
+        leave: whether this node exits after the checkpoint. Only this differs between nodes.
+    """
+
+    reason: str
+    save: bool
+    stop: bool
+    leave: bool
 
 
 class Terminator:
@@ -48,6 +64,9 @@ class Terminator:
         has_loop: whether the steps are known to be made in a Python loop.
         thread: the one that runs the training loop.
         callbacks: run after the last step, in order.
+        nodes: returns the groups of ranks that can leave while the others train on; by default
+            all ranks are one. It returns none while this rank is not part of the job.
+        withdraw: takes this node out of a job that trains on; all its ranks call it.
     """
 
     KINDS = ("terminate", "report", "within", "until", "stepped")
@@ -56,15 +75,16 @@ class Terminator:
         self.step = self._step_at_mark = 0
         self.latest: dict[int, int] = {}
         self.steps_heard: dict[int, int] = {}
-        self.explicit = self.has_loop = self._leaving = False
+        self.explicit = self.has_loop = self._in_callbacks = self._others_train_on = False
         self.thread = threading.main_thread().ident or 0
         self.callbacks: list[Callable[[], None]] = []
-        self._rank, self._size, self._mailbox = rank, size, mailbox
-        self._signal_came = self._reported = False
-        self._steps: dict[int, int] = {}  # on rank 0: the present step of every rank
-        self._bound: int | None = None  # this rank's step when it was asked: it goes no further
-        self._last: int | None = None  # the last step of the job
-        self._moving = threading.Lock()
+        self.nodes: Callable[[], Nodes] = lambda: (range(size),)
+        self.withdraw: Callable[[], None] = lambda: None
+        self._rank, self._mailbox = rank, mailbox
+        self._wishes: list[Wish] = []
+        self._agreement = StopAgreement(0)
+        self._agreements = {0: self._agreement}
+        self._lock = threading.RLock()
 
     def listen(self, callback: Callable[[], None]) -> None:
         """Handle SIGTERM; ``callback`` runs after the last step. In the main thread."""
@@ -86,6 +106,16 @@ class Terminator:
             self.callbacks.clear()
             give_back(signal.SIGTERM, self._signalled)
 
+    def request(self, wish: Wish) -> None:
+        """Ask for an agreement; takes no lock, so any thread or signal handler may call it."""
+        if wish not in self._wishes:
+            self._wishes.append(wish)
+
+    def _signalled(self, number: int, frame: FrameType | None) -> None:
+        self.request(Wish(f"rank {self._rank} has received SIGTERM", save=True, leave=True))
+
+    # The training loop -------------------------------------------------------------------------
+
     @property
     def follows_steps(self) -> bool:
         """Whether a SIGTERM could only be acted on if the steps are counted."""
@@ -94,110 +124,217 @@ class Terminator:
     @property
     def searching(self) -> bool:
         """Whether the job stops at the next end of an iteration, which has to be found."""
-        return self._due and not self.explicit
+        return self._is_due() and not self.explicit
 
     @property
-    def _due(self) -> bool:
-        return self._last is not None and self.step >= self._last and not self._leaving
+    def undecided(self) -> bool:
+        """Whether this rank may be held up in its step until the ranks have agreed."""
+        return self._agreement.undecided
+
+    def _is_due(self, since: int = 0) -> bool:
+        outcome = self._agreement.outcome
+        return outcome is not None and self.step >= outcome.step + since and not self._in_callbacks
 
     def count(self, model: int | None = None) -> None:
-        """Count a reduction of this model; after SIGTERM, wait until the last one is known."""
-        with self._moving:
+        """Count a reduction of this model; after a request, wait until the last one is known."""
+        agreement = self._agreement
+        with self._lock:
+            if self._wishes:
+                self._bind(agreement)
             self.step += 1
-            bound = self._bound
-        if model is not None and self.callbacks:
+        if model is not None:
             self.latest[model] = self.step
-        if bound is None or self._last is not None:
+        if not agreement.undecided:
             return
         text = f"rank {self._rank} waits for all ranks to say which step they are in"
         with waiting(Facts(text)) as wait:
-            while self._last is None:
+            while agreement.undecided:
                 wait.check()
                 threading.Event().wait(LOOK)
 
     def announce_step(self, model: int) -> None:
-        """Tell all ranks, through rank 0, that this one has stepped with the latest gradients."""
-        self._send([0], "stepped", model=model, step=self.latest.get(model, 0))
+        """Tell all ranks, through the lowest, that this one has stepped with its last gradients."""
+        self._send(self._ranks[:1], "stepped", {"model": model, "step": self.latest.get(model, 0)})
 
     def stepped(self) -> None:
         """A step is over; the job stops here only if there seems to be no loop around it."""
-        if self.searching and not self.has_loop and self.step >= (self._last or 0) + NO_LOOP:
+        if self._is_due(since=NO_LOOP) and not (self.explicit or self.has_loop):
             self.leave("inside optimizer.step(), since it is called by no Python loop")
 
-    def iteration_ended(self) -> None:
-        """The program marks the end of an iteration; from now on the job stops nowhere else."""
+    def after_step(self) -> Decision | None:
+        """The program marks the end of an iteration; from now on the job stops nowhere else.
+
+        Returns:
+            None in an ordinary iteration. Otherwise the callbacks have run, if all are to save.
+        """
         self.explicit = True
         if self.step == self._step_at_mark:
             self.count()
         self._step_at_mark = self.step
-        if self._due:
-            self.leave()
+        return self._conclude() if self._is_due() else None
+
+    def iteration_ended(self) -> None:
+        """As ``after_step``, for a program that cannot be told to end its loop: it exits."""
+        if (decision := self.after_step()) and (decision.stop or decision.leave):
+            self.exit()
 
     def leave(self, doubt: str = "") -> None:
-        """Run the callbacks and exit; ``doubt`` says why this may not be the end of an iteration.
+        """Run the callbacks, and exit unless only other nodes leave.
 
-        Raises:
-            SystemExit: always.
+        Args:
+            doubt: why this may not be the end of an iteration.
         """
-        if doubt and self._rank == 0:
+        if doubt and self._is_lowest:
             output.warn(
                 f"SIGTERM: the job stops {doubt}. A resumed job may repeat or miss a part of an "
                 f"iteration: call {name_of('hvd.end_of_iteration')}() where the job may stop."
             )
-        self._leaving = True
-        try:
-            for callback in self.callbacks:
-                callback()
-        finally:
-            self._leaving = False
+        decision = self._conclude()
+        if decision.stop or decision.leave:
+            self.exit()
+
+    def exit(self) -> NoReturn:
+        """Raise SystemExit; if the others train on, they first agree to do so without this node."""
+        if self._others_train_on:
+            self.withdraw()
         raise SystemExit(EXIT)
 
+    def end_of_training(self) -> None:
+        """The loop is over: drop requests to end it. A SIGTERM stays valid for the next one."""
+        with self._lock:
+            self._drop_wishes(lambda wish: not wish.leave)
+            self._begin_next_agreement()
+        self.explicit = False
+
+    def _conclude(self) -> Decision:
+        with self._lock:
+            outcome = self._agreement.outcome or Outcome(self.step)
+            self._others_train_on = self._rank in outcome.leaving
+            leaves = outcome.exit or self._others_train_on
+            self._drop_wishes(lambda wish: leaves or (outcome.stop and not wish.leave))
+            self._begin_next_agreement()
+        if outcome.leaving:
+            self._report_leaving(outcome)
+        self._in_callbacks = True
+        try:
+            for callback in [*self.callbacks] if outcome.save else ():
+                callback()
+        finally:
+            self._in_callbacks = False
+        return Decision(outcome.reason, outcome.save, outcome.stop, leaves)
+
+    def _report_leaving(self, outcome: Outcome) -> None:
+        if any(self._rank == node[0] for node in self.nodes()):
+            output.say(
+                f"gossip_hvd: {outcome.reason}. All ranks save, ranks {list(outcome.leaving)} "
+                "leave, and the others train on.\n"
+            )
+
+    def _drop_wishes(self, is_over: Callable[[Wish], bool]) -> None:
+        for wish in [*filter(is_over, self._wishes)]:  # A signal handler may append meanwhile.
+            self._wishes.remove(wish)
+
+    def _begin_next_agreement(self) -> None:
+        self._bind(self._agreement)  # Slower ranks may still ask for it.
+        self._agreement = self._numbered(self._agreement.number + 1)
+
+    # Nodes that join ---------------------------------------------------------------------------
+
+    @property
+    def counters(self) -> dict[str, int]:
+        """What a node that joins needs to count and stop like the others."""
+        return {
+            "step": self.step,
+            "step at mark": self._step_at_mark,
+            "agreement": self._agreement.number,
+            "bound": self._agreement.bound or 0,
+        }
+
+    def take_over(self, counters: Mapping[str, int]) -> None:
+        """On a node that joins: continue with the ``counters`` of the others."""
+        with self._lock:
+            self.step, self._step_at_mark = counters["step"], counters["step at mark"]
+            self._agreement = StopAgreement(counters["agreement"], counters["bound"] or None)
+            self._agreements = {self._agreement.number: self._agreement}
+
+    # The watchdog's thread ---------------------------------------------------------------------
+
     def look(self) -> None:
-        """From the watch's thread: tell rank 0 that the signal's handler has been called."""
-        if self._signal_came and not self._reported:
-            self._reported = True
-            self._send([0], "terminate")
+        """Tell the coordinator of a request, and on the coordinator continue the agreements."""
+        with self._lock:
+            agreement = self._agreement
+            if self._wishes:
+                self._bind(agreement)
+            if agreement.undecided and (lowest := self._ranks[:1]) and agreement.told != lowest[0]:
+                agreement.told = lowest[0]
+                self._send(lowest, "terminate", {"number": agreement.number})
+            for one in [*self._agreements.values()]:
+                self._coordinate(one)
 
     def hear(self, sender: int, message: dict[str, Any]) -> None:
-        """From the watch's thread: a message has come."""
-        number = message.get("step")
-        step = number if isinstance(number, int) else 0
-        match message["kind"]:
-            case "terminate" if self._rank == 0 and not self._steps:
-                self._steps[0] = self._bind()
-                self._send(range(1, self._size), "report")
-                self._announce_last_step()
-            case "report":
-                self._send([0], "within", step=self._bind())
-            case "within":
-                self._steps[sender] = step
-                self._announce_last_step()
-            case "until":
-                self._last = step
-            case "stepped" if isinstance(model := message.get("model"), int):
-                if step > self.steps_heard.get(model, 0):
-                    self.steps_heard[model] = step
-                    if self._rank == 0:
-                        self._send(range(1, self._size), "stepped", model=model, step=step)
+        """A message has come."""
+        if message["kind"] == "stepped":
+            self._hear_of_step(message.get("model"), message.get("step"))
+            return
+        with self._lock:
+            number = message.get("number")
+            agreement = self._numbered(number) if isinstance(number, int) else self._agreement
+            match message["kind"]:
+                case "terminate":
+                    agreement.coordinates = True
+                    agreement.informed.discard(sender)
+                case "report":
+                    agreement.asked_by = max(agreement.asked_by, sender)
+                    self._send([sender], "within", self._report(agreement))
+                case "within":
+                    agreement.reports[sender] = message
+                case "until" if sender >= agreement.asked_by:
+                    agreement.outcome = agreement.outcome or Outcome.read(message)
+            if message["kind"] in ("terminate", "within"):
+                self._coordinate(agreement)
 
-    def _bind(self) -> int:
-        """The number of this rank's present step, beyond which it does not go from now on."""
-        with self._moving:
-            self._bound = self.step + 1
-            return self._bound
+    def _hear_of_step(self, model: object, step: object) -> None:
+        if isinstance(model, int) and isinstance(step, int):
+            is_new = step > self.steps_heard.get(model, 0)
+            self.steps_heard[model] = max(step, self.steps_heard.get(model, 0))
+            if is_new and self._is_lowest:
+                self._send(self._ranks[1:], "stepped", {"model": model, "step": step})
 
-    def _announce_last_step(self) -> None:
-        if len(self._steps) == self._size:
-            last = max(self._steps.values())
-            self._send(range(1, self._size), "until", step=last)
-            self._last = last
+    def _coordinate(self, agreement: StopAgreement) -> None:
+        if agreement.coordinates and self._is_lowest:
+            agreement.coordinate(self.nodes(), self._send)
 
-    def _send(self, ranks: Any, kind: str, **content: Any) -> None:
-        others = [rank for rank in ranks if rank != self._rank]
-        self._mailbox.send(others, kind, **content)
-        if 0 in ranks and self._rank == 0:
-            self.hear(0, {"kind": kind, **content})
+    def _report(self, agreement: StopAgreement) -> dict[str, Any]:
+        self._bind(agreement)
+        wishes = [*self._wishes] if agreement is self._agreement else []
+        return {
+            "number": agreement.number,
+            "step": agreement.bound,
+            "outcome": agreement.outcome and vars(agreement.outcome),
+            "reason": next((wish.reason for wish in wishes), ""),
+            "save": any(wish.save for wish in wishes),
+            "stop": any(wish.stop for wish in wishes),
+            "leave": any(wish.leave for wish in wishes),
+        }
 
-    def _signalled(self, number: int, frame: FrameType | None) -> None:
-        # The watch's thread sends the message: the main thread may hold the mailbox's lock now.
-        self._signal_came = True
+    def _bind(self, agreement: StopAgreement) -> None:
+        """Name this rank's present step, beyond which it does not go from now on."""
+        if agreement.bound is None:
+            agreement.bound = self.step + 1
+
+    def _numbered(self, number: int) -> StopAgreement:
+        return self._agreements.setdefault(number, StopAgreement(number))
+
+    @property
+    def _ranks(self) -> list[int]:
+        return sorted(rank for node in self.nodes() for rank in node)
+
+    @property
+    def _is_lowest(self) -> bool:
+        return self._ranks[:1] == [self._rank]
+
+    def _send(self, ranks: Iterable[int], kind: str, content: Mapping[str, Any]) -> None:
+        ranks = list(ranks)
+        self._mailbox.send([rank for rank in ranks if rank != self._rank], kind, **content)
+        if self._rank in ranks:
+            self.hear(self._rank, {"kind": kind, **content})

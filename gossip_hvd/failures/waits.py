@@ -86,16 +86,17 @@ class Wait:
         margin: seconds that it may last longer than other waits, whose errors say more.
         since: when it began, or made progress last; seconds of the monotonic clock.
         progress: what ``subject.moved()`` was then; None before the watch has looked.
+        excused: the seconds after ``since`` at which another rank was last seen to be busy.
         warned: whether a warning has named it.
         over: the error with which it must end, once the watch has decided so.
     """
 
-    __slots__ = ("margin", "over", "progress", "since", "subject", "warned")
+    __slots__ = ("excused", "margin", "over", "progress", "since", "subject", "warned")
 
     def __init__(self, subject: Subject, margin: float = 0.0) -> None:
         self.subject, self.margin = subject, margin
         self.progress: int | None = None
-        self.warned = False
+        self.excused, self.warned = 0.0, False
         self.over: GossipError | None = None
 
     def __enter__(self) -> Wait:

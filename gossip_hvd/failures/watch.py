@@ -8,11 +8,17 @@ process ends soon after, also where the program catches that error. All other ra
 write their records.
 
 A wait's clock stops while a debugger holds the rank, or a rank that it waits for directly or
-through others, and while the whole process is stopped.
+through others, and while the whole process is stopped. Where machines are jobs of their own, a
+longer limit holds while any rank is busy, for example with an evaluation or an upload: the ranks
+are in a deadlock only once all of them wait.
+
+In a fault-tolerant job a failure ends only this rank's node, and the membership decides what
+becomes of a rank that has left.
 """
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 import traceback
@@ -58,6 +64,10 @@ TRAVELS = 60.0
 
 POLITE = 1.0
 """Seconds more for a rank whose peers wait too, since their errors say more."""
+
+WAITS_FOR_BUSY = (
+    " Rank {} is alive and busy, so this one keeps waiting, for up to GOSSIP_HVD_SHUTDOWN_TIMEOUT."
+)
 
 
 class Listener(Protocol):
@@ -107,6 +117,7 @@ class Watch:
         self.mailbox = Mailbox()
         self._inquiry = Inquiry(self.mailbox, rank, size)
         self._terminator: Terminator | None = None
+        self._members: Callable[[], Sequence[int]] | None = None
         self._listeners: list[weakref.ref[Listener]] = []
         self._holder = NOBODY
         self._over_at: float | None = None
@@ -132,6 +143,25 @@ class Watch:
         self._terminator = terminator
         self.mailbox.connect(transport)
 
+    def outlive_others(self, rank: int, members: Callable[[], Sequence[int]]) -> None:
+        """Watch a rank of a fault-tolerant job; call it before ``connect``.
+
+        Args:
+            rank: the number with which this rank sends messages.
+            members: returns those of all ranks that take part now.
+        """
+        self.rank, self._members = rank, members
+        self._inquiry = Inquiry(self.mailbox, rank, sys.maxsize)
+
+    @property
+    def _others(self) -> list[int]:
+        ranks = self._members() if self._members else range(self.size)
+        return [rank for rank in ranks if rank != self.rank]
+
+    def all_others_wait(self, now: float) -> bool:
+        """Whether all other ranks say that they wait; for listeners."""
+        return self._inquiry.all_blocked(self._others, now)
+
     @property
     def listeners(self) -> list[Listener]:
         """The listeners that still exist."""
@@ -149,7 +179,7 @@ class Watch:
     def ending(self, why: str, cause: str) -> None:
         """Write this rank's record and let all others write theirs; the job is about to end."""
         self.recording.write(why, cause)
-        if self.mailbox.connected and self.recording.wanted:
+        if self.mailbox.connected and self.recording.wanted and not self._members:
             self._tell_all(why)
             time.sleep(2 * TICK)
 
@@ -168,6 +198,8 @@ class Watch:
             try:
                 self._look(now, max(0.0, passed - self._tick))
                 held = self._holder == self.rank or self._is_held(self.awaited, now)
+                if self.awaited and self.patience.busy_for and not held:
+                    held = self.activity.is_busy() or self._busy_rank(now) != NOBODY
                 self.clock += 0.0 if held else min(passed, self._tick)
             except Exception:
                 trace = traceback.format_exc()
@@ -182,7 +214,7 @@ class Watch:
         for wait in current_waits() if self._over_at is None else ():
             moved = wait.subject.moved()
             if wait.progress is not None and moved != wait.progress:
-                wait.since, wait.warned = now, False
+                wait.since, wait.excused, wait.warned = now, 0.0, False
             wait.progress = moved
             own = self._tick if self._holder == self.rank else 0.0
             wait.since = min(now, wait.since + stopped + own)
@@ -198,6 +230,10 @@ class Watch:
             self._holder = holder
         return holder != NOBODY
 
+    def _busy_rank(self, now: float) -> int:
+        """Another rank that is busy, if this job waits for such ranks; otherwise ``NOBODY``."""
+        return self._inquiry.busy_among(self._others, now) if self.patience.busy_for else NOBODY
+
     # Long waits ------------------------------------------------------------------------------
 
     def _judge(self, wait: Wait, now: float) -> None:
@@ -208,25 +244,33 @@ class Watch:
         seconds = now - wait.since
         if self._is_held((*facts.peers, *facts.known_by), now):
             wait.since += self._tick
-        waiters = self._deadlock(facts, now)
+        if (busy := self._busy_rank(now)) != NOBODY:
+            wait.warned &= bool(wait.excused)  # An earlier warning has not named that rank.
+            wait.excused = seconds
+        # In a fault-tolerant job, ranks count their exchanges differently after a loss.
+        waiters = {} if self._members else self._deadlock(facts, now)
+        left = (self._inquiry.has_left(peer, facts, now) for peer in facts.peers)
         known = LongWait(
             seconds,
             wait.margin,
             facts.travels,
             wait.warned,
-            peer_left=any(self._inquiry.has_left(peer, facts, now) for peer in facts.peers),
+            peer_left=not self._members and any(left),
             peers_wait=self._inquiry.all_wait(facts.peers, now),
             deadlock=bool(waiters),
+            excused=wait.excused,
         )
         match decide(known, self.patience):
             case Decision.FAIL_DEADLOCK:
                 self._fail_together(waiters, now)
             case Decision.FAIL_TOO_LONG | Decision.FAIL_PEER_LEFT:
                 cause = f" {deadlock.OWN_DECISION}" if known.peer_left and facts.key else ""
-                self._fail(wait, self._sentence(facts, now, seconds) + cause, now)
+                limit = "STALL_TIMEOUT" if busy == NOBODY else "SHUTDOWN_TIMEOUT"
+                self._fail(wait, self._sentence(facts, now, seconds) + cause, now, limit)
             case Decision.WARN:
                 wait.warned = True
-                output.warn(self._sentence(facts, now, seconds))
+                patient = "" if busy == NOBODY else WAITS_FOR_BUSY.format(busy)
+                output.warn(self._sentence(facts, now, seconds) + patient)
 
     def _deadlock(self, facts: Facts, now: float) -> dict[int, Waiter]:
         """The ranks that wait for each other in different calls, this one among them; or none."""
@@ -237,20 +281,24 @@ class Watch:
         return self._inquiry.deadlock(mine, now)
 
     def _sentence(self, facts: Facts, now: float, seconds: float) -> str:
-        host, phrases = self.activity.host, self._inquiry.phrases(facts.peers, now)
+        busy = [rank for rank in [self._busy_rank(now)] if rank != NOBODY]
+        # A fault-tolerant job has no coordinator that would know who is waited for.
+        peers = facts.peers or (self._others if self._members else ())
+        host = self.activity.host
+        phrases = self._inquiry.phrases(dict.fromkeys((*busy, *peers)), now)
         start = f"no progress for {seconds:.0f} s on host {host}: {facts.text}."
         return " ".join([start, *phrases[:PHRASES]])
 
     # The end of the job ----------------------------------------------------------------------
 
-    def _fail(self, wait: Wait, sentence: str, now: float) -> None:
+    def _fail(self, wait: Wait, sentence: str, now: float, limit: str) -> None:
         if self._over_at is None:
             self._over_at = now
             self._tell_all(sentence)
             self.recording.write(sentence, "stalled")
             # The thread may be inside MPI or Horovod, where it cannot raise.
             output.fail(f"{sentence} The job ends.")
-        wait.over = StallError(f"{sentence} The limit is GOSSIP_HVD_STALL_TIMEOUT seconds.")
+        wait.over = StallError(f"{sentence} The limit is GOSSIP_HVD_{limit} seconds.")
 
     def _fail_together(self, waiters: dict[int, Waiter], now: float) -> None:
         """Fail the waits of all ranks of a deadlock, and let each say why."""
@@ -274,8 +322,8 @@ class Watch:
     # Other ranks -----------------------------------------------------------------------------
 
     def _tell_all(self, why: str, **more: Any) -> None:
-        others = [rank for rank in range(self.size) if rank != self.rank]
-        self.mailbox.send(others, "ending", why=why, **more)
+        if not self._members:
+            self.mailbox.send(self._others, "ending", why=why, **more)
 
     def _read(self, now: float) -> None:
         terminator = self._terminator
@@ -312,10 +360,12 @@ class Patience:
     Attributes:
         warn_after: seconds without progress after which a warning names a wait; may be infinite.
         stop_after: seconds after which the job ends; may be infinite.
+        busy_for: the same while another rank is alive and busy; 0 if that is no excuse.
     """
 
     warn_after: float
     stop_after: float
+    busy_for: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -330,6 +380,7 @@ class LongWait:
         peer_left: whether a rank has left for good without sending what is waited for.
         peers_wait: whether all ranks that are waited for wait too.
         deadlock: whether ranks wait for each other in different calls.
+        excused: the seconds after which another rank was last seen to be alive and busy.
     """
 
     seconds: float
@@ -339,6 +390,7 @@ class LongWait:
     peer_left: bool = False
     peers_wait: bool = False
     deadlock: bool = False
+    excused: float = 0.0
 
 
 class Decision(Enum):
@@ -358,7 +410,8 @@ def decide(wait: LongWait, patience: Patience) -> Decision:
         given_up = max(GONE, min(TRAVELS, patience.warn_after))
     if wait.deadlock:
         return Decision.FAIL_DEADLOCK
-    if wait.seconds > patience.stop_after + wait.margin + POLITE * wait.peers_wait:
+    limit = max(patience.stop_after, min(wait.excused + patience.stop_after, patience.busy_for))
+    if wait.seconds > limit + wait.margin + POLITE * wait.peers_wait:
         return Decision.FAIL_TOO_LONG
     if wait.peer_left and wait.seconds > given_up:
         return Decision.FAIL_PEER_LEFT

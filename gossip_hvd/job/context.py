@@ -246,7 +246,9 @@ class Session:
             post, ranks = self.world.post(), range(self.world.size)
             self.reports = Reports(post, self.world.rank, lambda: ranks)
 
-        def make(make_context: MakeContext, memory: Memory, **options: Any) -> Engine:
+        def make(
+            make_context: MakeContext, memory: Memory, *, sharded: bool, **options: Any
+        ) -> Engine:
             return Engine(
                 make_context(self.cluster, self.world.rank, wire, memory), method, **options
             )
@@ -257,12 +259,8 @@ class Session:
         """A training loop begins: let it go on from what was saved."""
         restore()
 
-    def require_reachable(self, number: int) -> None:
-        """Raise ConfigError if a model cannot go on with this round."""
-
-    def before_rebuilding(self, finish: Callable[[], None]) -> None:
-        """Finish with a model's engine, since the parameters that it trains have changed."""
-        finish()
+    def require_reachable(self, number: int, reductions: int) -> None:
+        """A model with so many reductions is to go on with this round; may raise ConfigError."""
 
     def shuffle(self, shard: Sequence[Bytes], batch: int, seed: int) -> RingShuffle:
         """This rank's part in a ring shuffle of samples."""
@@ -271,10 +269,6 @@ class Session:
     def require_equal(self, facts: Mapping[str, object]) -> None:
         """Compare facts of ``init`` on all ranks."""
         require_agreement(self.world, "init", facts)
-
-    def on_terminate(self, callback: Callable[[], None]) -> None:
-        """Call a function when all ranks have agreed on their last step after a SIGTERM."""
-        self.terminator.listen(callback)
 
     def before_saving(self, drain: Callable[[], None]) -> None:
         """A model's state is about to be saved; an exchange in flight is saved with it."""
@@ -314,7 +308,23 @@ class Session:
         return Commits()
 
     def keep_nodes(self, what: str) -> None:
-        """Keep these nodes until the job ends, since ``what`` relies on them."""
+        """Keep these nodes until the job ends, since ``what`` relies on them; all must call."""
+
+    def refuse_new_nodes(self, what: str) -> None:
+        """Let no node join from now on, since it could not get the state of ``what``; all call."""
+
+    @contextmanager
+    def counterparts(self) -> Iterator[Part]:
+        """The ranks with this one's position in their machines, in order; all ranks must call."""
+        flat, rank = self.cluster.flat, self.world.rank
+        comm: Any = self.world.comm.Split(index := flat.node_rank(rank), flat.node_of(rank))
+        part = self.world.part(comm, [ranks[index] for ranks in flat.nodes])
+        part.divide(self.cluster)
+        yield part
+        if part.uplinks:
+            part.barrier("the end of a transfer of shards")  # No site may leave while one receives.
+            part.uplinks.free()
+        comm.Free()
 
     def count_alike(self, what: str, run_pending: Callable[[], None]) -> None:
         """Afterwards all ranks count the same ranks; all must call."""
@@ -334,6 +344,10 @@ class Session:
     def with_same_ranks(self, action: Callable[[Gatherer], T]) -> T:
         """Call an action that gathers from all ranks, and that may begin again at any time."""
         return action(self.world)
+
+    def from_rank_0(self, broadcast: Callable[[], T]) -> T:
+        """Call a broadcast from rank 0 whose values may as well be those of its successor."""
+        return broadcast()
 
     def observe(self, wanted: Wanted) -> Observation:
         """Observe the job from now on; ends an earlier observation. All ranks must call."""

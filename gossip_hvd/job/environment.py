@@ -14,7 +14,7 @@ from typing import Any
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures import output
-from gossip_hvd.settings import given, setting, stall_limits
+from gossip_hvd.settings import busy_limit, given, setting, stall_limits
 from gossip_hvd.transport import mpi
 from gossip_hvd.transport.mpi.implementations import (
     LAUNCHER_PROCESSES,
@@ -62,7 +62,8 @@ def horovod_variables(
         wanted["HOROVOD_CYCLE_TIME"] = os.environ.get("HOROVOD_CYCLE_TIME") or IDLE_CYCLE
     if framework == "tensorflow":
         # Our watch does not see an all-reduce inside a graph, so Horovod checks how long it takes.
-        wanted |= horovod_limits(*stall_limits())
+        warn_after, stop_after = stall_limits()
+        wanted |= horovod_limits(warn_after, max(stop_after, busy_limit()))
     return variables(wanted)
 
 

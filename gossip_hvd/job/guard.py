@@ -21,7 +21,7 @@ from gossip_hvd.failures.exits import (
 from gossip_hvd.failures.interrupts import end_on_unheard_interrupts
 from gossip_hvd.failures.record import forget_earlier_job
 from gossip_hvd.failures.watch import Patience, Watch
-from gossip_hvd.settings import setting, stall_limits
+from gossip_hvd.settings import busy_limit, setting, stall_limits
 
 ABORT = 10.0
 """Seconds after which a rank exits by itself if MPI has not ended it."""
@@ -64,7 +64,7 @@ def guarded(MPI: Any, comm: Any, *, is_node: bool = False) -> Watch:
         rank,
         comm.Get_size(),
         socket.gethostname(),
-        Patience(*stall_limits()),
+        Patience(*stall_limits(), busy_limit()),
         end,
         folder,
     )

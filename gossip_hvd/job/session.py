@@ -202,7 +202,11 @@ def on_terminate(callback: Callable[[], None]) -> None:
     Batch systems send SIGTERM before they end a job. If any rank receives it, all ranks finish the
     same iteration of the training loop, call their functions, and exit with code 143. So a function
     may save a checkpoint together with the other ranks. An iteration is a pass of the innermost
-    loop in which every optimizer steps, unless the program calls ``end_of_iteration``.
+    loop in which every optimizer steps, unless the program calls ``end_of_iteration``. The same
+    happens after ``request_stop``.
+
+    In a fault-tolerant job the functions run on all ranks too, but only the nodes that have
+    received SIGTERM exit. The others train on.
 
     Call ``on_terminate`` in the main thread of every rank, after ``init`` and before the first
     step. The launcher must leave enough time: when mpirun itself is ended, it gives its ranks one
@@ -216,7 +220,7 @@ def on_terminate(callback: Callable[[], None]) -> None:
     Example:
         >>> hvd.on_terminate(lambda: print("save a checkpoint here"))
     """
-    current().on_terminate(callback)
+    current().terminator.listen(callback)
 
 
 def end_of_iteration() -> None:

@@ -16,7 +16,7 @@ import numpy as np
 
 from gossip_hvd.adapter.checks.sampling import spread
 from gossip_hvd.adapter.framework import ABSENT
-from gossip_hvd.adapter.iterations import STOP
+from gossip_hvd.adapter.iterations import STOP, follow_stop
 from gossip_hvd.adapter.registry import running
 from gossip_hvd.adapter.variables import VariablesTraining, trainings
 from gossip_hvd.errors import ConfigError
@@ -74,8 +74,9 @@ def follow_until_all_join(*, in_graph: bool = False) -> int:
     def follow(step: str) -> None:
         current.terminator.has_loop = True  # that of the others
         if step == STOP:
-            current.terminator.leave()
-        repeaters(step)()
+            follow_stop(current)
+        else:
+            repeaters(step)()
 
     return current.operations.join(follow)[-1]
 

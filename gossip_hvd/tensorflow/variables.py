@@ -6,6 +6,7 @@ It serves Keras on every backend, so it does not import TensorFlow.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -20,6 +21,7 @@ from gossip_hvd.adapter.variables_front import VariablesGossip, front_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import digest, find_differing, gather_values
+from gossip_hvd.job.means import mean_over
 from gossip_hvd.tensorflow.buffers import buffers_among
 
 
@@ -147,7 +149,7 @@ def _merge_buffers(variables: Sequence[Any], layers: Mapping[int, int], *, by_no
     copying = any(getattr(v, "trainable", True) for v in variables)
     for variable in differing:
         if copying:
-            _broadcast(variable, 0, call)
+            current.from_rank_0(partial(_broadcast, variable, 0, call))
         else:
             _average(variable, by_node)
     floats = [_path(v) for v in differing if copying and "float" in dtype_name(v)]
@@ -204,13 +206,9 @@ def _average(variable: Any, by_node: bool) -> None:
         current.world.uplinks.mean(values.reshape(-1), "average_variables")
         variable.assign(values)
         return
-    wide = values.astype(np.complex128 if values.dtype.kind == "c" else np.float64, order="C")
-    by_node = by_node and not current.cluster.machines
-    wide /= len(current.node_ranks) if by_node else 1
-    current.world.reduce(wide.reshape(-1), "SUM", "average_variables")
-    # Counted after the sum: a node may have been lost before it.
-    wide /= len(current.cluster.nodes) if by_node else current.world.size
-    variable.assign(wide.astype(values.dtype))
+    weight = 1 / len(current.node_ranks) if by_node and not current.cluster.machines else 1.0
+    mean = mean_over(current.world, values, "average_variables", weight)
+    variable.assign(mean.astype(values.dtype))
 
 
 def gossip_of(variables: Sequence[Any]) -> VariablesGossip:

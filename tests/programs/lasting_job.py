@@ -13,7 +13,6 @@ import torch
 
 import gossip_hvd.torch as hvd
 
-REFUSED = "does not work with on_node_loss='continue'"
 STEPS = 12
 LAST = {0: 4, 2: 8}
 """The nodes that are lost, each with its last step."""
@@ -28,10 +27,6 @@ hvd.broadcast_parameters(model.state_dict(), root_rank=0)
 sgd = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
 options = {"method": "crossover", "timing": sys.argv[1]}
 optimizer = hvd.DistributedOptimizer(sgd, model.named_parameters(), **options)
-with pytest.raises(hvd.ConfigError, match=f"on_terminate {REFUSED}"):
-    hvd.on_terminate(print)
-with pytest.raises(hvd.ConfigError, match=f"load_state_dict {REFUSED}"):
-    optimizer.gossip.load_state_dict(optimizer.gossip.state_dict())
 for step in range(STEPS):
     if step == last:
         os.kill(os.getpid(), signal.SIGKILL)
@@ -57,5 +52,6 @@ print(f"rank {hvd.rank()} of {hvd.size()} has done {optimizer.gossip.round} roun
 with pytest.raises(hvd.ConfigError, match="cannot go back to round 1"):
     optimizer.gossip.begin_at(1)
 model.bias.requires_grad = False
-with pytest.raises(hvd.ConfigError, match=f"that are trained {REFUSED}"):
-    model(torch.ones(1, 4)).sum().backward()
+optimizer.zero_grad()
+model(torch.ones(1, 4)).sum().backward()
+optimizer.step()

@@ -39,7 +39,7 @@ REMEDY = (
 @contextmanager
 def checking_merge(model: Model, *, exact: bool) -> Iterator[None]:
     """Compare the replicas before a merge with the model after it; all ranks must call."""
-    if exact or model.ended or not model.method.needs.shared or model.engine.alone:
+    if exact or model.ended or not model.method.needs.shared or model.session.stays_alone:
         yield
         return
     engine, replica = model.engine, _sample(model)

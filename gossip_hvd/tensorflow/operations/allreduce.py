@@ -159,7 +159,8 @@ def _reduce_sparse(
         raise NotImplementedError("Pre/postscale_factor are not supported with tf.IndexedSlices")
     values, indices = grouped_allgather([slices.values, slices.indices], name=name)
     if how["op"] == horovod.Average:
-        values /= tf.cast(as_tensor(ranks.size), values.dtype)
+        with tf.control_dependencies([values]):  # A rank may be lost until then.
+            values /= tf.cast(as_tensor(ranks.size), values.dtype)
     return tf.IndexedSlices(values, indices, slices.dense_shape)
 
 

@@ -6,6 +6,7 @@ See docs/from-ddp.md.
 from gossip_hvd.adapter.observing import observe
 from gossip_hvd.adapter.speeds import weigh_by_samples
 from gossip_hvd.job.session import end_of_iteration, on_terminate, shutdown
+from gossip_hvd.job.stopping import request_stop
 from gossip_hvd.torch.core.model.recalibration import recalibrate_batch_norm
 from gossip_hvd.torch.ddp.attaching import Attached, attach
 from gossip_hvd.torch.ddp.job import init, node_mesh, rank, size
@@ -24,6 +25,7 @@ __all__ = [
     "on_terminate",
     "rank",
     "recalibrate_batch_norm",
+    "request_stop",
     "shutdown",
     "size",
     "weigh_by_samples",

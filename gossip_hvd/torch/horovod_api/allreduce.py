@@ -383,7 +383,9 @@ def sparse_allreduce_async(
         gathered = [synchronize(handle) for handle in handles]
         all_indices, all_values = gathered if len(gathered) > 1 else gathered[0]
         if op == Average:
-            all_values = all_values / process_set.size()
+            # The job may have lost ranks since the operation; its response has a row for each term.
+            response = handles[0].handle and handles[0].handle.response
+            all_values = all_values / (len(response.rows) if response else process_set.size())
         if all_indices.dim() == 0 or all_values.dim() == 0:
             return torch.zeros_like(tensor)
         return torch.sparse_coo_tensor(

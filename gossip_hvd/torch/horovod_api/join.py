@@ -15,7 +15,7 @@ import torch
 from horovod.common.exceptions import HorovodInternalError
 from horovod.torch import mpi_ops
 
-from gossip_hvd.adapter.iterations import STOP
+from gossip_hvd.adapter.iterations import STOP, follow_stop
 from gossip_hvd.adapter.registry import running
 from gossip_hvd.errors import ConfigError, failing_as
 from gossip_hvd.job import session
@@ -92,7 +92,8 @@ def _follow(by_key: dict[str, Training], key: str) -> None:
     terminator = session.current().terminator
     terminator.has_loop = True  # that of the others, who find the end of its iteration
     if key == STOP:
-        terminator.leave()
+        follow_stop(session.current())
+        return
     if key not in by_key:
         raise ConfigError(
             f"join: another rank still trains {key!r}, whose optimizer is gone on this rank. Keep "

@@ -55,7 +55,8 @@ class MetricAverageCallback(Callback):
                     self._warn_of_shapes(name)
                     found.pop(name, None)
         mine = [float(number) for value in found.values() for number in np.ravel(value)]
-        means, start = world.sum(mine, "MetricAverageCallback") / world.size, 0
+        total = world.sum([1.0, *mine], "MetricAverageCallback")  # It counts those who take part.
+        means, start = total[1:] / total[0], 0
         for name, value in found.items():
             (holder, key), mean = entries[name], means[start : start + np.size(value)]
             holder[key] = _like(holder[key], mean.reshape(np.shape(value)))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from itertools import accumulate
 from typing import Literal
 
@@ -14,9 +14,10 @@ from gossip_hvd.adapter.checks.checks import drifted_in_one_node
 from gossip_hvd.adapter.checks.merged_model import checking_merge
 from gossip_hvd.adapter.local_parameters import listed, warn_of_local
 from gossip_hvd.adapter.registry import everywhere
-from gossip_hvd.collectives.named import Handle
+from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
+from gossip_hvd.job.means import start_mean
 from gossip_hvd.torch.core.checks.local_parameters import local_among
 from gossip_hvd.torch.core.checks.masks import digests_of_ranks, require_equal_masks
 from gossip_hvd.torch.core.model.buffers import to_average, to_merge
@@ -105,14 +106,13 @@ def average_parameters(
         rest.update(to_average(model))
     current.notices.knows()
     current.notices.levels()
-    weight, parts = 1.0, current.world.size
-    if trainers and not current.cluster.machines:  # Sites count by their ranks.
-        weight, parts = 1.0 / len(current.node_ranks), len(current.cluster.nodes)
+    by_node = trainers and not current.cluster.machines  # Sites count by their ranks.
+    weight = 1.0 / len(current.node_ranks) if by_node else 1.0
     floats = {n: t for n, t in rest.items() if t.is_floating_point() or t.is_complex()}
     if shards := [(n, floats.pop(n)) for n in [*floats] if dtensors.is_dtensor(floats[n])]:
         dtensors.require_node_meshes("average_parameters", named.items())
         dtensors.average_shards((tensor for _, tensor in shards), "average_parameters")
-    moved = _average(_different([*floats.values()]), weight, parts, untrained)
+    moved = _average(_different([*floats.values()]), weight, untrained)
     if (far := [untrained[t] for t in moved]) and current.reports is not None:
         current.reports.warn(
             "far from the mean",
@@ -137,14 +137,14 @@ def _different(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
 
 @torch.no_grad()
 def _average(
-    tensors: list[torch.Tensor], weight: float, parts: int, watched: Container[torch.Tensor]
+    tensors: list[torch.Tensor], weight: float, watched: Container[torch.Tensor]
 ) -> list[torch.Tensor]:
-    """tensor ← Σ weight · tensor / parts over all ranks, summed in double precision.
+    """tensor ← Σ weight · tensor / Σ weight over all ranks, summed in double precision.
 
     Returns those of ``watched`` that have moved far.
     """
     moved, uplinks = [], session.current().world.uplinks
-    means = _across_sites(tensors, uplinks) if uplinks else _summed(tensors, weight, parts)
+    means = _across_sites(tensors, uplinks) if uplinks else _summed(tensors, weight)
     for tensor, mean in means:
         target = _real(tensor)
         if tensor in watched and (target.cpu().double() - mean).norm() > FAR * mean.double().norm():
@@ -157,20 +157,17 @@ def _real(tensor: torch.Tensor) -> torch.Tensor:
     return torch.view_as_real(tensor.data) if tensor.is_complex() else tensor.data
 
 
-def _summed(tensors: list[torch.Tensor], weight: float, parts: int) -> Means:
-    under_way: deque[tuple[Handle, torch.Tensor, torch.Tensor]] = deque()
-    values = 0
+def _summed(tensors: list[torch.Tensor], weight: float) -> Means:
+    under_way: deque[tuple[torch.Tensor, Callable[[], Array]]] = deque()
+    values, operations = 0, session.current().operations
     for i, tensor in enumerate(tensors, 1):
-        work = _real(tensor).to("cpu", torch.float64, copy=True).contiguous().mul_(weight)
-        flat, submit = array_of(work), session.current().operations.submit
-        handle = submit("allreduce", None, [flat], [work.shape], [flat], op="sum")
-        under_way.append((handle, tensor, work))
-        values += work.numel()
+        wide = _real(tensor).cpu().double()
+        under_way.append((tensor, start_mean(operations, wide.numpy(), weight)))
+        values += wide.numel()
         while under_way and (values > AT_ONCE or i == len(tensors)):
-            handle, whole, work = under_way.popleft()
-            handle.wait()
-            yield whole, work.div_(parts)
-            values -= work.numel()
+            whole, wait = under_way.popleft()
+            yield whole, (mean := torch.from_numpy(wait()))
+            values -= mean.numel()
 
 
 def _across_sites(tensors: list[torch.Tensor], uplinks: Uplinks) -> Means:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 
 import torch
 
@@ -66,8 +67,9 @@ def to_merge(model: torch.nn.Module, *, copying: bool) -> Tensors:
 def _copy_from_rank_0(tensors: list[torch.Tensor]) -> None:
     copies = [staged(tensor).clone() for tensor in tensors]
     arrays, shapes = [*map(array_of, copies)], [copy.shape for copy in copies]
-    submit = session.current().operations.submit
-    submit("broadcast", f"torch.{CALL}.buffers", arrays, shapes, arrays, root=0).wait()
+    current = session.current()
+    submit = partial(current.operations.submit, "broadcast", f"torch.{CALL}.buffers")
+    current.from_rank_0(lambda: submit(arrays, shapes, arrays, root=0).wait())
     for tensor, copy in zip(tensors, copies, strict=True):
         overwrite(tensor.data, restored(copy, tensor))
 

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping
 from contextvars import ContextVar
 from typing import Any, TypeGuard
 
@@ -20,8 +19,8 @@ from gossip_hvd.advice import name_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import digest, gather_values, require_agreement
+from gossip_hvd.job.means import mean_over
 from gossip_hvd.torch.core.operations.tensors import array_of
-from gossip_hvd.transport.world import Part
 
 MODULE = "torch.distributed.tensor"
 
@@ -116,12 +115,6 @@ def require_node_meshes(what: str, named: Iterable[tuple[str, torch.Tensor]]) ->
         ConfigError: on every rank.
     """
     current = session.current()
-    if current.arguments["on_node_loss"] == "continue":
-        raise ConfigError(
-            f"{what}: a sharded model (DTensor) cannot be used with on_node_loss='continue'. Use "
-            f"on_node_loss='abort' and resume from {name_of('hvd.save_checkpoint')}, or do "
-            "not shard."
-        )
     sharded: dict[str, Any] = {name: tensor for name, tensor in named if is_dtensor(tensor)}
     # The program's own torch.distributed may number the ranks in another way.
     mine = torch.distributed.get_rank() if sharded else None
@@ -149,21 +142,6 @@ def _sharding(tensor: Any) -> Any:
     return {"mesh": [*tensor.device_mesh.shape], "placements": [*map(repr, tensor.placements)]}
 
 
-@contextmanager
-def counterparts() -> Iterator[Part]:
-    """This rank and its counterparts, in the order of their nodes; all ranks must call."""
-    current = session.current()
-    flat, rank = current.cluster.flat, current.world.rank
-    comm: Any = current.world.comm.Split(index := flat.node_rank(rank), flat.node_of(rank))
-    part = current.world.part(comm, [ranks[index] for ranks in flat.nodes])
-    part.divide(current.cluster)
-    yield part
-    if part.uplinks:
-        part.barrier("the end of a transfer of shards")  # No site may leave while one receives.
-        part.uplinks.free()
-    comm.Free()
-
-
 def root_node(root_rank: int, what: str) -> int:
     """The node of a broadcast's root; raises ConfigError unless all ranks name the same rank."""
     current = session.current()
@@ -177,7 +155,7 @@ def root_node(root_rank: int, what: str) -> int:
 def broadcast_shards(tensors: Iterable[torch.Tensor], root_rank: int, what: str) -> None:
     """Overwrite each rank's shards with those of its counterpart in the root's node."""
     root = root_node(root_rank, what)
-    with counterparts() as ranks:
+    with session.current().counterparts() as ranks:
         for shard in map(local, tensors):
             if shard.numel():
                 host = shard.to("cpu").contiguous()
@@ -190,7 +168,7 @@ def broadcast_shards(tensors: Iterable[torch.Tensor], root_rank: int, what: str)
 @torch.no_grad()
 def average_shards(tensors: Iterable[torch.Tensor], what: str) -> None:
     """Replace each rank's shards by their mean over nodes, summed in double precision."""
-    with counterparts() as ranks:
+    with session.current().counterparts() as ranks:
         for shard in map(local, tensors):
             target = torch.view_as_real(shard) if shard.is_complex() else shard
             work = target.to("cpu", torch.float64, copy=True).contiguous()
@@ -200,8 +178,7 @@ def average_shards(tensors: Iterable[torch.Tensor], what: str) -> None:
                 ranks.uplinks.mean(array_of(work := work.to(target.dtype)), what)
                 target.copy_(work)
             else:
-                ranks.reduce(work.numpy(), "SUM", what)
-                target.copy_(work.div_(ranks.size))
+                target.copy_(torch.from_numpy(mean_over(ranks, work.numpy(), what)))
 
 
 # Saved state -------------------------------------------------------------------------------------

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
 import horovod.torch as horovod
@@ -17,6 +18,7 @@ from horovod.common.exceptions import HorovodInternalError
 
 from gossip_hvd.collectives import counting
 from gossip_hvd.collectives.executor import share_of
+from gossip_hvd.collectives.named import Handle
 from gossip_hvd.collectives.reductions import OVER_THE_WORLD, reduction
 from gossip_hvd.errors import failing_as
 from gossip_hvd.job import session
@@ -41,10 +43,13 @@ class Pending:
     Args:
         done: tests whether the operation is complete.
         result: waits, and returns the result for ``synchronize``; called once.
+        handle: that of this library's operation; None for one of Horovod's.
     """
 
-    def __init__(self, done: Callable[[], bool], result: Callable[[], Any]) -> None:
-        self._done = done
+    def __init__(
+        self, done: Callable[[], bool], result: Callable[[], Any], handle: Handle | None = None
+    ) -> None:
+        self._done, self.handle = done, handle
         self._result: Callable[[], Any] | None = result
 
     def poll(self) -> bool:
@@ -128,7 +133,7 @@ def begin(
         HorovodInternalError: for a name that is in use.
         ValueError: for a tensor that cannot be sent, or a process set without this rank.
     """
-    set_of_horovod = horovod_set(process_set)
+    set_of_horovod, ours = horovod_set(process_set), None
     how = {"for_horovod": set_of_horovod is not None, "reducing": "op" in details}
     sources = [staged(tensor, **how) for tensor in tensors]
     if set_of_horovod is not None:
@@ -145,7 +150,8 @@ def begin(
         facts = partial(session.current().waits_for, ranks, what, travels=True)
         wait: Callable[[], Any] = partial(watched, handle, facts)
     else:
-        done, wait = _start_ours(kind, sources, name, number_of(process_set), inplace, details)
+        ours, wait = _start_ours(kind, sources, name, number_of(process_set), inplace, details)
+        done = partial(attrgetter("done"), ours)
 
     def result() -> Any:
         results = wait()
@@ -158,7 +164,7 @@ def begin(
         outputs = [_deliver(t, r, inplace) for t, r in zip(tensors, results, strict=True)]
         return tuple(outputs) if grouped else outputs[0]
 
-    return Pending(done, result)
+    return Pending(done, result, ours)
 
 
 def _deliver(tensor: torch.Tensor, result: torch.Tensor, inplace: bool) -> torch.Tensor:
@@ -212,8 +218,8 @@ def _start_ours(
     members: int,
     inplace: bool,
     details: dict[str, Any],
-) -> tuple[Callable[[], bool], Callable[[], Any]]:
-    """Start an operation of this library; returns a test for its end, and a wait for its result."""
+) -> tuple[Handle, Callable[[], Any]]:
+    """Start an operation of this library; returns its handle, and a wait for its result."""
     if "op" in details:
         details["op"] = _reduction(kind, details["op"])
     splits = details.pop("splits", None)
@@ -250,7 +256,7 @@ def _start_ours(
             for i, (source, result) in enumerate(zip(sources, results, strict=True))
         ]
 
-    return (lambda: handle.done), wait
+    return handle, wait
 
 
 def _rows(handle: Any, kind: str, index: int, source: torch.Tensor) -> int:

@@ -50,7 +50,7 @@ def _broadcast(
     state = dtensors.as_shards(dtensors.state_of(optimizer)) if is_root else None
     text, tensors = _encoded(state) if is_root else (b"", [])
     if sharded:
-        with dtensors.counterparts() as ranks:
+        with session.current().counterparts() as ranks:
             header = json.loads(ranks.allgather(text, name)[node])
     else:
         header = json.loads(broadcast_bytes(text, root_rank, name, process_set))

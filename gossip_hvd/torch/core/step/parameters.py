@@ -165,7 +165,7 @@ class TrainedParameters:
         """Make the engine anew if parameters were added, frozen or unfrozen; on all ranks."""
         if not self.changed:
             return
-        self._model.session.before_rebuilding(self._model.drain)
+        self._model.drain()
         facts = {f"parameter {n!r}": p.requires_grad for p, n in self.names.items()}
         require_agreement(self._model.session.world, self._changes(), facts, _same_layers_advice())
         self.build(self.layout())
