@@ -18,7 +18,7 @@ from transformers import (
     T5ForConditionalGeneration,
 )
 
-from gossip_hvd.torch.transformers import GossipCallback  # added
+from gossip_hvd.torch.transformers import attach  # added
 
 
 def main() -> None:
@@ -44,8 +44,8 @@ def main() -> None:
         settings,
         train_dataset=samples[128:],
         eval_dataset=samples[:128],
-        callbacks=[GossipCallback(method="crossover")],  # added
     )
+    attach(trainer, method="crossover")  # added
     before = trainer.evaluate()["eval_loss"]
     trainer.train()
     after = trainer.evaluate()["eval_loss"]

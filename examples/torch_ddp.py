@@ -49,7 +49,8 @@ def main() -> None:
     gossip = ddp.attach(model, optimizer, **options)  # gossip
     found = given.snapshots and gossip.restore(given.snapshots)  # gossip
 
-    for epoch in range(found.extra + 1 if found else 0, given.epochs):
+    # gossip: as range(start, stop), but a machine that returns joins between two epochs
+    for epoch in gossip.steps(given.epochs, start=found.extra + 1 if found else 0):
         sampler.set_epoch(epoch)
         for inputs, targets in DataLoader(data, batch_size=64, sampler=sampler):
             optimizer.zero_grad()

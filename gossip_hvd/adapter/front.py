@@ -15,7 +15,7 @@ from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.compat.old_members import OldMembers
 from gossip_hvd.engine.consensus import copy_of_weights, mean_over_nodes, squared_distance
 from gossip_hvd.engine.progress import Steps
-from gossip_hvd.engine.state import begin_at, plain_state, set_state
+from gossip_hvd.engine.state import plain_state, set_state
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.job.agreement import Gatherer, gather_values, require_agreement
 from gossip_hvd.methods import Method
@@ -130,6 +130,7 @@ class Gossip(OldMembers):
         # The exchange in flight belongs to the old weights, not to those that were loaded.
         model.run(model.engine.discard())
         set_state(model.engine, saved)
+        model.check_start = None
 
     def begin_at(self, number: int) -> None:
         """Continue the method's schedule at a round, after a resume without ``load_state_dict``.
@@ -157,9 +158,7 @@ class Gossip(OldMembers):
                 f"Give all ranks the number of rank 0: {name_of('hvd.broadcast_object')}(number)."
             )
             require_agreement(model.session.world, "begin_at", {"the round": number}, advice)
-        model.run(model.engine.discard())
-        begin_at(model.engine, number)
-        model.session.notices.levels()
+        model.begin_at(number)
 
     def _resuming(self) -> Model:
         """The model, ready to go on from another round: no peer waits for this rank."""

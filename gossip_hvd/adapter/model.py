@@ -28,6 +28,7 @@ from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.notices import Warn
 from gossip_hvd.engine.progress import Operation, Steps, ThreadProgress, drive
 from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.engine.state import begin_at
 from gossip_hvd.engine.tuner import AutoTuner, MethodTuner
 from gossip_hvd.errors import BrokenOffError, ConfigError
 from gossip_hvd.failures.children import in_child
@@ -85,11 +86,14 @@ class Model:
         in_rounds: whether a thread is waiting for an operation of the engine.
         skipped_steps: runs a skipped step's round while the program is blocked; None if the
             framework skips no steps.
+        check_start: called in the first step, to compare where the machines begin; None once a
+            training loop or a restore has made sure that they begin alike.
     """
 
     adapter = Callbacks()
     warn: Warn | None = None
     skipped_steps: SkippedSteps | None = None
+    check_start: Callable[[], None] | None = None
     _built: Engine | None = None
     ended = sharded = in_rounds = False
 
@@ -251,6 +255,9 @@ class Model:
     def reduced(self) -> None:
         """The node has averaged its gradients: one more round is pending."""
         self._record.mark("reduced")
+        if (check := self.check_start) is not None:
+            self.check_start = None
+            check()
         if self.delegated or self.engine.alone:
             self.engine.membership.reduced_alone()
             return
@@ -364,6 +371,12 @@ class Model:
         if not self.ended:
             with self.first_meeting.mixing(self.engine, of_step=False):
                 self.run(self.engine.drain())
+
+    def begin_at(self, number: int) -> None:
+        """Go on with this round and a new state of the method; all nodes have equal weights."""
+        self.run(self.engine.discard())
+        begin_at(self.engine, number)
+        self.session.notices.levels()
 
     def meet_new_nodes(self) -> None:
         """Begin to train with nodes that have just joined; all ranks must call, at a commit."""

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from struct import Struct
 from typing import Any
 
 import numpy as np
 
-from gossip_hvd.checkpoint.content import Tensor
+from gossip_hvd.checkpoint.content import Content, Tensor
 from gossip_hvd.checkpoint.format import Format
 from gossip_hvd.checkpoint.tensors import TensorKind
 from gossip_hvd.errors import CheckpointError, ConfigError
+from gossip_hvd.job.agreement import digest
 from gossip_hvd.serialization.state_tree import unflatten
 
 LARGE = 4096
@@ -29,15 +31,31 @@ class StateSerializer:
         form: of the framework's tensors.
         get_state: returns the program's state.
         load_state: loads such a state into the program.
+        purpose: begins the error for a value that cannot be sent.
     """
 
     def __init__(
-        self, form: Format, get_state: Callable[[], Any], load_state: Callable[[Any], None]
+        self,
+        form: Format,
+        get_state: Callable[[], Any],
+        load_state: Callable[[Any], None],
+        purpose: str = "this node cannot join with the state of the others",
     ) -> None:
         self._form, self._get_state, self._load_state = form, get_state, load_state
+        self._purpose = purpose
         self._large: list[Tensor] = []
+        self._own: dict[str, Tensor] = {}
 
-    def serialize(self, facts: Mapping[str, Any], known: object) -> tuple[bytes, object]:
+    def inventory(self) -> bytes:
+        """See ``Serializer.inventory``; ``load`` takes these tensors from this rank's own state."""
+        with suppress(CheckpointError):  # The sender names a value that cannot be sent.
+            content = self._form.content([{}, self._get_state()], "state")
+            self._own = {key: content.tensors[i] for i, key in _hashes_of(content).items()}
+        return " ".join(self._own).encode()
+
+    def serialize(
+        self, facts: Mapping[str, Any], known: object, held: bytes = b""
+    ) -> tuple[bytes, object]:
         """See ``Serializer.serialize``.
 
         If the state has a value that cannot be sent, the bytes hold an error message. So only the
@@ -52,8 +70,15 @@ class StateSerializer:
         kinds = [[list(t.kind.shape), t.kind.dtype] for t in tensors]
         large = [kind for kind, t in zip(kinds, tensors, strict=True) if t.data.size >= LARGE]
         complete = large != known
-        text = json.dumps({"tree": content.tree, "tensors": kinds, "whole": complete}).encode()
-        sent = [t.data.tobytes() for t in tensors if complete or t.data.size < LARGE]
+        theirs = set(held.decode().split() if complete else ())
+        same = {i: key for i, key in _hashes_of(content).items() if key in theirs} if theirs else {}
+        header = {"tree": content.tree, "tensors": kinds, "whole": complete, "same": same}
+        text = json.dumps(header).encode()
+        sent = [
+            t.data.tobytes()
+            for i, t in enumerate(tensors)
+            if (complete and i not in same) or t.data.size < LARGE
+        ]
         return b"".join([HEADER.pack(len(text)), text, *sent]), large
 
     def load(self, data: bytes) -> dict[str, Any]:
@@ -65,15 +90,15 @@ class StateSerializer:
         start = HEADER.size + HEADER.unpack_from(data)[0]
         header = json.loads(data[HEADER.size : start])
         if "refused" in header:
-            raise ConfigError(
-                f"this node cannot join with the state of the others: {header['refused']}"
-            )
+            raise ConfigError(f"{self._purpose}: {header['refused']}")
         earlier, self._large = iter(self._large), []
         tensors = []
-        for shape, dtype in header["tensors"]:
+        for i, (shape, dtype) in enumerate(header["tensors"]):
             kind = TensorKind(dtype, tuple(shape))
             if kind.nbytes >= LARGE and not header["whole"]:
                 tensor = next(earlier)
+            elif (key := header["same"].get(f"{i}")) is not None:
+                tensor = self._own[key]
             else:
                 stop = start + kind.nbytes
                 tensor = Tensor(kind, np.frombuffer(data[start:stop], np.uint8).copy())
@@ -90,4 +115,19 @@ class StateSerializer:
 
     def free(self) -> None:
         """See ``Serializer.free``."""
-        self._large = []
+        self._large, self._own = [], {}
+
+
+def in_common(inventories: Iterable[bytes]) -> bytes:
+    """Return the inventory of the tensors that several receivers all have."""
+    sets = [set(one.split()) for one in inventories]
+    return b" ".join(sorted(set.intersection(*sets))) if sets else b""
+
+
+def _hashes_of(content: Content) -> dict[int, str]:
+    """Return a hash of the place, shape and values of each large tensor, by its number."""
+    return {
+        i: digest([f"{name} {tensor.kind}".encode(), tensor.data.data])
+        for i, (name, tensor) in enumerate(zip(content.names, content.tensors, strict=True))
+        if tensor.data.size >= LARGE
+    }

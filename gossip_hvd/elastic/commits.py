@@ -7,7 +7,8 @@ large tensors: this updates counters, schedules and the optimizer's step. Then t
 and all nodes take the exact mean of the weights, in which those of the new node do not count. Under
 all-reduce the second state is complete instead, since all optimizers must be equal.
 
-State messages have a channel of their own, in which an empty message asks for the state.
+State messages have a channel of their own, in which a new node asks for the state by sending
+the hashes of the tensors that it has. Those that are equal, such as a frozen model, do not travel.
 """
 
 from __future__ import annotations
@@ -16,6 +17,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
+
+from gossip_hvd.checkpoint.serializer import in_common
 from gossip_hvd.elastic.job import LastingJob
 from gossip_hvd.engine.progress import Steps, drive
 from gossip_hvd.engine.state import fingerprint
@@ -53,6 +57,7 @@ class Joining(Commits):
         # For each new rank that has a state: its large tensors, and the commit of this state.
         self._large: dict[int, object] = {}
         self._sent_at: dict[int, int] = {}
+        self._held: dict[int, bytes] = {}  # by new rank, the hashes of the tensors that it has
         self._view = self._lasting.membership.view
 
     def commit(self, horovods: Callable[[], None]) -> None:
@@ -69,11 +74,19 @@ class Joining(Commits):
         """
         self._state.require_whole()
         self._lasting.sync_calls += 1  # A new node can join only after equally many calls.
-        if not self._lasting.membership.joining:
+        self._lasting.connector.has_loop = True
+        if self._lasting.membership.joining:
+            self._join_and_enter(at_once=False)
+        else:
             horovods()
-            return
+
+    def join_at_next_commit(self) -> None:
+        """Let the others wait at their next commit while the whole state travels."""
+        self._join_and_enter(at_once=True)
+
+    def _join_and_enter(self, *, at_once: bool) -> None:
         try:
-            drive(self._join())
+            drive(self._join(self._inventory_of_node(), at_once=at_once))
         except Exception as error:
             self._lasting.connector.report_failure(error)
             raise
@@ -127,7 +140,8 @@ class Joining(Commits):
         members = self._lasting.membership.view.ranks
         while (message := self._lasting.states.receive()) is not None:
             sender, data = message
-            if not data and sender not in members:
+            if sender not in members:
+                self._held[sender] = data
                 self._send_state(sender, None, 0)
 
     def _send_updates(self, commit: int) -> None:
@@ -141,7 +155,7 @@ class Joining(Commits):
 
     def _send_state(self, rank: int, known: object, commit: int) -> None:
         facts = {"commit": commit, **self._facts()}
-        data, self._large[rank] = self._serializer.serialize(facts, known)
+        data, self._large[rank] = self._serializer.serialize(facts, known, self._held[rank])
         self._sent_at[rank] = commit
         self._lasting.states.send(rank, data)
 
@@ -155,12 +169,18 @@ class Joining(Commits):
 
     # Ranks of a new node ---------------------------------------------------------------------
 
-    def _join(self) -> Steps:
+    def _inventory_of_node(self) -> bytes:
+        """Return the hashes of the tensors that all ranks of this node have."""
+        mine = np.frombuffer(self._serializer.inventory() + b"\n", np.uint8)
+        (every,), _ = self._lasting.operations.compute("allgather", "inventory", [mine])
+        return in_common(every.tobytes().splitlines())
+
+    def _join(self, held: bytes, *, at_once: bool) -> Steps:
         lasting, membership = self._lasting, self._lasting.membership
         own = sorted(membership.view.ranks)
         # The first rank of this node receives the state, and sends it to the others.
         first, siblings = self._me == own[0], own[1:]
-        asked, has_state, commit = -1, False, 0
+        asked, has_state, commit = -1, at_once, 0
         while membership.joining:
             if membership.failure:
                 raise NoJobError(membership.failure)
@@ -169,7 +189,7 @@ class Joining(Commits):
             oldest = min(others.ranks, default=-1)
             # Ask the oldest rank for the state; again, if it is lost.
             if first and oldest != asked and oldest in lasting.links.peers:
-                lasting.states.send(oldest, b"")
+                lasting.states.send(oldest, held)
                 asked = oldest
             while (message := lasting.states.receive()) is not None:
                 _, data = message

@@ -59,6 +59,8 @@ class Connector:
         shard_count: the number of ranks with which the job has started.
         gathered: by name, the last results of ``Session.gather_for_job``, which new nodes get.
         inherited: on a new node, the names of those that its program has not asked for yet.
+        has_loop: whether the program has a loop or an elastic state at whose commits nodes join.
+        joins_at_checkpoints: on a new node, whether the running job trains without one.
     """
 
     def __init__(self, arrival: Arrival) -> None:
@@ -86,6 +88,7 @@ class Connector:
             self._learn(job)
         self.gathered: dict[str, list[Any]] = dict(job["gathered"]) if job else {}
         self.inherited = set(self.gathered)
+        self.has_loop, self.joins_at_checkpoints = False, bool(job and job["at checkpoints"])
         self._answer_of_meeting, links.answer_others = links.answer_others, self._answer
         start_thread("invite", self._invite)
 
@@ -190,6 +193,7 @@ class Connector:
             ],
             "shards": self.shard_count,
             "gathered": self.gathered,
+            "at checkpoints": not self.has_loop and self.membership.position().rounds > 0,
             "room": self.membership.room,
             "far": links.far,
             "ranks": self._ranks_per_node,

@@ -101,6 +101,12 @@ class LastingSession(Session):
         return self.job.membership.joining
 
     @property
+    def joins_at_checkpoints(self) -> bool:
+        """A new node has been told by the job."""
+        connector = self.job.connector
+        return connector.joins_at_checkpoints if self.is_joining else not connector.has_loop
+
+    @property
     def joins(self) -> int:
         """As the program sees it."""
         return self.job.operations.program_view.joined

@@ -94,6 +94,8 @@ class Session:
         emulated: the slow link that the models' rounds take, if the user asks for one.
         own_job: if machines meet by address, what this node's launcher has started: MPI's module
             or the sockets that replace it, and the communicator of these ranks.
+        step_agreement: see ``job/step_agreement.py``; None until a training loop begins.
+        checkpoint_joins: see ``checkpoint/joining.py``; None until it is needed.
     """
 
     world: World
@@ -122,6 +124,8 @@ class Session:
     speeds: Sequence[MachineSpeed] = ()
     emulated: EmulatedLink | None = None
     own_job: tuple[Any, Any] | None = None
+    step_agreement: Any = None
+    checkpoint_joins: Any = None
 
     def __post_init__(self) -> None:
         self.sample_weight.nodes = self.cluster.nodes
@@ -213,6 +217,11 @@ class Session:
     @property
     def is_joining(self) -> bool:
         """Whether this machine has returned to a running job, and does not take part yet."""
+        return False
+
+    @property
+    def joins_at_checkpoints(self) -> bool:
+        """Whether nodes join when the job saves, since its script has no other place for it."""
         return False
 
     @property
@@ -383,13 +392,19 @@ class Session:
 class Serializer(Protocol):
     """Converts the program's state to bytes, and loads it from bytes; one for each framework."""
 
-    def serialize(self, facts: Mapping[str, Any], known: object) -> tuple[bytes, object]:
+    def inventory(self) -> bytes:
+        """Return hashes of this rank's large tensors, for ``serialize`` on another rank."""
+
+    def serialize(
+        self, facts: Mapping[str, Any], known: object, held: bytes = b""
+    ) -> tuple[bytes, object]:
         """Convert this rank's state to bytes.
 
         Args:
             facts: sent together with the state.
             known: the description of the large tensors that the receiver already has, or None. If
                 the state still has the same description, its large tensors are left out.
+            held: the receiver's ``inventory``. Tensors that are equal there are left out too.
 
         Returns:
             The bytes, and a description of the state's large tensors.
@@ -431,3 +446,6 @@ class Commits:
     def commit(self, horovods: Callable[[], None]) -> None:
         """All ranks are at the same point of the program."""
         horovods()
+
+    def join_at_next_commit(self) -> None:
+        """On a new node: join a job that never calls ``sync``; it waits while the state travels."""

@@ -53,6 +53,7 @@ NUMBERS: dict[str, Callable[[Session], int]] = {
     **{name: attrgetter(f"world.{name}") for name in ("size", "local_size", "cross_size")},
     "data_rank": lambda session: session.data_shard[0],
     "data_size": lambda session: session.data_shard[1],
+    "is_main": lambda session: not (session.world.rank or session.is_joining),
     "node": attrgetter("node"),
     "nodes": lambda session: len(session.cluster.nodes),
     "node_rank": lambda session: session.cluster.node_rank(session.world.rank),

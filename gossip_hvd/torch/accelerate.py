@@ -1,5 +1,12 @@
-"""Gossip for Accelerate; needs the extra ``accelerate``."""
+"""Gossip for Accelerate; needs the extra ``accelerate``.
 
-from gossip_hvd.torch.trainers.accelerate import GossipAccelerator, attach
+    gossip = attach(accelerator, model, optimizer, recipe="sparse")       # after prepare
 
-__all__ = ["GossipAccelerator", "attach"]
+``GossipAccelerator`` is the class of earlier releases, for ``horovodrun`` and ``launch``.
+"""
+
+from gossip_hvd.torch.trainers.accelerate.attaching import attach
+from gossip_hvd.torch.trainers.accelerate.data import MachineSampler, endless
+from gossip_hvd.torch.trainers.accelerate.older_class import GossipAccelerator
+
+__all__ = ["GossipAccelerator", "MachineSampler", "attach", "endless"]

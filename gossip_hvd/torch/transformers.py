@@ -1,10 +1,16 @@
-"""Gossip for Hugging Face's trainers; needs the extra ``transformers``."""
+"""Gossip for Hugging Face's trainers; needs the extra ``transformers``.
 
-from gossip_hvd.torch.trainers.transformers import (
+    trainer = attach(SFTTrainer(model, args=args, train_dataset=data), recipe="sparse")
+
+``attach`` is all that a script needs. The classes are those of earlier releases.
+"""
+
+from gossip_hvd.torch.trainers.hugging_face.older_classes import (
     GlobalDataMixin,
     GossipCallback,
     Trainer,
     TrainingArguments,
 )
+from gossip_hvd.torch.trainers.hugging_face.trainer import attach
 
-__all__ = ["GlobalDataMixin", "GossipCallback", "Trainer", "TrainingArguments"]
+__all__ = ["GlobalDataMixin", "GossipCallback", "Trainer", "TrainingArguments", "attach"]

@@ -5,13 +5,11 @@ Two nodes mix to the exact mean. So with plain SGD they learn what the library l
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 import warnings
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 if "TORCHELASTIC_RUN_ID" in os.environ:
     sys.modules.update(horovod=None, mpi4py=None)
@@ -115,11 +113,16 @@ def hugging_face() -> None:
         def on_step_end(self, args, state, control, **_):
             control.should_save = True
 
-    for order in (1, -1):
-        with mock.patch.object(logging.getLogger("gossip_hvd"), "handle") as handle:
-            trained("order", *[Saving(), GossipCallback(timing="delayed")][::order])
-        told = any("were not merged" in call[0][0].getMessage() for call in handle.call_args_list)
-        assert dist.get_rank() or told == (order == -1)
+    for order in (1, -1):  # What is saved is the merged model, whichever callback comes first.
+        trained(f"order{order}", *[Saving(), GossipCallback(timing="delayed")][::order])
+    saved = [(FOLDER / f"order{order}/checkpoint-3/model.safetensors") for order in (1, -1)]
+    assert saved[0].read_bytes() == saved[1].read_bytes()
+
+    # Under one torchrun too, a rank that has a checkpoint gives it to one that has none.
+    own = f"{FOLDER}/whole/checkpoint-2" if dist.get_rank() else None
+    torch.testing.assert_close(
+        weights(trained("one disk", GossipCallback(), resume=own).model), weights(control.model)
+    )
 
 
 def with_lightning() -> None:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import weakref
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,7 +26,7 @@ from gossip_hvd.torch.core.groups.torchrun import warn
 from gossip_hvd.torch.core.hooks.compiler import keep_compiler_out
 from gossip_hvd.torch.core.model import averaging, checkpoint
 from gossip_hvd.torch.core.model.broadcasting import broadcast_differing
-from gossip_hvd.torch.core.model.resuming import Steps
+from gossip_hvd.torch.core.model.resuming import has_state
 from gossip_hvd.torch.core.operations import dtensors
 from gossip_hvd.torch.core.operations.backend import horovod
 from gossip_hvd.torch.core.reduction.reducers import ReductionOptions, may_overlap
@@ -34,7 +35,9 @@ from gossip_hvd.torch.core.step.events import trainings
 from gossip_hvd.torch.core.step.prediction import why_unpredicted
 from gossip_hvd.torch.core.step.torch_front import TorchGossip
 from gossip_hvd.torch.ddp.equal_data import EqualDataCheck
+from gossip_hvd.torch.ddp.first_weights import FirstWeights
 from gossip_hvd.torch.ddp.job import init
+from gossip_hvd.torch.ddp.steps import AttachedState, Steps
 from gossip_hvd.torch.ddp.wrappers import Follower, follower_of
 
 Module = torch.nn.Module
@@ -96,9 +99,10 @@ def attach(
     chosen, engine, _ = choose(method, {**options}, partial(why_unpredicted, type(optimizer)))
     followers = [follower_of(one, overlaps=may_overlap(chosen, engine)) for one in wrappers]
     unused |= not followers or any(one.finds_unused for one in followers)
+    first = FirstWeights(optimizer)
     if current.own_job:
         unused = any(gather_values(current.world, unused, "attach"))  # Some may have no DDP.
-        _begin_alike(whole, unused and chosen.needs.replicated)
+        _begin_alike(whole, first, unused and chosen.needs.replicated)
     if isinstance(session.started("torch"), torchrun.Backend):
         # Groups of its own, since ranks may order the operations of two optimizers differently.
         current.process_sets["torch"] = torchrun.own_set(current.cluster.nodes)
@@ -118,21 +122,24 @@ def attach(
     gossip._follow(whole, followers)
     if current.own_job:
         gossip._check_data([p for _, p in named], optimizer)
+        gossip._check_start(first)
     return gossip
 
 
-def _begin_alike(model: Module, agrees_on_unused: bool) -> None:
-    """Give all machines the weights of the first, as DDP's constructor does inside one."""
+def _begin_alike(model: Module, first: FirstWeights, agrees_on_unused: bool) -> None:
+    """Give all machines the same weights, as DDP's constructor does inside one."""
     session.current().require_equal({"find_unused_parameters": agrees_on_unused})
     trained = [one.parameters.names for one in trainings(running())]
     if not any(p in names for p in model.parameters() for names in trained):
-        broadcast_differing(model.state_dict(), 0)
+        first.broadcast(model)
 
 
 class Attached(TorchGossip):
     """What ``attach`` returns: ``optimizer.gossip``, which also knows the model."""
 
     _has_warned = False
+    _more_parts: Callable[[], dict[str, Any]] = dict
+    """Returns the schedules and other objects that a library knows to belong to the loop."""
 
     def _follow(self, module: Module, followers: Sequence[Follower]) -> None:
         self._module = module
@@ -145,22 +152,36 @@ class Attached(TorchGossip):
                 session.current(), self._model.number, trained, optimizer
             )
 
+    def _check_start(self, first: FirstWeights) -> None:
+        model = weakref.proxy(self._model)
+        self._model.check_start = lambda: first.require_same_step(model.engine.number)
+
     def steps(self, stop: int, start: int = 0, **state: Any) -> Steps:
         """Return the steps of the training loop, as ``range(start, stop)`` does; all ranks call.
 
-        With ``GOSSIP_HVD_MEET``, a machine that has been lost and is started again joins between
-        two steps. There this call waits for the others, loads their model, optimizer and ``state``,
-        and begins at their step, which is the result's ``start``. Call it right before the loop.
+        Call it right before the loop, and take up your data at the result's ``start``. If the
+        machines name different first steps, all get the model, optimizer, ``state`` and step of the
+        furthest. With ``GOSSIP_HVD_MEET``, a machine that has been lost and is started again waits
+        here, gets the same from the running job, and joins it between two steps.
 
         Args:
             stop: the step after the last one.
-            start: the first step of a new job, such as the one after a checkpoint.
+            start: the first step of this machine, such as the one after its checkpoint.
             state: further objects with a ``state_dict``, such as ``schedule=schedule``.
 
         Raises:
-            ConfigError: if the schedule is missing, or the running job has another model.
+            ConfigError: if the schedule is missing, or if the machines differ in ``stop`` or in
+                their models.
         """
-        return Steps(start, stop, self._saved() | state)
+        for name, part in state.items():
+            if not has_state(part):
+                raise ConfigError(f"steps: {name} has no state_dict and load_state_dict.")
+        parts = self._saved() | self._more_parts()
+        others = (getattr(one.optimizer.found(), "gossip", None) for one in trainings(running()))
+        for i, other in enumerate(one for one in others if isinstance(one, Attached)):
+            known = [*map(id, parts.values())]
+            parts |= {f"{name} {i}": v for name, v in other._saved().items() if id(v) not in known}
+        return Steps(start, stop, AttachedState(parts | state))
 
     def broadcast_parameters(self, root_rank: int = 0) -> None:
         """Give all ranks the weights and buffers of one; all ranks must call.

@@ -92,5 +92,5 @@ class EqualDataCheck:
                     f"machines {a} and {b} {evidence}, so they seem to train on the same batches. "
                     "With GOSSIP_HVD_MEET, torch.distributed counts the ranks of one machine. Use "
                     "ddp.DistributedSampler, or divide the data by ddp.rank() and ddp.size(); with "
-                    "Hugging Face's trainers, use gossip_hvd.torch.transformers.GlobalDataMixin.",
+                    "Hugging Face's trainers, call gossip_hvd.torch.transformers.attach(trainer).",
                 )

@@ -9,6 +9,7 @@ from gossip_hvd.errors import (
     NotFiniteError as NotFiniteError,
     OperationError as OperationError,
 )
+from gossip_hvd.torch.core.checks import unattached
 from gossip_hvd.torch.core.model.averaging import average_parameters as average_parameters
 from gossip_hvd.torch.core.data.balanced import BalancedDataLoader as BalancedDataLoader
 from gossip_hvd.torch.core.model.checkpoint import (
@@ -33,3 +34,4 @@ from gossip_hvd.torch.horovod_api.sync_batch_norm import SyncBatchNorm as SyncBa
 from gossip_hvd.torch.core.step.torch_front import TorchGossip as TorchGossip
 
 exports.publish(globals())
+unattached.watch_for_unattached_steps()

@@ -40,7 +40,7 @@ def test_the_first_machine_is_lost_and_returns_and_all_resume_without_a_shared_d
         again = machines.start("a", sys.executable, *program).ends()
         b.ends()
         (line,) = again.lines("begins: rank 0 of 3 at ")
-        assert f"Resume the data at step {line.split()[6]}," in again.text
+        assert f"at step {line.split()[6]}," in again.text
         (end,) = set(again.lines("ends") + b.lines("ends"))
         assert "equal" not in b.text + a.text
         saved = int(end.split()[2].rstrip(",")) + 1

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 
-from gossip_hvd.checkpoint.serializer import LARGE, StateSerializer
+from gossip_hvd.checkpoint.serializer import LARGE, StateSerializer, in_common
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.torch.core.model.saved import FORMAT
 
@@ -39,3 +39,20 @@ def test_if_the_state_cannot_be_sent_only_the_new_node_gets_an_error() -> None:
     data, _ = sender.serialize({}, None)
     with pytest.raises(ConfigError, match=r"cannot join with the state of the others: .*file"):
         sender.load(data)
+
+
+def test_tensors_that_all_receivers_have_do_not_travel() -> None:
+    def state_with(base: float, head: float) -> dict[str, torch.Tensor]:
+        return {"base": torch.full((LARGE,), base), "head": torch.full((LARGE,), head)}
+
+    taken: list[Any] = []
+    sender = StateSerializer(FORMAT, lambda: state_with(1.0, 2.0), taken.append)
+    # Its head has the values of the sender's base, but a tensor counts only in its own place.
+    receiver = StateSerializer(FORMAT, lambda: state_with(1.0, 1.0), taken.append)
+    other = StateSerializer(FORMAT, lambda: state_with(3.0, 2.0), taken.append)
+    data, _ = sender.serialize({}, None, receiver.inventory())
+    assert 4 * LARGE < len(data) < 5 * LARGE
+    receiver.load(data)
+    torch.testing.assert_close(taken[0], state_with(1.0, 2.0))
+    data, _ = sender.serialize({}, None, in_common([receiver.inventory(), other.inventory()]))
+    assert len(data) > 8 * LARGE

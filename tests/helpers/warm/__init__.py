@@ -28,8 +28,15 @@ IMPORTS = {
     ),
     "tensorflow": ("gossip_hvd.keras", "gossip_hvd.tensorflow.api"),
     "keras-torch": ("torch", "gossip_hvd.keras", "tensorflow"),  # Keras imports it to set a seed.
+    "transformers": ("torch", "torch._dynamo", "transformers.trainer"),
+    "lightning": ("torch", "torch._dynamo", "lightning.pytorch"),
 }
 """What the servers of each adapter import."""
+
+FOR_TRANSFORMERS = {
+    "GOSSIP_TESTS_HIDDEN": "matplotlib pandas scipy sklearn tensorflow keras datasets peft trl"
+}
+"""The environment of programs that start from the servers of ``transformers``."""
 
 TWINS = (0, 1)
 """An adapter has two servers, so that ranks differ in their hashes of texts and in addresses."""
@@ -44,6 +51,8 @@ def serving(environ: Mapping[str, str]) -> Iterator[str]:
     with tempfile.TemporaryDirectory(prefix="warm-") as folder, ExitStack() as servers:
         for adapter, twin in product(IMPORTS, TWINS):
             backend = {"KERAS_BACKEND": adapter.removeprefix("keras-")}
+            if adapter == "transformers":
+                backend = FOR_TRANSFORMERS
             with suppress(OSError), socket.socket(socket.AF_UNIX) as door:  # a path may be too long
                 door.bind(f"{folder}/{adapter}{twin}")
                 door.listen()

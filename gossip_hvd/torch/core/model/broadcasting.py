@@ -42,7 +42,7 @@ def broadcast_differing(
         ValueError: if ``params`` is no such collection.
     """
     current = session.current()
-    ranks, send = ranks or current.world, send or _send_through_host
+    ranks, send = ranks or current.world, send or send_tensors
     dtensors.reshard(dtensors.fsdp_modules())
     tensors = _named_tensors(params)
     dtensors.refuse_fsdp1(tensor for _, tensor in tensors)
@@ -61,7 +61,7 @@ def broadcast_differing(
     with broadcasting(ranks, f"{CALL}.models", root_rank, sent):
         require_agreement(ranks, CALL, facts)
         whole = [tensor for _, tensor in tensors if not dtensors.is_dtensor(tensor)]
-        hashes = [digest([array_of(staged(tensor)).view("uint8").data]) for tensor in whole]
+        hashes = [*map(digest_of, whole)]
         differing = [whole[i] for i in find_differing(ranks, hashes, CALL)]
         # A byte is sent in any case, so that a wrong root_rank is always an error.
         send(differing or [torch.zeros(1, dtype=torch.uint8, device="cpu")], root_rank)
@@ -71,8 +71,14 @@ def broadcast_differing(
     current.notices.levels()
 
 
+def digest_of(tensor: torch.Tensor) -> str:
+    """Return a hash of a tensor's bits."""
+    return digest([array_of(staged(tensor)).view("uint8").data])
+
+
 @torch.no_grad()
-def _send_through_host(tensors: list[torch.Tensor], root_rank: int) -> None:
+def send_tensors(tensors: list[torch.Tensor], root_rank: int) -> None:
+    """Overwrite tensors with those of one rank, through the host's memory; all ranks must call."""
     dtensors.root_node(root_rank, CALL)  # It refuses a rank that does not exist.
     for tensor in tensors:
         values = staged(tensor)

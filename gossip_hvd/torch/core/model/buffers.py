@@ -74,12 +74,12 @@ def _copy_from_rank_0(tensors: list[torch.Tensor]) -> None:
         overwrite(tensor.data, restored(copy, tensor))
 
 
-def broadcast_model(model: torch.nn.Module) -> None:
-    """Load rank 0's state, without buffers that have other shapes elsewhere; all must call."""
+def broadcast_model(model: torch.nn.Module, root_rank: int = 0) -> None:
+    """Load one rank's state, without buffers that have other shapes elsewhere; all must call."""
     mine = {name: _described(name, t, values=False) for name, t in saved_buffers(model).items()}
     unlike = set(rule.differences(session.current(), "the broadcast", mine).unlike)
     rule.warn_of_unlike(session.current(), "the broadcast of the model", unlike)
-    broadcast_differing({n: t for n, t in model.state_dict().items() if n not in unlike}, 0)
+    broadcast_differing({n: t for n, t in model.state_dict().items() if n not in unlike}, root_rank)
 
 
 def _differing(model: torch.nn.Module, buffers: Mapping[str, torch.Tensor]) -> Tensors:

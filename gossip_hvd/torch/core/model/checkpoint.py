@@ -28,12 +28,14 @@ from gossip_hvd.checkpoint import job
 from gossip_hvd.checkpoint.content import Content
 from gossip_hvd.checkpoint.directories import located
 from gossip_hvd.checkpoint.job import RESTORE, Found, Party
+from gossip_hvd.checkpoint.joining import CheckpointJoins, checkpoint_joins
 from gossip_hvd.checkpoint.merge import Merge
 from gossip_hvd.checkpoint.together import load_newest, with_all_ranks
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.torch.core.checks.local_parameters import local_among
 from gossip_hvd.torch.core.model.buffers import saved_buffers
+from gossip_hvd.torch.core.model.resuming import TorchLoopState
 from gossip_hvd.torch.core.model.saved import FORMAT, from_saved
 from gossip_hvd.torch.core.operations.dtensors import SHARDING, as_shards, load_shards, state_of
 from gossip_hvd.torch.core.operations.values import KINDS
@@ -135,6 +137,8 @@ def save_checkpoint(
     path = with_all_ranks(lambda party: job.save(party, located(directory), content, keep))
     if session.current().world.rank == 0:
         log.info("gossip_hvd: saved %s", path)
+    if joins := _joins():
+        joins.admit(lambda: [_parts(models, optimizers).collect(), extra, path.name])
     return path
 
 
@@ -153,6 +157,10 @@ def restore(
     are those of rank 0, except that running statistics are averaged. Parameters that a plain
     optimizer trains on each rank, beside a distributed one, are not averaged: each rank gets its
     own, or keeps its present values if the number of ranks has changed.
+
+    On a machine that returns to a running job, this call waits for the next ``save_checkpoint`` of
+    the others, loads what they save there, and joins them. If their loop uses ``gossip.steps`` or
+    an elastic state, it returns None instead, and the machine joins in that loop.
 
     Args:
         directory: the folder that was given to ``save_checkpoint``.
@@ -178,6 +186,8 @@ def restore(
     """
     models, optimizers = _by_name(model), _by_name(optimizer)
     gossips = _gossips(optimizers)
+    if session.current().is_joining and (joins := _joins()):
+        return _from_running_job(joins, located(directory), _parts(models, optimizers), gossips)
     for gossip in gossips.values():
         gossip.drain()
     loaded = load_newest(
@@ -191,6 +201,7 @@ def restore(
     party, found, state, merged = loaded
     rounds = {}
     for name, gossip in gossips.items():
+        gossip._model.check_start = None
         if merged:
             gossip.begin_at(state["gossip"].get(name, 0))
         else:
@@ -200,6 +211,35 @@ def restore(
         party.together(RESTORE, lambda: _set_generators(state["random"]))
     _log_restored(party, found, merged)
     return Restored(found.path, state["extra"], merged, rounds)
+
+
+def _joins() -> CheckpointJoins | None:
+    return checkpoint_joins(session.current(), FORMAT, lambda: [one.model for one in running()])
+
+
+def _parts(models: Mapping[str, Model], optimizers: Mapping[str, Optimizer]) -> TorchLoopState:
+    named = {f"model {name}": model for name, model in models.items()}
+    return TorchLoopState(named | {f"optimizer {name}": one for name, one in optimizers.items()})
+
+
+def _from_running_job(
+    joins: CheckpointJoins,
+    directory: Path,
+    parts: TorchLoopState,
+    gossips: Mapping[str, TorchGossip],
+) -> Restored:
+    """On a machine that returns: join the others at their next checkpoint, with its state."""
+    rest: list[Any] = []
+
+    def load(values: list[Any]) -> None:
+        parts.load(values[0])
+        rest[:] = values[1:]
+
+    joins.join(lambda: [parts.collect()], load)
+    for gossip in gossips.values():
+        gossip._model.check_start = None
+    extra, name = rest
+    return Restored(directory / name, extra, True, {n: one.round for n, one in gossips.items()})
 
 
 @cache

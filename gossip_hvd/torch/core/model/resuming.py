@@ -1,93 +1,108 @@
-"""Lets a script without Horovod take in a machine that returns, and tells it where to go on."""
+"""The models, optimizers and schedules that a machine gets when it is behind or returns."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 
+from gossip_hvd.adapter.loop import LoopState
 from gossip_hvd.adapter.registry import running
-from gossip_hvd.checkpoint.serializer import StateSerializer
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.failures.output import say
-from gossip_hvd.job import session
-from gossip_hvd.job.context import Commits, ProgramState
+from gossip_hvd.torch.core.model.broadcasting import broadcast_differing
 from gossip_hvd.torch.core.model.saved import FORMAT
+from gossip_hvd.torch.core.operations import dtensors
 from gossip_hvd.torch.core.step.events import trainings
 
 MARKS = ("_wrapped_by_lr_sched", "_with_counter")
 """How PyTorch's schedules mark the method whose calls they count; the second up to 2.4."""
 
 
-class Steps:
-    """The step numbers of a training loop; a returning machine joins between two of them.
+class TorchLoopState(LoopState):
+    """The state of a PyTorch training loop.
 
     Args:
-        start: the first step, unless this machine joins a running job.
-        stop: the step after the last one.
-        parts: by name, everything with a ``state_dict`` that a returning machine needs.
-
-    Attributes:
-        start: the first step of this rank.
-        stop: as given.
+        parts: by name, objects with ``state_dict`` and ``load_state_dict``.
     """
 
-    def __init__(self, start: int, stop: int, parts: Mapping[str, Any]) -> None:
-        for name, part in parts.items():
-            if not has_state(part):
-                raise ConfigError(f"steps: {name} has no state_dict and load_state_dict.")
-        self.stop, self._next, self._parts, self._has_joined = stop, start, parts, False
-        state = ProgramState(
-            lambda: StateSerializer(FORMAT, self._collect, self._load),
-            lambda: [adapter.model for adapter in running()],
-            self._require_whole,
-            lambda: None,
-            lambda joined: None,
-        )
-        self._commits = session.current().commits(state, Commits())
-        self._commits.sync(lambda: None)
-        self.start = self._next
-        if self._has_joined and not session.number("node_rank"):
-            rank, size = session.current().data_shard
-            say(
-                f"gossip_hvd: this machine has joined the running job at step {self.start}, and "
-                f"its first rank is rank {rank} of {size}. If your script positions its own data "
-                "loader, continue the data at steps.start.\n"
-            )
+    form = FORMAT
 
-    def __len__(self) -> int:
-        return max(0, self.stop - self.start)
+    def __init__(self, parts: Mapping[str, Any]) -> None:
+        self.parts = dict(parts)
+        self.is_sharded = any(adapter.model.sharded for adapter in running())
 
-    def __iter__(self) -> Iterator[int]:
-        while self._next < self.stop:
-            yield self._next
-            self._next += 1
-            if self._next < self.stop:
-                self._commits.commit(lambda: None)
+    @property
+    def has_trained(self) -> bool:
+        """Whether an optimizer has counted a step."""
+        optimizers = (p for p in self.parts.values() if isinstance(p, torch.optim.Optimizer))
+        return any(map(steps_of, optimizers))
 
-    def _require_whole(self) -> None:
-        if missing := missing_from([*self._parts.values()]):
+    def collect(self) -> Any:
+        """Return the state of every part; of a sharded one, this rank's shards."""
+        dtensors.reshard(dtensors.fsdp_modules())
+        return {
+            name: dtensors.as_shards(dict(dtensors.state_of(part)))
+            if isinstance(part, torch.nn.Module | torch.optim.Optimizer)
+            else part.state_dict()
+            for name, part in self.parts.items()
+        }
+
+    def load(self, values: Any) -> None:
+        """Load every part; raises ConfigError if one does not fit."""
+        try:
+            if values.keys() != self.parts.keys():
+                raise ValueError(f"it has {sorted(values)}, and this one {sorted(self.parts)}.")
+            for name, state in values.items():
+                load_part(self.parts[name], state)
+        except (KeyError, RuntimeError, ValueError) as error:
+            raise ConfigError(
+                f"the running job has another model or state: {f'{error}'.strip().rstrip('.')}. "
+                "Start this machine with the same script and arguments as the others."
+            ) from None
+
+    def equalize(self) -> None:
+        """Give all ranks the first one's values of the trained parameters that differ."""
+        trained = [p for one in trainings(running()) for p in one.parameters.names]
+        broadcast_differing([parameter.detach() for parameter in trained], 0)
+
+    def require_whole(self) -> None:
+        """Raise ConfigError if the parts lack something that this job trains."""
+        if missing := missing_from([*self.parts.values()]):
             raise ConfigError(
                 f"gossip.steps lacks {missing}, and a machine that returns needs it: "
                 "gossip.steps(…, schedule=schedule)."
             )
 
-    def _collect(self) -> list[Any]:
-        return [self._next, {name: part.state_dict() for name, part in self._parts.items()}]
 
-    def _load(self, values: list[Any]) -> None:
-        (self._next, states), self._has_joined = values, True
-        try:
-            if states.keys() != self._parts.keys():
-                raise ValueError(f"it has {sorted(states)}, and this one {sorted(self._parts)}.")
-            for name, state in states.items():
-                self._parts[name].load_state_dict(state)
-        except (RuntimeError, ValueError) as error:
-            raise ConfigError(
-                f"the running job has another model or state: {f'{error}'.strip().rstrip('.')}. "
-                "Start this machine with the same script and arguments as the others."
-            ) from None
+def load_part(part: Any, state: Any) -> None:
+    """Load a state, but not the frozen tensors of a model that has them already.
+
+    Quantized layers refuse their own ``state_dict``, and need not be loaded either.
+    """
+    if isinstance(part, torch.nn.Module) and not dtensors.has_shards(state):
+        own = dtensors.state_of(part, keep_vars=True)
+        same = {name for name, value in own.items() if _is_frozen_copy(value, state.get(name))}
+        if same and own.keys() == state.keys():
+            part.load_state_dict({n: v for n, v in state.items() if n not in same}, strict=False)
+            return
+    if isinstance(part, torch.nn.Module | torch.optim.Optimizer):
+        dtensors.load_shards(part, state)
+    else:
+        part.load_state_dict(state)
+
+
+def _is_frozen_copy(own: Any, other: Any) -> bool:
+    if not (isinstance(own, torch.Tensor) and isinstance(other, torch.Tensor)):
+        return False
+    alike = own.dtype == other.dtype and not (own.requires_grad or dtensors.is_dtensor(own))
+    return alike and torch.equal(own.cpu(), other)
+
+
+def steps_of(optimizer: torch.optim.Optimizer) -> int:
+    """Return the steps that an optimizer such as Adam has counted; 0 if it counts none."""
+    counts = (state.get("step", 0) for state in optimizer.state.values() if isinstance(state, dict))
+    return max((int(count) for count in counts if count is not None), default=0)
 
 
 def has_state(value: Any) -> bool:

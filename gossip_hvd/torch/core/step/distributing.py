@@ -16,6 +16,7 @@ from gossip_hvd.engine.collector import collector_paused
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method
+from gossip_hvd.torch.core.checks.unattached import stop_watching
 from gossip_hvd.torch.core.hooks.wrapped import is_distributed
 from gossip_hvd.torch.core.operations import dtensors
 from gossip_hvd.torch.core.reduction.gradients import Named
@@ -40,6 +41,7 @@ def distribute(
     """Make ``optimizer.gossip``; see ``TorchGossip`` for the arguments."""
     current = session.current()
     advise_for_attach(reduction.as_ddp)
+    stop_watching()
     chosen, engine, start = choose(method, options, partial(why_unpredicted, type(optimizer)))
     _refuse_searches(optimizer, chosen, current.scope, len(current.cluster.nodes))
     _refuse_ascent(optimizer, chosen)

@@ -1,9 +1,4 @@
-"""Gossip for Accelerate; needs the extra ``accelerate``.
-
-    gossip = attach(accelerator, model, optimizer, method="crossover")       # after prepare
-
-``attach`` works on Accelerate's own DDP path. ``GossipAccelerator`` replaces ``Accelerator`` under
-``horovodrun`` or ``launch``, and trains without DDP.
+"""``GossipAccelerator`` replaces ``Accelerator`` under ``horovodrun`` or ``launch``, without DDP.
 
 Its programs, like those of ``Trainer`` and ``GossipStrategy``, expect an unwrapped model, Horovod's
 zeros for unused gradients, and jobs that lose nodes. It looks for optimizers that were not prepared
@@ -21,14 +16,12 @@ from contextlib import ExitStack, contextmanager
 from copy import copy
 from dataclasses import replace
 from functools import cache, partial, wraps
-from pathlib import Path
 from typing import Any
 
 import torch
 from accelerate import Accelerator
 from accelerate.data_loader import SeedableRandomSampler, get_sampler
 from accelerate.local_sgd import LocalSGD
-from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.state import AcceleratorState, PartialState
 from accelerate.utils import DataLoaderConfiguration, DistributedType, recursively_apply
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -36,68 +29,18 @@ from torch.utils.data import IterableDataset, RandomSampler
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.adapter.registry import running
-from gossip_hvd.errors import ConfigError
-from gossip_hvd.job.environment import several_ranks, variables
+from gossip_hvd.job.environment import variables
 from gossip_hvd.job.rendezvous import wait_for_all
 from gossip_hvd.topology.sites import Sites
-from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.checks.local_parameters import all_optimizers
 from gossip_hvd.torch.core.groups.default_group import init_process_group
 from gossip_hvd.torch.core.groups.torchrun import warn
 from gossip_hvd.torch.core.hooks.wrapped import is_distributed, weakly
 from gossip_hvd.torch.core.model.buffers import broadcast_model
 from gossip_hvd.torch.core.step.events import trainings
-from gossip_hvd.torch.core.step.torch_front import TorchGossip
 
 SHARDING = ("deepspeed_plugin", "fsdp_plugin", "megatron_lm_plugin", "parallelism_config")
 """Arguments of ``Accelerator`` that divide the model among ranks."""
-
-
-def attach(accelerator: Accelerator, model: Any, optimizer: Any, **options: Any) -> TorchGossip:
-    """Let a prepared model train by gossip; all ranks must call this, for each optimizer.
-
-    ``save_state`` saves rank 0's replica and the number of the round, at which ``load_state`` goes
-    on. To save the merged model, call ``average_parameters`` of the result first.
-
-    Args:
-        accelerator: Accelerate's own.
-        model: as ``prepare`` has returned it.
-        optimizer: its optimizer, prepared or not.
-        options: those of ``gossip_hvd.torch.ddp.attach``, such as ``method`` and ``recipe``.
-
-    Returns:
-        The optimizer's gossip.
-
-    Raises:
-        ConfigError: if Accelerate takes one of several ranks for the only process.
-
-    Example:
-        >>> def start(accelerator, model, optimizer):  # on all ranks
-        ...     model, optimizer = accelerator.prepare(model, optimizer)
-        ...     return attach(accelerator, model, optimizer, recipe="accurate")
-    """
-    if accelerator.num_processes == 1 and several_ranks():
-        raise ConfigError(
-            "attach: Accelerate takes this rank for the only process, so all ranks would read the "
-            "same data. Without GPUs, create Accelerator(cpu=True)."
-        )
-    known = [i for i, one in enumerate(accelerator._optimizers) if one is optimizer]
-    name = f"gossip_round_{known[0] if known else 'plain'}.txt"
-    gossip = ddp.attach(model, plain(optimizer), **options)
-    alive = weakref.ref(plain(optimizer))  # The hooks outlive ``free_memory``.
-
-    def save(_: Any, __: Any, folder: str) -> None:
-        if (one := alive()) is not None and accelerator.is_local_main_process:
-            Path(folder, name).write_text(f"{one.gossip.round}\n")
-
-    def load(_: Any, folder: str) -> None:
-        if (one := alive()) is not None and is_distributed(one):
-            path = Path(folder, name)  # A checkpoint of plain DDP has none.
-            one.gossip.begin_at(int(path.read_text()) if path.is_file() else 0)
-
-    accelerator.register_save_state_pre_hook(save)
-    accelerator.register_load_state_pre_hook(load)
-    return gossip
 
 
 class GossipAccelerator(Accelerator):  # type: ignore[misc]
@@ -404,11 +347,6 @@ def _turn_off_local_sgd() -> None:
             )
 
     LocalSGD.__init__ = wrapped
-
-
-def plain(optimizer: Any) -> Any:
-    """The optimizer inside Accelerate's wrappers."""
-    return plain(optimizer.optimizer) if isinstance(optimizer, AcceleratedOptimizer) else optimizer
 
 
 def _parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:

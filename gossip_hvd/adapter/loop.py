@@ -1,0 +1,280 @@
+"""Makes the training loops of all machines one loop; every trainer's adapter calls this.
+
+    loop = TrainingLoop(state)
+    step = loop.begin(resumed_step, {"the number of steps": steps})
+    while step < steps:
+        loop.before_step(step)            # machines that return join here
+        ...                               # forward, backward and the optimizer's step
+        step += 1
+        decided = loop.after_step(wishes)
+        if SAVE in decided:
+            ...                           # merge the replicas and save, on all ranks
+        loop.leave_if_told()
+        if STOP in decided:
+            break
+    loop.end()
+
+No call waits for other machines in an ordinary step.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from gossip_hvd.adapter.furthest import Start, furthest_of, send_state
+from gossip_hvd.adapter.registry import run_all_pending, running
+from gossip_hvd.checkpoint.format import Format
+from gossip_hvd.checkpoint.serializer import StateSerializer
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.failures.output import say
+from gossip_hvd.job import session, stopping
+from gossip_hvd.job.agreement import Gatherer, gather_values
+from gossip_hvd.job.context import Commits, ProgramState, Session
+from gossip_hvd.job.step_agreement import StepAgreement
+
+EVALUATE, SAVE, STOP = "evaluate", "save", "stop"
+"""The wishes that all trainers have. An adapter may use further ones."""
+
+Wishes = frozenset[str]
+
+
+class LoopState:
+    """All that a machine needs to go on at another machine's step; each framework has a subclass.
+
+    Attributes:
+        form: how the framework's tensors become bytes.
+        is_sharded: whether each rank of a machine holds another part of the state.
+    """
+
+    form: Format
+    is_sharded = False
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether the optimizer has a state; this decides between machines at the same step."""
+        return False
+
+    def collect(self) -> Any:
+        """Return the models, optimizers, schedules and counters, as values of a checkpoint."""
+        raise NotImplementedError
+
+    def load(self, values: Any) -> None:
+        """Load what ``collect`` has returned on another machine.
+
+        Raises:
+            ConfigError: if it belongs to another model.
+        """
+        raise NotImplementedError
+
+    def require_whole(self) -> None:
+        """Raise ConfigError if the state lacks something that another machine would need."""
+
+    def before_giving(self) -> None:
+        """Prepare for ``collect`` at the start, when no machine is further than this one."""
+
+    def equalize(self) -> None:
+        """Give all ranks the same weights, in case machines have loaded replicas of their own."""
+
+
+class TrainingLoop:
+    """One rank's part in a loop that all machines run together.
+
+    Args:
+        state: what a machine gets if it is behind or returns.
+        saves: whether the caller saves and stops when ``after_step`` says so. Then SIGTERM and
+            ``request_stop`` become such decisions.
+
+    Attributes:
+        step: the number of finished steps, as of ``begin`` or ``before_step``.
+        has_joined: whether this machine has joined a running job in ``begin``.
+        has_received: whether it has got another machine's state there, in either way.
+        was_uneven: whether some machine was behind at the start of the job.
+        is_together: whether all ranks have met in the last call of ``decide``.
+    """
+
+    def __init__(self, state: LoopState, *, saves: bool = False) -> None:
+        self.step = 0
+        self.has_joined = self.has_received = self.was_uneven = self.is_together = False
+        self._state, self._saves, self._session = state, saves, session.current()
+        self._agreement = _agreement_of(self._session)
+        self._plan: dict[str, str] = {}
+        self._wishes: set[str] = set()
+        self._leaves = False
+        program = ProgramState(
+            self._serializer,
+            lambda: [adapter.model for adapter in running()],
+            state.require_whole,
+            lambda: None,
+            self._nodes_changed,
+        )
+        self._commits = self._session.commits(program, Commits())
+
+    # The start ---------------------------------------------------------------------------------
+
+    def begin(self, step: int, plan: Mapping[str, object]) -> int:
+        """Give all machines the state of the one that is furthest; all ranks must call.
+
+        A machine that returns to a running job waits here until it has joined.
+
+        Args:
+            step: the number of steps that this machine's state has behind it.
+            plan: by name, what must be equal on all machines, such as the number of steps.
+
+        Returns:
+            The step at which all machines go on. The caller must take up its data there.
+
+        Raises:
+            ConfigError: on all machines, if their plans differ.
+        """
+        current = self._session
+        self.step, self._plan = int(step), {name: f"{value}" for name, value in plan.items()}
+        self.has_joined = current.is_joining
+        run_all_pending()
+        self._commits.sync(self._begin_together)
+        current.gather_anew()
+        for adapter in running():
+            adapter.model.check_start = None
+        if self.has_joined:
+            _say_on_each_machine(
+                f"this machine has joined the running job at step {self.step}, with the model and "
+                "the optimizer of the others."
+            )
+        if self._saves and current.own_job:
+            stopping.handle_sigterm()
+        return self.step
+
+    def _begin_together(self) -> None:
+        self._agreement.restart()
+        with self._session.patient():  # A large state takes long on a slow link.
+            self._session.with_same_ranks(self._compare_starts)
+            # A restore of this library may resume replicas that differ, and ends that check.
+            if any(self.gather(any(one.model.check_start for one in running()))):
+                self._state.equalize()
+
+    def _compare_starts(self, ranks: Gatherer) -> None:
+        current, state = self._session, self._state
+        mine = [self.step, state.has_trained, socket.gethostname(), self._plan]
+        every = [Start(*one) for one in gather_values(ranks, mine, "the start of training")]
+        names = [f"machine {current.cluster.node_of(r)} ({s.host})" for r, s in enumerate(every)]
+        for name, other in zip(names, every, strict=True):
+            _require_same_plan(names[0], every[0].plan, name, other.plan)
+        root, behind = furthest_of(every)
+        if not behind:
+            return
+        state.require_whole()
+        _say_on_each_machine(
+            f"{names[root]} has trained for {every[root].step} steps, and {names[behind[0]]} for "
+            f"{every[behind[0]].step}. All machines go on with the model and the optimizer of "
+            f"{names[root]}."
+        )
+        self.was_uneven = True
+        if ranks.rank not in behind:
+            state.before_giving()
+        send_state(ranks, current.cluster, self._serializer(), root, behind, state.is_sharded)
+        models = [adapter.model for adapter in running()]
+        rounds = gather_values(ranks, [model.engine.number for model in models], "the round")
+        for model, number in zip(models, rounds[root], strict=True):
+            model.begin_at(number)
+
+    def _serializer(self) -> StateSerializer:
+        return StateSerializer(self._state.form, self._collect, self._load)
+
+    def _collect(self) -> list[Any]:
+        return [self.step, self._plan, self._agreement.number, self._state.collect()]
+
+    def _load(self, values: list[Any]) -> None:
+        step, plan, agreements, state = values
+        _require_same_plan("the running job", plan, "this machine", self._plan)
+        self._state.load(state)
+        self.step, self._agreement.number, self.has_received = step, agreements, True
+
+    # Steps -------------------------------------------------------------------------------------
+
+    def before_step(self, step: int) -> None:
+        """Let machines that have returned join here; all ranks call it before each step.
+
+        Args:
+            step: the number of finished steps. Further calls with the same number do nothing.
+        """
+        if step != self.step:
+            self.step = step
+            self._commits.commit(lambda: None)
+
+    def _nodes_changed(self, joined: bool) -> None:
+        if joined:  # All ranks are at the same point, and open wishes are asked for again.
+            self._agreement.restart()
+
+    def after_step(self, wishes: Collection[str] = ()) -> Wishes:
+        """Call ``decide`` at the end of an optimizer step, where SIGTERM and a stop take effect."""
+        if self._saves and (decision := stopping.after_step()):
+            self._leaves |= decision.leave
+            self.wish([SAVE] * decision.save + [STOP] * decision.stop)
+        return self.decide(wishes)
+
+    def wish(self, wishes: Collection[str]) -> None:
+        """Keep wishes for the next ``decide``; for a place that not all ranks pass alike."""
+        self._wishes.update(wishes)
+
+    def decide(self, wishes: Collection[str] = ()) -> Wishes:
+        """Return what all ranks do now; all call it at the same places of the loop.
+
+        What all ranks wish at the same place is done there. What only some wish is done by all, at
+        the first place that no rank has passed yet. So a wish must not be acted on unless it is
+        returned.
+        """
+        self.wish(wishes)
+        run_all_pending()  # Peers wait for the round of a step that a loss scaler has skipped.
+        self.is_together = self._agreement.reach(wanted=bool(self._wishes))
+        return self.decide_now() if self.is_together else frozenset()
+
+    def decide_now(self, wishes: Collection[str] = ()) -> Wishes:
+        """Wait for all ranks, and return the wishes of all; for places where all have just met."""
+        self.wish(wishes)
+        mine, self._wishes = sorted(self._wishes), set()
+        return frozenset[str]().union(*self.gather(mine))
+
+    def gather(self, value: object) -> list[Any]:
+        """Return a JSON value of every rank, the main process's first; all ranks must call."""
+        run_all_pending()
+        with self._session.patient():  # Another machine may evaluate or save for longer.
+            return gather_values(self._session.world, value, "a decision of the training loop")
+
+    def leave_if_told(self) -> None:
+        """Exit with code 143 if this machine has got SIGTERM, and the checkpoint is saved."""
+        if self._leaves and not self._wishes:
+            stopping.leave()
+
+    def end(self) -> None:
+        """End the loop; all ranks call it after their last step."""
+        if self._saves:
+            stopping.end_of_training()
+            stopping.release_sigterm()
+
+
+def _agreement_of(current: Session) -> StepAgreement:
+    """Return the session's agreement, which still answers when this rank has left its loop."""
+    if current.step_agreement is None:
+        current.step_agreement = StepAgreement(current)
+    agreement: StepAgreement = current.step_agreement
+    return agreement
+
+
+def _require_same_plan(
+    name: str, plan: Mapping[str, str], other_name: str, other: Mapping[str, str]
+) -> None:
+    for item in {**plan, **other}:
+        if plan.get(item) != other.get(item):
+            raise ConfigError(
+                f"the machines cannot train together, because they differ in {item}: {name} has "
+                f"{plan.get(item)}, and {other_name} has {other.get(item)}. Start all machines "
+                "with the same script and settings. If their data sets differ in size, give them "
+                "a number of steps instead of a number of epochs."
+            )
+
+
+def _say_on_each_machine(text: str) -> None:
+    current = session.current()
+    if current.world.rank == (current.node_ranks[0] if current.own_job else 0):
+        say(f"gossip_hvd: {text}\n")

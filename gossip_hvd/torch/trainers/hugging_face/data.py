@@ -1,0 +1,221 @@
+"""Divides a trainer's training data among machines that meet by address.
+
+Hugging Face's trainers count the ranks of one machine there. While the trainer makes its own
+loader, Accelerate is therefore told this rank's place among all machines. So the batches are those
+of DDP on as many ranks, also with the samplers of derived trainers. Only if the machines differ in
+batch size, accumulation or speed does a ``DividedBatchSampler`` cut the same order of samples.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Sized
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any, cast
+
+from accelerate.data_loader import BatchSamplerShard, SeedableRandomSampler
+from torch.utils.data import BatchSampler, DistributedSampler, IterableDataset
+
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.failures.output import say
+from gossip_hvd.job import session
+from gossip_hvd.job.shares import LossMean
+from gossip_hvd.settings import setting
+from gossip_hvd.torch import ddp
+from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler, epoch_order
+from gossip_hvd.torch.core.data.fingerprint import fingerprint_of, is_same_data
+from gossip_hvd.torch.core.groups.torchrun import warn
+
+
+class TrainingData:
+    """What all machines know of each other's training data; all ranks must create it.
+
+    Args:
+        trainer: this rank's.
+        data: ``"shared"``, ``"own"`` or ``"auto"``; see ``attach``.
+        divides_streams: whether ``"auto"`` takes a data set without a length for a shared one.
+
+    Attributes:
+        is_shared: whether the machines divide one data set.
+        step_size: the samples of one optimizer step on all machines.
+        logs_alike: whether all machines log after the same steps.
+
+    Raises:
+        ConfigError: on every rank, if shared data differ in length.
+    """
+
+    def __init__(self, trainer: Any, data: str, divides_streams: bool) -> None:
+        self._trainer, args = trainer, trainer.args
+        mine = {
+            "data": data,
+            "fingerprint": fingerprint_of(trainer.train_dataset),
+            "batching": [args.train_batch_size, args.gradient_accumulation_steps],
+            "has speed": setting("SPEED") is not None,
+            "seed": args.seed if args.data_seed is None else args.data_seed,
+            "logging": f"{args.logging_strategy} {args.logging_steps}",
+        }
+        self._every = every = session.current().gather_for_job("the trainer's data", mine)
+        lengths = [one["fingerprint"]["length"] for one in every]
+        if (asked := {one["data"] for one in every}) != {data}:
+            raise ConfigError(f"the machines differ in the argument data: {sorted(asked)}.")
+        self.is_shared = data == "shared" or (
+            data == "auto"
+            and is_same_data([one["fingerprint"] for one in every])
+            and (divides_streams or lengths[0] is not None)
+        )
+        self._require_fit(mine, lengths)
+        self._is_even = not any(
+            one["batching"] != mine["batching"] or one["has speed"] for one in every
+        )
+        self.step_size = sum(math.prod(one["batching"]) for one in every)
+        self.logs_alike = len({one["logging"] for one in every}) == 1
+        self._loader: Any = None
+        self._order: _SeededOrder | None = None
+        self._divided: DividedBatchSampler | None = None
+
+    def _require_fit(self, mine: dict[str, Any], lengths: list[int | None]) -> None:
+        expected = self._every[ddp.rank()]  # On a machine that returns, that of the lost one.
+        if not self.is_shared:
+            return
+        if len({*lengths, mine["fingerprint"]["length"]}) > 1:
+            raise ConfigError(
+                f"the machines are to divide one data set, but their ranks have {lengths} samples, "
+                f"and this one has {mine['fingerprint']['length']}. Give them the same data. If "
+                'each has data of its own, use attach(trainer, data="own").'
+            )
+        if expected["batching"] != mine["batching"]:
+            raise ConfigError(
+                "this machine cannot join: the running job expects it to have the batch size and "
+                f"accumulation {expected['batching']}, and it has {mine['batching']}. Start it "
+                "with the settings of the machine that it replaces."
+            )
+
+    def loader(self, make: Callable[[], Any]) -> Any:
+        """Return this rank's loader; ``make`` returns the trainer's own."""
+        if self._loader is None:
+            self._loader = self._shared_loader(make) if self.is_shared else make()
+        return self._loader
+
+    def _shared_loader(self, make: Callable[[], Any]) -> Any:
+        with _as_rank_of_the_job(self._trainer.accelerator):
+            loader = make()
+        shard = getattr(loader, "batch_sampler", None)
+        batches = shard.batch_sampler if isinstance(shard, BatchSamplerShard) else shard
+        sampler = getattr(batches, "sampler", None)
+        if isinstance(sampler, DistributedSampler) and sampler.num_replicas == ddp.size():
+            self.is_shared = False  # The script has divided the data itself.
+            return make()
+        if isinstance(getattr(loader, "dataset", None), IterableDataset):
+            self._require_even("a data set without a length")
+        elif getattr(shard, "num_processes", 1) != ddp.size():
+            self.is_shared = False
+            warn(
+                "this trainer's data loader cannot be divided among the machines, so each reads "
+                "all of it. Give it a ddp.DistributedSampler, or prepare it with the accelerator."
+            )
+        elif type(batches) is not BatchSampler:
+            self._require_even(f"a {type(batches).__name__}")
+        elif ddp.size() > 1:
+            self._divide(loader, shard, batches)
+        return loader
+
+    def _divide(self, loader: Any, shard: Any, batches: Any) -> None:
+        sampler, seed, args = batches.sampler, self._every[0]["seed"], self._trainer.args
+        if isinstance(sampler, SeedableRandomSampler):
+            sampler.initial_seed = seed
+        if self._is_even:
+            shard.sampler = batches.sampler = self._order = _SeededOrder(sampler, seed)
+            return
+        self._divided = DividedBatchSampler(
+            sampler,
+            batches.batch_size,
+            accumulation=args.gradient_accumulation_steps,
+            seed=seed,
+            drop_last=batches.drop_last,
+            loss_mean=self._loss_mean(),
+        )
+        self.step_size = self._divided.division.step_size
+        # A loader refuses to be given another batch sampler.
+        vars(getattr(loader, "base_dataloader", loader))["batch_sampler"] = self._divided
+
+    def _loss_mean(self) -> LossMean:
+        """Newer trainers divide the loss by the tokens of a whole step, if the model lets them."""
+        trainer = self._trainer
+        takes_count = getattr(trainer, "model_accepts_loss_kwargs", False)
+        if not (takes_count or getattr(trainer, "compute_loss_func", None)):
+            return "micro-batch"
+        return "node" if getattr(trainer.args, "average_tokens_across_devices", False) else "rank"
+
+    def _require_even(self, what: str) -> None:
+        if not self._is_even:
+            raise ConfigError(
+                f"with {what}, the machines can divide the data only if they have the same batch "
+                f"size and accumulation, and no GOSSIP_HVD_SPEED. Their ranks have "
+                f"{[one['batching'] for one in self._every]}."
+            )
+
+    @property
+    def epochs_end_together(self) -> bool:
+        """Whether every epoch has the same number of steps on all machines."""
+        lengths = {one["fingerprint"]["length"] for one in self._every}
+        if None in lengths or self.is_shared:
+            return None not in lengths
+        cluster = session.current().cluster
+        return len(lengths) == 1 and self._is_even and len(set(cluster.node_sizes)) == 1
+
+    def begin_epoch(self, step: int) -> None:
+        """Set the epoch, which older trainers forget when they skip batches after a resume."""
+        if sampler := self._divided or self._order:
+            sampler.set_epoch(step // self._steps_per_epoch)
+
+    def begin_first_step(self, step: int) -> None:
+        """Say which batch comes first in this epoch; a resumed trainer has skipped some."""
+        if self._divided is not None and not self._trainer.args.ignore_data_skip:
+            self._divided.training_on(step % self._divided.steps * self._divided.accumulation)
+
+    @property
+    def _steps_per_epoch(self) -> int:
+        return max(1, math.ceil(len(self._loader) / self._trainer.args.gradient_accumulation_steps))
+
+    def describe(self, step: int) -> None:
+        """Print on this machine what the job trains on."""
+        current, steps = session.current(), self._trainer.state.max_steps
+        data = "The machines divide the training data among them"
+        if not self.is_shared:
+            data = "Each machine reads all of its own training data"
+        if current.world.rank == current.node_ranks[0]:
+            say(
+                f"gossip_hvd: {data}. A step has {self.step_size} samples on {ddp.size()} ranks, "
+                f"and {steps - step} of {steps} steps remain.\n"
+            )
+
+
+class _SeededOrder:
+    """A sampler whose order depends on the seed and the epoch only, and so is equal everywhere."""
+
+    def __init__(self, sampler: Any, seed: int) -> None:
+        self._sampler, self._seed, self._epoch = sampler, seed, 0
+
+    def set_epoch(self, epoch: int) -> None:
+        self._epoch = epoch
+
+    def __len__(self) -> int:
+        return len(cast(Sized, self._sampler))
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(epoch_order(self._sampler, False, self._seed, self._epoch).tolist())
+
+
+@contextmanager
+def _as_rank_of_the_job(accelerator: Any) -> Iterator[None]:
+    """Within it, loaders are prepared for the ranks of all machines, which each read for itself."""
+    state, config = accelerator.state, accelerator.dataloader_config
+    local = state.num_processes, state.process_index
+    state.num_processes, state.process_index = ddp.size(), ddp.rank()
+    accelerator.dataloader_config = replace(config, dispatch_batches=False)
+    try:
+        yield
+    finally:
+        state.num_processes, state.process_index = local
+        accelerator.dataloader_config = config

@@ -1,0 +1,204 @@
+"""``attach``: makes any of Hugging Face's trainers one machine of a job.
+
+A callback would not do: it can neither divide the data, nor resume at another step, nor overrule
+other callbacks. So the trainer gets a subclass of its own class, which overrides a few methods.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Any, Literal, TypeVar, get_args
+
+import transformers
+
+from gossip_hvd.errors import ConfigError, unknown
+from gossip_hvd.job import session
+from gossip_hvd.job.environment import several_ranks
+from gossip_hvd.settings import setting
+from gossip_hvd.torch import ddp
+from gossip_hvd.torch.trainers.hugging_face.data import TrainingData
+from gossip_hvd.torch.trainers.hugging_face.resuming import (
+    OtherStepError,
+    position_of,
+    usable_checkpoint,
+)
+from gossip_hvd.torch.trainers.hugging_face.run import TrainerRun
+
+T = TypeVar("T")
+
+Data = Literal["auto", "shared", "own"]
+
+FSDP2 = 'fsdp=True with fsdp_config={"version": 2}'
+
+OF_INIT = ("node_size", "sites", "on_node_loss")
+"""The options of ``attach`` that it passes on to ``ddp.init``."""
+
+
+@dataclass
+class Setup:
+    """What a script has asked for.
+
+    Attributes:
+        options: those of ``ddp.attach``.
+        data: see ``attach``.
+        divides_streams: whether ``"auto"`` takes a data set without a length for a shared one.
+    """
+
+    options: Mapping[str, Any] = field(default_factory=dict)
+    data: Data = "auto"
+    divides_streams: bool = True
+
+
+def attach(trainer: T, *, data: Data = "auto", **options: Any) -> T:
+    """Let a trainer train together with those of the other machines; all ranks must call.
+
+    With ``GOSSIP_HVD_MEET`` this call waits for the other machines. From then on the trainer reads
+    its share of the data, resumes at the step of the furthest machine, and evaluates, saves and
+    stops together with the others. The replicas are merged before each evaluation and checkpoint,
+    and when training ends.
+
+    Args:
+        trainer: a ``Trainer``, or one that derives from it, such as TRL's ``SFTTrainer``.
+        data: ``"shared"`` if all machines have the same training data, which they then divide.
+            ``"own"`` if each has data of its own, which it reads completely. By default the
+            machines compare the lengths and a few samples of their data sets.
+        options: those of ``gossip_hvd.torch.ddp.attach``, such as ``recipe`` and ``method``.
+
+    Returns:
+        The same trainer.
+
+    Raises:
+        ConfigError: for DeepSpeed, for FSDP 1, and for something that is no trainer.
+
+    Example:
+        >>> def fine_tune(trainer):  # on all machines
+        ...     attach(trainer, recipe="sparse").train()
+    """
+    if not isinstance(trainer, transformers.Trainer):
+        raise ConfigError(f"attach needs a Trainer of transformers, not {type(trainer).__name__}.")
+    if data not in get_args(Data):
+        raise unknown("data", data, get_args(Data))
+    extended = extend(trainer)
+    extended._gossip_setup = Setup(options, data)
+    extended._meet_machines()
+    return trainer
+
+
+def extend(trainer: Any) -> GossipTrainer:
+    """Give a trainer the methods of ``GossipTrainer``; references to it stay valid."""
+    if not isinstance(trainer, GossipTrainer):
+        trainer.__class__ = _subclass_of(type(trainer))
+    extended: GossipTrainer = trainer
+    return extended
+
+
+@cache
+def _subclass_of(kind: type) -> type:
+    return type(kind.__name__, (GossipTrainer, kind), {"__module__": kind.__module__})
+
+
+_Trainer: Any = object
+"""Stands for the trainer's own class, which comes next in the order of its bases."""
+
+
+class GossipTrainer(_Trainer):  # type: ignore[misc]
+    """The first base of a trainer that trains by gossip. Without a ``Setup`` it changes nothing."""
+
+    _gossip_setup: Setup | None = None
+    _gossip_data: TrainingData | None = None
+    _gossip_run: TrainerRun | None = None
+
+    def _find_setup(self) -> Setup | None:
+        """Return that of ``attach``, or else that of a callback of this library."""
+        callbacks = getattr(getattr(self, "callback_handler", None), "callbacks", ())
+        offered = (getattr(one, "gossip_setup", None) for one in reversed(callbacks))
+        return self._gossip_setup or next(filter(None, offered), None)
+
+    def _meet_machines(self) -> None:
+        """With ``GOSSIP_HVD_MEET``: start the job, and find out whether the data is shared."""
+        if (setup := self._find_setup()) is not None and setting("MEET"):
+            self._start_job(setup)
+            if self.args.world_size > len(session.current().node_ranks):
+                return  # Its process group has the ranks of all machines already.
+            self._gossip_data = TrainingData(self, setup.data, setup.divides_streams)
+            if hasattr(self, "state"):
+                self.state.is_world_process_zero = self.is_world_process_zero()
+
+    def _start_job(self, setup: Setup) -> None:
+        _require_supported(self)
+        ddp.init(**{name: setup.options[name] for name in OF_INIT if name in setup.options})
+
+    def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """Train; a checkpoint need be on one of the machines only."""
+        if (setup := self._find_setup()) is not None:
+            self._start_job(setup)
+            self._meet_machines()
+            resume_from_checkpoint = usable_checkpoint(resume_from_checkpoint, self.args.output_dir)
+        return super().train(resume_from_checkpoint, *args, **kwargs)
+
+    def _inner_training_loop(self, *args: Any, **kwargs: Any) -> Any:
+        if (setup := self._find_setup()) is None:
+            return super()._inner_training_loop(*args, **kwargs)
+        resumed_from = kwargs.get("resume_from_checkpoint")
+        run = self._gossip_run = TrainerRun(self, setup.options, self._gossip_data, resumed_from)
+        try:
+            try:
+                return super()._inner_training_loop(*args, **kwargs)
+            except OtherStepError:
+                pass  # The trainer finds its place in the data only when it resumes.
+            with position_of(self) as folder:
+                kwargs["resume_from_checkpoint"] = folder
+                return super()._inner_training_loop(*args, **kwargs)
+        finally:
+            run.close()
+
+    def get_train_dataloader(self) -> Any:
+        """Return the trainer's own loader, made for this rank's place among all machines."""
+        if self._gossip_data is None:
+            self._meet_machines()
+        if self._gossip_data is None or self._find_setup() is None:
+            return super().get_train_dataloader()
+        return self._gossip_data.loader(super().get_train_dataloader)
+
+    def get_total_train_batch_size(self, args: Any) -> int:
+        """Return the samples of one optimizer step on all machines."""
+        data = self._gossip_data
+        return int(data.step_size if data else super().get_total_train_batch_size(args))
+
+    def is_world_process_zero(self) -> bool:
+        """Return whether this is the one rank of all machines that logs and uploads."""
+        if self._gossip_data is not None and session.is_initialized():
+            self._was_main: bool = ddp.is_main_process()
+        return getattr(self, "_was_main", True) and bool(super().is_world_process_zero())
+
+    def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
+        own = super()._maybe_log_save_evaluate
+        if self._gossip_run is None:
+            own(*args, **kwargs)
+        else:
+            self._gossip_run.log_decide_and_act(lambda: own(*args, **kwargs))
+
+
+def _require_supported(trainer: Any) -> None:
+    """Raise ConfigError unless the trainer averages inside a machine in a way that gossip knows."""
+    args, state = trainer.args, trainer.accelerator.state
+    sharding = getattr(state, "fsdp_plugin", None)
+    if trainer.is_deepspeed_enabled or args.deepspeed:
+        raise ConfigError(
+            "DeepSpeed cannot be used with gossip_hvd, because it hides its optimizer. To shard "
+            f"the model inside each machine, leave deepspeed out and set {FSDP2}."
+        )
+    if sharding is not None and getattr(sharding, "fsdp_version", 1) != 2:
+        raise ConfigError(f"FSDP 1 cannot be used with gossip_hvd. Set {FSDP2}.")
+    if sharding is not None and not setting("MEET"):
+        raise ConfigError(
+            "under one torchrun, the trainer's FSDP shards the model across all machines. Start a "
+            "torchrun on each machine, with GOSSIP_HVD_MEET; then it shards inside each one."
+        )
+    if args.world_size == 1 and several_ranks():
+        raise ConfigError(
+            "the trainer takes this rank for the only process, so all ranks would read the same "
+            "data. Without GPUs, set use_cpu=True."
+        )

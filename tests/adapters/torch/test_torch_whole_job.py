@@ -1,0 +1,144 @@
+"""A script without a trainer, on machines that meet: its start, its operations and a return."""
+
+from __future__ import annotations
+
+import sys
+import uuid
+
+import pytest
+import warm
+from launch import environment
+from machines import Machines
+
+pytestmark = pytest.mark.slow
+
+HEAD = """
+import os, signal, sys, time, torch
+from gossip_hvd.errors import ConfigError, OperationError
+from gossip_hvd.torch import ddp
+
+name = sys.argv[1]
+torch.manual_seed(len(sys.argv))
+model = torch.nn.Linear(3, 1)
+
+
+def step(optimizer):
+    optimizer.zero_grad()
+    model(torch.randn(4, 3)).square().mean().backward()
+    optimizer.step()
+"""
+
+
+def start(machines, name, program, *more):
+    command = *warm.python("torch", {}), "-c", HEAD + program, name, *more
+    started = machines.start(name, *command, environ=environment(uuid.uuid4().hex))
+    started.wait_for("gossip_hvd: ")
+    return started
+
+
+OPERATIONS = """
+import pytest
+number = ddp.rank() + 1
+assert ddp.is_main_process() == (name == "a")
+assert [ddp.all_reduce(number, op) for op in ("sum", "mean", "min", "max")] == [3, 1.5, 1, 2]
+assert ddp.all_reduce(2**60 + number) == 2**61 + 3
+halves = torch.full((2, 3), number, dtype=torch.bfloat16).t()
+assert ddp.all_reduce(halves, "mean") is halves and halves.unique().tolist() == [1.5]
+assert ddp.broadcast({"run": name, "seen": {number}}) == {"run": "a", "seen": {1}}
+tensor = torch.tensor([number])
+assert ddp.broadcast(tensor, root_rank=1) is tensor and tensor.item() == 2
+with pytest.raises(OperationError, match="has the number 5"):
+    ddp.broadcast(0, root_rank=5)
+with pytest.raises(ConfigError, match="mean of a tensor of torch.int64"):
+    ddp.all_reduce(tensor, "mean")
+ddp.barrier()
+if name == "a":
+    os.kill(os.getpid(), signal.SIGKILL)
+assert (ddp.broadcast(name), ddp.all_reduce(4.0, "mean")) == ("b", 4.0)
+assert ddp.is_main_process() and ddp.rank() == 1
+"""
+
+
+def test_operations_span_all_machines_and_the_main_process_passes_to_a_survivor(tmp_path):
+    with Machines(tmp_path) as machines:
+        a, b = [start(machines, name, OPERATIONS) for name in "ab"]
+        b.ends()
+        assert a.ends(well=False).process.returncode == -9
+
+
+LOADED_BEFORE = """
+optimizer = torch.optim.SGD(model.parameters(), 0.1)  # It counts no steps.
+torch.nn.init.constant_(model.weight, 7.0 if name == "b" else 0.0)
+gossip = ddp.attach(model, optimizer, recipe="sparse")
+steps = gossip.steps(5, start=3 if name == "b" else 0)
+print("begins:", steps.start, model.weight.unique().tolist())
+for _ in steps:
+    step(optimizer)
+gossip.average_parameters()
+print("ends:", model.weight.tolist())
+"""
+
+
+def test_weights_that_one_machine_has_loaded_before_attach_survive_its_broadcast(tmp_path):
+    with Machines(tmp_path) as machines:
+        a, b = [one.ends() for one in [start(machines, name, LOADED_BEFORE) for name in "ab"]]
+    assert a.lines("begins") == b.lines("begins") == ["begins: 3 [7.0]"]
+    assert a.lines("ends") == b.lines("ends")
+
+
+WITHOUT_STEPS = """
+optimizer = torch.optim.Adam(model.parameters())
+for _ in range(3 if name == "b" else 0):
+    step(optimizer)
+ddp.attach(model, optimizer)
+step(optimizer)
+print("trained")
+"""
+
+
+def test_a_loop_that_cannot_be_told_its_step_is_refused_if_only_one_machine_resumes(tmp_path):
+    with Machines(tmp_path) as machines:
+        a, b = [start(machines, name, WITHOUT_STEPS) for name in "ab"]
+        for one in (a, b):
+            assert "has resumed at step 3" in one.ends(well=False).text
+            assert not one.lines("trained")
+
+
+def test_an_optimizer_that_nothing_attaches_is_named(tmp_path):
+    program = "sgd = torch.optim.SGD(model.parameters(), 0.1)\nfor _ in range(4): step(sgd)"
+    with Machines(tmp_path) as machines:
+        command = "-c", "import quick_torch" + HEAD + program, "a"
+        alone = machines.start("a", sys.executable, *command).ends()
+    assert alone.text.count("this SGD trains on this machine alone") == 1
+
+
+BY_CHECKPOINTS = """
+optimizer = torch.optim.Adam(model.parameters())
+gossip = ddp.attach(model, optimizer, recipe="sparse", compression_ratio=20)
+found = gossip.restore("saved")
+first = found.extra + 1 if found else 0
+for epoch in range(first, 10_000):
+    for _ in range(3):
+        step(optimizer)
+    if name == "a" and epoch == 2:
+        os.kill(os.getpid(), signal.SIGKILL)
+    print("epoch", epoch, flush=True)
+    time.sleep(0.1)
+    if ddp.all_reduce(first and epoch > first, "max"):
+        break
+    gossip.save_checkpoint("saved", extra=epoch)
+gossip.average_parameters()
+print("ends:", epoch, int(optimizer.state[model.weight]["step"]), model.weight.tolist())
+"""
+
+
+def test_a_machine_returns_at_a_checkpoint_of_a_loop_without_steps(tmp_path):
+    with Machines(tmp_path) as machines:
+        a, b = [start(machines, name, BY_CHECKPOINTS) for name in "ab"]
+        a.ends(well=False)
+        b.wait_for("epoch 4")
+        again = start(machines, "a", BY_CHECKPOINTS, "another seed").ends()
+        (end,) = again.lines("ends")
+        assert b.ends().lines("ends") == [end]
+    _, epoch, steps, *_ = end.split()
+    assert int(steps) == 3 * (int(epoch) + 1) > 15
