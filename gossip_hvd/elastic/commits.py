@@ -99,7 +99,7 @@ class Joining(Commits):
 
     def _enter_view(self) -> None:
         """Continue with the nodes that take part now."""
-        previous, view = self._view, self._lasting.membership.view
+        previous, view = self._view, self._lasting.membership.require_view()
         if view is previous:
             return
         self._view = view

@@ -515,8 +515,9 @@ class LastingOperations(NamedOperations):
     # Views -----------------------------------------------------------------------------------
 
     def _enter_newest_view(self) -> None:
-        if self._membership.view is not self._view:
-            self._enter(self._membership.view)
+        # On a rank that the others continue without, ``poll`` fails all operations instead.
+        if (view := self._membership.view) is not self._view and self._me in view.ranks:
+            self._enter(view)
 
     def _enter(self, view: View) -> None:
         """Start with a new view: tell its ranks which operations this rank has delivered."""

@@ -45,6 +45,7 @@ from gossip_hvd.elastic.ballot import (
 )
 from gossip_hvd.elastic.joining import Halt
 from gossip_hvd.elastic.view import Position, View
+from gossip_hvd.errors import NodeLostError
 from gossip_hvd.settings import setting
 from gossip_hvd.transport import Wire
 
@@ -170,6 +171,17 @@ class Membership:
     def view(self) -> View:
         """The newest view of this rank; before its node has joined, only this node."""
         return self._before_joining or self._voter.view
+
+    def require_view(self) -> View:
+        """Return ``view`` to a caller that goes on in it, and so needs this rank to be in it.
+
+        Raises:
+            NodeLostError: if this rank cannot continue.
+        """
+        with self.lock:
+            if self.failure:
+                raise NodeLostError(self.failure)
+            return self.view
 
     @property
     def others(self) -> View:

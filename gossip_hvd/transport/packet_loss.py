@@ -38,6 +38,9 @@ MEMORY = 20_000
 LONG_QUEUE = 1.5
 """A link is full if its round trip takes so many times as long as when it is idle."""
 
+MORE_MPI_CONNECTIONS = "More connections help too: for Open MPI set OMPI_MCA_btl_tcp_links=31."
+"""Follows the warning under MPI, which cannot add connections to a running job."""
+
 
 class LossMonitor:
     """Watches the connections over one link, and switches them to BBR once it loses packets.
@@ -126,7 +129,7 @@ class MpiLossMonitor:
                 self._monitors[host].check(connections)
                 if self._warns and (text := self._monitors[host].warning(host)):
                     self._warns = False
-                    log.warning("gossip_hvd: %s", text)
+                    log.warning("gossip_hvd: %s %s", text, MORE_MPI_CONNECTIONS)
 
     def hear(self, sender: int, message: dict[str, Any]) -> None:
         """It has no messages."""

@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 import time
+from collections import defaultdict, deque
+from functools import partial
+from unittest.mock import Mock
 
 import pytest
-from losses import PACE, Job
+from losses import PACE, Job, SimulatedPost
 
+from gossip_hvd.elastic.commits import Joining
+from gossip_hvd.elastic.operations import LastingOperations
+from gossip_hvd.errors import NodeLostError
 from gossip_hvd.topology.nodes import Cluster
 
 
@@ -57,3 +63,20 @@ def test_a_lost_rank_says_why_and_how_to_return(event, cause, meet, remedy, monk
     assert cause in failure
     assert remedy in failure
     assert "GOSSIP_HVD_LOSS_PATIENCE" in failure
+
+
+@pytest.mark.parametrize("place", ["commit", "operation"])
+def test_a_lost_rank_gives_that_error_wherever_it_wakes(place) -> None:
+    job = Job(0, Cluster.grouped(3, 1))
+    member = job.members[2]
+    operations = LastingOperations(SimulatedPost(2, job, defaultdict(deque)), member)
+    lasting = Mock(membership=member, operations=operations, **{"states.receive": lambda: None})
+    commits = Joining(lasting, Mock(models=list), joined=Mock())
+    job.stopped[2] = 500
+    run(job, 800)
+    if place == "operation":
+        wake = operations.submit("barrier", "after waking").wait
+    else:
+        wake = partial(commits.commit, Mock())
+    with pytest.raises(NodeLostError, match="was stopped or paused for 500 s"):
+        wake()

@@ -140,6 +140,7 @@ def test_the_sockets_of_mpi_are_watched_and_stay_open(
         monitor.look(0.0)
     assert kernel.algorithms == ({theirs.fileno(): "bbr"} if allows_bbr else {})
     assert caplog.text.count("loses 2.0 % of its packets") == (not allows_bbr)
+    assert ("btl_tcp_links=31" in caplog.text) == (not allows_bbr)
     theirs.sendall(b"still open")
 
 

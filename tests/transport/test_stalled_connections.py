@@ -14,7 +14,7 @@ from launch import SLOWER
 from test_reconnecting import JOB, after, connected, listener, pair, stack, until  # noqa: F401
 
 from gossip_hvd.transport.sockets import channel, connect, links
-from gossip_hvd.transport.sockets.channel import CallError, Endpoint, call, open_connection
+from gossip_hvd.transport.sockets.channel import CallError, Endpoint, call
 from gossip_hvd.transport.sockets.server import Server
 from gossip_hvd.transport.sockets.streams import CONTROL, FRAME, HEARTBEATS, Header
 
@@ -124,14 +124,6 @@ def test_a_dead_address_delays_no_call_and_the_live_one_is_tried_first(
     tried.clear()
     assert call(endpoint, JOB, {}, timeout)[0] == {"is": "here"}
     assert tried[0] == ("127.0.0.1", port)
-
-
-@on_linux
-def test_a_bare_connection_is_made_in_the_same_way(port) -> None:
-    with open_connection(["two.test"], port, 60 * SLOWER) as one:
-        assert one.getpeername() == ("127.0.0.1", port)
-    with pytest.raises(OSError, match="Connection refused"):
-        open_connection(["127.0.0.4"], port, 60 * SLOWER)
 
 
 @on_linux

@@ -307,20 +307,6 @@ def ask(
         return None
 
 
-def open_connection(hosts: Sequence[str], port: int, timeout: float) -> socket.socket:
-    """Return a TCP connection to whichever address of these hosts accepts it first.
-
-    Raises:
-        OSError: if none does.
-    """
-    reasons: dict[str, str] = {}
-    with closing(_connections(tuple(hosts), port, timeout, reasons)) as connections:
-        for _, address, connected in connections:
-            _last_answered[tuple(hosts), port] = address
-            return connected
-    raise OSError("; ".join(dict.fromkeys(reasons.values())))
-
-
 def _converse(
     connected: socket.socket, slot: int, job: int, request: Mapping[str, Any], tls: Tls | None
 ) -> tuple[dict[str, Any], Channel]:
