@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -276,3 +277,17 @@ def test_only_operations_on_objects_use_pickle(path: Path) -> None:
             assert ast.unparse(node.func) not in LOADERS, f"gossip_hvd/{path}:{node.lineno}"
         if isinstance(node, ast.Attribute) and node.attr in PICKLING:
             assert "comm" not in ast.unparse(node.value).lower(), f"gossip_hvd/{path}:{node.lineno}"
+
+
+WIDEN_THEMSELVES = ("torch/core/operations/precision.py", "torch/core/device/top_k.py")
+"""The function that all others call, and a codec that runs on CUDA only."""
+
+WIDENS = re.compile(r"\.double\(\)$|\b(to|type|as_tensor)\([^()]*torch\.(float64|double)\b")
+
+
+@pytest.mark.parametrize("path", [one for one in FILES if one.parts[0] == "torch"], ids=str)
+def test_tensors_are_widened_by_host_float64_only(path: Path) -> None:
+    """Other ways raise on a device without float64, or silently give zeros."""
+    for node in () if path.as_posix() in WIDEN_THEMSELVES else nodes_of(path):
+        if isinstance(node, ast.Call):
+            assert not WIDENS.search(ast.unparse(node)), f"gossip_hvd/{path}:{node.lineno}"

@@ -14,10 +14,10 @@ from gossip_hvd.topology.nodes import Cluster
 log = logging.getLogger("gossip_hvd")
 
 TIMING_EFFECTS = {
-    "blocking": "make the step wait",
-    "backward": "overlap with the backward pass",
-    "delayed": "overlap with the next step",
-    "auto": "are measured in the first rounds, to choose how they overlap with computation",
+    "blocking": "makes the step wait",
+    "backward": "overlaps with the backward pass",
+    "delayed": "overlaps with the next step",
+    "auto": "is measured in the first rounds, to choose how it overlaps with computation",
 }
 """What the first line of a run says that exchanges do under each timing."""
 
@@ -93,7 +93,7 @@ class Notices:
         reason = f", since {start.reason}" if start.reason else ""
         timing = plain_name(start.timing)
         line = (
-            f"training starts on {self._nodes} nodes with method {start.method!r}. Exchanges "
+            f"training starts on {self._nodes} nodes with method {start.method!r}. Any exchange "
             f"between nodes {TIMING_EFFECTS[timing]} (timing {timing!r}{reason}). The result "
             "depends on the number of nodes, so tune hyperparameters on as many as you will use. "
             f"{start.note}"

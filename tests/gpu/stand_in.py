@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from unittest import mock
 
@@ -17,6 +17,7 @@ import torch
 
 from gossip_hvd.buffer.device import Event
 from gossip_hvd.torch.core.device import cuda
+from gossip_hvd.torch.core.device.device_memory import DeviceMemory
 
 
 class LazyStream:
@@ -128,10 +129,37 @@ class LazyStreams:
 
 
 @contextmanager
-def a_card() -> Iterator[torch.device]:
-    """This process's GPU; without one, the CPU, where models then take the path of a GPU."""
-    if torch.cuda.is_available():
-        yield torch.device("cuda", torch.cuda.current_device())
-        return
-    with mock.patch.object(cuda, "streams_of", LazyStreams):
-        yield torch.device("cpu")
+def a_card(*, holds_a_model: bool = True) -> Iterator[torch.device]:
+    """This process's GPU; without one, the CPU, where models then take the path of a GPU.
+
+    The host's path gives the same values, so comparing them cannot show which path has run. Hence
+    this fails unless a model was given to the GPU's path within it, or ``holds_a_model`` is false.
+    """
+    with ExitStack() as stack:
+        if holds_a_model:
+            stack.enter_context(device_runs("__init__"))
+        if torch.cuda.is_available():
+            yield torch.device("cuda", torch.cuda.current_device())
+        else:
+            stack.enter_context(mock.patch.object(cuda, "streams_of", LazyStreams))
+            yield torch.device("cpu")
+
+
+@contextmanager
+def device_runs(*operations: str) -> Iterator[None]:
+    """Fail unless each of these methods of ``DeviceMemory`` is called within it."""
+    missing = {*operations}
+
+    def noting(name, method):
+        def call(*args, **kwargs):
+            missing.discard(name)
+            return method(*args, **kwargs)
+
+        return call
+
+    with ExitStack() as stack:
+        for name in operations:
+            noted = noting(name, getattr(DeviceMemory, name))
+            stack.enter_context(mock.patch.object(DeviceMemory, name, noted))
+        yield
+    assert not missing, f"the GPU's path has not run: DeviceMemory.{min(missing)} was never called"

@@ -11,6 +11,7 @@ from torch import nn
 
 import gossip_hvd.torch as hvd
 from gpu import strict_device
+from gpu.stand_in import device_runs
 
 CPU = torch.device("cpu")
 HOOKS = {"timing": "awc", "progress": "hooks"}
@@ -79,6 +80,86 @@ def trained(device, event, options):
     return torch.cat([p.detach().cpu().flatten() for p in model.parameters()])
 
 
+WITHOUT_FLOAT64 = ({}, {"method": "gossip_aga"}, {"recipe": "sparse"})
+"""The first predicts steps, the second reads the loss, and the third has a shared model."""
+
+
+class Classifier(nn.Module):
+    """Has what merges and checks look at: batch norm, a table, and rows of length 1."""
+
+    def __init__(self):
+        super().__init__()
+        self.body = nn.Sequential(nn.BatchNorm1d(24), nn.Linear(24, 300), nn.Tanh())
+        self.table = nn.Parameter(torch.randn(2000, 4))
+        self.classes = nn.Parameter(nn.functional.normalize(torch.randn(8, 300)))
+
+    def forward(self, inputs):
+        return self.body(inputs) @ self.classes.t() + self.table[:3].sum()
+
+
+def merged_and_restored(device, options):
+    """The state after training, a checkpoint, a merge, and the recalibration of batch norm."""
+
+    def start():
+        torch.manual_seed(0)
+        model = Classifier().to(device)
+        plain = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+        return model, hvd.DistributedOptimizer(plain, model.named_parameters(), **options)
+
+    def train(steps):
+        for _ in range(steps):
+            optimizer.zero_grad()
+            loss = (model(batch()) - 1).square().mean()
+            optimizer.gossip.report_loss(loss)
+            loss.backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 0.5, foreach=False)
+            optimizer.step()
+            model.classes.data.copy_(nn.functional.normalize(model.classes.data))
+        assert optimizer.gossip._training.checks.enabled, "an error has ended the checks"
+
+    def batch():
+        return (5 + hvd.rank() + 2 * torch.randn(16, 24, generator=data)).to(device)
+
+    def state():
+        return torch.cat([one.cpu().flatten().float() for one in model.state_dict().values()])
+
+    data, (model, optimizer), states = torch.Generator().manual_seed(hvd.rank()), start(), []
+    train(6)
+    with tempfile.TemporaryDirectory() as mine:
+        folder = hvd.broadcast_object(mine)
+        hvd.save_checkpoint(folder, model=model, optimizer=optimizer)
+        for merge in (True, False):
+            optimizer.gossip.drain()
+            model, optimizer = start()
+            hvd.restore(folder, model=model, optimizer=optimizer, merge=merge)
+            states.append(state())
+        hvd.barrier()
+    train(2)
+    hvd.average_parameters(model)
+    states.append(state())
+    hvd.recalibrate_batch_norm(model, [batch() for _ in range(8)])
+    assert abs(float(model.body[0].running_mean.mean()) - 5.5) < 0.2
+    return torch.stack([*states, state()])
+
+
+def main_without_float64():
+    hvd.init(node_size=1)
+    with strict_device.installed() as device, strict_device.without_float64():
+        values = torch.ones(3).to(device)
+        for widen in (values.double, lambda: values.to("cpu", torch.float64)):
+            with pytest.raises(TypeError, match="float64"):
+                widen()
+        strict_device.refused.clear()
+        for options in WITHOUT_FLOAT64:
+            expected, found = (merged_and_restored(one, options) for one in (CPU, device))
+            assert not strict_device.refused, (options, strict_device.refused)
+            error = (found - expected).abs().max()
+            assert error < 1e-4, (options, error)
+        if hvd.rank() == 0:
+            print(f"{len(WITHOUT_FLOAT64)} cases are right")
+        hvd.shutdown()
+
+
 def main():
     hvd.init(node_size=1)
     with strict_device.installed() as device:
@@ -89,7 +170,10 @@ def main():
             values + torch.ones(3)
         alone = trained(CPU, "", {"method": "none"})
         for event, options in CASES:
-            expected, found = trained(CPU, event, options), trained(device, event, options)
+            expected = trained(CPU, event, options)
+            may_stay_on_host = event == "split" or "method" in options
+            with device_runs(*() if may_stay_on_host else ("fetch",)):
+                found = trained(device, event, options)
             # A last bit may tip a coarser rounding.
             coarse = "wire_dtype" in options or "_allreduce" in options.get("method", "")
             error, effect = ((found - other).norm() / other.norm() for other in (expected, alone))

@@ -3,6 +3,8 @@
 Its tensors are not on the CPU: they have no ``numpy()``, no address that the host can read, and do
 not mix with the host's. PyTorch runs their backward on its device thread. Its streams are those of
 ``stand_in``, which work as late as they may. Horovod cannot use it, so a node has one rank.
+
+Within ``without_float64`` it has the limits of Apple's MPS instead.
 """
 
 from __future__ import annotations
@@ -26,6 +28,11 @@ aten = torch.ops.aten
 
 backward_threads: set[int] = set()
 """Threads that have computed a gradient on the device."""
+
+refused: list[str] = []
+"""The operations that ``without_float64`` has refused; a caller may have caught the error."""
+
+_has_float64 = True
 
 
 class DeviceTensor(torch.Tensor):
@@ -76,6 +83,13 @@ def _on_the_host(operation, args, kwargs):
     args, kwargs = pytree.tree_unflatten(given, shape)
     kwargs.pop("pin_memory", None)
     results = operation(*args, **kwargs)
+    if not _has_float64:
+        tensors = [one for one in pytree.tree_leaves((given, results)) if torch.is_tensor(one)]
+        is_wide = any(one.dtype == torch.float64 and one.ndim for one in tensors)
+        is_wide |= getattr(results, "dtype", None) == torch.float64
+        if is_wide or operation is aten.take.default:
+            refused.append(f"{operation}")
+            raise TypeError(f"{NAME}:0 cannot run {operation}: it has neither float64 nor take")
     if target is not None and target.type == "cpu":
         return results
     return pytree.tree_map_only(
@@ -103,3 +117,17 @@ def installed() -> Iterator[torch.device]:
         mock.patch.dict(vars(saved.FORMAT), tensors=kinds),
     ):
         yield torch.device(NAME, 0)
+
+
+@contextmanager
+def without_float64() -> Iterator[None]:
+    """Within ``installed``: the device has no streams, no float64 and no ``take``, as MPS.
+
+    It refuses every operation in which float64 meets the device, also a copy to or from the host.
+    MPS refuses some of these, and answers others with zeros.
+    """
+    with (
+        mock.patch.dict(globals(), _has_float64=False),
+        mock.patch.object(cuda, "streams_of", return_value=None),
+    ):
+        yield

@@ -27,7 +27,7 @@ SHRINK, LAYERS, TEXT, WARM, TIMED = (1, 12, (4, 513), 4, 9) if REAL else (32, 1,
 def measure(table: Table, out: Path, api: Attach) -> None:
     plain = None
     for name, options in {"plain DDP": None, **OPTIONS}.items():
-        with a_card() as device:
+        with a_card(holds_a_model=options is not None) as device:
             seconds, loss = timed(device, options, api, out / f"trace-{name}.json")
         seconds = api.largest(seconds)
         plain = plain or seconds

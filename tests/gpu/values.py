@@ -86,6 +86,7 @@ class Case:
         averages: calls ``average_parameters`` in the middle.
         side_stream: on the GPU, the whole program runs on a stream of its own.
         mixed: the last node stays on the CPU.
+        on_host: the method takes the slower path, on which the host mixes.
     """
 
     options: Mapping[str, Any] = field(default_factory=dict)
@@ -97,6 +98,7 @@ class Case:
     averages: bool = False
     side_stream: bool = False
     mixed: bool = False
+    on_host: bool = False
 
     @property
     def allowed(self) -> float:
@@ -125,7 +127,7 @@ CASES = {
     **IN_NODES,
     "sparse, the last node on the CPU": Case(OPTIONS["sparse"], mixed=True),
     "sparse, checkpoint": Case(OPTIONS["sparse"], restarts=True),
-    "sgp, which mixes on the host": Case({"method": "sgp"}),
+    "sgp, which mixes on the host": Case({"method": "sgp"}, on_host=True),
     "progress by hooks, delayed": Case({"timing": "delayed", "progress": "hooks"}),
     "a side stream": Case(side_stream=True),
     **both_timings("wire of bfloat16", Case({"wire_dtype": "bfloat16"})),
@@ -149,7 +151,7 @@ def compare(table: Table, title: str, cases: Mapping[str, Case], api: Any) -> No
     for name, case in cases.items():
         expected, _ = trained(replace(case, compiled=False, restarts=False), CPU, api)
         stays = case.mixed and ranks.node() == ranks.nodes() - 1
-        with nullcontext(CPU) if stays else a_card() as device:
+        with nullcontext(CPU) if stays else a_card(holds_a_model=not case.on_host) as device:
             aside = case.side_stream and device.type == "cuda"
             with torch.cuda.stream(torch.cuda.Stream()) if aside else nullcontext():
                 found, merged = trained(case, device, api)

@@ -141,8 +141,8 @@ def _probe(
     def on_host(values: dict[str, Any]) -> bool:
         gradient = _from_tapes.pop(checks, None) if of_tape else values.get("used")
         if names and gradient is not None and checks.probing:
-            rows = (values[row] for row in ("used", "before", "after"))
-            checks.stepped(Probe(names, epsilons, gradient, *rows))
+            rows = gradient, values["used"], values["before"], values["after"]
+            checks.stepped(Probe(names, epsilons, *(row.astype(np.float64) for row in rows)))
         if checks.rows.watching:
             for name, (shape, sparse) in tables.items():
                 squares = values[f"squares {name}"]
@@ -171,7 +171,7 @@ def _weigh_if(due: Any, training: VariablesTraining) -> None:
 
     def on_host(values: dict[str, Any]) -> bool:
         if checks.weighing and values:
-            checks.weighed(Sample(names, values["weights"]))
+            checks.weighed(Sample(names, values["weights"].astype(np.float64)))
         return False
 
     _call_if(due, checks, on_host, rows)
@@ -189,13 +189,13 @@ def _weights(training: VariablesTraining) -> tuple[list[str], Any]:
     backend = _backend()
     wide = (ops.cast(ops.convert_to_tensor(v), "float32") for v in variables)
     sums = backend.stack([backend.sum(one) / math.prod(one.shape) ** 0.5 for one in wide])
-    sums = backend.reshape(ops.cast(sums, "float64"), [-1, 1])
+    sums = backend.reshape(ops.cast(sums, _sample_dtype(sampled)), [-1, 1])
     return [*sampled], backend.concatenate([_sample(sampled, variables), sums], 1)
 
 
 def _weights_now(training: Callable[[], VariablesTraining | None]) -> Sample | None:
     names, values = _weights(alive) if (alive := training()) else ([], None)
-    return Sample(names, ops.convert_to_numpy(values)) if names else None
+    return Sample(names, ops.convert_to_numpy(values).astype(np.float64)) if names else None
 
 
 def follow_plain_steps(kind: type, name: str) -> None:
@@ -313,14 +313,20 @@ def _sample_gradients(sampled: Sampled, grads: Sequence[Any], variables: Sequenc
 
 def _sample(sampled: Sampled, tensors: Sequence[Any]) -> Any:
     """A row of values for each tensor; zeros for None."""
-    backend, rows = _backend(), []
+    backend, dtype, rows = _backend(), _sample_dtype(sampled), []
     for (_, places), tensor in zip(sampled.values(), tensors, strict=True):
         if tensor is None:
-            rows.append(ops.convert_to_tensor(np.zeros(VALUES)))
+            rows.append(ops.convert_to_tensor(np.zeros(VALUES, dtype)))
         else:
             flat = backend.reshape(ops.convert_to_tensor(tensor), [-1])
-            rows.append(ops.cast(backend.take(flat, places), "float64"))
-    return backend.stack([ops.cast(row, "float64") for row in rows])
+            rows.append(backend.take(flat, places))
+    return backend.stack([ops.cast(row, dtype) for row in rows])
+
+
+def _sample_dtype(sampled: Sampled) -> str:
+    """Return a dtype that holds all values. Apple's GPUs lack float64, so the host widens them."""
+    dtypes = {dtype_name(variable) for variable, _ in sampled.values()}
+    return "float64" if dtypes & {"float64", "complex128"} else "float32"
 
 
 @functools.cache

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import numpy as np
 from any_keras import keras
 from keras_models import BOTH, on
@@ -10,6 +12,7 @@ from ranks import Job, on_ranks
 from warned import warned
 
 import gossip_hvd.keras as hvd
+from gossip_hvd.tensorflow.keras import checked_steps
 
 BEGAN = "ranks 0 and 1 began training with different weights"
 
@@ -101,3 +104,23 @@ def test_a_model_that_its_first_batch_builds_starts_from_the_roots_weights(me: R
     np.testing.assert_allclose(found, drawn(0), atol=1e-6)
     with warned(me, BEGAN, "BroadcastGlobalVariablesCallback"):
         fitted()
+
+
+@on_ranks(on(BOTH, [Job(2)]))
+def test_the_checks_of_a_float32_model_need_no_float64_on_its_device(me: Rank) -> None:
+    """Keras on PyTorch chooses an Apple GPU by itself, and that has no float64."""
+    dtypes, call, every = {}, checked_steps._call, set()
+
+    def noted(checks, function, tensors):
+        dtypes.update({name: f"{getattr(one, 'dtype', '')}" for name, one in tensors.items()})
+        every.add(checks)
+        return call(checks, function, tensors)
+
+    keras.utils.set_random_seed(0)
+    model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(3)])
+    model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.01)), "mse")
+    with mock.patch.object(checked_steps, "_call", noted):
+        model.fit(drawn(me.rank, (8, 4)), drawn(me.rank, (8, 3)), batch_size=1, verbose=0)
+    for name in ("weights", "used", "before", "after"):
+        assert "float32" in dtypes[name], dtypes
+    assert all(checks.enabled for checks in every), "an error has ended the checks"

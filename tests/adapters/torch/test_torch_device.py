@@ -13,7 +13,7 @@ from unittest import mock
 import numpy as np
 import pytest
 import torch
-from gpu.stand_in import a_card
+from gpu.stand_in import a_card, device_runs
 from installed import needs
 from launch import launch
 from rows import CASES, ROWS, SLOTS, cases_on
@@ -55,6 +55,9 @@ SIZES = (3, 16, 0, 17_000, 5)
 CPU = torch.device("cpu")
 COVERING = sorted({*cases_on(4, 0), *(case for case in CASES if case[0] in METHODS)})
 """Every row, and every method with every timing."""
+
+MIXES = {"atc": ("fetch", "mix"), "awc": ("fetch", "difference", "add")}
+"""What a GPU does in a round of gossip, by timing."""
 
 
 class Nodes:
@@ -128,7 +131,8 @@ def assert_as_on_the_cpu(method: Method, timing: str, within: float = 1e-6, **ho
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64], ids=str)
 def test_sparse_sums_have_the_bits_of_the_cpu(dtype: torch.dtype) -> None:
-    assert_as_on_the_cpu(Sparse(100), "awc", 0, dtype=dtype)
+    with device_runs("call", "codec"):
+        assert_as_on_the_cpu(Sparse(100), "awc", 0, dtype=dtype)
 
 
 def test_only_sparse_messages_reach_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -137,7 +141,8 @@ def test_only_sparse_messages_reach_the_host(monkeypatch: pytest.MonkeyPatch) ->
     nodes.train(1)
     for name in ("read", "write", "fetch", "upload", "download"):
         monkeypatch.setattr(DeviceMemory, name, None)
-    nodes.train(3)
+    with device_runs("call", "codec"):
+        nodes.train(3)
     monkeypatch.undo()
     for name in ("upload", "download"):  # A skipped step copies the weights, but not the arrays.
         monkeypatch.setattr(DeviceMemory, name, None)
@@ -172,11 +177,14 @@ def test_every_method_that_runs_on_device(name: str, timing: str) -> None:
     ids=lambda how: f"{next(iter(how.values()))}",
 )
 def test_every_wire_and_dtype(how: dict[str, Any], timing: str) -> None:
-    assert_as_on_the_cpu(Gossip("ring"), timing, **how)
+    on_the_host = "nan_policy" in how  # It mixes where a node may have to be left out.
+    with device_runs(*["fetch"] if on_the_host else MIXES[timing]):
+        assert_as_on_the_cpu(Gossip("ring"), timing, **how)
 
 
 def test_stale_rounds() -> None:
-    assert_as_on_the_cpu(Crossover(), "awc", staleness=1)
+    with device_runs(*MIXES["awc"]):
+        assert_as_on_the_cpu(Crossover(), "awc", staleness=1)
 
 
 @pytest.mark.parametrize("timing", ["atc", "awc"])
@@ -184,7 +192,7 @@ def test_stale_rounds() -> None:
 def test_the_host_mixes_nothing(name: str, timing: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for call in ("read", "write"):
         monkeypatch.setattr(DeviceMemory, call, lambda *_: pytest.fail("the host took a cell"))
-    with a_card() as device:
+    with a_card() as device, device_runs(*MIXES[timing]):
         Nodes(device, method_of(name), timing, node_size=1).train(2)
 
 
@@ -201,7 +209,7 @@ def test_bad_values_are_named(value: float, error: Any, words: str, timing: str)
     with a_card() as device:
         nodes = Nodes(device, Crossover(), timing, node_size=1, wire_dtype="float16")
     nodes.slots[2][WEIGHTS][1][7] = value
-    with pytest.raises(error, match=words):
+    with device_runs("fetch"), pytest.raises(error, match=words):
         nodes.train(1)
 
 
@@ -211,7 +219,8 @@ def test_an_infinity_that_all_nodes_have_stays(timing: str, wire: str | None) ->
         nodes = Nodes(device, Crossover(), timing, wire_dtype=wire, nan_policy="ignore")
     for slots in nodes.slots:
         slots[WEIGHTS][0][0] = -torch.inf
-    assert nodes.train(2)[:, 0].isneginf().all()
+    with device_runs(*MIXES[timing]):
+        assert nodes.train(2)[:, 0].isneginf().all()
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="only the stand-in's work can move a clock")
@@ -287,7 +296,7 @@ def test_a_gpu_writes_and_reads_the_hosts_sparse_messages(kept: int) -> None:
     def flat(parts: list[Any]) -> Any:
         return np.concatenate([parts[0][:8192], parts[2], parts[0][8192:], parts[1]])
 
-    with a_card() as device:
+    with a_card(holds_a_model=False) as device:
         there = DeviceTopK(codec, sizes, lambda a: torch.tensor(np.concatenate(a), device=device))
     encoded = there.encode(torch.tensor(flat(chunks), device=device))
     values = there.decode(expected).cpu()  # It also waits for the copy.
@@ -304,7 +313,10 @@ def test_a_gpu_names_the_weights_that_have_diverged() -> None:
         nodes = Nodes(device, Sparse(100, turns=1), "awc", node_size=1)
     nodes.train(1)
     nodes.slots[2][WEIGHTS][3][9000] = 1e13  # The sample that looks for edits misses it.
-    with pytest.raises(NotFiniteError, match=r"node 2.*'p17000' of this node"):
+    with (
+        device_runs("codec"),
+        pytest.raises(NotFiniteError, match=r"node 2.*'p17000' of this node"),
+    ):
         nodes.train(1)
 
 
@@ -326,7 +338,8 @@ def test_nodes_with_and_without_a_gpu_share_one_model(monkeypatch: pytest.Monkey
 )
 def test_several_batches(method: Method, timing: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(devices, "BATCH", 3000)
-    assert_as_on_the_cpu(method, timing, largest=1 << 12)
+    with device_runs(*MIXES[timing] if isinstance(method, Crossover) else ()):
+        assert_as_on_the_cpu(method, timing, largest=1 << 12)
 
 
 def test_whole_replicas_are_computed_as_on_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -484,20 +497,56 @@ def test_nccl_buckets_are_collected_without_the_host(nccl: bool, monkeypatch: An
 
 
 @pytest.mark.parametrize(
-    ("named", "chosen"),
-    [("nccl", None), ("undefined", None), ("undefined", "cuda:nccl"), ("cpu:gloo,cuda:nccl", None)],
+    ("named", "chosen", "backend"),
+    [
+        ("nccl", None, "cpu:gloo,cuda:nccl"),
+        ("undefined", None, "cpu:gloo,cuda:nccl"),
+        ("undefined", "cuda:nccl", "cpu:gloo,cuda:nccl"),
+        ("cpu:gloo,cuda:nccl", None, "cpu:gloo,cuda:nccl"),
+        ("gloo", None, "gloo"),
+        ("xccl", None, "cpu:gloo,xpu:xccl"),
+        ("undefined", "xpu:xccl", "cpu:gloo,xpu:xccl"),
+    ],
 )
 def test_a_node_of_gpus_can_also_reduce_tensors_of_the_cpu(
-    named: str, chosen: str | None, monkeypatch: pytest.MonkeyPatch
+    named: str, chosen: str | None, backend: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After ``init_process_group()`` PyTorch has chosen a backend; old versions do not tell it."""
+    if named == "xccl" and not hasattr(torch.distributed.Backend, "XCCL"):
+        pytest.skip("this PyTorch has no backend for Intel's GPUs")
     dist = mock.Mock(get_backend=lambda: named, get_rank=lambda: 0)
+    dist.group.WORLD = SimpleNamespace()  # It tells no timeout.
     dist.get_backend_config = chosen and (lambda: chosen)
     monkeypatch.setattr(torchrun, "dist", dist)
     monkeypatch.setattr(torchrun, "group_is_node", lambda: False)
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     torchrun.own_set([(0, 1)])
-    dist.new_group.assert_called_once_with([0, 1], backend="cpu:gloo,cuda:nccl")
+    dist.new_group.assert_called_once_with([0, 1], backend=backend)
+
+
+INHERITS_THE_TIMEOUT = """
+from datetime import timedelta
+import torch, torch.distributed as dist
+from gossip_hvd.job import session
+from gossip_hvd.torch import ddp
+from gossip_hvd.torch.core.operations import compat
+
+dist.init_process_group("gloo", timeout=timedelta(hours=3))
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+ddp.attach(model, torch.optim.SGD(model.parameters(), 0.01))
+groups = [session.current().process_sets["torch"].group]
+groups += [ddp.node_mesh("cpu").get_group()] if compat.HAS_FSDP2 else []
+for group in groups:
+    assert group is not dist.group.WORLD
+    assert group._get_backend(torch.device("cpu")).options._timeout == timedelta(hours=3)
+ddp.shutdown()
+"""
+
+
+@pytest.mark.slow
+def test_the_groups_of_a_node_have_the_timeout_of_the_programs_group() -> None:
+    outcome = launch(INHERITS_THE_TIMEOUT, 2, launcher="torchrun", limit=120)
+    assert outcome.code == 0, outcome.text
 
 
 def test_a_gpu_has_a_name_before_it_has_a_uuid(monkeypatch: pytest.MonkeyPatch) -> None:

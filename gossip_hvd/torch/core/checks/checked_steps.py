@@ -16,6 +16,7 @@ from gossip_hvd.torch.core.checks import mistakes
 from gossip_hvd.torch.core.checks.observers import Observed, Observer
 from gossip_hvd.torch.core.hooks.wrapped import weakly
 from gossip_hvd.torch.core.operations.dtensors import local
+from gossip_hvd.torch.core.operations.precision import host_float64
 
 
 class CheckedSteps(Observer):
@@ -61,8 +62,10 @@ class CheckedSteps(Observer):
         named = {n: t for n, t in named.items() if t.numel() and _is_real(t)}
         if not (rows := [*map(_row_of, named.values())]):
             return None
-        values = torch.stack([row.to(rows[0].device) for row in rows])  # one copy from the GPU
-        return Sample([*named], values.cpu().numpy())
+        stacked = torch.stack([row.to(rows[0].device) for row in rows])  # one copy from the GPU
+        values = host_float64(stacked).numpy()
+        values[:, -1] /= [tensor.numel() ** 0.5 for tensor in named.values()]
+        return Sample([*named], values)
 
     def _see_rows(self) -> None:
         rows = self._checks.rows
@@ -144,17 +147,22 @@ class CheckedSteps(Observer):
 
 
 def _row_of(tensor: torch.Tensor) -> torch.Tensor:
-    """See ``Sample``."""
-    size, wide = tensor.numel(), torch.promote_types(tensor.dtype, torch.float32)
-    some = tensor.take(torch.from_numpy(places_in(size)).to(tensor.device))
-    return torch.cat([some.double(), tensor.sum(dtype=wide).double()[None] / size**0.5])
+    """Return a row of a ``Sample`` on the tensor's device; its sum is not yet divided."""
+    wide = torch.promote_types(tensor.dtype, torch.float32)
+    some = _select(tensor, torch.from_numpy(places_in(tensor.numel())))
+    return torch.cat([some.to(wide), tensor.sum(dtype=wide)[None]])
+
+
+def _select(tensor: torch.Tensor, places: torch.Tensor) -> torch.Tensor:
+    """Return the values at these flat indices; ``torch.take`` is missing on Apple's GPUs."""
+    return tensor.detach().reshape(-1).index_select(0, places.to(tensor.device))
 
 
 def values_at(tensor: torch.Tensor | None, places: torch.Tensor) -> Floats:
     """Some values by their flat indices; zeros for a gradient that is missing or sparse."""
     if tensor is None or tensor.layout != torch.strided:
         return np.zeros(len(places))
-    return tensor.detach().take(places.to(tensor.device)).cpu().double().numpy()
+    return host_float64(_select(tensor, places)).numpy()
 
 
 def used_rows(gradient: torch.Tensor) -> tuple[Any, Any]:
@@ -164,7 +172,7 @@ def used_rows(gradient: torch.Tensor) -> tuple[Any, Any]:
         gradient = gradient.coalesce()
         gradient, indices = gradient.values(), gradient.indices()[0].cpu().numpy()
     rows = gradient if gradient.dim() == 2 else gradient[:, None]
-    norms = torch.linalg.vector_norm(rows, dim=1).cpu().double().numpy()
+    norms = host_float64(torch.linalg.vector_norm(rows, dim=1)).numpy()
     used = np.flatnonzero(norms)
     return used if indices is None else indices[used], norms[used] ** 2
 

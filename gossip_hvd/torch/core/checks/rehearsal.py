@@ -88,7 +88,7 @@ def _run(
     generator = np.random.default_rng(0)
 
     def drawn() -> torch.Tensor:
-        return torch.from_numpy(generator.standard_normal(SHAPE)).to(toy.device, toy.dtype)
+        return torch.from_numpy(generator.standard_normal(SHAPE)).to(toy.dtype).to(toy.device)
 
     def backward() -> torch.Tensor:
         weights.grad = drawn()

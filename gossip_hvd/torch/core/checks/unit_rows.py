@@ -16,6 +16,8 @@ import torch
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor
+from gossip_hvd.torch.core.operations.precision import host_float64
+from gossip_hvd.torch.core.operations.tensors import overwrite
 from gossip_hvd.torch.core.reduction.gradients import Names
 from gossip_hvd.transport.world import World
 
@@ -50,8 +52,8 @@ class ParameterRows(NamedTuple):
 
     def restore(self) -> None:
         """Give them length 1 again."""
-        unit = torch.nn.functional.normalize(self._matrix().double(), dim=self.dim)
-        self.parameter.detach().copy_(unit.reshape(self.parameter.shape))
+        unit = torch.nn.functional.normalize(host_float64(self._matrix()), dim=self.dim)
+        overwrite(self.parameter.detach(), unit.reshape(self.parameter.shape))
 
     def _matrix(self) -> torch.Tensor:
         return self.parameter.detach().flatten(1)

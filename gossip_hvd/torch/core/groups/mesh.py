@@ -71,7 +71,9 @@ def node_mesh(device_type: str | None = None) -> Any:
         # Otherwise gloo listens on the address of the host's name, which need not have one.
         with variables({"GLOO_SOCKET_IFNAME": "lo"} if on_one_host else {}):
             group, _ = dist.new_subgroups_by_enumeration(
-                torchrun.in_default_group(nodes), backend=BACKENDS[device_type]
+                torchrun.in_default_group(nodes),
+                backend=BACKENDS[device_type],
+                **torchrun.inherited_timeout(),
             )
         mesh = dist.DeviceMesh.from_group(group, device_type, mesh_dim_names=("node",))
         _meshes[device_type, dist.group.WORLD] = mesh

@@ -19,6 +19,7 @@ import threading
 import traceback
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any, NamedTuple
 
 import torch
@@ -175,8 +176,24 @@ def _backends() -> str:
     if name == "undefined":  # The program has named none, and PyTorch has chosen by the devices.
         chosen = getattr(dist, "get_backend_config", None)
         name = chosen() if chosen else "nccl" if torch.cuda.is_available() else "gloo"
-    name = "cuda:nccl" if name == "nccl" else name
+    known = getattr(torch.distributed.Backend, "backend_capability", {"nccl": ["cuda"]})
+    if "cpu" not in (devices := known.get(name, ["cpu"])):  # Such as NCCL, and Intel's XCCL.
+        name = ",".join(f"{device}:{name}" for device in devices)
     return f"cpu:gloo,{name}" if ":" in name and "cpu:" not in name else name
+
+
+def inherited_timeout() -> dict[str, timedelta]:
+    """Return the default group's timeout as an argument for a new group; empty if it tells none.
+
+    PyTorch would give a new group its own default, whatever ``init_process_group`` was told.
+    """
+    group = dist.group.WORLD
+    for device in getattr(group, "_device_types", None) or map(torch.device, ("cpu", "cuda")):
+        with suppress(AttributeError, RuntimeError):
+            backend = group._get_backend(device)
+            # With TORCH_DISTRIBUTED_DEBUG=DETAIL the backend is wrapped.
+            return {"timeout": getattr(backend, "wrapped_pg", backend).options._timeout}
+    return {}
 
 
 class Ranks(NamedTuple):
@@ -192,7 +209,10 @@ class Ranks(NamedTuple):
 def own_set(sets: Iterable[Sequence[int]]) -> Ranks | None:
     """Make a process group of each set; returns this rank's, unless it is alone. All must call."""
     shared = [ranks for ranks in in_default_group(sets) if len(ranks) > 1]
-    made = [Ranks(ranks, dist.new_group(ranks, backend=_backends())) for ranks in shared]
+    made = [
+        Ranks(ranks, dist.new_group(ranks, backend=_backends(), **inherited_timeout()))
+        for ranks in shared
+    ]
     return next((one for one in made if dist.get_rank() in one.ranks), None)
 
 

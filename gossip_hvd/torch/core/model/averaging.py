@@ -22,6 +22,7 @@ from gossip_hvd.torch.core.checks.local_parameters import local_among
 from gossip_hvd.torch.core.checks.masks import digests_of_ranks, require_equal_masks
 from gossip_hvd.torch.core.model.buffers import to_average, to_merge
 from gossip_hvd.torch.core.operations import dtensors
+from gossip_hvd.torch.core.operations.precision import host_float64
 from gossip_hvd.torch.core.operations.tensors import array_of, overwrite
 from gossip_hvd.torch.core.step.events import trainings
 from gossip_hvd.transport.uplinks import Uplinks
@@ -147,8 +148,10 @@ def _average(
     means = _across_sites(tensors, uplinks) if uplinks else _summed(tensors, weight)
     for tensor, mean in means:
         target = _real(tensor)
-        if tensor in watched and (target.cpu().double() - mean).norm() > FAR * mean.double().norm():
-            moved.append(tensor)
+        if tensor in watched:
+            wide = host_float64(mean)
+            if (host_float64(target) - wide).norm() > FAR * wide.norm():
+                moved.append(tensor)
         overwrite(target, mean.to(target.dtype))
     return moved
 
@@ -161,7 +164,7 @@ def _summed(tensors: list[torch.Tensor], weight: float) -> Means:
     under_way: deque[tuple[torch.Tensor, Callable[[], Array]]] = deque()
     values, operations = 0, session.current().operations
     for i, tensor in enumerate(tensors, 1):
-        wide = _real(tensor).cpu().double()
+        wide = host_float64(_real(tensor))
         under_way.append((tensor, start_mean(operations, wide.numpy(), weight)))
         values += wide.numel()
         while under_way and (values > AT_ONCE or i == len(tensors)):

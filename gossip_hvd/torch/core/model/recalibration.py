@@ -12,6 +12,8 @@ from torch.optim.swa_utils import update_bn
 from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
+from gossip_hvd.torch.core.operations.precision import host_float64
+from gossip_hvd.torch.core.operations.tensors import overwrite
 
 
 @torch.no_grad()
@@ -45,7 +47,7 @@ def recalibrate_batch_norm(
     if not layers:
         return
     update_bn(loader, model, device)  # type: ignore[arg-type]
-    counts = torch.stack([_count(layer) for layer in layers]).to("cpu", torch.float64)
+    counts = host_float64(torch.stack([_count(layer) for layer in layers]))
     weighted = torch.cat([_statistics(layer) * n for layer, n in zip(layers, counts, strict=True)])
     total = torch.cat([counts, weighted])
     run_all_pending()
@@ -63,8 +65,8 @@ def recalibrate_batch_norm(
         mean, variance = (part / n).chunk(2)
         assert layer.running_mean is not None
         assert layer.running_var is not None
-        layer.running_mean.copy_(mean)
-        layer.running_var.copy_(variance)
+        overwrite(layer.running_mean, mean)
+        overwrite(layer.running_var, variance)
         _count(layer).fill_(int(n))
 
 
@@ -78,4 +80,4 @@ def _statistics(layer: _BatchNorm) -> torch.Tensor:
     """A layer's running mean and variance in one vector."""
     assert layer.running_mean is not None
     assert layer.running_var is not None
-    return torch.cat([layer.running_mean, layer.running_var]).to("cpu", torch.float64)
+    return host_float64(torch.cat([layer.running_mean, layer.running_var]))

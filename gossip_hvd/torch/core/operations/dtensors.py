@@ -20,6 +20,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import digest, gather_values, require_agreement
 from gossip_hvd.job.means import mean_over
+from gossip_hvd.torch.core.operations.precision import host_float64
 from gossip_hvd.torch.core.operations.tensors import array_of
 
 MODULE = "torch.distributed.tensor"
@@ -171,14 +172,16 @@ def average_shards(tensors: Iterable[torch.Tensor], what: str) -> None:
     with session.current().counterparts() as ranks:
         for shard in map(local, tensors):
             target = torch.view_as_real(shard) if shard.is_complex() else shard
-            work = target.to("cpu", torch.float64, copy=True).contiguous()
+            work = host_float64(target).contiguous()
             if len(set(ranks.allgather(digest([work.numpy().tobytes()]).encode(), what))) == 1:
                 continue
             if ranks.uplinks:
                 ranks.uplinks.mean(array_of(work := work.to(target.dtype)), what)
                 target.copy_(work)
             else:
-                target.copy_(torch.from_numpy(mean_over(ranks, work.numpy(), what)))
+                target.copy_(
+                    torch.from_numpy(mean_over(ranks, work.numpy(), what)).to(target.dtype)
+                )
 
 
 # Saved state -------------------------------------------------------------------------------------

@@ -81,6 +81,8 @@ def overwrite(tensor: torch.Tensor, values: torch.Tensor) -> None:
                 "the values of other ranks: give it memory of its own by clone()."
             )
         tensor, values = tensor[once], values[once]
+    if values.dtype == torch.float64:  # The tensor's device may lack it.
+        values = values.to(tensor.dtype)
     tensor.copy_(values)
 
 

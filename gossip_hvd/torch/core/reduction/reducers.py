@@ -18,6 +18,7 @@ from gossip_hvd.failures.waits import Calls, Facts
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import BACKWARD
 from gossip_hvd.torch.core.operations.backend import horovod, watched
+from gossip_hvd.torch.core.operations.precision import host_float64
 
 
 @dataclass(frozen=True)
@@ -124,7 +125,9 @@ class NodeLoss:
     def report(self, loss: float | torch.Tensor) -> None:
         """Keep this rank's for the next reduction; a later one takes its place."""
         self._total = torch.ones(2, dtype=torch.float64, device="cpu")
-        self._total[0] = torch.as_tensor(loss, dtype=torch.float64, device="cpu").detach()
+        if not isinstance(loss, torch.Tensor):
+            loss = torch.tensor(loss, dtype=torch.float64, device="cpu")
+        self._total[0] = host_float64(loss)
 
     def begin(self) -> None:
         """Start to reduce what has been reported."""

@@ -30,6 +30,7 @@ from gossip_hvd.methods import Method
 from gossip_hvd.torch.core.device.tensor_memory import TorchMemory, flat
 from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer
 from gossip_hvd.torch.core.operations import compat
+from gossip_hvd.torch.core.operations.precision import host_float64
 from gossip_hvd.torch.core.step.predicted_step import (
     Inputs,
     PredictedStep,
@@ -291,6 +292,7 @@ class Predictions(ReadyGradients):
         found = _joined([flat(self._weights(i))[:VALUES] for i in self._probes])
         if unchanged:
             return torch.equal(expected, found)
+        before, expected, found = host_float64(torch.stack([before, expected, found]))
         rounding = max(torch.finfo(one.weights.dtype).eps for one in probes) * before.abs()
         error = torch.where(found == expected, 0, ((found - expected).abs() - rounding).clamp(0))
         return bool(error.norm() <= ALIKE * (expected - before).nan_to_num(0, 0, 0).norm())
@@ -338,7 +340,7 @@ def _is_one_factor(before: list[float], now: list[float], scale: float, eps: flo
 
 
 def _norm(gradient: torch.Tensor) -> float:
-    """Return the norm of a gradient on the CPU."""
+    """Return the norm of a gradient on the CPU, or on a device without streams."""
     torch.get_num_threads()  # A new thread takes over this number, and so sums alike.
     return math.sqrt(_square(gradient).item())
 
@@ -347,13 +349,12 @@ def _square(gradient: torch.Tensor) -> torch.Tensor:
     """Of its norm."""
     values = gradient.detach()
     if values.numel() > BLOCK and values.is_contiguous():
-        return torch.stack([*map(_square, torch.split(values.view(-1), BLOCK))]).double().sum()
+        return host_float64(torch.stack([*map(_square, torch.split(values.view(-1), BLOCK))])).sum()
     if values.dtype == torch.float32 and values.is_contiguous():
         return torch.dot(line := values.view(-1), line)  # several times as fast
     wide = torch.promote_types(values.dtype, torch.float32)
-    norm: torch.Tensor = torch.linalg.vector_norm(values, dtype=wide)
-    return norm.double().square()
+    return host_float64(torch.linalg.vector_norm(values, dtype=wide)).square()
 
 
 def _joined(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    return torch.cat([tensor.detach().double() for tensor in tensors])
+    return torch.cat([tensor.detach() for tensor in tensors])
