@@ -33,7 +33,7 @@ SETUP = $(ANY_PYTHON) tools/setup_env.py --python "$(PYTHON)" --frameworks "$(FR
 	--device "$(DEVICE)" --versions "$(VERSIONS)" --mpi "$(MPI)"
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-keras test test-quick test-floor test-ddp test-gpu bundle test-links soak churn headline results matrix lint docs clean
+.PHONY: help setup demo demo-keras test test-quick test-floor test-ddp test-gpu bundle test-links soak churn rough headline results matrix lint docs clean
 
 help:  ## show this list
 	@sed -n 's/^\([a-z-]*\):.*  ## /\1\t/p' $(MAKEFILE_LIST) | expand -t 12
@@ -89,6 +89,9 @@ soak: setup  ## a thousand seeded runs with faults of every method, and 10,000 s
 
 churn: setup  ## train on hosts that are killed, stopped, cut off and come back; needs root; ARGS=
 	@$(IN_VENV) .venv/bin/python -m benchmarks.churn $(ARGS)
+
+rough: setup  ## time long links, uneven steps, unequal machines and packet loss; needs root; ARGS=
+	@$(IN_VENV) .venv/bin/python -m benchmarks.rough $(ARGS)
 
 headline: setup  ## time whole runs on two hosts, against one machine and rivals; needs root; ARGS=
 	@$(IN_VENV) .venv/bin/python -m benchmarks.headline $(ARGS)
