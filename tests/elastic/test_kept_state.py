@@ -16,6 +16,7 @@ from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.methods import DiLoCo, Sparse
 from gossip_hvd.methods.plan import WEIGHTS
+from gossip_hvd.topology.nodes import Cluster
 
 STEPS = 16
 
@@ -97,3 +98,29 @@ def test_sparse_nodes_share_one_model_without_a_dense_mean(timing, ratio, monkey
     for seed in range(repeats(8)):
         losses_training.run("tried", timing, seed)
     assert ends["beside rounds"]
+
+
+@pytest.mark.slow
+def test_a_node_that_lags_applies_its_round_before_a_new_one_joins(monkeypatch):
+    """With ``staleness``, nodes that wait at one commit may have applied different rounds."""
+    use(monkeypatch, Sparse(compression_ratio=20, gain=1.0))
+    finish, lagged = Engine.finish_in_flight, []
+    monkeypatch.setattr(Engine, "finish_in_flight", lambda e: lagged.append(e.rank) or finish(e))
+    monkeypatch.setattr(losses_training, "STEPS", 6)
+    job = losses_training.Training(1, Cluster.grouped(3, 1), "tried", "awc")
+    assert job.staleness == 1
+
+    def slow(program, engine):
+        for _ in program:
+            yield from (engine.poll() for _ in range(25))
+
+    # Rank 2 applies each round as late as it may. By then it has arrived on the slow rank 0.
+    job.engines[2].rounds.progress.arrived = lambda flight: flight.poll() and False
+    job.programs[0] = slow(job.programs[0], job.engines[0])
+    job.start_node()
+    while not job.finished:
+        job.run_turn()
+        assert job.now < 9000, losses_training.state_of(job)
+    assert 2 in lagged
+    assert len(job.living) == 4
+    assert len({job.memories[rank][WEIGHTS].tobytes() for rank in job.living}) == 1
