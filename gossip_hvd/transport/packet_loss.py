@@ -18,10 +18,12 @@ from collections.abc import Collection, Iterable
 from contextlib import ExitStack, suppress
 from typing import Any, ClassVar
 
-from gossip_hvd.transport import FAR
 from gossip_hvd.transport.tcp import TcpInfo, borrowed, congestion_control, set_option, tcp_info
 
 log = logging.getLogger("gossip_hvd")
+
+MIN_ROUND_TRIP = 2e-3
+"""Seconds below which TCP recovers from a loss so soon that it does not matter."""
 
 MIN_LOSS = 1e-3
 """The fraction of packets from which a link counts as lossy."""
@@ -87,8 +89,8 @@ class LossMonitor:
         before, self._seen = self._seen, {one.fileno(): tcp_info(one) for one in connections}
         without_queue = 0
         for descriptor, now in self._seen.items():
-            if now.round_trip is None or now.round_trip < FAR:
-                continue  # On a short link TCP recovers at once.
+            if now.round_trip is None or now.round_trip < MIN_ROUND_TRIP:
+                continue
             last = before.get(descriptor, TcpInfo())
             last = last if last.sent <= now.sent else TcpInfo()  # A new connection has its number.
             self._sent += now.sent - last.sent

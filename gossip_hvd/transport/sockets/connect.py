@@ -21,7 +21,7 @@ from typing import Any
 
 from gossip_hvd.errors import ConfigError, PeerLostError
 from gossip_hvd.failures.threads import start_thread
-from gossip_hvd.transport import FAR
+from gossip_hvd.transport.packet_loss import MIN_ROUND_TRIP
 from gossip_hvd.transport.sockets.channel import (
     TIMEOUT,
     WELCOME,
@@ -248,7 +248,7 @@ class Mesh(Links):
         while message := self._channels[MORE_STREAMS].take():
             self._lossy.add(message[0])
         for rank, peer in self._peers.items():
-            if rank in self._excluded or self._round_trips.get(rank, 0.0) < FAR:
+            if rank in self._excluded or self._round_trips.get(rank, 0.0) < MIN_ROUND_TRIP:
                 continue
             peer.check_loss()
             if peer.loss.lacks_bbr and rank not in self._lossy:
