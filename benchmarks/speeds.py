@@ -2,10 +2,11 @@
 
     python -m benchmarks.speeds [--speeds 1,1,1,0.5] [--repeats 3] [--steps 20]
 
-The ranks run on this machine, a node each, and sleep in place of computing. Equal batches and a
-``BalancedDataLoader`` that measures the speeds take turns. Each trains for ``--warm-up`` steps, in
-which the loader finds its shares, and is then timed. A figure is samples a second, as a part of
-the sum of what the machines would do alone with computation only. The goal is 90 %.
+The ranks run on this machine, a node each, and sleep in place of computing. Equal batches, a
+``BalancedDataLoader`` that measures the speeds, and a batch sampler with declared speeds take
+turns. Each trains for ``--warm-up`` steps, in which the loader finds its shares, and is then timed.
+A figure is samples a second, as a part of the sum of what the machines would do alone with
+computation only. The goal is 90 %.
 """
 
 from __future__ import annotations
@@ -24,7 +25,12 @@ from gossip_hvd.transport.mpi.implementations import MPIRUN
 BATCH = 64
 """Samples of each rank in an equal batch."""
 
-METHODS = ("crossover", "allreduce")
+METHODS = {
+    "crossover": {"method": "crossover"},
+    "allreduce": {"method": "allreduce"},
+    "sparse": {"recipe": "sparse"},
+}
+KINDS = ("equal", "balanced", "declared")
 
 
 def main() -> None:
@@ -50,15 +56,15 @@ def main() -> None:
 
 
 def compare(rates: list[float], asked: argparse.Namespace) -> None:
-    """On every rank: train with both kinds of batches in turn; rank 0 prints."""
+    """On every rank: train with all kinds of batches in turn; rank 0 prints."""
     import gossip_hvd.torch as hvd
 
     hvd.init()
     saved = {}
     for method in METHODS:
-        found: dict[str, list[tuple[float, tuple[int, ...]]]] = {"equal": [], "balanced": []}
+        found: dict[str, list[tuple[float, tuple[int, ...]]]] = {kind: [] for kind in KINDS}
         for _, kind in itertools.product(range(asked.repeats), found):
-            found[kind].append(train(rates, method, 1.0 if kind == "equal" else None, asked))
+            found[kind].append(train(rates, method, kind, asked))
         for kind, runs in found.items() if hvd.rank() == 0 else ():
             parts = saved[f"{method}, {kind}"] = [part for part, _ in runs]
             print(
@@ -72,20 +78,25 @@ def compare(rates: list[float], asked: argparse.Namespace) -> None:
 
 
 def train(
-    rates: list[float], method: str, speed: float | None, asked: argparse.Namespace
+    rates: list[float], method: str, kind: str, asked: argparse.Namespace
 ) -> tuple[float, tuple[int, ...]]:
     """One run; returns its part of the summed speeds, and its last shares."""
     import torch
 
     import gossip_hvd.torch as hvd
+    from gossip_hvd.torch import ddp
 
     torch.manual_seed(0)
     model, total = torch.nn.Linear(256, 256), BATCH * len(rates)
     sgd = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
-    optimizer = hvd.DistributedOptimizer(sgd, model.named_parameters(), method=method)
+    optimizer = hvd.DistributedOptimizer(sgd, model.named_parameters(), **METHODS[method])
     data = torch.randn(total * (asked.warm_up + asked.steps), 256)
-    loader = hvd.BalancedDataLoader(data, total, speed=speed)
-    for step, x in enumerate(loader):
+    if kind == "declared":
+        batches = ddp.DistributedSampler(data).batches(BATCH, speed=rates[hvd.rank()])
+        loader = torch.utils.data.DataLoader(data, batch_sampler=batches)
+    else:
+        loader = hvd.BalancedDataLoader(data, total, speed=1.0 if kind == "equal" else None)
+    for step, x in enumerate(itertools.islice(loader, asked.warm_up + asked.steps)):
         if step == asked.warm_up:
             hvd.barrier()
             begin = time.monotonic()
@@ -96,7 +107,8 @@ def train(
     hvd.barrier()
     seconds = time.monotonic() - begin
     hvd.average_parameters(model)
-    return total * asked.steps / seconds / sum(rates), loader.shares
+    shares = batches.division.shares if kind == "declared" else loader.shares
+    return sum(shares) * asked.steps / seconds / sum(rates), shares
 
 
 if __name__ == "__main__":

@@ -74,9 +74,9 @@ def weigh_by_samples(batch_size: int) -> float:
             f"{batch_size}. Start this machine with the batch size of the one that it replaces."
         )
     position = Position(Division(sum(sizes), tuple(map(Batching, sizes))), rank)
-    value = position.weight(weight.nodes)
+    value = position.weight([range(len(sizes))])
     if any(one["traced"] for one in every):
-        changes = value != weight.constant(traced=False)
+        changes = weight.in_graph and value != weight.constant(traced=True)
         if any(gather_values(current.world, changes, DECLARED)):
             raise ConfigError(
                 f"{DECLARED}: a training step has been traced with other weights, and would keep "
@@ -192,8 +192,8 @@ def agree_on_division(
         )
     if len(set(ranks)) > 1 and not current.is_joining:
         firsts = [ranks[node[0]] for node in current.sample_weight.nodes]
-        machines = "; ".join(f"node {n}: {_described(one)}" for n, one in enumerate(firsts))
-        current.notices.tells(f"in a step, each rank computes on {machines}.")
+        machines = ", ".join(f"{_described(one)} on node {n}" for n, one in enumerate(firsts))
+        current.notices.tells(f"in each step a rank computes {machines}.")
     return Division(length, ranks, bool(drop_last))
 
 

@@ -166,7 +166,10 @@ class SampleWeight:
                 "batch size of its own, and call hvd.weigh_by_samples(batch_size)."
             )
         self.in_graph |= traced
-        return 1.0 if self.declared is None else self.declared.weight(self.nodes)
+        if self.declared is None:
+            return 1.0
+        everyone = [range(len(self.declared.division.ranks))]  # A graph outlives a loss.
+        return self.declared.weight(everyone if self.in_graph else self.nodes)
 
     def use(self, user: str, *, is_uneven: bool = True) -> None:
         """From now on it may be other than 1."""

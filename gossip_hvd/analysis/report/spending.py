@@ -67,7 +67,8 @@ def suggestion(part: str, model: Mapping[str, Any], slow_rank: int | None, slow_
     if slow_rank is not None:
         return (
             f"Others wait for rank {slow_rank}, which is slow: look at its machine and its data. "
-            "hvd.BalancedDataLoader gives a slower machine fewer samples (Keras: weigh_by_samples)."
+            "GOSSIP_HVD_SPEED or BalancedDataLoader gives a slower machine fewer samples (Keras: "
+            "weigh_by_samples); see docs/pytorch.md."
         )
     if part == GRADIENTS:
         return "Try compression=hvd.Compression.fp16, or a larger backward_passes_per_step."
