@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Any, Literal, TypeVar, get_args
+from typing import Any, Literal, TypeVar, cast, get_args
 
 import transformers
 
@@ -83,7 +83,7 @@ def attach(trainer: T, *, data: Data = "auto", **options: Any) -> T:
     extended = extend(trainer)
     extended._gossip_setup = Setup(options, data)
     extended._meet_machines()
-    return trainer
+    return cast(T, trainer)
 
 
 def extend(trainer: Any) -> GossipTrainer:
