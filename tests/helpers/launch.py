@@ -45,7 +45,7 @@ LAUNCHERS = {
     "python": [],
 }
 
-HIDDEN = ("matplotlib", "pandas", "scipy", "sklearn", "transformers")
+HIDDEN = ("matplotlib", "pandas", "scipy", "sklearn", "transformers", "datasets", "peft", "trl")
 """Packages that launched programs do not see; ``lean/sitecustomize.py`` says why."""
 
 QUIET = {

@@ -30,7 +30,10 @@ steps = gossip.steps(job.STEPS, start)
 net.begins()
 for step, batch in zip(steps, endless(loader, skip=steps.start), strict=False):
     optimizer.zero_grad()
-    accelerator.backward(model(**batch)["loss"])
+    first, rest = batch["row"][:1], batch["row"][1:]
+    with accelerator.no_sync(model):
+        accelerator.backward(model(first)["loss"] / job.BATCH)
+    accelerator.backward(model(rest)["loss"] * len(rest) / job.BATCH)
     optimizer.step()
     net.stepped(step, schedule.get_last_lr()[0])
     schedule.step()
@@ -40,4 +43,5 @@ for step, batch in zip(steps, endless(loader, skip=steps.start), strict=False):
     if steps.any(job.wants_to_stop()):
         break
 gossip.average_parameters()
+assert gossip.round <= step + 1, "a pass that only accumulates starts no round"
 net.ends()

@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
+import torch
 from accelerate import Accelerator
 from accelerate.optimizer import AcceleratedOptimizer
 
+from gossip_hvd.adapter.registry import running
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.environment import several_ranks
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.hooks.wrapped import is_distributed
+from gossip_hvd.torch.core.step.events import trainings
 
 
 def attach(accelerator: Accelerator, model: Any, optimizer: Any, **options: Any) -> ddp.Attached:
@@ -52,6 +56,7 @@ def attach(accelerator: Accelerator, model: Any, optimizer: Any, **options: Any)
         )
     known = [i for i, one in enumerate(accelerator._optimizers) if one is optimizer]
     gossip = ddp.attach(model, plain(optimizer), **options)
+    follow_accumulation(accelerator)
     gossip._more_parts = partial(_parts_of, weakref.proxy(accelerator))
     _save_rounds(
         accelerator, plain(optimizer), f"gossip_round_{known[0] if known else 'plain'}.txt"
@@ -59,6 +64,30 @@ def attach(accelerator: Accelerator, model: Any, optimizer: Any, **options: Any)
     if session.current().own_job and "init_trackers" not in vars(accelerator):
         _JobTrackers(accelerator)
     return gossip
+
+
+@contextmanager
+def without_exchange(model: Any) -> Iterator[None]:
+    """Within it, the optimizers of this model accumulate gradients, and start no round."""
+    own = {*model.parameters()} if isinstance(model, torch.nn.Module) else None
+    with ExitStack() as stack:
+        for training in trainings(running()):
+            if own is None or not own.isdisjoint(training.parameters.names):
+                stack.enter_context(training.reduction.paused())
+        yield
+
+
+def follow_accumulation(accelerator: Any) -> None:
+    """Extend the accelerator's ``no_sync``, which does nothing for a model without DDP."""
+    if "no_sync" not in vars(accelerator):
+        own = weakref.WeakMethod(accelerator.no_sync)
+
+        @contextmanager
+        def no_sync(model: Any) -> Iterator[None]:
+            with cast(Any, own())(model), without_exchange(model):
+                yield
+
+        accelerator.no_sync = no_sync
 
 
 def plain(optimizer: Any) -> Any:

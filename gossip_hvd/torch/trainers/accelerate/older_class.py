@@ -38,6 +38,7 @@ from gossip_hvd.torch.core.groups.torchrun import warn
 from gossip_hvd.torch.core.hooks.wrapped import is_distributed, weakly
 from gossip_hvd.torch.core.model.buffers import broadcast_model
 from gossip_hvd.torch.core.step.events import trainings
+from gossip_hvd.torch.trainers.accelerate.attaching import without_exchange
 
 SHARDING = ("deepspeed_plugin", "fsdp_plugin", "megatron_lm_plugin", "parallelism_config")
 """Arguments of ``Accelerator`` that divide the model among ranks."""
@@ -92,7 +93,6 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
     def _begin(self, gossip: dict[str, Any] | None) -> None:
         """What this class adds to an ``Accelerator`` that is initialized."""
         self._gossip = dict(gossip or {})
-        self._distributed: weakref.WeakSet[Any] = weakref.WeakSet()
         self._foreign: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         self._has_new_model = False
         weakref.finalize(self, register_optimizer_step_pre_hook(weakly(self._adopt)).remove)
@@ -151,7 +151,6 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
             unused = bool(of_ddp and (of_ddp.find_unused_parameters or of_ddp.static_graph))
             options: dict[str, Any] = {"find_unused_parameters": unused, **self._gossip}
             hvd.DistributedOptimizer(optimizer, named if all_named else None, **options)
-        self._distributed.add(optimizer)
 
     def _find_optimizers(self) -> None:
         """As under DDP, a program need not prepare its optimizers; PyTorch has no list of them."""
@@ -216,11 +215,7 @@ class GossipAccelerator(Accelerator):  # type: ignore[misc]
     def no_sync(self, model: Any) -> Iterator[None]:
         """Let the optimizers of this model accumulate gradients without averaging them."""
         self._find_optimizers()
-        own = {*model.parameters()} if isinstance(model, torch.nn.Module) else None
-        with ExitStack() as stack:
-            for optimizer in filter(is_distributed, self._distributed):
-                if own is None or not own.isdisjoint(_parameters(optimizer)):
-                    stack.enter_context(optimizer.gossip.no_sync())
+        with without_exchange(model):
             yield
 
     @contextmanager

@@ -176,7 +176,8 @@ class TrainingData:
 
     @property
     def _steps_per_epoch(self) -> int:
-        return max(1, math.ceil(len(self._loader) / self._trainer.args.gradient_accumulation_steps))
+        accumulation = int(self._trainer.args.gradient_accumulation_steps)
+        return max(1, math.ceil(len(self._loader) / accumulation))
 
     def describe(self, step: int) -> None:
         """Print on this machine what the job trains on."""

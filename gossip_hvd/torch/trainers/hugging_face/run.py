@@ -17,7 +17,7 @@ from gossip_hvd.torch.core.groups.torchrun import warn
 from gossip_hvd.torch.core.hooks.wrapped import is_distributed
 from gossip_hvd.torch.core.model.averaging import average_parameters
 from gossip_hvd.torch.core.model.buffers import broadcast_model
-from gossip_hvd.torch.trainers.accelerate.attaching import plain
+from gossip_hvd.torch.trainers.accelerate.attaching import follow_accumulation, plain
 from gossip_hvd.torch.trainers.hugging_face.data import TrainingData
 from gossip_hvd.torch.trainers.hugging_face.logs import TrainerLogs
 from gossip_hvd.torch.trainers.hugging_face.resuming import OtherStepError, TrainerLoopState
@@ -55,7 +55,7 @@ class TrainerRun:
         self._trainer, self._options, self._data = trainer, options, data
         self._resumed_from = resumed_from
         self._logs: TrainerLogs | None = None
-        self._has_begun = self._replicas_differ = self._lends_no_sync = self._has_stopped = False
+        self._has_begun = self._replicas_differ = self._has_stopped = False
         self._has_stepped = self._is_acting = False
         self._steps_in_epoch = self._depth = 0
         handler = trainer.callback_handler
@@ -66,8 +66,6 @@ class TrainerRun:
         trainer = self._trainer
         del trainer.callback_handler.call_event
         trainer._gossip_run = None
-        if self._lends_no_sync:
-            del trainer.model.no_sync
         if self._logs is not None:
             self._logs.close()
         if self._has_begun:
@@ -105,20 +103,23 @@ class TrainerRun:
         optimizer = plain(trainer.optimizer)
         if not is_distributed(optimizer):
             ddp.attach(trainer.model_wrapped, optimizer, **self._options)
+            follow_accumulation(trainer.accelerator)
         state = TrainerLoopState(trainer, self._resumed_from)
         self._loop, self._has_begun = TrainingLoop(state, saves=True), True
         plan = {"the number of optimizer steps": trainer.state.max_steps}
         step = self._loop.begin(trainer.state.global_step, plan)
-        if isinstance(optimizer.gossip, ddp.Attached) and _lacks_ddp(trainer, state):
-            trainer.model.no_sync, self._lends_no_sync = optimizer.gossip.no_sync, True
-            if not session.current().own_job:  # Otherwise ``attach`` has done so.
-                optimizer.gossip.broadcast_parameters()
+        current = session.current()
+        # After ``evaluate``, Accelerate takes the model for wrapped already, and makes no DDP.
+        lacks_ddp = trainer.model_wrapped is trainer.model and trainer.args.world_size > 1
+        if lacks_ddp and isinstance(optimizer.gossip, ddp.Attached) and not current.own_job:
+            optimizer.gossip.broadcast_parameters()
         if step and not self._loop.has_joined:
             optimizer.gossip.begin_at(step)
         if self._data is not None:
             self._data.describe(step)
         # Where the trainer's process group spans the job, its ranks must all prepare once more.
-        if self._loop.has_received or (self._loop.was_uneven and self._data is None):
+        spans_job = trainer.args.world_size > len(current.node_ranks)
+        if self._loop.has_received or (self._loop.was_uneven and spans_job):
             raise OtherStepError
 
     # Steps -------------------------------------------------------------------------------------
@@ -232,12 +233,6 @@ def _take_flags(control: Any, kinds: Collection[str]) -> list[str]:
     for wish in wishes:
         setattr(control, FLAGS[wish], False)
     return wishes
-
-
-def _lacks_ddp(trainer: Any, state: TrainerLoopState) -> bool:
-    """After ``evaluate``, Accelerate takes the model for wrapped already."""
-    is_bare = trainer.model_wrapped is trainer.model and not state.is_sharded
-    return bool(is_bare and trainer.args.world_size > 1)
 
 
 def _is_number(value: object) -> bool:
