@@ -11,6 +11,7 @@ from gossip_hvd.compat.moved import OldNames, todays, todays_name
 from gossip_hvd.errors import (
     ConfigError,
     GossipError,
+    ModelsDifferError,
     NodeLostError,
     NoJobError,
     NotFiniteError,
@@ -42,6 +43,7 @@ def __getattr__(name: str) -> Any:
 __all__ = [
     "ConfigError",
     "GossipError",
+    "ModelsDifferError",
     "NoJobError",
     "NodeLostError",
     "NotFiniteError",

@@ -107,6 +107,13 @@ class CheckpointError(GossipError, RuntimeError):
     """
 
 
+class ModelsDifferError(GossipError, RuntimeError):
+    """Machines that have merged their replicas end with different weights.
+
+    The message names the tensors, and the machines that have changed them since the merge.
+    """
+
+
 class FailingAs:
     """Raises an ``OperationError`` as another kind of error, such as Horovod's."""
 

@@ -12,6 +12,7 @@ from gossip_hvd.errors import (
 from gossip_hvd.job.ranks import (
     cross_rank as cross_rank,
     cross_size as cross_size,
+    is_main_process as is_main_process,
     local_rank as local_rank,
     local_size as local_size,
     node as node,

@@ -15,6 +15,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple
 
 from gossip_hvd.adapter import effects
+from gossip_hvd.adapter.checks.one_model import MergedWeights, forget_merges
 from gossip_hvd.adapter.first_meeting import FirstMeeting
 from gossip_hvd.adapter.first_rounds import FirstRounds
 from gossip_hvd.adapter.options import EngineOptions
@@ -86,6 +87,7 @@ class Model:
         in_rounds: whether a thread is waiting for an operation of the engine.
         skipped_steps: runs a skipped step's round while the program is blocked; None if the
             framework skips no steps.
+        merged_weights: on machines that meet, what the end of the job compares after a merge.
         check_start: called in the first step, to compare where the machines begin; None once a
             training loop or a restore has made sure that they begin alike.
     """
@@ -94,6 +96,7 @@ class Model:
     warn: Warn | None = None
     skipped_steps: SkippedSteps | None = None
     check_start: Callable[[], None] | None = None
+    merged_weights: MergedWeights | None = None
     _built: Engine | None = None
     ended = sharded = in_rounds = False
 
@@ -255,6 +258,7 @@ class Model:
     def reduced(self) -> None:
         """The node has averaged its gradients: one more round is pending."""
         self._record.mark("reduced")
+        forget_merges()
         if (check := self.check_start) is not None:
             self.check_start = None
             check()

@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import Protocol
 
+from gossip_hvd.adapter.checks import one_model
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.engine.progress import stop_all
 from gossip_hvd.job.agreement import Gatherer, gather_values
@@ -24,6 +25,9 @@ class Adapter(Protocol):
     """What tells a model the events of a framework's training steps."""
 
     model: Model
+
+    def trained_weights(self) -> one_model.TrainedWeights:
+        """Return the tensors that are exchanged, for the check at the end of the job."""
 
 
 _running: weakref.WeakValueDictionary[int, Adapter] = weakref.WeakValueDictionary()
@@ -95,6 +99,7 @@ def broadcasting(
         edited = any(edited for edited, _ in found) or len({origin for _, origin in found}) > 1
         model.run(model.engine.before_broadcast(edited=edited, whole=all(some)))
     yield
+    one_model.forget_deleted_models()
     for model, some in models:
         if any(some):
             model.after_broadcast()
@@ -114,3 +119,5 @@ def _close_all(current: Session) -> None:
             adapter.model.engine.close()
             adapter.model.ended = True
     stop_all()
+    if current.own_job:
+        current.error_at_the_end = one_model.compare_machines(current)

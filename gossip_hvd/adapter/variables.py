@@ -17,6 +17,7 @@ from typing import Any
 
 from gossip_hvd.adapter import iterations
 from gossip_hvd.adapter.checks.checks import Checks
+from gossip_hvd.adapter.checks.one_model import TrainedWeights, sampled
 from gossip_hvd.adapter.effects import Arguments
 from gossip_hvd.adapter.framework import ABSENT, Framework, NodeAverage
 from gossip_hvd.adapter.model import Model
@@ -168,6 +169,10 @@ class VariablesTraining:
             self.model.engine.alone and self.checks.differed
         ):  # Else its ranks are still apart.
             self.merged = True
+
+    def trained_weights(self) -> TrainedWeights:
+        """Return the variables that are exchanged, for the check at the end of the job."""
+        return TrainedWeights(self.named, _sample)
 
     def trains_only(self, variables: Sequence[Any]) -> bool:
         """Whether all that is gossiped is among these variables; False before the first step."""
@@ -351,7 +356,9 @@ class VariablesTraining:
         """The highest kind of each gradient over the ranks that average it, without Horovod."""
         # Nodes of one rank do not call this, unless gradients are averaged over all nodes.
         current = self.model.session
-        ranks = current.world if self._averages_everywhere else current.siblings
+        # A node that has joined traces its graphs when the others have theirs already.
+        late = self.framework.tracing() and current.joins
+        ranks = current.world if self._averages_everywhere and not late else current.siblings
         every = ranks.allgather(bytes(mine), "which gradients there are")
         self._in_order = self._in_order or len(set(every)) > 1
         columns = list(zip(*every, strict=True))
@@ -440,6 +447,11 @@ class VariablesTraining:
     def _used(self) -> tuple[str, ...]:
         """The names of the arrays that the method's rounds read or write."""
         return tuple(dict.fromkeys((*self.model.method.writes, *self.model.method.reads)))
+
+
+def _sample(variable: Any) -> bytes:
+    values = variable.numpy().reshape(-1)
+    return bytes(values[sampled(values.size)].tobytes())
 
 
 def trainings(adapters: Iterable[Adapter]) -> list[VariablesTraining]:

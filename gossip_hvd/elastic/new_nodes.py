@@ -22,6 +22,7 @@ from gossip_hvd.elastic.service import Membership, Pace
 from gossip_hvd.elastic.view import View
 from gossip_hvd.errors import NoJobError, PeerLostError
 from gossip_hvd.failures.threads import start_thread
+from gossip_hvd.job.returning import StartupResults
 from gossip_hvd.rendezvous.arrival import Arrival
 from gossip_hvd.rendezvous.connectivity import GRACE, cannot_connect
 from gossip_hvd.rendezvous.meeting import (
@@ -59,6 +60,7 @@ class Connector:
         shard_count: the number of ranks with which the job has started.
         gathered: by name, the last results of ``Session.gather_for_job``, which new nodes get.
         inherited: on a new node, the names of those that its program has not asked for yet.
+        startup: the objects that the program has exchanged before its training.
         has_loop: whether the program has a loop or an elastic state at whose commits nodes join.
         joins_at_checkpoints: on a new node, whether the running job trains without one.
     """
@@ -86,9 +88,15 @@ class Connector:
             self.shards = dict(zip(own, self._application["shards"], strict=True))
             self.shard_count, links.far = job["shards"], job["far"]
             self._learn(job)
+            self._first_shards = [self.shards[node[0]] for node in view.nodes]
         self.gathered: dict[str, list[Any]] = dict(job["gathered"]) if job else {}
         self.inherited = set(self.gathered)
         self.has_loop, self.joins_at_checkpoints = False, bool(job and job["at checkpoints"])
+        self.startup = StartupResults(
+            job["startup"] if job else {},
+            lambda: self.membership.joining,
+            lambda: self.has_loop or self.membership.position().rounds > 0,
+        )
         self._answer_of_meeting, links.answer_others = links.answer_others, self._answer
         start_thread("invite", self._invite)
 
@@ -114,6 +122,16 @@ class Connector:
                     self._reply_to(message["application"])
 
     # A new node ------------------------------------------------------------------------------
+
+    def numbers_on_return(self) -> dict[str, int]:
+        """On a new node: return its rank and node by its data shards, and the size of the job."""
+        own, others = self._application["shards"], self._first_shards
+        size = max(self.shard_count, 1 + max(own))
+        numbers = {"rank": self.shards[self.links.rank], "size": size}
+        if self.has_sites:
+            return numbers | {"node": sum(s < own[0] for s in others), "nodes": len(others) + 1}
+        node, nodes = own[0] // len(own), size // len(own)
+        return numbers | {"node": node, "nodes": nodes, "cross_rank": node, "cross_size": nodes}
 
     def connect(self) -> bool:
         """On a new node: return whether this rank is connected with all ranks of the job.
@@ -193,6 +211,7 @@ class Connector:
             ],
             "shards": self.shard_count,
             "gathered": self.gathered,
+            "startup": self.startup.kept,
             "at checkpoints": not self.has_loop and self.membership.position().rounds > 0,
             "room": self.membership.room,
             "far": links.far,

@@ -111,6 +111,19 @@ class LastingSession(Session):
         """As the program sees it."""
         return self.job.operations.program_view.joined
 
+    def numbers_on_return(self) -> Mapping[str, int]:
+        """Those of the lost machine whose data shards it has taken over."""
+        return self.job.connector.numbers_on_return() if self.is_joining else {}
+
+    def exchange_objects(self, what: str, collective: Callable[[], list[bytes]]) -> list[bytes]:
+        """The job keeps those from before its training."""
+        return self.job.connector.startup.exchange(what, collective)
+
+    def warn_if_local(self, what: str) -> None:
+        """Its first rank does."""
+        if not self.world.rank:
+            self.job.connector.startup.warn_if_local(what)
+
     def gather_for_job(self, what: str, mine: object, key: str = "") -> list[Any]:
         """A vacant data shard keeps its last value, or else gets that of the first rank."""
         connector, (shard, count) = self.job.connector, self.data_shard
@@ -355,6 +368,8 @@ class LastingSession(Session):
         self.cluster = self.job.cluster(view, renumbered=True)
         shards = self.job.connector.shards
         self.sample_weight.nodes = tuple(tuple(shards[r] for r in node) for node in view.nodes)
+        data_ranks = [shards[rank] for rank in view.order]
+        self.notices.renumber(self.world.rank, view.order[0], view.joined, data_ranks)
         activity = self.watch.activity
         activity.rank, activity.size = self._place[0], max(view.ranks) + 1
         activity.node = self.node

@@ -94,6 +94,7 @@ class Session:
         emulated: the slow link that the models' rounds take, if the user asks for one.
         own_job: if machines meet by address, what this node's launcher has started: MPI's module
             or the sockets that replace it, and the communicator of these ranks.
+        error_at_the_end: what ``shutdown`` raises after it has ended the job.
         step_agreement: see ``job/step_agreement.py``; None until a training loop begins.
         checkpoint_joins: see ``checkpoint/joining.py``; None until it is needed.
     """
@@ -124,6 +125,7 @@ class Session:
     speeds: Sequence[MachineSpeed] = ()
     emulated: EmulatedLink | None = None
     own_job: tuple[Any, Any] | None = None
+    error_at_the_end: Exception | None = None
     step_agreement: Any = None
     checkpoint_joins: Any = None
 
@@ -228,6 +230,17 @@ class Session:
     def joins(self) -> int:
         """How many nodes have joined the job since it has started."""
         return 0
+
+    def numbers_on_return(self) -> Mapping[str, int]:
+        """On a machine that has not joined yet, its rank, size and node in the job; else none."""
+        return {}
+
+    def exchange_objects(self, what: str, collective: Callable[[], list[bytes]]) -> list[bytes]:
+        """Return the result of a collective of the script; see ``job/returning.py``."""
+        return collective()
+
+    def warn_if_local(self, what: str) -> None:
+        """On a machine that has not joined yet, say that this collective stays on the machine."""
 
     def gather_for_job(self, what: str, mine: object, key: str = "") -> list[Any]:
         """Return a plain value of every rank, by its number in ``data_shard``; all ranks call.

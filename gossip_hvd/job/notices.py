@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from gossip_hvd.advice import either, name_of
@@ -84,6 +85,41 @@ class Notices:
         self._begun = self._apart = self._known = self._resumed = self._said = False
         self._described = self._weighed = False
         self._remedy = ""
+        self._asked: set[str] = set()
+        self._warned_of_rank_0 = False
+        self._first: tuple[int, int] | None = None
+
+    def asks(self, function: str) -> None:
+        """Note that the script has called ``hvd.rank``, ``ddp.rank`` or ``is_main_process``."""
+        self._asked.add(function)
+
+    def renumber(self, rank: int, first: int, joins: int, data_ranks: Sequence[int]) -> None:
+        """Take this rank's new number, and warn if the rank that the script may save on is lost.
+
+        Args:
+            rank: among the ranks that take part now.
+            first: the number with which rank 0 has entered the job.
+            joins: how many nodes have joined the job so far.
+            data_ranks: for each rank, its ``ddp.rank``, which is the number that it began with.
+        """
+        before, self._first, self._rank = self._first, (first, joins), rank
+        if before is None or rank or "is_main_process" in self._asked or self._warned_of_rank_0:
+            return
+        has_new_first = first != before[0] and joins == before[1] and data_ranks[0] != 0
+        if "hvd.rank" in self._asked and has_new_first:
+            module, what = "hvd", "chose to save or log by hvd.rank() == 0 before this loss"
+        elif "ddp.rank" in self._asked and 0 not in data_ranks:
+            module, what = "ddp", "saves or logs only where ddp.rank() == 0"
+        else:
+            return
+        self._warned_of_rank_0 = True
+        log.warning(
+            "gossip_hvd: the machine with rank 0 is lost. If the script %s, nobody saves until "
+            "that machine returns. Ask %s.is_main_process() each time instead: that role has "
+            "passed to this machine.",
+            what,
+            module,
+        )
 
     def begins(self, start: Start) -> None:
         """Log method and timing when the first optimizer is wrapped."""

@@ -7,11 +7,16 @@ own.
 
 from __future__ import annotations
 
+import sys
+
 from gossip_hvd.job import session
 
 
 def rank() -> int:
     """This process's number among all ranks of the job.
+
+    After a loss or a join, the ranks that take part are counted from 0 again. A machine that
+    returns has the numbers of the lost one until it has joined.
 
     Returns:
         From 0 to ``size() - 1``.
@@ -21,7 +26,25 @@ def rank() -> int:
         ...     print("only rank 0 prints this")
         only rank 0 prints this
     """
+    note_question("hvd.rank")
     return session.number("rank")
+
+
+def is_main_process() -> bool:
+    """Tell whether this is the one rank of the job that should save, log and upload.
+
+    It is rank 0, but never a rank of a machine that has returned and not joined yet. If its machine
+    is lost, the role passes to a survivor, so ask each time instead of keeping the answer.
+
+    Returns:
+        True on exactly one rank.
+
+    Example:
+        >>> hvd.is_main_process()
+        True
+    """
+    note_question("is_main_process")
+    return bool(session.number("is_main"))
 
 
 def size() -> int:
@@ -141,6 +164,23 @@ def node_size() -> int:
         1
     """
     return session.number("node_size")
+
+
+def note_question(function: str) -> None:
+    """Note that the script, not this package, has called a function that may choose who saves."""
+    running, caller = session.running(), sys._getframe(2).f_globals.get("__name__", "")
+    if running is not None and caller.partition(".")[0] != "gossip_hvd":
+        running.notices.asks(function)
+
+
+def collective_rank() -> int:
+    """This rank among those that a collective reaches; unlike ``rank`` before a machine joins."""
+    return session.current().world.rank
+
+
+def collective_size() -> int:
+    """The number of ranks that a collective reaches."""
+    return session.current().world.size
 
 
 def barrier() -> None:

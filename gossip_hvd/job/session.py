@@ -5,7 +5,9 @@ from __future__ import annotations
 import atexit
 import logging
 import os
+import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -13,9 +15,10 @@ from typing import Any
 from gossip_hvd import __version__
 from gossip_hvd.advice import name_of
 from gossip_hvd.collectives.operations import Operations
-from gossip_hvd.errors import ConfigError, unknown
+from gossip_hvd.errors import ConfigError, ModelsDifferError, unknown
 from gossip_hvd.failures.children import in_child, off_in_children, refuse_in_child
-from gossip_hvd.failures.exits import end_on_errors, end_with
+from gossip_hvd.failures.exits import RAISED, end_on_errors, end_with
+from gossip_hvd.failures.output import say_fatal
 from gossip_hvd.failures.sigterm import Terminator
 from gossip_hvd.failures.watch import Watch
 from gossip_hvd.job.agreement import BENEATH, require_agreement, versions
@@ -81,6 +84,11 @@ def current() -> Session:
     return _session
 
 
+def running() -> Session | None:
+    """The running session; None before ``init``, and in a worker that has only its numbers."""
+    return _session
+
+
 def started(framework: str) -> Any:
     """What averages a framework's gradients inside the node; None if it has not been started."""
     return _session and _session.frameworks.get(framework)
@@ -90,7 +98,7 @@ def number(name: str) -> int:
     """One of ``NUMBERS``, on a rank or in one of its workers."""
     if _session is None and (numbers := inherited()):
         return numbers[name]
-    return NUMBERS[name](current())
+    return current().numbers_on_return().get(name, NUMBERS[name](current()))
 
 
 def is_initialized() -> bool:
@@ -249,6 +257,8 @@ def shutdown() -> None:
 
     Raises:
         StallError: if another rank does not come in time.
+        ModelsDifferError: if machines that meet by address have merged their replicas, and have
+            given them different weights since, without a step. The job has ended then.
 
     Example:
         >>> hvd.shutdown()
@@ -277,6 +287,8 @@ def shutdown() -> None:
     session.world.free()
     if session.own_job and isinstance(session.own_job[0], Network):
         session.own_job[0].close()
+    if session.error_at_the_end is not None:
+        raise session.error_at_the_end
 
 
 def _shutdown_at_exit() -> None:
@@ -284,6 +296,13 @@ def _shutdown_at_exit() -> None:
     end_if_uncaught()
     try:
         shutdown()
+    except ModelsDifferError as error:
+        # No job is left to abort, and Python gives an exit handler no say in the exit code.
+        say_fatal(f"gossip_hvd: {error}\n")
+        logging.shutdown()
+        with suppress(AttributeError, OSError, ValueError):
+            sys.stdout.flush()
+        os._exit(RAISED)
     except BaseException as error:
         end_with(error)
 

@@ -56,16 +56,21 @@ def broadcast_object(
     """
     refuse_process_set(process_set, "broadcast_object")
     current = job.current()
-    world = current.world
-    with current.steady():
-        is_root = world.rank == root_rank
-        data = cloudpickle.dumps(obj) if is_root else b""
-        length = np.array([len(data)], np.int64)
-        world.broadcast(length.view(np.uint8), root_rank, "broadcast_object")
-        buffer = np.frombuffer(data.ljust(int(length[0]), b"\0"), np.uint8).copy()
-        world.broadcast(buffer, root_rank, "broadcast_object")
-    wait_for_receivers(world, "broadcast_object")
-    received: T = cloudpickle.loads(buffer.tobytes())
+    world, is_root = current.world, False
+
+    def broadcast() -> list[bytes]:
+        nonlocal is_root
+        with current.steady():
+            is_root = world.rank == root_rank
+            data = cloudpickle.dumps(obj) if is_root else b""
+            length = np.array([len(data)], np.int64)
+            world.broadcast(length.view(np.uint8), root_rank, "broadcast_object")
+            buffer = np.frombuffer(data.ljust(int(length[0]), b"\0"), np.uint8).copy()
+            world.broadcast(buffer, root_rank, "broadcast_object")
+        wait_for_receivers(world, "broadcast_object")
+        return [buffer.tobytes()]
+
+    received: T = cloudpickle.loads(current.exchange_objects("broadcast_object", broadcast)[0])
     return obj if is_root else received
 
 
@@ -116,7 +121,10 @@ def allgather_object(
         {'rank': 0, 'score': 0.5}
     """
     refuse_process_set(process_set, "allgather_object")
-    gathered = job.current().world.allgather(cloudpickle.dumps(obj), "allgather_object")
+    current, what = job.current(), "allgather_object"
+    gathered = current.exchange_objects(
+        what, lambda: current.world.allgather(cloudpickle.dumps(obj), what)
+    )
     return [cloudpickle.loads(data) for data in gathered]
 
 

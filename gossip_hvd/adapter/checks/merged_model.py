@@ -16,7 +16,9 @@ from contextlib import contextmanager
 
 import numpy as np
 
+from gossip_hvd.adapter.checks.one_model import MergedWeights
 from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.registry import running
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.edits import PRECISION, VALUES, places_in, sample_of
 
@@ -38,7 +40,21 @@ REMEDY = (
 
 @contextmanager
 def checking_merge(model: Model, *, exact: bool) -> Iterator[None]:
-    """Compare the replicas before a merge with the model after it; all ranks must call."""
+    """Surround every merge, for this check and that of ``one_model``; all ranks must call."""
+    with _checking_constraints(model, exact=exact):
+        yield
+    current = model.session
+    position = current.node_ranks.index(current.world.rank)
+    if current.own_job and model.method.needs.exchanges and (model.sharded or not position):
+        place = f"shard {position} of {len(current.node_ranks)}" if model.sharded else ""
+        for adapter in running():
+            if adapter.model is model:
+                model.merged_weights = MergedWeights(model.number, place, adapter.trained_weights())
+
+
+@contextmanager
+def _checking_constraints(model: Model, *, exact: bool) -> Iterator[None]:
+    """Compare the replicas before a merge with the model after it."""
     if exact or model.ended or not model.method.needs.shared or model.session.stays_alone:
         yield
         return

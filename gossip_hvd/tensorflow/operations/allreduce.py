@@ -160,7 +160,7 @@ def _reduce_sparse(
     values, indices = grouped_allgather([slices.values, slices.indices], name=name)
     if how["op"] == horovod.Average:
         with tf.control_dependencies([values]):  # A rank may be lost until then.
-            values /= tf.cast(as_tensor(ranks.size), values.dtype)
+            values /= tf.cast(as_tensor(ranks.collective_size), values.dtype)
     return tf.IndexedSlices(values, indices, slices.dense_shape)
 
 

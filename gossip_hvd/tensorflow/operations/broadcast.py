@@ -53,6 +53,7 @@ def broadcast(
         0
     """
     tensor = tensor_of(tensor)
+    session.current().warn_if_local("broadcast")
 
     def send(*inputs: Any) -> list[Any]:
         if horovod_answers(process_set):
@@ -66,7 +67,7 @@ def broadcast(
         mean = reduce_dense(gradients, process_set=process_set)[0]
         # Multiplied by 0, not replaced by zeros: a graph would then leave out the reduction on
         # these ranks, and the root would wait for them for ever.
-        return [mean * tf.cast(as_tensor(ranks.rank) == root_rank, mean.dtype)]
+        return [mean * tf.cast(as_tensor(ranks.collective_rank) == root_rank, mean.dtype)]
 
     return differentiable(send, backward)(tensor)[0]
 

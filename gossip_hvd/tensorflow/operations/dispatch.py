@@ -114,12 +114,16 @@ def horovod_answers(process_set: Any) -> bool:
 
 def rank_in(process_set: Any) -> Any:
     """This rank's position among the ranks that take part, as an int32 tensor."""
-    return as_tensor(_given(process_set).rank if horovod_answers(process_set) else ranks.rank)
+    return as_tensor(
+        _given(process_set).rank if horovod_answers(process_set) else ranks.collective_rank
+    )
 
 
 def size_of(process_set: Any) -> Any:
     """The number of ranks that take part, as an int32 tensor."""
-    return as_tensor(_given(process_set).size if horovod_answers(process_set) else ranks.size)
+    return as_tensor(
+        _given(process_set).size if horovod_answers(process_set) else ranks.collective_size
+    )
 
 
 def as_tensor(count: Callable[[], int], name: str | None = None) -> Any:

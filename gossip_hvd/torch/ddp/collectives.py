@@ -19,6 +19,7 @@ from gossip_hvd.job import session
 from gossip_hvd.job.agreement import Gatherer
 from gossip_hvd.job.context import Session
 from gossip_hvd.job.means import mean_over
+from gossip_hvd.job.ranks import note_question
 from gossip_hvd.job.rendezvous import wait_for_all
 from gossip_hvd.torch.core.model.saved import FORMAT
 from gossip_hvd.torch.core.operations.tensors import overwrite
@@ -113,6 +114,7 @@ def is_main_process() -> bool:
     lost, the role passes to a survivor, so ask each time instead of keeping the answer.
     """
     rank()
+    note_question("is_main_process")
     return bool(session.number("is_main"))
 
 

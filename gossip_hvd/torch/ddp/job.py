@@ -8,6 +8,7 @@ from typing import Any
 
 from gossip_hvd.advice import advise_for_attach
 from gossip_hvd.job import session
+from gossip_hvd.job.ranks import note_question
 from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch.core.groups import mesh, torchrun
 from gossip_hvd.transport.mpi.implementations import OF_MPIRUN
@@ -46,6 +47,7 @@ def rank() -> int:
     """
     if not session.is_initialized():
         init()
+    note_question("ddp.rank")
     return session.number("data_rank")
 
 

@@ -40,10 +40,10 @@ class ElasticSampler(horovods.ElasticSampler):  # type: ignore[misc]
 
     def reset(self) -> None:
         """Divide the samples that are left of this epoch among all ranks."""
-        world = session.current().world
+        rank, size = session.number("rank"), session.number("size")
         # In scope ``node`` Horovod's own functions count the ranks of one node only.
         originals = horovods.rank, horovods.size
-        horovods.rank, horovods.size = (lambda: world.rank), (lambda: world.size)
+        horovods.rank, horovods.size = (lambda: rank), (lambda: size)
         try:
             super().reset()
         finally:

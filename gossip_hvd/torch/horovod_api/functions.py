@@ -47,10 +47,16 @@ def broadcast_object(
         {'lr': 0.1}
     """
     current = session.current()
-    with current.steady():
-        is_root = current.world.rank == root_rank
-        data = cloudpickle.dumps(obj) if is_root else b""
-        received = broadcast_bytes(data, root_rank, name or "broadcast_object", process_set)
+    is_root = False
+
+    def broadcast() -> list[bytes]:
+        nonlocal is_root
+        with current.steady():
+            is_root = current.world.rank == root_rank
+            data = cloudpickle.dumps(obj) if is_root else b""
+            return [broadcast_bytes(data, root_rank, name or "broadcast_object", process_set)]
+
+    (received,) = current.exchange_objects("broadcast_object", broadcast)
     return obj if is_root else cloudpickle.loads(received)
 
 
@@ -70,7 +76,10 @@ def allgather_object(obj: T, name: str | None = None) -> list[T]:
         >>> hvd.allgather_object({"rank": hvd.rank()})
         [{'rank': 0}]
     """
-    gathered = _all_ranks().allgather(cloudpickle.dumps(obj), name or "allgather_object")
+    gathered = session.current().exchange_objects(
+        "allgather_object",
+        lambda: _all_ranks().allgather(cloudpickle.dumps(obj), name or "allgather_object"),
+    )
     return [cloudpickle.loads(data) for data in gathered]
 
 

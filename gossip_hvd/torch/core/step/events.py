@@ -11,6 +11,7 @@ import torch
 
 from gossip_hvd.adapter import iterations
 from gossip_hvd.adapter.checks.checks import Checks
+from gossip_hvd.adapter.checks.one_model import TrainedWeights
 from gossip_hvd.adapter.model import Callbacks, Model
 from gossip_hvd.adapter.registry import Adapter, everywhere, register, running
 from gossip_hvd.adapter.skipped_steps import SkippedSteps
@@ -22,6 +23,7 @@ from gossip_hvd.job.session import current
 from gossip_hvd.torch.core.checks import mistakes
 from gossip_hvd.torch.core.checks.habits import OBSERVERS
 from gossip_hvd.torch.core.checks.local_parameters import replicate
+from gossip_hvd.torch.core.checks.merged_weights import weights_to_compare
 from gossip_hvd.torch.core.checks.observers import Observed, Observers
 from gossip_hvd.torch.core.hooks.steps import Closure, StepHooks, after_scaled_steps
 from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer, weakly
@@ -91,6 +93,13 @@ class Training:
         model.skipped_steps = SkippedSteps(model, weakly(self._allows_background_round))
         after_scaled_steps(_end_scaled_step)
         register(self)
+
+    def trained_weights(self) -> TrainedWeights:
+        """Return the parameters that are exchanged, for the check at the end of the job."""
+        exchanged = self.parameters.exchanged
+        return weights_to_compare(
+            {n: p for p, n in self.parameters.names.items() if p in exchanged}
+        )
 
     # The events of a step, in their order ------------------------------------------------------
 
