@@ -5,17 +5,25 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Callable
+from numbers import Integral
 from typing import Any, TypeVar
 
+from gossip_hvd.adapter.furthest import send_state
 from gossip_hvd.adapter.registry import running
+from gossip_hvd.checkpoint.serializer import StateSerializer
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.failures.output import say
 from gossip_hvd.job import session
-from gossip_hvd.job.context import Commits, ProgramState, Serializer
+from gossip_hvd.job.agreement import Gatherer, gather_values
+from gossip_hvd.job.context import Commits, ProgramState
 
 R = TypeVar("R")
 
 _training: list[Any] = []
 """The states whose functions run now."""
+
+COUNTERS = ("epoch", "global_step", "step", "iteration", "batch")
+"""The attributes of a state that tell how far it is, the most significant first."""
 
 _Base: Any = object
 """Stands for the state's class, which comes next in the order of its bases."""
@@ -27,8 +35,18 @@ class NodesJoinedError(BaseException):
 
 def begin_again(state: Any) -> None:
     """Leave the function that trains this state, if there is one; ``run`` calls it again."""
-    if any(one is state for one in _training):
+    if trains(state):
         raise NodesJoinedError
+
+
+def trains(state: Any) -> bool:
+    """Whether a function of ``run`` trains this state now."""
+    return any(one is state for one in _training)
+
+
+def is_training() -> bool:
+    """Whether any function of ``run`` is running."""
+    return bool(_training)
 
 
 def run(func: Callable[..., R]) -> Callable[..., R]:
@@ -88,16 +106,54 @@ class JoiningState(_Base):  # type: ignore[misc]
     def sync(self) -> None:
         """Load the values of rank 0; on a node that joins a running job, those of the others.
 
+        If machines meet by address and another one has trained for longer, all load its values.
+
         Raises:
             ConfigError: with ``on_node_loss="continue"``, for a state that lacks something.
         """
-        self._commits_of_job().sync(super().sync)
+        from_rank_0, current = super().sync, session.current()
+
+        def from_the_furthest() -> None:
+            if current.own_job:
+                with current.patient():  # A large state takes long on a slow link.
+                    current.with_same_ranks(self._load_the_furthest)
+            from_rank_0()
+
+        self._commits_of_job().sync(from_the_furthest)
+
+    def _load_the_furthest(self, ranks: Gatherer) -> None:
+        """If rank 0 is behind, give it the state of the rank that is furthest."""
+        current = session.current()
+        counters = {
+            n: int(v) for n in COUNTERS if isinstance(v := getattr(self, n, None), Integral)
+        }
+        mine = counters | {"optimizer step": self._optimizer_steps()}
+        every = gather_values(ranks, mine, "state.sync")
+        progress = [[one.get(name, 0) for name in (*COUNTERS, "optimizer step")] for one in every]
+        root = progress.index(max(progress))
+        if not root:
+            return
+        if ranks.rank == current.node_ranks[0]:
+            furthest, first = (
+                ", ".join(f"{n} {v}" for n, v in every[r].items()) for r in (root, 0)
+            )
+            say(
+                f"gossip_hvd: machine {current.cluster.node_of(root)} is at {furthest}, and "
+                f"machine 0 at {first}. All go on with the state of the one that is further.\n"
+            )
+        behind = [rank for rank, one in enumerate(progress) if one < progress[root]]
+        send_state(ranks, current.cluster, self._serializer(), root, behind, is_sharded=False)
+        self.save()  # Horovod broadcasts the saved values.
 
     def check_host_updates(self) -> None:
         """Let new nodes join here, with ``on_node_loss="continue"``; all ranks call."""
         self._commits_of_job().commit(super().check_host_updates)
 
-    def _serializer(self) -> Serializer:
+    def _optimizer_steps(self) -> int:
+        """How many steps the optimizers of this state have counted."""
+        return 0
+
+    def _serializer(self) -> StateSerializer:
         """Convert the values of this state to bytes, and back."""
         raise NotImplementedError
 

@@ -13,6 +13,7 @@ from machines import Machines
 
 KINDS = {
     "loop": ("torch", "torch"),
+    "keras": ("tensorflow", "tensorflow"),
     "accelerate": ("accelerate", "transformers"),
     "transformers": ("transformers", "transformers"),
 }

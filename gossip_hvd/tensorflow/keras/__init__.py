@@ -15,7 +15,12 @@ from gossip_hvd.tensorflow.functions import (
     broadcast_object as broadcast_object,
     join as join,
 )
-from gossip_hvd.tensorflow.keras import backend, callbacks as callbacks, elastic as elastic
+from gossip_hvd.tensorflow.keras import (
+    backend,
+    callbacks as callbacks,
+    elastic as elastic,
+    watching,
+)
 from gossip_hvd.tensorflow.keras.basics import init as init, node_process_set as node_process_set
 from gossip_hvd.tensorflow.keras.loading import load_model as load_model
 from gossip_hvd.tensorflow.keras.optimizer import DistributedOptimizer as DistributedOptimizer
@@ -62,6 +67,7 @@ TENSORFLOWS = (
 )
 """Names that Horovod has in ``horovod.tensorflow`` only; here they need Keras on TensorFlow."""
 
+watching.watch_for_lone_training()
 exports.publish(globals(), "callbacks", "elastic", *HOROVODS)
 
 

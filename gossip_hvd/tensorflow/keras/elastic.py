@@ -8,6 +8,7 @@ ranks: Horovod's elastic launcher works with Gloo only, and gossip needs MPI. Wi
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -19,9 +20,10 @@ from gossip_hvd.adapter.variables import trainings
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.checkpoint.serializer import StateSerializer
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.job.ranks import rank
+from gossip_hvd.job.ranks import collective_rank
 from gossip_hvd.tensorflow.functions import broadcast_object
 from gossip_hvd.tensorflow.keras.callbacks.base import Callback, build_for, use_loaded_statistics
+from gossip_hvd.tensorflow.keras.callbacks.progress import FitProgress
 from gossip_hvd.tensorflow.keras.distributed import Distributed
 from gossip_hvd.tensorflow.keras.nesting import unnamed_state, variables_of
 from gossip_hvd.tensorflow.keras.saved import FORMAT
@@ -51,7 +53,7 @@ class _KeptVariables(ObjectState):  # type: ignore[misc]
 
     def __init__(self, **kwargs: Any) -> None:
         self._saved_values = self._copied()
-        super().__init__(bcast_object=broadcast_object, get_rank=rank, **kwargs)
+        super().__init__(bcast_object=broadcast_object, get_rank=collective_rank, **kwargs)
 
     def save(self) -> None:
         """Keep a copy of everything in memory."""
@@ -82,8 +84,48 @@ class _KeptVariables(ObjectState):  # type: ignore[misc]
         return [_copy_of(v) for v in self._variables()]
 
 
+@dataclass
+class _ElasticFit:
+    """What a ``fit`` needs to go on after a join, on the old nodes and on the new one.
+
+    Attributes:
+        earlier_epochs: those that ``state.epoch`` counts, and Keras does not.
+        snapshot: of ``progress``, once a join has interrupted it.
+        progress: the first callback of the ``fit``, while that runs.
+    """
+
+    earlier_epochs: int
+    snapshot: dict[str, Any] | None = None
+    progress: FitProgress | None = None
+
+    def collect(self) -> list[Any]:
+        """Return the arguments for a new node.
+
+        Best weights are left out: their large and small tensors could be of different epochs.
+        """
+        snapshot = self.progress.snapshot() if self.progress else self.snapshot
+        if snapshot is not None:
+            monitors = {n: s for n, s in snapshot["monitors"].items() if "best_weights" not in s}
+            snapshot = snapshot | {"monitors": monitors}
+        return [self.earlier_epochs, snapshot]
+
+    def interrupt(self) -> None:
+        """Keep what the new node has got; all ranks must go on with the same."""
+        self.snapshot, self.progress = self.collect()[1], None
+
+
 class _VariablesState(JoiningState, _KeptVariables):
-    """The same, with which nodes can join a running job."""
+    """The same, with which nodes can join a running job.
+
+    Attributes:
+        _fit: the call of ``fit`` that is running, or that a join has interrupted.
+    """
+
+    _fit: _ElasticFit | None = None
+
+    def _divide_again(self) -> None:
+        if self._fit is not None:
+            self._fit.interrupt()
 
     def _serializer(self) -> StateSerializer:
         return StateSerializer(FORMAT, self._collect, self._load)
@@ -94,12 +136,14 @@ class _VariablesState(JoiningState, _KeptVariables):
     def _collect(self) -> dict[str, Any]:
         """All values, as a new node needs them."""
         values = [_copy_of(v) for v in without_generators(self._variables())]
-        return {"variables": values, "others": {n: getattr(self, n) for n in self._saved_state}}
+        others = {name: getattr(self, name) for name in self._saved_state}
+        return {"variables": values, "others": others, "fit": self._fit and self._fit.collect()}
 
     def _load(self, state: dict[str, Any]) -> None:
         assign(without_generators(self._variables()), state["variables"])
         for name, value in state["others"].items():
             setattr(self, name, value)
+        self._fit = state["fit"] and _ElasticFit(*state["fit"])
 
 
 def _copy_of(variable: Any) -> Array:
@@ -155,6 +199,9 @@ class TensorFlowKerasState(_VariablesState):
 
     def _optimizer_state(self) -> list[Any]:
         return [] if self.optimizer is None else unnamed_state(self.optimizer)
+
+    def _optimizer_steps(self) -> int:
+        return 0 if self.optimizer is None else int(ops.convert_to_numpy(self.optimizer.iterations))
 
     def sync(self) -> None:
         """Take all values from rank 0, or on a node that joins those of the others."""
@@ -297,6 +344,9 @@ class UpdateBatchStateCallback(Callback):
 class UpdateEpochStateCallback(Callback):
     """Keep the number of finished epochs in ``state.epoch``, over several calls of ``fit``.
 
+    A ``fit`` that a join has interrupted goes on with the same epoch and batch, so that no schedule
+    of the learning rate changes. If the state has ``batch``, the script skips batches itself.
+
     Args:
         state: a state of this module with the attribute ``epoch``.
 
@@ -314,14 +364,46 @@ class UpdateEpochStateCallback(Callback):
         super().__init__()
         self.state = state
         self.initial_epoch = state.epoch
+        self._first_epoch = 0  # Keras's number of it
+        self._progress: FitProgress | None = None
+
+    def _begin_fit(self, initial_epoch: int) -> int:
+        """Return Keras's number of the first epoch; after a join, that of the interrupted one."""
+        fit, self._first_epoch = getattr(self.state, "_fit", None), initial_epoch
+        if fit is not None and fit.snapshot is not None:
+            self._first_epoch = max(initial_epoch, self.state.epoch - fit.earlier_epochs)
+        return self._first_epoch
+
+    def _follow(self, progress: FitProgress) -> FitProgress:
+        """Let the state know the position of a ``fit`` that is about to begin."""
+        self._progress = progress
+        return progress
 
     def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
-        """Remember the epoch at which this ``fit`` begins."""
-        self.initial_epoch = self.state.epoch
+        """Remember the epoch at which this ``fit`` begins, and go on where a join was."""
+        self.initial_epoch = max(0, self.state.epoch - self._first_epoch)
+        progress, self._progress = self._progress, None
+        if progress is None:
+            return
+        snapshot = (fit := getattr(self.state, "_fit", None)) and fit.snapshot
+        if snapshot and snapshot["epoch"] == progress.epoch:
+            own_batches = {"position": None} if hasattr(self.state, "batch") else {}
+            progress.resume(snapshot | own_batches)
+        self.state._fit = _ElasticFit(self.initial_epoch, progress=progress)
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Set ``state.epoch``."""
         self.state.epoch = self.initial_epoch + epoch + 1
+        if epoch + 1 >= (self.params or {}).get("epochs", 0):
+            self._end_fit()
+
+    def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
+        """Forget the position."""
+        self._end_fit()
+
+    def _end_fit(self) -> None:
+        if getattr(self.state, "_fit", None) is not None:
+            self.state._fit = None
 
 
 def require_whole(variables: Sequence[Any]) -> None:

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import logging
+import os
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
+from gossip_hvd.adapter.checks.one_model import forget_merges
 from gossip_hvd.adapter.registry import running
 from gossip_hvd.adapter.variables import trainings
 from gossip_hvd.job import session
+from gossip_hvd.settings import PREFIX
 from gossip_hvd.tensorflow.keras.diagnostics import diagnosing
 from gossip_hvd.tensorflow.keras.names import name_of
 from gossip_hvd.tensorflow.keras.versions import version_of
@@ -24,6 +27,7 @@ stepping: ContextVar[Any] = ContextVar("stepping", default=None)
 """The optimizer that answers for the step that runs, or is traced; None outside of one."""
 
 _checked: weakref.WeakSet[Any] = weakref.WeakSet()
+_alone: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 @contextmanager
@@ -43,7 +47,11 @@ def check_step(optimizer: Any, *args: Any, **kwargs: Any) -> None:
     Raises:
         ConfigError: if it overwrites what the tape has mixed.
     """
-    if stepping.get() is not None or optimizer in _checked or not session.is_initialized():
+    forget_merges()
+    if stepping.get() is not None or optimizer in _checked:
+        return
+    if not session.is_initialized():
+        _warn_without_job(optimizer)
         return
     _checked.add(optimizer)
     current, variables = session.current(), version_of(optimizer).trained(optimizer)
@@ -58,7 +66,8 @@ def check_step(optimizer: Any, *args: Any, **kwargs: Any) -> None:
     with step_of(optimizer):
         for training in tapes:
             refuse_overwriting(optimizer, training)
-    if variables and not tapes and current.world.size > 1 and current.world.rank == 0:
+    speaker, size = current.node_ranks[0] if current.own_job else 0, session.number("size")
+    if variables and not tapes and size > 1 and current.world.rank == speaker:
         log.warning(
             "gossip_hvd: the %s that trains %r is not distributed: unless the program averages its "
             "gradients itself, each of the %d ranks trains alone. Wrap the outermost optimizer in "
@@ -66,5 +75,21 @@ def check_step(optimizer: Any, *args: Any, **kwargs: Any) -> None:
             "hvd.load_model.",
             type(optimizer).__name__,
             name_of(variables[0]),
-            current.world.size,
+            size,
+        )
+
+
+def is_meant_to_meet() -> bool:
+    """Whether ``GOSSIP_HVD_MEET`` is set; ``init`` checks its value."""
+    return bool(os.environ.get(f"{PREFIX}MEET", "").strip())
+
+
+def _warn_without_job(optimizer: Any) -> None:
+    if is_meant_to_meet() and optimizer not in _alone:
+        _alone.add(optimizer)
+        log.warning(
+            "gossip_hvd: %sMEET is set, but this %s trains on this machine alone, because no job "
+            "is running. Call hvd.init(), and wrap the optimizer in hvd.DistributedOptimizer.",
+            PREFIX,
+            type(optimizer).__name__,
         )

@@ -95,6 +95,7 @@ def broadcast(value: Any, root_rank: int, name: str | None = None) -> Any:
     """
     if symbolic := _for_graphs(value):
         return symbolic.broadcast(value, root_rank, name)
+    session.current().warn_if_local("broadcast")
     return _computed("broadcast", name, value, root=root_rank)
 
 

@@ -30,6 +30,7 @@ from gossip_hvd.tensorflow.keras.distributed import (
     take_over,
     with_wrapping,
 )
+from gossip_hvd.tensorflow.keras.fitting import callbacks_in, following_fit, surround_callbacks
 from gossip_hvd.tensorflow.keras.layers import (
     follow_variables,
     refuse_synchronized,
@@ -38,7 +39,7 @@ from gossip_hvd.tensorflow.keras.layers import (
 from gossip_hvd.tensorflow.keras.nesting import nested
 from gossip_hvd.tensorflow.keras.scored import with_scored_weights
 from gossip_hvd.tensorflow.keras.train_function import forget_train_function
-from gossip_hvd.tensorflow.keras.unaveraged import check_step
+from gossip_hvd.tensorflow.keras.unaveraged import check_step, is_meant_to_meet
 from gossip_hvd.tensorflow.keras.uneven import report_length
 from gossip_hvd.tensorflow.keras.versions import (
     MULTI,
@@ -67,14 +68,23 @@ def watch() -> None:
     for_each_version(_watch)
 
 
+def watch_for_lone_training() -> None:
+    """With ``GOSSIP_HVD_MEET``, watch from the import on: a script may forget ``init``."""
+    if is_meant_to_meet() and keras.backend.backend() in ("tensorflow", "torch"):
+        watch()
+
+
 def _watch(version: Keras3) -> None:
     model, layers = version.keras.Model, version.keras.layers
     if hasattr(model.fit, "_gossip_hvd"):
         return
     for name in USES:
         _wrap(model, name, before=functools.partial(_notice, f"model.{name}"))
+    trainer = next(base for base in model.__mro__ if "fit" in vars(base))
+    trainer.fit = following_fit(trainer.fit)
     _wrap(model, "fit", before=_before_fit)
-    _wrap(version.keras.callbacks.CallbackList, "on_train_begin", after=_report_length)
+    callbacks = version.keras.callbacks.CallbackList
+    _wrap(callbacks, "on_train_begin", before=surround_callbacks, after=_report_length)
     _wrap(model, "load_weights", after=_replaced)
     _wrap(model, "set_weights", after=_set)
     _wrap(model, "compile", after=_keep_outside_xla)
@@ -252,8 +262,7 @@ def _before_fit(model: Any, *args: Any, **kwargs: Any) -> None:
     Raises:
         ConfigError: says what to use.
     """
-    given = kwargs.get("callbacks") or (args[5] if len(args) > 5 else ()) or ()
-    every = getattr(given, "callbacks", given if isinstance(given, list | tuple) else [given])
+    every = callbacks_in(kwargs.get("callbacks") or (args[5] if len(args) > 5 else ()))
     for one in every:
         if hasattr(one, "_callbacks_of_fit"):  # Keras tells no callback of the others.
             one._callbacks_of_fit = list(every)

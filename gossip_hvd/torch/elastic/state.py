@@ -14,7 +14,7 @@ from gossip_hvd.adapter.elastic import JoiningState
 from gossip_hvd.checkpoint.serializer import StateSerializer
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.torch.core.model.resuming import has_state, missing_from
+from gossip_hvd.torch.core.model.resuming import has_state, missing_from, steps_of
 from gossip_hvd.torch.core.model.saved import FORMAT
 from gossip_hvd.torch.horovod_api.functions import (
     broadcast_object,
@@ -87,7 +87,8 @@ class TorchState(JoiningState, horovods.TorchState):  # type: ignore[misc]
     """Model, optimizer and other values that are saved, restored and synchronised together.
 
     ``save`` keeps a copy in memory, ``restore`` returns to it, and ``sync`` loads the values of
-    rank 0 on all ranks. Every argument becomes an attribute.
+    rank 0 on all ranks; on machines that meet by address, those of the machine that is furthest.
+    Every argument becomes an attribute.
 
     With ``on_node_loss="continue"``, nodes join a running job where all ranks call ``commit``, or
     ``check_host_updates``, which keeps no copy. Call it at the end of each step, when the counters
@@ -133,6 +134,12 @@ class TorchState(JoiningState, horovods.TorchState):  # type: ignore[misc]
             get_rank=lambda: session.current().world.rank,
             **others,
         )
+
+    def _optimizer_steps(self) -> int:
+        """An optimizer that counts no steps, such as SGD, has taken one if it has a momentum."""
+        values = (handler.value for handler in self._handlers.values())
+        optimizers = (one for one in values if isinstance(one, torch.optim.Optimizer))
+        return max((steps_of(one) or int(any(one.state.values())) for one in optimizers), default=0)
 
     def _serializer(self) -> StateSerializer:
         return StateSerializer(FORMAT, self._collect, self._load)

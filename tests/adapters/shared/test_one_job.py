@@ -46,7 +46,8 @@ def test_all_go_on_from_the_furthest_whichever_disk_is_new(kind, tmp_path):
             rows_of(one, range(16, 24)) for one in (a, b)
         ]
         assert sorted(row for rows in epoch for row in rows) == ALL_ROWS
-        assert all("has trained for 16 steps" in one.text for one in (a, b))
+        notice = "no machine has" if kind == "keras" else "has trained for 16 steps"
+        assert all(notice in one.text for one in (a, b))
 
 
 @pytest.mark.parametrize(("kind", "lost"), cases("a", "b"))

@@ -141,6 +141,33 @@ def test_ranks_stop_and_slow_down_together(me: Rank) -> None:
     assert_nodes_agree(me, model)
 
 
+@on_ranks(traced_on(TWO, [TWO]))
+def test_early_stopping_after_the_merge_ends_with_one_model(me: Rank) -> None:
+    stop_early_after_the_merge(me, method="local_sgd")
+    stop_early_after_the_merge(me, recipe="sparse")
+
+
+def stop_early_after_the_merge(me: Rank, **options) -> None:
+    seen = []
+
+    class Score(keras.callbacks.Callback):
+        def on_epoch_end(self, epoch, logs=None) -> None:
+            logs["val_loss"] = float(epoch)
+            seen.append(values(self.model))
+
+    model = compiled(hvd.DistributedOptimizer(keras.optimizers.SGD(0.1), **options))
+    callbacks = [
+        hvd.callbacks.BroadcastGlobalVariablesCallback(0),
+        Score(),
+        hvd.callbacks.GossipCallback(),
+        keras.callbacks.EarlyStopping(patience=2, restore_best_weights=True),
+    ]
+    model.fit(*data(me.rank), batch_size=8, epochs=9, verbose=0, callbacks=callbacks)
+    assert all(np.array_equal(one, values(model)) for one in me.gather(values(model)))
+    best, last = (np.mean(me.gather(seen[epoch]), axis=0) for epoch in (0, -1))
+    assert np.abs(values(model) - best).max() < np.abs(values(model) - last).max()
+
+
 @on_ranks(traced_on(TWO, FEW_RANKS))
 def test_warm_up_ends_at_the_full_rate(me: Rank) -> None:
     record = Record()

@@ -7,9 +7,11 @@ from typing import Any
 
 import keras
 
+from gossip_hvd.job.agreement import digest
 from gossip_hvd.tensorflow.keras.steps import Keras2Step
 from gossip_hvd.tensorflow.keras.train_function import forget_train_function
-from gossip_hvd.tensorflow.keras.versions import is_optimizer, version_of
+from gossip_hvd.tensorflow.keras.versions import is_optimizer, ops, version_of
+from gossip_hvd.tensorflow.variables import without_tables
 
 log = logging.getLogger("gossip_hvd")
 
@@ -73,6 +75,11 @@ def use_loaded_statistics(model: Any) -> None:
 def gossip_of(model: Any) -> Any:
     """The gossip of a model's optimizer; None where it is not distributed."""
     return getattr(model.optimizer, "gossip", None)
+
+
+def hash_of_weights(model: Any) -> bytes:
+    """A hash of all weights of a model."""
+    return digest(ops.convert_to_numpy(w).tobytes() for w in without_tables(model.weights)).encode()
 
 
 def optimizers_of(model: Any) -> dict[str, Any]:

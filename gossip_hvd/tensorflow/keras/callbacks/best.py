@@ -32,6 +32,9 @@ class BestModelCheckpoint(ForEveryKeras, keras.callbacks.ModelCheckpoint):  # ty
     model is rank 0's replica; with ``GossipCallback(merge=1)`` the metric is that of the merged
     model.
 
+    On machines that meet by address, the first rank of every machine saves such a file too, so
+    that it outlives any one of them.
+
     A ``.keras`` or ``.h5`` file holds its score. A ``fit`` that begins after its first epoch, as
     one that resumes does, replaces the file only by a better model.
 
@@ -53,6 +56,8 @@ class BestModelCheckpoint(ForEveryKeras, keras.callbacks.ModelCheckpoint):  # ty
     """
 
     best: Any
+    filepath: Any
+    verbose: int
 
     def __init__(
         self,
@@ -104,15 +109,29 @@ class BestModelCheckpoint(ForEveryKeras, keras.callbacks.ModelCheckpoint):  # ty
         super().on_epoch_begin(epoch, logs)
 
     def _save_model(self, epoch: int, batch: int | None, logs: dict[str, Any]) -> None:
-        if session.current().world.rank:
+        current = session.current()
+        is_main, is_file = not current.world.rank, f"{self.filepath}".endswith((".keras", ".h5"))
+        leads_machine = current.own_job and current.world.rank == current.node_ranks[0]
+        if not (is_main or (leads_machine and is_file)):
             return
         choose_direction(self)
         if self._resumed and any(os.path.exists(f"{self.filepath}{e}") for e in ("", ".index")):
             self._take_score_of_file()
         self._resumed, before = False, self.best
-        super()._save_model(epoch, batch, logs)
+        # Machines may share a disk, so the others give their files the final name when complete.
+        path, verbose = self.filepath, self.verbose
+        folder, name = os.path.split(path)
+        draft = path if is_main else os.path.join(folder, f".machine{current.node}-{name}")
+        self.filepath, self.verbose = draft, verbose if is_main else 0
+        try:
+            super()._save_model(epoch, batch, logs)
+        finally:
+            self.filepath, self.verbose = path, verbose
         if self.best is not before:
-            _write_score(self.filepath, json.dumps({self.monitor: float(self.best)}))
+            _write_score(draft, json.dumps({self.monitor: float(self.best)}))
+            if not is_main:
+                numbers = {**(logs or {}), "epoch": epoch + 1, "batch": (batch or 0) + 1}
+                os.replace(draft.format(**numbers), path.format(**numbers))
 
     def _take_score_of_file(self) -> None:
         """Count the saved model among those seen so far, or warn that it will be replaced."""

@@ -8,17 +8,16 @@ from typing import Any
 
 from gossip_hvd.adapter.variables import backend_variable
 from gossip_hvd.job import session
-from gossip_hvd.job.agreement import digest
 from gossip_hvd.tensorflow.keras.callbacks.base import (
     Callback,
     built,
+    hash_of_weights,
     optimizers_of,
     use_loaded_statistics,
 )
 from gossip_hvd.tensorflow.keras.layers import require_same_tables
 from gossip_hvd.tensorflow.keras.nesting import unnamed_state, variables_of
-from gossip_hvd.tensorflow.keras.versions import ops
-from gossip_hvd.tensorflow.variables import broadcast_with_state, without_tables
+from gossip_hvd.tensorflow.variables import broadcast_with_state
 
 log = logging.getLogger("gossip_hvd")
 
@@ -65,7 +64,7 @@ class BroadcastGlobalVariablesCallback(Callback):
     def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
         """Broadcast, if the model is built and does not just go on."""
         trained = self.model in _trained or _unmerged(self.model)
-        now = _hash_of_weights(self.model) if trained or self._left_behind else b""
+        now = hash_of_weights(self.model) if trained or self._left_behind else b""
         mine = bytes([now == self._left_behind]) + now
         answers = session.current().world.allgather(mine, type(self).__name__)
         self.broadcast_done = all(answer[0] for answer in answers)
@@ -80,7 +79,7 @@ class BroadcastGlobalVariablesCallback(Callback):
 
     def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
         """Remember the weights, to recognise them in a later ``fit``."""
-        self._left_behind = _hash_of_weights(self.model)
+        self._left_behind = hash_of_weights(self.model)
         if _unmerged(self.model):
             _trained.add(self.model)
 
@@ -113,7 +112,3 @@ class BroadcastGlobalVariablesCallback(Callback):
 def _unmerged(model: Any) -> bool:
     gossips = (getattr(one, "gossip", None) for one in optimizers_of(model).values())
     return any(gossip is not None and not gossip.merged for gossip in gossips)
-
-
-def _hash_of_weights(model: Any) -> bytes:
-    return digest(ops.convert_to_numpy(w).tobytes() for w in without_tables(model.weights)).encode()

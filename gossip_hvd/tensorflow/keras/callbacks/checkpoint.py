@@ -8,15 +8,15 @@ numbers. ``gossip_hvd.checkpoint`` writes the files.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.checkpoint import job
+from gossip_hvd.checkpoint import folder, job
 from gossip_hvd.checkpoint.content import Content
 from gossip_hvd.checkpoint.directories import located
 from gossip_hvd.checkpoint.job import Found, Party
@@ -24,6 +24,7 @@ from gossip_hvd.checkpoint.merge import Merge
 from gossip_hvd.checkpoint.together import load_newest, with_all_ranks
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
+from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.tensorflow.buffers import buffers_among
 from gossip_hvd.tensorflow.keras.callbacks.base import (
     Callback,
@@ -33,6 +34,7 @@ from gossip_hvd.tensorflow.keras.callbacks.base import (
     use_loaded_statistics,
 )
 from gossip_hvd.tensorflow.keras.callbacks.monitors import restore_monitors, state_of_monitors
+from gossip_hvd.tensorflow.keras.callbacks.progress import FastForward, FitProgress, position
 from gossip_hvd.tensorflow.keras.distributed import Distributed
 from gossip_hvd.tensorflow.keras.names import name_of
 from gossip_hvd.tensorflow.keras.nesting import nested, variables_of
@@ -59,6 +61,10 @@ class GossipCheckpoint(Callback):
     ones. ``ModelCheckpoint``, ``EarlyStopping`` and ``ReduceLROnPlateau`` go on with their best
     values and their patience.
 
+    On machines that meet by address, every machine keeps the checkpoints on its own disk, and all
+    go on from the newest one that any of them has. There it also saves after SIGTERM and
+    ``request_stop``, whatever ``on_terminate`` is, and the job goes on with the next batch.
+
     Args:
         directory: of the checkpoints: one that all nodes see, or one on each node.
         every: the number of epochs between checkpoints.
@@ -69,6 +75,10 @@ class GossipCheckpoint(Callback):
             a job. If any rank receives it, all ranks stop after the same batch, save together and
             leave with exit code 143. The resumed job goes on with the next batch; on other nodes it
             repeats the interrupted epoch, with the weights of the last batch.
+
+    Attributes:
+        progress: set while machines that meet by address run ``fit`` as one job.
+        is_interrupted: whether that job stops within an epoch, which must not count as finished.
 
     Raises:
         ConfigError: if ``every`` or ``keep`` is less than 1, and when training begins, if the model
@@ -99,6 +109,8 @@ class GossipCheckpoint(Callback):
         self.on_terminate = on_terminate
         self._last_whole_epoch, self._batches = -1, 0
         self._forward: FastForward | None = None
+        self.progress: FitProgress | None = None
+        self.is_interrupted = False
         self._callbacks_of_fit: list[Any] = []
         self._monitors: dict[str, Any] = {}
 
@@ -115,13 +127,19 @@ class GossipCheckpoint(Callback):
                 "GossipCheckpoint saves the gossip of model.optimizer, and here an optimizer "
                 "inside it is the distributed one: use hvd.DistributedOptimizer(Wrapper(inner))."
             )
+        if self.progress and session.current().is_joining:
+            return  # The running job is further than this machine's disk.
         if self.resume and gossip_of(self.model) is None:  # This model has no rounds.
             self._go_on()
         elif self.resume:
             session.current().resume(self._go_on)
-        if self.on_terminate:
+        if self._handles_sigterm:
             session.on_terminate(self._leave)
             session.current().terminator.explicit = True
+
+    @property
+    def _handles_sigterm(self) -> bool:
+        return self.on_terminate and self.progress is None
 
     def _go_on(self) -> None:
         """Restore the newest checkpoint, and say so."""
@@ -155,7 +173,7 @@ class GossipCheckpoint(Callback):
         self._batches += 1
         if self._forward is not None and self._batches < self._forward.batches:
             self._forward.skip_next(logs)
-        elif self.on_terminate:
+        elif self._handles_sigterm:
             self._end_fast_forward()
             session.end_of_iteration()
 
@@ -170,7 +188,7 @@ class GossipCheckpoint(Callback):
         """Save after every ``every``-th epoch."""
         self._end_fast_forward()
         self._last_whole_epoch, self._batches = epoch, 0
-        if (epoch + 1) % self.every == 0:
+        if (epoch + 1) % self.every == 0 and not self.is_interrupted:
             self.save(epoch)
 
     def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
@@ -181,7 +199,7 @@ class GossipCheckpoint(Callback):
         """
         # Otherwise Keras would begin the next fit with this epoch too.
         self.model._initial_epoch = None
-        if self.on_terminate:
+        if self._handles_sigterm:
             self._forward = None
             session.end_of_iteration()
             session.current().terminator.forget(self._leave)
@@ -209,9 +227,12 @@ class GossipCheckpoint(Callback):
         def content() -> Content:
             values = [np.asarray(v.numpy()) for v in self._variables()]
             state = {"epoch": epoch, "gossip": held, "variables": values}
-            if self._batches and epoch == self._last_whole_epoch:
-                state["position"] = position(self.model, self._batches)
             monitors = self._monitors or state_of_monitors(self._callbacks_of_fit)
+            if self.progress is not None:
+                if (inside := self.progress.snapshot()["position"]) and epoch < self.progress.epoch:
+                    state["position"] = inside
+            elif self._batches and epoch == self._last_whole_epoch:
+                state["position"] = position(self.model, self._batches)
             return FORMAT.content({**state, "monitors": monitors} if monitors else state)
 
         path = with_all_ranks(lambda party: job.save(party, self.directory, content, self.keep))
@@ -232,7 +253,7 @@ class GossipCheckpoint(Callback):
             self.model.optimizer.enter_job()
         loaded = load_newest(
             self.directory,
-            own=_state,
+            own=_state if self._all_have_the_newest() else None,
             mean=lambda found: _mean(found, self._layers(), buffers_among(self._variables())),
             load=lambda state, found: self._load(state["variables"], found),
         )
@@ -252,11 +273,27 @@ class GossipCheckpoint(Callback):
                 gossip.begin_at(state["gossip"]["round"])
             else:
                 gossip.load_state_dict(state["gossip"])
-        self._monitors = state.get("monitors", {})
-        inside = state.get("position") if self.on_terminate else None
+        inside, monitors = state.get("position"), state.get("monitors", {})
+        if self.progress is not None:
+            epoch = state["epoch"] + 1
+            self.progress.resume({"epoch": epoch, "position": inside, "monitors": monitors})
+            inside, monitors = None, {}
+        self._monitors = monitors
+        inside = inside if self.on_terminate and not merged else None
         self._forward = FastForward(self.model, inside) if inside else None
         version_of(self.model).begin_with_epoch(self.model, state["epoch"] + 1)
         return found.path
+
+    def _all_have_the_newest(self) -> bool:
+        """Whether no machine that meets by address has a new disk, or one that is behind."""
+        current = session.current()
+        if not current.own_job or current.joins_sites:
+            return True
+        newest = None
+        if current.world.rank == current.cluster.machine_of(current.world.rank)[0]:
+            with suppress(OSError):  # The restore reports it.
+                newest = max(folder.finished(self.directory), default=-1)
+        return len({*gather_values(current.world, newest, job.RESTORE)} - {None}) <= 1
 
     def _load(self, values: Sequence[Array], found: Found) -> None:
         """Set the variables of model and optimizer.
@@ -331,56 +368,10 @@ def _mean(found: Found, layers: Mapping[str, str], buffers: Iterable[int]) -> di
                 buffers={*map(str, buffers)},
             ),
         }
-        if "monitors" in files.plain([])[0]:
-            state["monitors"] = files.first(["monitors"], from_saved)
+        for part in {"monitors", "position"}.intersection(files.plain([])[0]):
+            state[part] = files.first([part], from_saved)
     finally:
         files.close()
     if session.current().world.rank == 0:
         files.warn([gossip[0] or {}])
     return state
-
-
-def position(model: Any, batches: int) -> dict[str, Any]:
-    """What a checkpoint needs of an epoch after so many calls of ``train_function``."""
-    return {"batches": batches, "metrics": [np.asarray(v.numpy()) for v in _metrics(model)]}
-
-
-class FastForward:
-    """Passes over the batches that were trained on before the checkpoint.
-
-    The first one is trained on, which builds the metrics and gives logs for the others. Callbacks
-    see all of them and may change variables, so the caller loads the checkpoint again afterwards.
-
-    Attributes:
-        batches: the calls of ``train_function`` that precede the saved position.
-    """
-
-    def __init__(self, model: Any, saved: Mapping[str, Any]) -> None:
-        self._model, self.batches, self._values = model, saved["batches"], saved["metrics"]
-        self._train: Any = None
-
-    def skip_next(self, logs: Mapping[str, Any] | None) -> None:
-        """Until ``finish``, let ``train_function`` only take its data and return these logs."""
-        model = self._model
-        # Keras 2 has it in a variable.
-        at_once = int(getattr(model, "steps_per_execution", None) or model._steps_per_execution)
-
-        def skip(data: Any) -> dict[str, Any]:
-            if isinstance(data, Iterator):  # With PyTorch it is the batch itself.
-                list(islice(data, at_once))
-            return dict(logs or {})
-
-        if self._train is None:
-            self._train, model.train_function = model.train_function, skip
-
-    def finish(self) -> None:
-        """Train again, with the metrics of the skipped batches."""
-        if self._train is not None:
-            self._model.train_function = self._train
-        variables = _metrics(self._model)
-        if [tuple(v.shape) for v in variables] == [value.shape for value in self._values]:
-            assign(variables, self._values)
-
-
-def _metrics(model: Any) -> list[Any]:
-    return [variable for metric in model.metrics for variable in metric.variables]

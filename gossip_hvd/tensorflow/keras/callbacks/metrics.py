@@ -10,7 +10,7 @@ import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.job import session
-from gossip_hvd.job.agreement import gather_if_different, require_agreement
+from gossip_hvd.job.agreement import gather_if_different, gather_values, require_agreement
 from gossip_hvd.tensorflow.keras.callbacks.base import Callback
 from gossip_hvd.tensorflow.keras.versions import ops
 
@@ -41,9 +41,11 @@ class MetricAverageCallback(Callback):
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Replace every number by its mean over ranks."""
-        if not logs:
-            return
-        world, entries = session.current().world, dict(_entries(logs))
+        if logs:
+            self._average(dict(_entries(logs)))
+
+    def _average(self, entries: Mapping[str, tuple[Any, Any]]) -> None:
+        world = session.current().world
         values = {name: _numbers(holder[key]) for name, (holder, key) in entries.items()}
         found = {name: value for name in sorted(values) if (value := values[name]) is not None}
         shapes = {name: list(np.shape(value)) for name, value in found.items()}
@@ -70,6 +72,16 @@ class MetricAverageCallback(Callback):
                 "ranks, or some lack it. Each rank keeps its own value.",
                 name,
             )
+
+
+class CommonMetricAverage(MetricAverageCallback):
+    """Averages the metrics that all ranks have; a script may validate on one rank only."""
+
+    def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+        """Replace every number that all ranks have by its mean."""
+        entries = dict(_entries({} if logs is None else logs))
+        every = gather_values(session.current().world, [*entries], "the names of the metrics")
+        self._average({n: one for n, one in entries.items() if all(n in its for its in every)})
 
 
 def _entries(logs: Any, prefix: str = "") -> Iterator[tuple[str, tuple[Any, Any]]]:

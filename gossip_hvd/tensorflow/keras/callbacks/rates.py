@@ -153,7 +153,7 @@ class LearningRateWarmupCallback(LearningRateScheduleCallback):
             batches = version_of(self.model).steps_per_execution(self.model)
             batches = min(batches, round((math.floor(epoch) + 1 - epoch) * self.steps_per_epoch))
             epoch += batches / self.steps_per_epoch
-            size = session.current().world.size
+            size = session.number("data_size")  # It stays when machines are lost or join.
             return 1.0 / size * (epoch * (size - 1) / warmup_epochs + 1)
 
         super().__init__(

@@ -8,7 +8,7 @@ from gossip_hvd.adapter.variables_front import training_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.observe.model import period_of
-from gossip_hvd.tensorflow.keras.callbacks.base import Callback, gossip_of
+from gossip_hvd.tensorflow.keras.callbacks.base import Callback, gossip_of, hash_of_weights
 from gossip_hvd.tensorflow.keras.scored import scored, values_of
 from gossip_hvd.tensorflow.variables import assign, average_variables, without_tables
 
@@ -27,6 +27,9 @@ class GossipCallback(Callback):
 
     A merge is that of ``average_variables``: of the non-trainable weights it averages running
     statistics, and takes rank 0's values of all others.
+
+    If a later callback gives the ranks different weights when training ends, as
+    ``EarlyStopping(restore_best_weights=True)`` does, they are merged once more.
 
     If the job is observed (``hvd.observe``), the logs of each epoch are part of the observation.
 
@@ -65,6 +68,7 @@ class GossipCallback(Callback):
         self._kept: tuple[list[Any], Any] | None = None
         self._before = (0, 0, 0.0)
         self._distance: float | None = None
+        self._merged = b""
 
     def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
         """Check that replicas can be restored, if that is wanted."""
@@ -126,6 +130,7 @@ class GossipCallback(Callback):
         scored.pop(self.model, None)
         if self.merge is not None and session.current().world.size > 1:
             average_variables(self.model.weights)
+            self._merged = hash_of_weights(self.model)
 
     def _replica(self) -> list[Any]:
         """All variables that a merge changes."""
@@ -146,6 +151,32 @@ class GossipCallback(Callback):
         if gossip is None or not gossip.begun:
             return 0, 0, 0.0
         return gossip.round, gossip.bytes_sent, gossip.seconds
+
+
+class MergeAgain(Callback):
+    """The last callback of a ``fit``: merges again if a callback has undone the final merge.
+
+    ``EarlyStopping(restore_best_weights=True)`` does, if it comes after ``GossipCallback``.
+
+    Args:
+        merging: the callback that merges when training ends.
+    """
+
+    def __init__(self, merging: GossipCallback) -> None:
+        super().__init__()
+        self._merging = merging
+
+    def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
+        """Merge if any rank has changed its weights since the merge, and they differ now."""
+        current, now = session.current(), hash_of_weights(self.model)
+        mine = bytes([now != self._merging._merged]) + now
+        with current.patient():  # A callback may have saved the model on one rank.
+            every = current.world.allgather(mine, "the weights at the end of fit")
+        if any(one[0] for one in every) and len({one[1:] for one in every}) > 1:
+            gossip = gossip_of(self.model)
+            if gossip is not None and gossip.begun and gossip.method.needs.shared:
+                gossip.average_parameters(exact=True)  # The shared model has the later weights.
+            average_variables(self.model.weights)
 
 
 def _is_number(value: Any) -> bool:
