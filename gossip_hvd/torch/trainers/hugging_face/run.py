@@ -208,7 +208,7 @@ class TrainerRun:
             self._agree_on(control, (SAVE,))
 
     def _before_log(self, logs: dict[str, Any]) -> None:
-        if is_last := "train_runtime" in logs:
+        if is_last := {"train_loss", "train_runtime"} <= logs.keys():
             self.merge()  # Before the trainer loads its best checkpoint.
         if self._logs is not None:
             self._logs.complete(logs, is_last=is_last)
