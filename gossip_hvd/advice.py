@@ -12,6 +12,7 @@ ATTACH_NAMES = {
     "hvd.broadcast_object": "ddp.broadcast",
     "hvd.end_of_iteration": "ddp.end_of_iteration",
     "hvd.init": "ddp.init",
+    "hvd.is_main_process": "ddp.is_main_process",
     "hvd.node_mesh": "ddp.node_mesh",
     "hvd.observe": "ddp.observe",
     "hvd.rank": "ddp.rank",

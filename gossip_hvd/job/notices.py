@@ -89,9 +89,9 @@ class Notices:
         self._warned_of_rank_0 = False
         self._first: tuple[int, int] | None = None
 
-    def asks(self, function: str) -> None:
-        """Note that the script has called ``hvd.rank``, ``ddp.rank`` or ``is_main_process``."""
-        self._asked.add(function)
+    def asks(self, number: str) -> None:
+        """Note that the script has asked for its ``"rank"``, ``"data_rank"`` or ``"is_main"``."""
+        self._asked.add(number)
 
     def renumber(self, rank: int, first: int, joins: int, data_ranks: Sequence[int]) -> None:
         """Take this rank's new number, and warn if the rank that the script may save on is lost.
@@ -103,22 +103,22 @@ class Notices:
             data_ranks: for each rank, its ``ddp.rank``, which is the number that it began with.
         """
         before, self._first, self._rank = self._first, (first, joins), rank
-        if before is None or rank or "is_main_process" in self._asked or self._warned_of_rank_0:
+        if before is None or rank or "is_main" in self._asked or self._warned_of_rank_0:
             return
         has_new_first = first != before[0] and joins == before[1] and data_ranks[0] != 0
-        if "hvd.rank" in self._asked and has_new_first:
-            module, what = "hvd", "chose to save or log by hvd.rank() == 0 before this loss"
-        elif "ddp.rank" in self._asked and 0 not in data_ranks:
-            module, what = "ddp", "saves or logs only where ddp.rank() == 0"
+        if "rank" in self._asked and has_new_first:
+            what = f"chose to save or log by {name_of('hvd.rank')}() == 0 before this loss"
+        elif "data_rank" in self._asked and 0 not in data_ranks:
+            what = "saves or logs only where ddp.rank() == 0"
         else:
             return
         self._warned_of_rank_0 = True
         log.warning(
             "gossip_hvd: the machine with rank 0 is lost. If the script %s, nobody saves until "
-            "that machine returns. Ask %s.is_main_process() each time instead: that role has "
+            "that machine returns. Ask %s() each time instead: that role has "
             "passed to this machine.",
             what,
-            module,
+            name_of("hvd.is_main_process"),
         )
 
     def begins(self, start: Start) -> None:

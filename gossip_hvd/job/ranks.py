@@ -26,7 +26,7 @@ def rank() -> int:
         ...     print("only rank 0 prints this")
         only rank 0 prints this
     """
-    note_question("hvd.rank")
+    note_question("rank")
     return session.number("rank")
 
 
@@ -43,7 +43,7 @@ def is_main_process() -> bool:
         >>> hvd.is_main_process()
         True
     """
-    note_question("is_main_process")
+    note_question("is_main")
     return bool(session.number("is_main"))
 
 
@@ -166,11 +166,11 @@ def node_size() -> int:
     return session.number("node_size")
 
 
-def note_question(function: str) -> None:
-    """Note that the script, not this package, has called a function that may choose who saves."""
+def note_question(number: str) -> None:
+    """Note that the script, not this package, asks for a number that may choose who saves."""
     running, caller = session.running(), sys._getframe(2).f_globals.get("__name__", "")
     if running is not None and caller.partition(".")[0] != "gossip_hvd":
-        running.notices.asks(function)
+        running.notices.asks(number)
 
 
 def collective_rank() -> int:

@@ -114,7 +114,7 @@ def is_main_process() -> bool:
     lost, the role passes to a survivor, so ask each time instead of keeping the answer.
     """
     rank()
-    note_question("is_main_process")
+    note_question("is_main")
     return bool(session.number("is_main"))
 
 

@@ -47,7 +47,7 @@ def rank() -> int:
     """
     if not session.is_initialized():
         init()
-    note_question("ddp.rank")
+    note_question("data_rank")
     return session.number("data_rank")
 
 

@@ -64,17 +64,17 @@ def test_only_weights_that_differ_without_a_step_are_an_error(programs, cause):
     assert not cause or ("'a'" in error and "'b'" not in error)
 
 
-@pytest.mark.parametrize("module", ["hvd", "ddp"])
+@pytest.mark.parametrize("number", ["rank", "data_rank"])
 @pytest.mark.parametrize(
     ("survivors", "asks_for_main", "warnings"),
     [([1, 2], False, 1), ([0, 1], False, 0), ([1, 2], True, 0)],
 )
-def test_a_lost_rank_0_is_named_once(module, survivors, asks_for_main, warnings, caplog):
+def test_a_lost_rank_0_is_named_once(number, survivors, asks_for_main, warnings, caplog):
     notices = Notices(1, 3)
     notices.renumber(1, 0, 0, [0, 1, 2])
-    notices.asks(f"{module}.rank")
+    notices.asks(number)
     if asks_for_main:
-        notices.asks("is_main_process")
+        notices.asks("is_main")
     for _ in range(2):
         notices.renumber(survivors.index(1), survivors[0], 0, survivors)
-    assert caplog.text.count(f"Ask {module}.is_main_process() each time") == warnings
+    assert caplog.text.count(".is_main_process() each time") == warnings
