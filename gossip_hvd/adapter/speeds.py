@@ -73,19 +73,25 @@ def weigh_by_samples(batch_size: int) -> float:
             f"{DECLARED}: the running job counts {sizes[rank]} samples for this rank, not "
             f"{batch_size}. Start this machine with the batch size of the one that it replaces."
         )
-    position = Position(Division(sum(sizes), tuple(map(Batching, sizes))), rank)
-    value = position.weight([range(len(sizes))])
+    value: float = len(sizes) * sizes[rank] / sum(sizes)
     if any(one["traced"] for one in every):
-        changes = weight.in_graph and value != weight.constant(traced=True)
+        changes = weight.in_graph and not math.isclose(value, weight.constant(traced=True))
         if any(gather_values(current.world, changes, DECLARED)):
             raise ConfigError(
                 f"{DECLARED}: a training step has been traced with other weights, and would keep "
                 "them. Call it before the first step."
             )
-    weight.declared = position
-    if len(set(sizes)) > 1:
-        weight.use(DECLARED)
+    declare_samples(sizes)
     return value
+
+
+def declare_samples(sizes: Sequence[int]) -> None:
+    """Weigh gradients and machines by these samples of each data rank in a step, from now on."""
+    current = session.current()
+    division = Division(sum(sizes), tuple(map(Batching, sizes)))
+    current.sample_weight.declared = Position(division, current.data_shard[0])
+    if len(set(sizes)) > 1:
+        current.sample_weight.use(DECLARED)
 
 
 def is_count(value: object) -> bool:
@@ -194,6 +200,7 @@ def agree_on_division(
         firsts = [ranks[node[0]] for node in current.sample_weight.nodes]
         machines = ", ".join(f"{_described(one)} on node {n}" for n, one in enumerate(firsts))
         current.notices.tells(f"in each step a rank computes {machines}.")
+    current.sample_weight.divides_data = True
     return Division(length, ranks, bool(drop_last))
 
 
@@ -203,8 +210,8 @@ def _mistake_in(limit: Batching, speed: object, *, can_measure: bool) -> str:
             return f"{name}={value!r}: expected a whole number, at least 1"
     if speed == AUTO and not can_measure:
         return (
-            "the speed 'auto' cannot be measured here, since the length of an epoch must be known "
-            "before the first step. Give the slower machine a number, such as "
+            "the speed 'auto' cannot be measured here before the first step, when the length of an "
+            "epoch must be known. Give the slower machine a number, such as "
             f"GOSSIP_HVD_SPEED=0.5, or use {LOADER}, which measures while it trains"
         )
     if not (speed is None or speed == AUTO or is_speed(speed)):

@@ -123,6 +123,8 @@ class SampleWeight:
         accumulation_differs: whether a sampler has planned different numbers of passes for them.
         in_graph: whether a traced graph has the declared weight as a constant.
         hooked: those that must hear when it is first used.
+        divides_data: whether ``GOSSIP_HVD_SPEED`` decides the size of the program's batches.
+        how_to_divide: if not, an adapter's own advice on how to get that; a sentence or empty.
         follows_speeds: whether a loader measures every step, to divide batches by speed.
         timers: those that measure this step for a report. A measured backward pass waits for
             the GPU when it ends, or the GPU's work would count as a wait for other ranks.
@@ -131,7 +133,8 @@ class SampleWeight:
     def __init__(self) -> None:
         self.nodes: Nodes = ()
         self.declared: Position | None = None
-        self.user = ""
+        self.user = self.how_to_divide = ""
+        self.divides_data = False
         self.is_uneven = self.accumulation_differs = self.in_graph = False
         self.follows_speeds, self.timers = False, weakref.WeakSet[object]()
         self.hooked: weakref.WeakSet[Hooked] = weakref.WeakSet()
@@ -152,11 +155,6 @@ class SampleWeight:
     def shares(self) -> tuple[int, ...]:
         """The samples of each data rank in a full step; empty if they are not known."""
         return () if self.position is None else self.position.division.shares
-
-    @property
-    def divides_data(self) -> bool:
-        """Whether the program's batches come from a sampler or a loader of this library."""
-        return bool(self._positions) or self.user in (LOADER, SAMPLER)
 
     def constant(self, *, traced: bool) -> float:
         """The factor for a framework that does not say which batch a gradient belongs to."""

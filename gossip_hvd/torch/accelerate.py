@@ -6,7 +6,7 @@
 """
 
 from gossip_hvd.torch.trainers.accelerate.attaching import attach
-from gossip_hvd.torch.trainers.accelerate.data import MachineSampler, endless
+from gossip_hvd.torch.trainers.accelerate.data import MachineSampler, endless, prepare_divided
 from gossip_hvd.torch.trainers.accelerate.older_class import GossipAccelerator
 
-__all__ = ["GossipAccelerator", "MachineSampler", "attach", "endless"]
+__all__ = ["GossipAccelerator", "MachineSampler", "attach", "endless", "prepare_divided"]

@@ -8,7 +8,7 @@ from accelerate.tracking import GeneralTracker
 from one_job_torch import DATA, Net, optimizer_and_schedule
 from torch.utils.data import DataLoader
 
-from gossip_hvd.torch.accelerate import MachineSampler, attach, endless
+from gossip_hvd.torch.accelerate import MachineSampler, attach, endless, prepare_divided
 
 
 class Tracker(GeneralTracker):
@@ -19,7 +19,10 @@ class Tracker(GeneralTracker):
 
 
 accelerator, net = Accelerator(cpu=True, log_with=Tracker()), Net()
-loader = DataLoader(DATA, job.BATCH, sampler=MachineSampler(DATA))
+if job.OPTIONS.get("divided"):
+    loader = prepare_divided(accelerator, DataLoader(DATA, job.BATCH, shuffle=True))
+else:
+    loader = DataLoader(DATA, job.BATCH, sampler=MachineSampler(DATA))
 model, optimizer, schedule, loader = accelerator.prepare(net, *optimizer_and_schedule(net), loader)
 gossip = attach(accelerator, model, optimizer, **job.OPTIONS["gossip"])
 accelerator.init_trackers("test")

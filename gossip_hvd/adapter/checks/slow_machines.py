@@ -104,7 +104,7 @@ class SlowMachines:
             self._warn(
                 "unused speed",
                 f"GOSSIP_HVD_SPEED is set on {socket.gethostname()}, but it has no effect, since "
-                f"the program makes its batches itself. {self._how_to_divide()}.",
+                f"this library does not make the program's batches. {self._how_to_divide()}.",
             )
         self._reductions, measured = reductions, self._timer.step()
         (weight.timers.add if self._timer.is_timing else weight.timers.discard)(self._timer)
@@ -186,7 +186,7 @@ class SlowMachines:
                 f"Call {call}(batch_size) on all ranks, and multiply the batch size and the data "
                 "of a slower machine by its relative speed"
             )
-        return either(
+        return self._session.sample_weight.how_to_divide or either(
             horovod="Load the data with hvd.BalancedDataLoader",
             attach="Give the DataLoader batch_sampler=ddp.DistributedSampler(data).batches(size)",
         )

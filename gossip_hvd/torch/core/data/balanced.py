@@ -141,6 +141,7 @@ class BalancedDataLoader(DataLoader[Any]):
         self._done, self._begun = 0, False  # samples handed out; whether a batch is complete
         self._loop = object()  # identifies the newest one
         current.sample_weight.follows_speeds |= sampler.follower.measures
+        current.sample_weight.divides_data = True
         if current.data_shard[1] > 1:
             current.sample_weight.use(LOADER)
 

@@ -7,6 +7,7 @@ and Accelerate divides that share as always. Whatever a script computes from ``l
 
 from __future__ import annotations
 
+import copy
 import itertools
 import math
 from collections.abc import Iterator, Sized
@@ -14,11 +15,13 @@ from typing import Any
 
 import numpy as np
 from accelerate import skip_first_batches
-from torch.utils.data import Sampler
+from accelerate.data_loader import prepare_data_loader
+from torch.utils.data import BatchSampler, DistributedSampler, IterableDataset, Sampler
 
+from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.torch import ddp
-from gossip_hvd.torch.core.data.batch_sampler import epoch_order
+from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler, epoch_order
 
 
 class MachineSampler(Sampler[int]):
@@ -44,6 +47,7 @@ class MachineSampler(Sampler[int]):
         facts = f"{len(dataset)} samples, shuffle={shuffle}, seed={seed}"
         rank, self._size, current = ddp.rank(), ddp.size(), session.current()
         current.require_equal({"the data of MachineSampler": facts})
+        current.sample_weight.how_to_divide = "Prepare the loader by prepare_divided instead"
         own = current.siblings.allgather(f"{rank}".encode(), "MachineSampler")
         self._ranks = [*map(int, own)]
 
@@ -58,6 +62,64 @@ class MachineSampler(Sampler[int]):
         order = epoch_order(self._length, self._shuffle, self._seed, self.epoch)
         table = np.resize(order, (math.ceil(self._length / self._size), self._size))
         return iter(table[:, self._ranks].reshape(-1).tolist())
+
+
+def prepare_divided(
+    accelerator: Any, loader: Any, *, seed: int = 0, speed: float | None = None
+) -> Any:
+    """Prepare a training loader for machines that differ in batch size, accumulation or speed.
+
+    All ranks call it, in place of ``accelerator.prepare(loader)``. All then take equally many
+    optimizer steps, every sample counts once in an epoch, and gradients are weighted by their
+    samples. The result's length is the number of this rank's batches.
+
+    Args:
+        accelerator: its ``gradient_accumulation_steps`` are this rank's.
+        loader: a ``DataLoader`` of the whole data set. Its ``batch_size`` is this rank's limit.
+        seed: of the order of samples; equal on all machines.
+        speed: of this rank, where one that declares none has 1; by default ``GOSSIP_HVD_SPEED``.
+
+    Returns:
+        A loader that puts its batches on the accelerator's device.
+
+    Raises:
+        ConfigError: for a loader without a ``batch_size`` or a length, or if the data differ.
+
+    Example:
+        >>> def training_loader(accelerator, dataset):  # on all ranks
+        ...     loader = torch.utils.data.DataLoader(dataset, 16, shuffle=True)
+        ...     return prepare_divided(accelerator, loader)
+    """
+    if type(loader.batch_sampler) is not BatchSampler or isinstance(
+        loader.dataset, IterableDataset
+    ):
+        raise ConfigError(
+            "prepare_divided needs a DataLoader with a batch_size, over a data set with a length, "
+            "which the accelerator has not prepared."
+        )
+    if isinstance(sampler := loader.batch_sampler.sampler, MachineSampler | DistributedSampler):
+        raise ConfigError(
+            f"prepare_divided divides the data itself: give the DataLoader shuffle=True in place "
+            f"of its {type(sampler).__name__}."
+        )
+    ddp.init()
+    batches = DividedBatchSampler(
+        sampler,
+        loader.batch_sampler.batch_size,
+        accumulation=accelerator.gradient_accumulation_steps,
+        seed=seed,
+        drop_last=loader.batch_sampler.drop_last,
+        speed=speed,
+    )
+    divided = copy.copy(loader)  # A loader refuses to be given another batch sampler.
+    vars(divided).update(batch_sampler=batches, batch_size=None, _iterator=None)
+    how = {"num_processes": 1, "process_index": 0, "dispatch_batches": False}
+    prepared = prepare_data_loader(
+        divided, accelerator.device, put_on_device=accelerator.device_placement, **how
+    )
+    prepared._is_accelerate_prepared = True  # ``accelerator.prepare`` must not divide it again.
+    accelerator._dataloaders.append(prepared)
+    return prepared
 
 
 def endless(loader: Any, skip: int = 0) -> Iterator[Any]:
@@ -79,4 +141,10 @@ def endless(loader: Any, skip: int = 0) -> Iterator[Any]:
     first, offset = divmod(skip, len(loader))
     for epoch in itertools.count(first):
         loader.set_epoch(epoch)
-        yield from skip_first_batches(loader, offset) if epoch == first and offset else loader
+        if not (epoch == first and offset):
+            yield from loader
+            continue
+        for index, batch in enumerate(skip_first_batches(loader, offset), offset):
+            if isinstance(loader.batch_sampler, DividedBatchSampler):
+                loader.batch_sampler.training_on(index)
+            yield batch

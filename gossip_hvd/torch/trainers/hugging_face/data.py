@@ -17,15 +17,17 @@ from typing import Any, cast
 from accelerate.data_loader import BatchSamplerShard, SeedableRandomSampler
 from torch.utils.data import BatchSampler, DistributedSampler, IterableDataset
 
+from gossip_hvd.adapter.speeds import agree_on_division, declare_samples
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.output import say
 from gossip_hvd.job import session
-from gossip_hvd.job.shares import LossMean
+from gossip_hvd.job.shares import Batching, LossMean
 from gossip_hvd.settings import setting
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler, epoch_order
 from gossip_hvd.torch.core.data.fingerprint import fingerprint_of, is_same_data
 from gossip_hvd.torch.core.groups.torchrun import warn
+from gossip_hvd.torch.trainers.hugging_face.speeds import TrainerBatching
 
 
 class TrainingData:
@@ -39,6 +41,7 @@ class TrainingData:
     Attributes:
         is_shared: whether the machines divide one data set.
         step_size: the samples of one optimizer step on all machines.
+        batching: this rank's batch size and accumulation.
         logs_alike: whether all machines log after the same steps.
 
     Raises:
@@ -47,10 +50,11 @@ class TrainingData:
 
     def __init__(self, trainer: Any, data: str, divides_streams: bool) -> None:
         self._trainer, args = trainer, trainer.args
+        self.batching = TrainerBatching(trainer)
         mine = {
             "data": data,
             "fingerprint": fingerprint_of(trainer.train_dataset),
-            "batching": [args.train_batch_size, args.gradient_accumulation_steps],
+            "batching": [*self.batching.limit],
             "has speed": setting("SPEED") is not None,
             "seed": args.seed if args.data_seed is None else args.data_seed,
             "logging": f"{args.logging_strategy} {args.logging_steps}",
@@ -94,8 +98,25 @@ class TrainingData:
     def loader(self, make: Callable[[], Any]) -> Any:
         """Return this rank's loader; ``make`` returns the trainer's own."""
         if self._loader is None:
-            self._loader = self._shared_loader(make) if self.is_shared else make()
+            loader = self._shared_loader(make) if self.is_shared else make()
+            self._loader = loader if self._divided else self._weighed(loader, make)
         return self._loader
+
+    def _weighed(self, loader: Any, make: Callable[[], Any]) -> Any:
+        """Count the ranks by their samples; a slower one reads less of its own data in a step."""
+        ranks, batching = [Batching(*one["batching"]) for one in self._every], self.batching
+        weight = session.current().sample_weight
+        if not self.is_shared and any(one["has speed"] for one in self._every):
+            options = batching.options(loader, batching.limit.batch_size)
+            ranks = [
+                *agree_on_division("the trainer", 0, batching.limit, common={}, **options).ranks
+            ]
+            batching.follow(ranks, ranks[ddp.rank()])
+            self.step_size, loader = sum(rank.samples for rank in ranks), make()
+        declare_samples([rank.samples for rank in ranks])
+        weight.divides_data = self._order is not None or not self.is_shared
+        weight.how_to_divide = "Give the trainer a data set with a length, or each machine its own"
+        return loader
 
     def _shared_loader(self, make: Callable[[], Any]) -> Any:
         with _as_rank_of_the_job(self._trainer.accelerator):
@@ -134,7 +155,10 @@ class TrainingData:
             seed=seed,
             drop_last=batches.drop_last,
             loss_mean=self._loss_mean(),
+            **self.batching.options(loader, batches.batch_size),
         )
+        followed = self.batching.limit._replace(accumulation=self._divided.accumulation)
+        self.batching.follow(self._divided.division.ranks, followed)
         self.step_size = self._divided.division.step_size
         # A loader refuses to be given another batch sampler.
         vars(getattr(loader, "base_dataloader", loader))["batch_sampler"] = self._divided

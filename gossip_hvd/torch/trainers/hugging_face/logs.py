@@ -75,6 +75,8 @@ class TrainerLogs:
     @property
     def _samples_of_rank(self) -> int:
         args = self._trainer.args
+        if shares := session.current().sample_weight.shares:
+            return shares[ddp.rank()]
         return int(args.train_batch_size * args.gradient_accumulation_steps)
 
     # Tokens and floating-point operations ------------------------------------------------------

@@ -54,6 +54,8 @@ class TrainerRun:
     ) -> None:
         self._trainer, self._options, self._data = trainer, options, data
         self._resumed_from = resumed_from
+        if data is not None:
+            data.batching.resumed_from = resumed_from
         self._logs: TrainerLogs | None = None
         self._has_begun = self._replicas_differ = self._has_stopped = False
         self._has_stepped = self._is_acting = False
@@ -104,6 +106,10 @@ class TrainerRun:
         if not is_distributed(optimizer):
             ddp.attach(trainer.model_wrapped, optimizer, **self._options)
             follow_accumulation(trainer.accelerator)
+        if self._data is None:
+            session.current().sample_weight.how_to_divide = (
+                "Let the machines meet by GOSSIP_HVD_MEET, so that the trainer's batches can differ"
+            )
         state = TrainerLoopState(trainer, self._resumed_from)
         self._loop, self._has_begun = TrainingLoop(state, saves=True), True
         plan = {"the number of optimizer steps": trainer.state.max_steps}
@@ -193,6 +199,10 @@ class TrainerRun:
             copies = self._trainer.args.ddp_broadcast_buffers is not False
             average_parameters(self._trainer.model, buffers="auto" if copies else "statistics")
             self._replicas_differ = False
+
+    def _before_save(self) -> None:
+        if self._data is not None:
+            self._data.batching.save()
 
     # Metrics and logs --------------------------------------------------------------------------
 

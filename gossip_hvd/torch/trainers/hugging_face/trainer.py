@@ -122,6 +122,8 @@ class GossipTrainer(_Trainer):  # type: ignore[misc]
             self._start_job(setup)
             if self.args.world_size > len(session.current().node_ranks):
                 return  # Its process group has the ranks of all machines already.
+            if self._gossip_data is not None:
+                self._gossip_data.batching.restore()
             self._gossip_data = TrainingData(self, setup.data, setup.divides_streams)
             if hasattr(self, "state"):
                 self.state.is_world_process_zero = self.is_world_process_zero()
