@@ -5,7 +5,7 @@ A round that waits for a lost peer goes on waiting until the ranks have agreed o
 applied, and all others keep this node's own values. Gossip is not undone, which would need copies
 of the weights of several rounds.
 
-The view after a loss begins with round R, which no rank had begun before. A node that is behind
+The view after a loss begins with round R, which no rank had begun before. A node that is slower
 takes its steps up to R without exchanges. Then all remaining nodes take the exact mean of their
 weights,
 
@@ -21,7 +21,8 @@ The weights of a new node, which has not trained yet, do not count in this mean:
 
     x_i ← Σ_j m_j x_j / Σ_j m_j ,   m_j = 0 if node j is new, otherwise 1, or a site's ranks .
 
-A node whose gossip of gradients is dropped steps with its own ones.
+If a round of gossip before the local step is dropped, as in DecentLaM, the node steps with its own
+gradients.
 
 A mean of gradients cannot be repaired afterwards, since optimizers keep what they were given. So it
 is a transaction (``transactions.py``): a rank steps as soon as it has the mean, and keeps a copy of

@@ -158,8 +158,8 @@ class ChunkApplier:
 
     def about(self, chunk: ChunkState) -> str:
         """Rank, node, round and segment, for errors."""
-        unit = self._spec.ctx.grid(self._stage.grid).units[chunk.format.place.unit]
-        return f"{self._spec.where}, segment {unit!r}"
+        segment = self._spec.ctx.grid(self._stage.grid).units[chunk.format.place.unit]
+        return f"{self._spec.where}, segment {segment!r}"
 
     @cached_property
     def _slots(self) -> tuple[str, ...]:

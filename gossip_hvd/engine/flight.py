@@ -334,16 +334,16 @@ class Flight:
         index = current.index if current else len(self.stages)
         stage = spec.plan.stages[min(index, len(self.stages) - 1)]
         grid = ctx.grid(stage.grid)
-        unit = grid.units[grid.cells[message.cell].unit] if message.cell >= 0 else "-"
+        segment = grid.units[grid.cells[message.cell].unit] if message.cell >= 0 else "-"
         nbytes = sum(m.data.nbytes for _, m in waiting)
         return Facts(
-            f"{spec.where}, stage {index} ({stage.rule}), segment {unit!r}: {VERBS[what]} rank "
+            f"{spec.where}, stage {index} ({stage.rule}), segment {segment!r}: {VERBS[what]} rank "
             f"{message.peer} (node {ctx.cluster.node_of(message.peer)}); "
             f"{len(waiting)} messages outstanding ({nbytes} bytes), so far "
             f"{record.bytes_received} bytes received and {record.bytes_sent} sent",
             tuple(dict.fromkeys(m.peer for _, m in waiting)),
             spec.plan.number,
-            unit,
+            segment,
             record.key,
             spec.sequence,
         )
