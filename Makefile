@@ -33,7 +33,7 @@ SETUP = $(ANY_PYTHON) tools/setup_env.py --python "$(PYTHON)" --frameworks "$(FR
 	--device "$(DEVICE)" --versions "$(VERSIONS)" --mpi "$(MPI)"
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-keras test test-quick test-floor test-ddp test-gpu bundle test-links soak churn rough headline results matrix lint docs clean
+.PHONY: help setup demo demo-keras test test-quick test-floor test-ddp test-programs test-gpu bundle test-links soak churn rough headline results matrix lint docs clean
 
 help:  ## show this list
 	@sed -n 's/^\([a-z-]*\):.*  ## /\1\t/p' $(MAKEFILE_LIST) | expand -t 12
@@ -69,6 +69,19 @@ test-ddp:  ## install PyTorch and this package only, in build/ddp-env, and train
 	cd build/ddp-env && export GLOO_SOCKET_IFNAME=lo && bin/gossip_hvd info --check && \
 		GOSSIP_HVD_NODE_SIZE=2 timeout 900 bin/torchrun --standalone --nproc-per-node 4 \
 		../../tests/programs/ddp_checks.py results allreduce_is_ddp sharded checkpoints advice imports
+	cd build/ddp-env && timeout 900 bin/gossip_hvd run --meet 127.0.0.1:29517 --machines 1 -- \
+		bin/python ../../tests/programs/run_loop.py 2>&1 | grep "stopped before the first step"
+	cd build/ddp-env && timeout 900 bin/gossip_hvd run --meet 127.0.0.1:29517 --machines 1 -- \
+		bin/python ../../tests/programs/run_loop.py attaches briefly
+
+# Each of these programs asks for its own versions of transformers and other packages.
+PROGRAMS = llamafactory==0.9.5 axolotl==0.19.0
+
+test-programs:  ## train LLaMA-Factory and Axolotl by `gossip_hvd run`, each in its own environment; PROGRAMS=
+	set -e; for program in $(PROGRAMS); do name=$${program%%=*}; env=build/$$name-env; \
+		$(ANY_PYTHON) -m venv $$env; rm -rf build/lib; \
+		$$env/bin/python -m pip install --quiet $$(grep '^torch==' tools/constraints.txt) $$program .; \
+		$$env/bin/python -m benchmarks.programs $$name; done
 
 test-gpu:  ## values, times and a trace on a GPU; without one, the same path on the CPU; ARGS=
 	@$(SETUP) --demo torch

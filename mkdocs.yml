@@ -58,6 +58,7 @@ nav:
       - pytorch.md
       - from-ddp.md
       - two-machines.md
+      - run.md
       - keras.md
       - integrations.md
       - horovod.md

@@ -1,4 +1,4 @@
-"""Plans, simulates and measures, and tells what is installed or why a job has ended."""
+"""Runs programs on several machines; plans, simulates and measures; explains why a job ended."""
 
 from __future__ import annotations
 
@@ -18,13 +18,19 @@ from gossip_hvd.commands import (
     plan,
     postmortem,
     report,
+    run,
     secret,
     simulate,
+    status,
+    stop,
 )
 from gossip_hvd.errors import GossipError
 from gossip_hvd.job.bare import launched
 
 COMMANDS: tuple[Command, ...] = (
+    run,
+    status,
+    stop,
     plan,
     bench,
     simulate,
@@ -40,7 +46,7 @@ EXIT_CODES = (
     "exit codes: 0 done; 1 a test has failed, a simulated training has diverged, or the output was "
     "not read to its end; 2 wrong arguments or settings, or a file that cannot be read or written; "
     "3 a job of launch has ended without some of its nodes; 130 interrupted. Otherwise "
-    "launch and bench end with the code of what they have started."
+    "run, launch and bench end with the code of what they have started."
 )
 
 

@@ -250,6 +250,13 @@ VARIABLES: dict[str, Variable] = {
         "where the nodes of a running job listen that this node joins; the command launch sets it",
         is_shared=False,
     ),
+    "RUN_DIR": Variable(
+        str,
+        None,
+        "a directory",
+        "where the command run keeps the options and the status of its job; it sets this itself",
+        is_shared=False,
+    ),
     "JOB": Variable(_count, 0, "a number from 0", "tells the connections of jobs apart"),
 }
 

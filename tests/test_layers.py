@@ -23,7 +23,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("__main__",),
     ("cli", "keras"),
     ("commands",),
-    ("info", "costs", "simulate"),
+    ("info", "costs", "simulate", "supervisor"),
     ("analysis/measure",),
     ("tensorflow",),  # above torch only because Keras may run on PyTorch
     ("torch",),

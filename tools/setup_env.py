@@ -35,7 +35,7 @@ MPIS = ("auto", "system", "wheel")
 BUILD_TOOLS = ("setuptools", "wheel", "packaging", "cython")  # for builds without isolation
 HOROVOD_NEEDS = ("cffi", "cloudpickle", "psutil", "pyyaml")  # else its build fetches them again
 TESTED_WITH = {
-    "torch": ("lightning", "accelerate", "transformers"),
+    "torch": ("lightning", "accelerate", "transformers", "programs"),
     "tensorflow": ("tensorboard",),
 }
 """The extras that the tests of each framework need."""

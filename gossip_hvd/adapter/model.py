@@ -137,6 +137,11 @@ class Model:
         self.reclaim()
         return self._built
 
+    @property
+    def counters(self) -> tuple[int, int]:
+        """The number of the next round, and the bytes sent to other nodes; for any thread."""
+        return 0 if self._built is None else self._built.number, self._record.bytes_sent
+
     def reclaim(self) -> None:
         """Wait while a background thread runs the round of a skipped step."""
         if self.skipped_steps is not None and self.skipped_steps.engaged:

@@ -15,6 +15,7 @@ from typing import Protocol
 
 from gossip_hvd.adapter.checks import one_model
 from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.status import report_status
 from gossip_hvd.engine.progress import stop_all
 from gossip_hvd.job.agreement import Gatherer, gather_values
 from gossip_hvd.job.context import Session
@@ -37,6 +38,7 @@ def register(adapter: Adapter) -> None:
     """Add a model that has an engine to the list; ``shutdown`` finishes its rounds."""
     _running[adapter.model.number], current = adapter, adapter.model.session
     current.closers.setdefault("gossip", functools.partial(_close_all, current))
+    report_status(adapter.model)
 
 
 def forget(number: int) -> None:

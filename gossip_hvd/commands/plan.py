@@ -17,6 +17,7 @@ from gossip_hvd.analysis.costs.advice import passed_over
 from gossip_hvd.analysis.costs.job import NODES, RANKS, SAMPLE
 from gossip_hvd.analysis.costs.one_machine import OneMachine
 from gossip_hvd.analysis.costs.sites import in_sites
+from gossip_hvd.analysis.costs.trainable import count_weights, read_shapes
 from gossip_hvd.analysis.costs.unequal_machines import UnequalMachines
 from gossip_hvd.analysis.costs.wires import BITS
 from gossip_hvd.commands import peers, sites
@@ -57,12 +58,18 @@ MB = 1e6
 PAIRS = 2_000_000
 """The most nodes times segments: on a complete graph a node has so many transfers in a round."""
 
+EXACT_OVERHEAD = 0.3
+"""Exact gradients may do if they make a step at most so much longer than its computation."""
+
 ROWS = 10
 """Of the table, without ``--all``."""
 
 OF_LINKS = ("bandwidth", "latency", "round_trip", "pcie", "measured", "sites", "uplink")
 OF_COSTS = (
     "model_mb",
+    "weights",
+    "lora_rank",
+    "lora_targets",
     "compute_ms",
     "local",
     "late",
@@ -83,6 +90,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--nodes", type=whole(most=NODES), help=f"machines (default 4, at most {NODES})")
     add("--local", type=whole(most=RANKS), help="ranks of each machine (default 1)")
     add("--model-mb", type=megabytes, help="megabytes of weights, in float32 (required)")
+    add("--weights", metavar="MODEL", help="count them instead: safetensors, or a name on the hub")
+    add("--lora-rank", type=whole(), metavar="R", help="with --weights: only LoRA is trained")
+    add("--lora-targets", metavar="A,B", help="such as q_proj,v_proj (default: all linear layers)")
     add("--compute-ms", type=milliseconds, help="a step without other machines (required)")
     add(
         "--speeds",
@@ -140,7 +150,7 @@ def run(given: argparse.Namespace) -> int:
     refuse_unknown()
     if not (given.json or given.all) and all(getattr(given, name) is None for name in OF_COSTS):
         return _as_peers(given)
-    unequal = _unequal_machines(given)
+    unequal, trainable = _unequal_machines(given), _trainable_weights(given)
     job, speeds = _asked(given)
     names = sorted(METHODS) if given.method is None else given.method.replace(" ", "").split(",")
     named = [Sparse() if name == Sparse.name else name for name in names]
@@ -165,8 +175,10 @@ def run(given: argparse.Namespace) -> int:
     alone = _one_machine(job, advice, given.compute_ms / 1e3)
     if alone and unequal:
         alone = dataclasses.replace(alone, worth=unequal.divided.achieved)
+    exact = trainable and _exact_gradients(trainable, job, speeds, backward=backward)
     if given.json:
         plain = _plain(job, speeds, found, advice, alone)
+        plain |= {"exact_gradients": exact} if exact else {}
         print(as_json(plain | {"speeds": unequal and unequal.plain()}, indent=2))
     else:
         found.sort(key=lambda one: one.method)
@@ -174,6 +186,8 @@ def run(given: argparse.Namespace) -> int:
         row = next(one for one in found if (one.method, one.timing, one.wire_dtype) == key)
         advice = dataclasses.replace(advice, choice=row)
         _print(job, speeds, found, advice, whole_table=given.all or given.method is not None)
+        if exact:
+            console().print(f"\n{exact['reason']}", style="bold")
         if unequal is not None:
             console().print(f"\n{unequal.verdict}", style="bold")
         if alone is not None:
@@ -212,6 +226,41 @@ def _unequal_machines(given: argparse.Namespace) -> UnequalMachines | None:
         )
     given.nodes = given.nodes or count
     return UnequalMachines(given.speeds, given.batch_size) if len({*given.speeds}) > 1 else None
+
+
+def _trainable_weights(given: argparse.Namespace) -> int | None:
+    """Count the weights of --weights that are trained; they give the value of --model-mb."""
+    if given.lora_targets is not None and given.lora_rank is None:
+        raise ConfigError("plan: --lora-targets needs --lora-rank, such as --lora-rank 16.")
+    if given.weights is None:
+        if given.lora_rank is not None:
+            raise ConfigError("plan: --lora-rank needs --weights, the model that LoRA adapts.")
+        return None
+    if given.model_mb is not None:
+        raise ConfigError("plan: expected either --weights or --model-mb.")
+    targets = set((given.lora_targets or "").replace(",", " ").split()) - {"all", "all-linear"}
+    if not (count := count_weights(read_shapes(given.weights), given.lora_rank, sorted(targets))):
+        raise ConfigError(f"plan: {given.weights} has no weights that would be trained.")
+    given.model_mb = 4 * count / MB
+    return count
+
+
+def _exact_gradients(weights: int, job: Job, speeds: Speeds, *, backward: bool) -> dict[str, Any]:
+    """Say whether so few weights are trained that all-reduce of float32 gradients may do."""
+    rows = _predictions(method_of("allreduce"), job, speeds, backward=backward)
+    step = min(one.seconds for one in rows if one.wire_dtype is None and one.timing != "awc")
+    may_do = step <= (1 + EXACT_OVERHEAD) * job.compute
+    verdict = (
+        "So exact gradients may do: give run the option --method allreduce, or attach "
+        'method="allreduce".'
+        if may_do
+        else "So exact gradients are slow on this link."
+    )
+    reason = (
+        f"The model trains {weights:,} weights. With exact gradients a step takes {_ms(step)} ms, "
+        f"of which {_ms(job.compute)} are computation. {verdict}"
+    )
+    return {"trainable_weights": weights, "seconds": step, "may_do": may_do, "reason": reason}
 
 
 def _asked(given: argparse.Namespace) -> tuple[Job, Speeds]:

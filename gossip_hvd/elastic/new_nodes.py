@@ -28,8 +28,10 @@ from gossip_hvd.rendezvous.connectivity import GRACE, cannot_connect
 from gossip_hvd.rendezvous.meeting import (
     APPLY,
     INVITE,
+    ONLY_CHECKS,
     Json,
     difference,
+    reply_to_check,
     report_refusal,
     seen_from,
 )
@@ -220,6 +222,8 @@ class Connector:
 
     def _reply_to(self, application: Json) -> Json:
         """Return what a new node is told; empty until the lowest rank has given it numbers."""
+        if application.get(ONLY_CHECKS):
+            return reply_to_check(self._application, application)
         view, size = self.membership.view, len(application["places"])
         refusal = difference(self._application, application)
         if self._ranks_per_node not in (0, size):

@@ -107,6 +107,11 @@ class LastingSession(Session):
         return connector.joins_at_checkpoints if self.is_joining else not connector.has_loop
 
     @property
+    def round_trip(self) -> float:
+        """From this rank, among the nodes that take part now."""
+        return self.job.links.round_trip
+
+    @property
     def joins(self) -> int:
         """As the program sees it."""
         return self.job.operations.program_view.joined

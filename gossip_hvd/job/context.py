@@ -91,6 +91,8 @@ class Session:
             sharded model; None if this rank is the only one.
         sample_weight: the factor for this rank's gradients, if batches differ in size.
         speeds: on rank 0, what each node has measured lately; empty in the first seconds.
+        step_times: what this rank has measured lately, as in ``MachineSpeed``; None at first.
+        status: see ``adapter/status.py``; None unless ``run`` has started the program.
         emulated: the slow link that the models' rounds take, if the user asks for one.
         own_job: if machines meet by address, what this node's launcher has started: MPI's module
             or the sockets that replace it, and the communicator of these ranks.
@@ -123,6 +125,8 @@ class Session:
     shard_set: Any = None
     sample_weight: SampleWeight = field(default_factory=SampleWeight)
     speeds: Sequence[MachineSpeed] = ()
+    step_times: Mapping[str, float] | None = None
+    status: Any = None
     emulated: EmulatedLink | None = None
     own_job: tuple[Any, Any] | None = None
     error_at_the_end: Exception | None = None
@@ -225,6 +229,11 @@ class Session:
     def joins_at_checkpoints(self) -> bool:
         """Whether nodes join when the job saves, since its script has no other place for it."""
         return False
+
+    @property
+    def round_trip(self) -> float:
+        """Seconds to the farthest node and back, as measured when the ranks connected."""
+        return self.world.round_trip
 
     @property
     def joins(self) -> int:

@@ -21,6 +21,7 @@ from gossip_hvd.quantities import counted
 from gossip_hvd.rendezvous.connectivity import require_connected
 from gossip_hvd.rendezvous.meeting import Json, Meeting
 from gossip_hvd.rendezvous.port import NodeRanks, open_port
+from gossip_hvd.rendezvous.run_folder import TASK, current_run
 from gossip_hvd.settings import PREFIX, setting, stall_limits
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport.interfaces import address_towards
@@ -106,19 +107,10 @@ def arrive(mpi: Any, comm: Any, on_node_loss: str) -> Arrival:
         NoJobError: if the others do not come in time.
         PeerLostError: if two nodes cannot connect.
     """
-    ranks, tls, stated = NodeRanks(mpi, comm), configured_tls(), _stated_nodes(comm.Get_size())
+    ranks, stated = NodeRanks(mpi, comm), _stated_nodes(comm.Get_size())
     addresses = setting("JOIN") or setting("MEET") or ()
     number = 0 if setting("JOIN") else setting("NODE") or 0
-    server, places = _open(ranks, stated[number] if stated else None, tls)
-    facts = {"the version of gossip_hvd": __version__, f"{PREFIX}ON_NODE_LOSS": on_node_loss}
-    application = {
-        "id": secrets.randbits(61),
-        "name": socket.gethostname(),
-        "order": number,
-        "facts": facts | {f"{PREFIX}MACHINES": setting("MACHINES")},
-        "places": [[*place] for place in places],
-        "announced": bool(stated or setting("ANNOUNCE")),
-    }
+    server, application = open_node(ranks, stated, number, on_node_loss)
     if not addresses:
         roster = [{"name": node[0][0], "places": endpoints_of(node)} for node in stated]
         return _begin(roster, number, ranks, server, application, [node[0] for node in stated])
@@ -126,8 +118,8 @@ def arrive(mpi: Any, comm: Any, on_node_loss: str) -> Arrival:
 
     def meet() -> Json:
         nodes = None if stated else setting("MACHINES")
-        has_moved = not (stated or setting("LISTEN") or server.address[1] == addresses[0][1])
-        meeting = Meeting(server, application, addresses, nodes, call_timeout(), has_moved)
+        moved = not stated and has_moved(server)
+        meeting = Meeting(server, application, addresses, nodes, call_timeout(), moved)
         return meeting.wait(seconds)
 
     try:
@@ -144,6 +136,41 @@ def arrive(mpi: Any, comm: Any, on_node_loss: str) -> Arrival:
         )
     number = [one["id"] for one in found["roster"]].index(application["id"])
     return _begin(found["roster"], number, ranks, server, application, addresses)
+
+
+def open_node(
+    ranks: NodeRanks,
+    stated: Sequence[Sequence[Address]],
+    number: int,
+    on_node_loss: str | None = None,
+) -> tuple[Server, Json]:
+    """Open this node's ports, and return this rank's server with the node's application.
+
+    Args:
+        ranks: of this node; all must call.
+        stated: the addresses of the ranks of each node, if ``launch`` has stated them.
+        number: of this node among those.
+        on_node_loss: this job's setting; None before the program, which may choose it, has started.
+    """
+    server, places = _open(ranks, stated[number] if stated else None, configured_tls())
+    facts = {"the version of gossip_hvd": __version__, f"{PREFIX}MACHINES": setting("MACHINES")}
+    if on_node_loss is not None:
+        facts[f"{PREFIX}ON_NODE_LOSS"] = on_node_loss
+    if (folder := current_run()) and (task := folder.read(TASK)):
+        facts |= task["facts"]
+    return server, {
+        "id": secrets.randbits(61),
+        "name": socket.gethostname(),
+        "order": number,
+        "facts": facts,
+        "places": [[*place] for place in places],
+        "announced": bool(stated or setting("ANNOUNCE")),
+    }
+
+
+def has_moved(server: Server) -> bool:
+    """Return whether this machine listens on a free port, since it could not open the meeting's."""
+    return not (setting("LISTEN") or server.address[1] == setting("MEET")[0][1])
 
 
 def _stated_nodes(size: int) -> list[list[Address]]:

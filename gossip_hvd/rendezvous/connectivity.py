@@ -29,6 +29,11 @@ GRACE = 15.0
 INTERVAL, REPORT_INTERVAL = 0.5, 20.0
 """Seconds between two messages to the peers, and between two lines for the user."""
 
+OPEN_A_PORT = (
+    "open or forward the port of GOSSIP_HVD_LISTEN, and set GOSSIP_HVD_ANNOUNCE to the public "
+    "host:port that leads there"
+)
+
 
 def require_connected(
     links: Mesh, names: Mapping[int, str], running: Collection[int], seconds: float
@@ -63,8 +68,7 @@ def cannot_connect(links: Mesh, peer: int, names: Mapping[int, str]) -> str:
     """Return the error for a peer that this rank has never reached, with its remedy."""
     me, other = names[links.rank], names[peer]
     remedy = (
-        "open or forward the port of GOSSIP_HVD_LISTEN, and set GOSSIP_HVD_ANNOUNCE to the public "
-        "host:port that leads there"
+        OPEN_A_PORT
         if setting("MEET")
         else "open a port in the firewall and give it to launch by --port"
     )

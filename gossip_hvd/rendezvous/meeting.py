@@ -33,6 +33,9 @@ from gossip_hvd.transport.sockets.server import Server
 APPLY, INVITE = "may this node take part", "does a node wait here"
 """Requests of a node that waits, and of a running job."""
 
+ONLY_CHECKS = "only checks"
+"""An application with this key asks for no place in the job; see ``preflight.py``."""
+
 INTERVAL, LONGEST_INTERVAL, BACKOFF = 0.3, 3.0, 1.3
 """Seconds between two calls of a waiting node, and their growth while the reply stays the same."""
 
@@ -241,6 +244,8 @@ class Meeting:
         theirs, now = seen_from(request["application"], request["caller"]), time.monotonic()
         if theirs["id"] == self._own["id"]:
             return {"status": OWN_ADDRESS}
+        if theirs.get(ONLY_CHECKS) and not self._own.get(ONLY_CHECKS):
+            return reply_to_check(self._own, theirs)
         is_open = not self._over.is_set() and now > self._invited_at + EXPIRY
         if is_open and self._nodes and request["starts"]:
             if text := difference(self._own, theirs):
@@ -293,14 +298,22 @@ def seen_from(application: Json, host: str) -> Json:
 
 
 def difference(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> str:
-    """Name the first fact in which two applications differ; empty if there is none."""
+    """Name the first fact in which two applications differ; empty if there is none.
+
+    A fact that only one has is no difference: it is the version of a package that the other lacks.
+    """
     for name, value in ours["facts"].items():
-        if (other := theirs["facts"].get(name)) != value:
+        if (other := theirs["facts"].get(name, value)) != value:
             return (
                 f"the machines differ in {name}: {theirs['name']} has {other}, and {ours['name']} "
                 f"has {value}. Make it the same on all machines."
             )
     return ""
+
+
+def reply_to_check(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> Json:
+    """Return the answer to a machine that checks this one before it starts its program."""
+    return {"refused": text} if (text := difference(ours, theirs)) else {"checked": ours["name"]}
 
 
 def report_refusal(text: str, reported: set[str]) -> None:

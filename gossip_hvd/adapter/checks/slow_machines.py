@@ -109,6 +109,7 @@ class SlowMachines:
         self._reductions, measured = reductions, self._timer.step()
         (weight.timers.add if self._timer.is_timing else weight.timers.discard)(self._timer)
         if measured:
+            self._session.step_times = measured
             rank = self._session.data_shard[0]
             about = {"rank": rank, "host": socket.gethostname(), "measured": measured}
             self._send(about | {"samples": weight.shares[rank] if weight.shares else None})

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import logging
 import os
+import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -19,6 +20,9 @@ log = logging.getLogger("gossip_hvd")
 ALLOWED = 2
 """Steps before the warning; a script may step once to make its optimizer's state."""
 
+STARTUP = "_gossip_hvd_startup"
+"""The module ``supervisor/startup.py`` in a program under ``run``, which has a hook of its own."""
+
 _hooks: list[Any] = []
 
 
@@ -31,7 +35,8 @@ def watch_for_unattached_steps() -> None:
 
 def stop_watching() -> None:
     """An optimizer has been attached or wrapped."""
-    for hook in _hooks:
+    of_run = getattr(sys.modules.get(STARTUP), "step_hooks", ())
+    for hook in (*_hooks, *of_run):
         hook.remove()
 
 

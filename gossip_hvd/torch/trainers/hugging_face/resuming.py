@@ -139,8 +139,13 @@ def usable_checkpoint(asked: Any, output_dir: str) -> Any:
     return found
 
 
+def complete_checkpoints(folder: Path) -> list[Path]:
+    """Return the checkpoints in an output folder that a trainer has written to their end."""
+    return [one for one in folder.glob("*") if _step_of(one) is not None and _is_complete(one)]
+
+
 def _newest_in(folder: Path, below: int | None) -> str | None:
-    steps = {_step_of(one): one for one in folder.glob("*") if _is_complete(one)}
+    steps = {_step_of(one): one for one in complete_checkpoints(folder)}
     usable = [step for step in steps if step is not None and (below is None or step < below)]
     return f"{steps[max(usable)]}" if usable else None
 

@@ -1,0 +1,252 @@
+"""``run``: trains an unchanged ``Trainer`` or Lightning program on several machines."""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import importlib.metadata
+import os
+import shlex
+import shutil
+import signal
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from gossip_hvd.adapter.options import EngineOptions, choose
+from gossip_hvd.commands.arguments import home_path, whole
+from gossip_hvd.errors import ConfigError, unknown
+from gossip_hvd.failures.output import say
+from gossip_hvd.job.environment import several_ranks, variables
+from gossip_hvd.methods import Sparse
+from gossip_hvd.methods.recipes import RECIPES
+from gossip_hvd.quantities import read_time
+from gossip_hvd.rendezvous.preflight import check_machines
+from gossip_hvd.rendezvous.run_folder import TASK, new_run_folder
+from gossip_hvd.settings import PREFIX, VARIABLES, refuse_unknown, setting
+from gossip_hvd.settings import given as is_set
+from gossip_hvd.supervisor import secret
+from gossip_hvd.supervisor.injection import inject
+from gossip_hvd.supervisor.program import Supervisor
+from gossip_hvd.transport.sockets.channel import Endpoint
+
+NAME = "run"
+HELP = "train an unchanged program on Hugging Face's Trainer or on Lightning on several machines"
+EXAMPLE = "gossip_hvd run --meet a.example:40001 -- trl sft --config sft.yaml"
+
+FLAGS_FOR_VARIABLES = ("meet", "machines", "listen", "announce", "speed")
+
+FLAGS_FOR_OPTIONS = ("recipe", "method", "timing", "wire_dtype", "bits", "compression_ratio")
+
+OF_ATTACH = ("segments", "weight_copies", "find_unused_parameters")
+"""The options that only ``attach`` can check, since it knows the model."""
+
+COMPARED = (
+    "torch",
+    "transformers",
+    "accelerate",
+    "trl",
+    "peft",
+    "datasets",
+    "lightning",
+    "pytorch_lightning",
+    "llamafactory",
+    "axolotl",
+)
+"""Packages that decide what is trained and in which order; compared where machines have them."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the command's arguments."""
+    add = parser.add_argument_group("the machines").add_argument
+    add("--meet", metavar="HOST:PORT", help="the first machine's address, the same on all machines")
+    add("--machines", metavar="N", help="how many machines train together (default 2)")
+    add("--listen", metavar="PORT", help="this machine's own port, if another one is forwarded")
+    add("--announce", metavar="HOST:PORT", help="where the others reach this machine")
+    add("--secret-file", type=home_path, metavar="FILE", help="holds the secret; else it is asked")
+    add(
+        "--ignore-version",
+        action="append",
+        default=[],
+        choices=COMPARED,
+        metavar="PACKAGE",
+        help="start although the machines have different versions of this package",
+    )
+    add = parser.add_argument_group("the training").add_argument
+    add(
+        "--recipe",
+        choices=RECIPES,
+        help="default: sparse, without --method and --wire-dtype",
+    )
+    add("--method", help="in place of a recipe, such as allreduce for exact gradients")
+    add("--timing", help="such as blocking or delayed")
+    add("--wire-dtype", metavar="DTYPE", help="how weights travel, such as int8")
+    add("--bits", type=whole(), help="of a gradient under --recipe accurate")
+    add("--compression-ratio", type=_value, metavar="RATIO", help="of --recipe sparse, or auto")
+    add("--option", action="append", default=[], metavar="NAME=VALUE", help="another of attach")
+    add("--speed", help="this machine's relative speed, such as 1/3; by default it is measured")
+    add(
+        "--data",
+        choices=("auto", "shared", "own"),
+        default="auto",
+        help="whether machines divide one data set or each has its own; by default they compare",
+    )
+    add = parser.add_argument_group("the program").add_argument
+    add("--restart", type=whole(0), default=0, metavar="N", help="start it again if it fails")
+    add("--fresh", action="store_true", help="begin anew, although a training is unfinished")
+    add(
+        "--status-interval",
+        type=_interval,
+        default=60.0,
+        metavar="SECONDS",
+        help="between two lines with the job's speed (default 60); 0 for none",
+    )
+    add("program", nargs=argparse.REMAINDER, help="the command and its arguments, after --")
+
+
+def run(given: argparse.Namespace) -> int:
+    """Check the machines, run the program, and return its exit code."""
+    program, options = _program(given), _options(given)
+    with variables(_variables(given)), _exit_on_signals(), new_run_folder() as folder:
+        _require_valid_variables()
+        found = secret.find_secret(given.secret_file, _command_for_others(given, program))
+        task = {"pid": os.getpid(), "meet": f"{Endpoint(*setting('MEET')[0])}", "program": program}
+        task |= {"options": options, "data": given.data, "fresh": given.fresh}
+        folder.write(TASK, task | {"facts": _facts(given, options)})
+        with variables({f"{PREFIX}SECRET": found.text, f"{PREFIX}RUN_DIR": f"{folder.path}"}):
+            say(f"gossip_hvd: {_checked(found)}\n")
+            environment = {**os.environ, **inject(folder.path)}
+        if found.was_typed:
+            secret.save(found.text)
+        return Supervisor(program, environment, folder, given.restart, given.status_interval).run()
+
+
+def _checked(found: secret.Secret) -> str:
+    """Check the machines; an error also names the options of this command that help."""
+    try:
+        return check_machines()
+    except ConfigError as error:
+        if f"{PREFIX}SECRET" in f"{error}":
+            raise ConfigError(f"{error} This machine's secret is from {found.source}.") from None
+        for name in COMPARED:
+            if f"the version of {name}:" in f"{error}":
+                raise ConfigError(
+                    f"{error} To start anyway, add --ignore-version {name}."
+                ) from None
+        raise
+
+
+def _program(given: argparse.Namespace) -> list[str]:
+    words: list[str] = given.program[1:] if given.program[:1] == ["--"] else given.program
+    if not words:
+        raise ConfigError(f"run: give the command that trains after --, as in `{EXAMPLE}`.")
+    if variable := several_ranks():
+        raise ConfigError(
+            f"run: {variable} says that a launcher has started this command. Start it once on each "
+            "machine, with the launcher after it: gossip_hvd run --meet … -- torchrun …"
+        )
+    if shutil.which(words[0]) is None:
+        hint = "Is its environment active?"
+        if words[0].endswith(".py"):
+            hint = "Put python before it."
+        elif " " in words[0] or "=" in words[0]:
+            hint = "No shell reads it: leave out the quotes, and set variables before gossip_hvd."
+        raise ConfigError(f"run: there is no program {words[0]!r} that can be run. {hint}")
+    return words
+
+
+def _options(given: argparse.Namespace) -> dict[str, Any]:
+    """Return the options of ``attach``, checked as far as that is possible without the model."""
+    options = {name: v for name in FLAGS_FOR_OPTIONS if (v := getattr(given, name)) is not None}
+    for text in given.option:
+        name, equals, value = text.partition("=")
+        if not equals:
+            raise ConfigError(f"run --option {text}: expected NAME=VALUE, such as staleness=1.")
+        options[name.strip().replace("-", "_")] = _value(value)
+    if not (options.keys() & {"recipe", "method", "wire_dtype"} or is_set("METHOD")):
+        options = {"recipe": "sparse"} | options
+    others = {name: v for name, v in options.items() if name not in (*OF_ATTACH, "method")}
+    known = [*FLAGS_FOR_OPTIONS, *OF_ATTACH, *EngineOptions.names(), *Sparse().options()]
+    if options.get("recipe") == "sparse" and (wrong := [n for n in options if n not in known]):
+        raise unknown("option", wrong[0], known)
+    try:
+        choose(options.get("method"), dict(others))
+    except TypeError as error:
+        raise ConfigError(f"run: one of the options {others} has a wrong type: {error}.") from None
+    return options
+
+
+def _variables(given: argparse.Namespace) -> dict[str, str]:
+    """Return the variables that the flags stand for."""
+    flags = {name: v for name in FLAGS_FOR_VARIABLES if (v := getattr(given, name)) is not None}
+    for name, text in flags.items():
+        variable = VARIABLES[name.upper()]
+        try:
+            variable.parse(text.strip())
+        except ValueError as error:
+            cause = f" In {error}" if isinstance(error, ConfigError) else ""
+            raise ConfigError(
+                f"run --{name} {text}: expected {variable.expected}.{cause}"
+            ) from None
+    return {PREFIX + name.upper(): text for name, text in flags.items()}
+
+
+def _require_valid_variables() -> None:
+    refuse_unknown()
+    for name in VARIABLES:
+        setting(name)
+    if not setting("MEET"):
+        raise ConfigError(
+            "run: say where the machines meet, by --meet HOST:PORT. That is the address of one of "
+            "them, with a TCP port that the others can reach."
+        )
+
+
+def _facts(given: argparse.Namespace, options: dict[str, Any]) -> dict[str, str]:
+    """Return what must be equal on all machines; builds such as +cpu and +cu128 may differ."""
+    chosen = ", ".join(f"{name}={value}" for name, value in sorted(options.items()))
+    facts = {"the options of run": chosen or "none", "the option --data": given.data}
+    for name in COMPARED:
+        with suppress(importlib.metadata.PackageNotFoundError):
+            if name not in given.ignore_version:
+                facts[f"the version of {name}"] = importlib.metadata.version(name).split("+")[0]
+    return facts
+
+
+def _command_for_others(given: argparse.Namespace, program: list[str]) -> str:
+    """Return this command without the flags that describe this machine."""
+    words = ["--meet", os.environ[f"{PREFIX}MEET"]]
+    words += ["--machines", f"{setting('MACHINES')}"] * is_set("MACHINES")
+    for name in (*FLAGS_FOR_OPTIONS, "option", "ignore_version", "restart", "data"):
+        value = getattr(given, name)
+        if value and (name, value) != ("data", "auto"):
+            for one in value if isinstance(value, list) else [value]:
+                words += [f"--{name.replace('_', '-')}", f"{one}"]
+    return shlex.join(["gossip_hvd", "run", *words, *["--fresh"] * given.fresh, "--", *program])
+
+
+def _value(text: str) -> object:
+    """Read a number, a truth value or None; anything else stays text."""
+    with suppress(ValueError, SyntaxError):
+        value = ast.literal_eval(text.strip().capitalize())
+        if value is None or isinstance(value, int | float):
+            return value
+    return text.strip()
+
+
+def _interval(text: str) -> float:
+    with suppress(ValueError):
+        if (seconds := read_time(text, "s")) >= 0:
+            return seconds
+    raise argparse.ArgumentTypeError(f"{text!r:.50}: expected seconds, or a time such as 5min.")
+
+
+@contextmanager
+def _exit_on_signals() -> Iterator[None]:
+    """Until the program runs, SIGTERM ends this command in a way that deletes its folder."""
+    before = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)

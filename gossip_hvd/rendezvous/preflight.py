@@ -1,0 +1,113 @@
+"""Checks, before a program starts, that the machines reach each other and have equal versions.
+
+The machines hold a ``Meeting`` at the job's own address, with applications that only ask for this
+check. Then every pair makes one call, and all close their ports for the programs. If the others are
+further already, because their programs wait or train, one answer of theirs ends the check.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from gossip_hvd.errors import ConfigError, PeerLostError
+from gossip_hvd.rendezvous.arrival import call_timeout, has_moved, open_node
+from gossip_hvd.rendezvous.connectivity import GRACE, OPEN_A_PORT
+from gossip_hvd.rendezvous.meeting import APPLY, INTERVAL, ONLY_CHECKS, Json, Meeting, difference
+from gossip_hvd.rendezvous.port import NodeRanks
+from gossip_hvd.settings import PREFIX, setting
+from gossip_hvd.transport.sockets.channel import CallError, Endpoint, call
+from gossip_hvd.transport.sockets.communicator import Network
+
+REACH = "this machine reaches you"
+"""The request by which two machines of the roster try their connection."""
+
+
+def check_machines() -> str:
+    """Wait for the other machines, check them, and return the result as a sentence.
+
+    Raises:
+        ConfigError: if the machines differ in a version, a setting or the secret.
+        NoJobError: if the others do not come in time.
+        PeerLostError: if two machines cannot connect.
+    """
+    alone = Network.alone()
+    server, application = open_node(NodeRanks(alone, alone.COMM_WORLD), [], 0)
+    application[ONLY_CHECKS] = True
+    try:
+        nodes, timeout = setting("MACHINES"), call_timeout()
+        check = _Check(server, application, setting("MEET"), nodes, timeout, has_moved(server))
+        found = check.wait(setting("MEET_TIMEOUT"))
+        if "checked" in found:
+            return f"this machine reaches {found['checked']}, and both have equal versions."
+        check.require_pairs(found["roster"])
+    finally:
+        server.close()
+        alone.close()
+    names = [one["name"] for one in found["roster"]]
+    if len(names) == 1:
+        return f"this machine is the only one, since {PREFIX}MACHINES is 1."
+    return f"{', '.join(names[:-1])} and {names[-1]} reach each other and have equal versions."
+
+
+class _Check(Meeting):
+    """A meeting that also ends at an answer, or a call, of a machine whose program runs."""
+
+    def __init__(self, *arguments: Any) -> None:
+        self._reached: set[int] = set()  # by id
+        super().__init__(*arguments)
+
+    def _hear(self, answer: Mapping[str, Any], dialed: Any) -> str:
+        if "checked" in answer:
+            self._finish({"checked": answer["checked"]})
+        if "roster" in answer:
+            self._reached.add(answer["from"])
+        return super()._hear(answer, dialed)
+
+    def _answer(self, request: Mapping[str, Any]) -> Json:
+        if request["what"] == REACH:
+            self._reached.add(request["id"])
+            return {"id": self._own["id"]}
+        if request["what"] == APPLY and not (theirs := request["application"]).get(ONLY_CHECKS):
+            text = difference(self._own, theirs)
+            self._finish(ConfigError(text) if text else {"checked": theirs["name"]})
+            return {"status": "the machine there is starting its program"}
+        return super()._answer(request)
+
+    def require_pairs(self, roster: Sequence[Json]) -> None:
+        """Wait until this machine has called, or was called by, each of the others.
+
+        Raises:
+            PeerLostError: names one with which neither has happened.
+        """
+        others = {one["id"]: one for one in roster if one["id"] != self._own["id"]}
+        is_first, reasons = bool(self._waiting), dict[int, str]()
+        deadline = time.monotonic() + GRACE + self._timeout
+        for first in others.keys() & self._reached:  # It keeps its port until all have the roster.
+            self._reach(others[first])
+        while (missing := others.keys() - self._reached) and time.monotonic() < deadline:
+            if not is_first:
+                reasons = {key: self._reach(others[key]) for key in missing}
+            time.sleep(INTERVAL / 10 if is_first else INTERVAL)
+        if missing and not is_first:
+            me, (key, *_) = self._own["name"], missing
+            raise PeerLostError(
+                f"{me} and {others[key]['name']} cannot connect. Calls to "
+                f"{Endpoint(*others[key]['places'][0])} have failed ({reasons.get(key)}), and no "
+                f"call has arrived here. One of the two must accept TCP connections from the "
+                f"other. On one of them, {OPEN_A_PORT}; or put both in a VPN."
+            )
+
+    def _reach(self, other: Json) -> str:
+        """Call another machine; returns why that has failed, if it has."""
+        request, server = {"what": REACH, "id": self._own["id"]}, self._server
+        place = Endpoint(*other["places"][0])
+        try:
+            answer, _ = call(place, server.job, request, self._timeout, server.tls)
+        except CallError as error:
+            return f"{error}"
+        if answer.get("id") != other["id"]:
+            return "another machine answers there"
+        self._reached.add(other["id"])
+        return ""

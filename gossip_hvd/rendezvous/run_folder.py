@@ -1,0 +1,125 @@
+"""The private folder through which ``run``, its program, ``status`` and ``stop`` communicate.
+
+They exchange small JSON files on one machine, so none of them needs a port. Only the user can read
+the folder. ``run`` holds a lock on it, by which the others see that it is still running.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import shutil
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from gossip_hvd.settings import setting
+
+NAME_PREFIX = "gossip_hvd-run-"
+
+TASK = "task.json"
+"""Written by ``run``: its ``pid``, the address to ``meet`` at, the ``options`` of ``attach``, the
+``facts`` that machines compare, and whether the program is to start ``fresh``."""
+
+STATUS = "status.json"
+"""Written by the machine's first rank from the moment that it trains; see ``adapter/status.py``."""
+
+STOP = "stop.json"
+"""Exists once a stop has been requested on any machine."""
+
+REFUSED = "refused.json"
+"""Exists if the program cannot train under ``run``, so that a restart would be in vain."""
+
+UNFINISHED = "unfinished.json"
+"""Lists the files that mark the program's output folders as those of an unfinished training."""
+
+
+@dataclass(frozen=True)
+class RunFolder:
+    """The folder of one ``run`` command."""
+
+    path: Path
+
+    def read(self, name: str) -> Any:
+        """Return the value in a file; None if there is none."""
+        return read_json(self.path / name)
+
+    def write(self, name: str, value: object = True) -> None:
+        """Replace a file; readers see either the old or the new value."""
+        write_json(self.path / name, value)
+
+    def remove(self, name: str) -> None:
+        """Delete a file if it exists."""
+        (self.path / name).unlink(missing_ok=True)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the command that has made this folder still runs."""
+        with suppress(FileNotFoundError), _opened(self.path) as descriptor:
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return True
+        return False
+
+
+def current_run() -> RunFolder | None:
+    """Return the folder of the ``run`` that has started this process, if one has."""
+    path = setting("RUN_DIR")
+    return None if path is None else RunFolder(Path(path))
+
+
+@contextmanager
+def new_run_folder() -> Iterator[RunFolder]:
+    """Make and lock a folder, and delete those that killed commands have left."""
+    for old in _own_folders():
+        if old.read(TASK) and not old.is_running:
+            shutil.rmtree(old.path, ignore_errors=True)
+    path = Path(tempfile.mkdtemp(prefix=NAME_PREFIX))
+    try:
+        with _opened(path) as descriptor:
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            yield RunFolder(path)
+    finally:
+        shutil.rmtree(path, ignore_errors=True)
+
+
+def running_here() -> list[RunFolder]:
+    """Return the folders of this user's ``run`` commands on this machine."""
+    return [one for one in _own_folders() if one.read(TASK) and one.is_running]
+
+
+def read_json(path: Path) -> Any:
+    """Return the value in a file; None if it is missing or unreadable."""
+    try:
+        return json.loads(path.read_text(encoding="utf-8"))
+    except (OSError, ValueError):
+        return None
+
+
+def write_json(path: Path, value: object) -> None:
+    """Replace a file atomically."""
+    partial = path.with_name(f".{path.name}.{os.getpid()}.{threading.get_ident()}")
+    partial.write_text(json.dumps(value), encoding="utf-8")
+    partial.replace(path)
+
+
+def _own_folders() -> Iterator[RunFolder]:
+    for path in sorted(Path(tempfile.gettempdir()).glob(f"{NAME_PREFIX}*")):
+        with suppress(OSError):
+            if path.lstat().st_uid == os.geteuid() and path.is_dir():
+                yield RunFolder(path)
+
+
+@contextmanager
+def _opened(folder: Path) -> Iterator[int]:
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,11 @@
+"""How does ``run`` train a program that knows nothing of this library?
+
+- ``secret.py`` finds, makes or asks for the job's secret.
+- ``program.py`` starts the command, passes signals on, and restarts it.
+- ``injection.py`` prepares the environment in which each Python of the command runs ``startup.py``.
+- ``startup.py`` waits for the import of a framework, and then calls ``torch/trainers/automatic/``.
+- ``display.py`` turns the job's status into text.
+
+The check before the program starts is ``rendezvous/preflight.py``, and the files that all these
+processes share are described in ``rendezvous/run_folder.py``.
+"""

@@ -1,0 +1,114 @@
+"""Gives every Hugging Face ``Trainer`` of a program under ``run`` what ``attach`` would give it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sized
+from functools import cache
+from typing import Any
+
+import transformers
+
+from gossip_hvd.failures.output import warn
+from gossip_hvd.job import session
+from gossip_hvd.job.unattached import stop_program
+from gossip_hvd.minimum_versions import release
+from gossip_hvd.torch.trainers.automatic.training import Training, announce, task, tell_samples
+from gossip_hvd.torch.trainers.hugging_face.resuming import complete_checkpoints
+from gossip_hvd.torch.trainers.hugging_face.trainer import Setup, extend
+
+OLDEST, NEWEST = (4, 41), (5, 27)
+"""The releases of transformers that the adapter is tested with."""
+
+NEEDED = (
+    "_inner_training_loop",
+    "_load_from_checkpoint",
+    "_maybe_log_save_evaluate",
+    "get_train_dataloader",
+    "is_world_process_zero",
+)
+"""The methods of ``Trainer`` on which the adapter relies."""
+
+SETTINGS = (
+    "learning_rate",
+    "lr_scheduler_type",
+    "max_steps",
+    "num_train_epochs",
+    "optim",
+    "seed",
+    "weight_decay",
+)
+"""If one of these has changed, the user means another training than the unfinished one."""
+
+
+def adopt(trainer: Any) -> None:
+    """Prepare a trainer that has just been made. It meets the others only if it trains."""
+    if task() and not isinstance(trainer, _UnderRun):
+        require_supported_version()
+        trainer.__class__ = _subclass_of(type(extend(trainer)))
+
+
+@cache
+def require_supported_version() -> None:
+    """Stop the program if the installed transformers lacks what the adapter needs."""
+    version = transformers.__version__
+    tested = f"transformers {'.'.join(map(str, OLDEST))} to {'.'.join(map(str, NEWEST))}"
+    missing = [name for name in NEEDED if not hasattr(transformers.Trainer, name)]
+    if missing or release(version) < OLDEST:
+        why = f"its Trainer has no method {missing[0]}" if missing else "it is too old"
+        stop_program(f"run cannot attach to transformers {version}: {why}. Install {tested}.")
+    if release(version) > NEWEST:
+        warn(f"run is tested with {tested}, and this machine has {version}.")
+
+
+@cache
+def _subclass_of(kind: type) -> type:
+    return type(kind.__name__, (_UnderRun, kind), {"__module__": kind.__module__})
+
+
+_Trainer: Any = object
+"""Stands for the trainer's class with the methods of ``GossipTrainer``."""
+
+
+class _UnderRun(_Trainer):  # type: ignore[misc]
+    """Supplies the options of ``run`` unless the script has its own, and resumes by itself."""
+
+    def _find_setup(self) -> Setup:
+        return super()._find_setup() or _setup_of_run()
+
+    def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """Train, from the last checkpoint if an earlier start was cut short."""
+        training = Training(self.args.output_dir, dict(_settings_of(self)))
+        asked = training.checkpoint_to_resume(complete_checkpoints, resume_from_checkpoint)
+        training.mark_unfinished([self.args.output_dir])
+        name = f"{type(self).__name__} on transformers {transformers.__version__}"
+        announce(name, self._find_setup().options, self.model.parameters())
+        self.callback_handler.callbacks.insert(0, status := _StatusLogger())
+        try:
+            return super().train(asked, *args, **kwargs)
+        finally:
+            self.remove_callback(status)
+
+
+class _StatusLogger(transformers.TrainerCallback):  # type: ignore[misc]
+    """Adds the job's status to the logs, before the callbacks that record them."""
+
+    def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
+        tell_samples(args.train_batch_size * args.gradient_accumulation_steps)
+
+    def on_log(self, args: Any, state: Any, control: Any, logs: dict[str, Any], **_: Any) -> None:
+        if "loss" in logs and (status := session.current().status) is not None:
+            logs |= (values := status.news())
+            for entry in state.log_history[-1:]:
+                entry |= values
+
+
+@cache
+def _setup_of_run() -> Setup:
+    return Setup(task()["options"], task()["data"])
+
+
+def _settings_of(trainer: Any) -> Iterator[tuple[str, object]]:
+    yield from ((name, getattr(trainer.args, name, None)) for name in SETTINGS)
+    yield "the model", getattr(getattr(trainer.model, "config", None), "name_or_path", None)
+    data = trainer.train_dataset
+    yield "the number of samples", len(data) if isinstance(data, Sized) else None

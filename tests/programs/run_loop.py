@@ -1,0 +1,26 @@
+"""A plain training loop for ``gossip_hvd run``; with the argument ``attaches`` it has our lines."""
+
+import os
+import sys
+import time
+
+import torch
+
+model = torch.nn.Linear(256, 64)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+steps = range(3 if "briefly" in sys.argv else 100_000)
+if "attaches" in sys.argv:
+    from gossip_hvd.adapter.checks import slow_machines
+    from gossip_hvd.torch import ddp
+
+    slow_machines.FIRST_WINDOWS = (0.5,)
+    steps = ddp.attach(model, optimizer, recipe="sparse").steps(len(steps))
+    ddp.on_terminate(lambda: print("saves", flush=True))
+    print("pid", os.getpid(), flush=True)
+for step in steps:
+    optimizer.zero_grad()
+    model(torch.randn(4, 256)).square().mean().backward()
+    optimizer.step()
+    if step == 0:
+        print("has stepped", flush=True)
+    time.sleep(0.1)

@@ -1,0 +1,74 @@
+"""Under ``run`` a loop that attaches has a status and can be stopped; any other is stopped."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from importlib.util import find_spec
+
+import pytest
+from launch import HELPERS, LEAN, PROGRAMS, ROOT
+from machines import torchrun
+from run_commands import RunMachines
+
+pytestmark = pytest.mark.slow
+
+LOOP = PROGRAMS / "run_loop.py"
+
+needs_torch = pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
+
+
+@needs_torch
+def test_a_loop_that_does_not_attach_is_stopped_at_its_first_step_and_not_restarted(tmp_path):
+    with RunMachines(tmp_path, MACHINES="1") as machines:
+        a = machines.run("a", "--restart", "1", "--", *torchrun(1), LOOP).ends(well=False)
+    assert a.process.returncode == 2
+    assert a.text.count("stopped before the first step of SGD") == 1
+    assert 'gossip = ddp.attach(model, optimizer, recipe="sparse")' in a.text
+    assert "has stepped" not in a.text
+
+
+@pytest.mark.skipif(not find_spec("tensorflow"), reason="needs TensorFlow")
+def test_so_is_a_keras_program(tmp_path):
+    program = (
+        "import tensorflow as tf, keras; weight = tf.Variable(1.0); "
+        "keras.optimizers.SGD().apply_gradients([(tf.constant(1.0), weight)]); print('stepped')"
+    )
+    lean = LEAN | {"PYTHONPATH": f"{ROOT}{os.pathsep}{HELPERS / 'lean'}"}
+    with RunMachines(tmp_path, MACHINES="1") as machines:
+        a = machines.run("a", "--", sys.executable, "-c", program, environ=lean).ends(well=False)
+    assert "hvd.DistributedOptimizer(optimizer" in a.text
+    assert not a.lines("stepped")
+
+
+@needs_torch
+def test_status_a_rerun_of_the_first_machine_and_stop(tmp_path):
+    words = "--status-interval", "1", "--", sys.executable, LOOP, "attaches"
+    with RunMachines(tmp_path, EMULATE_LINK="100mbit,30ms") as machines:
+        a = machines.run("a", *words, LISTEN=machines.settings["MEET"])
+        a.wait_for("waiting for 1 more")
+        b = machines.run("b", "--restart", "1", *words)
+        status = machines.status("b", lambda one: len(one["machines"]) == 2 and one["speedup"])
+        assert status["state"] == "training"
+        for one in status["machines"]:
+            assert one["step"] > 0
+            assert 0 <= one["waiting"] <= 1
+            assert one["round_trip_ms"] >= 30
+        machines.status("a", lambda status: all(m["mbit_per_second"] for m in status["machines"]))
+        assert "round trip" in machines.type("a", "status")[1]
+        a.wait_for("times the speed of its fastest machine alone")
+
+        os.kill(int(a.lines("pid")[0].split()[1]), signal.SIGKILL)
+        assert a.ends(well=False).process.returncode == 137
+        machines.status("b", lambda status: len(status["machines"]) == 1)
+        a = machines.run("a", *words, LISTEN=machines.settings["MEET"])
+        a.wait_for("has joined the running job")
+        assert "this machine reaches" in a.text
+
+        code, text = machines.type("a", "stop", "--no-wait")
+        assert (code, "All machines" in text) == (0, True)
+        for one in (a, b):
+            assert one.ends(well=False).process.returncode == 143
+            assert one.lines("saves") == ["saves"]
+        assert "started again" not in b.text
