@@ -227,8 +227,9 @@ class Joining(Commits):
     def _identity(self) -> dict[str, str]:
         """What must be equal on all nodes, by name."""
         found = {**self._lasting.facts, "calls of state.sync()": str(self._lasting.sync_calls)}
-        for model in self._state.models():
-            engine = model.engine
-            found["method"], found["options"] = str(model.method), str(model.options)
-            found["a model of"] = fingerprint(engine.layout)
+        found["the number of optimizers"] = str(len(models := self._state.models()))
+        for i, model in enumerate(models):
+            of = f" (optimizer {i + 1})" if i else ""
+            found[f"method{of}"], found[f"options{of}"] = str(model.method), str(model.options)
+            found[f"a model of{of}"] = fingerprint(model.engine.layout)
         return found

@@ -72,8 +72,8 @@ class LastingJob:
         post: sends the messages of ``operations``.
         states: sends the program's state to nodes that join.
         operations: the world-wide operations.
-        common_view: one that all ranks have seen at the same point of the program, after which no
-            node has joined; valid once the membership is closed.
+        common_view: one that all ranks have seen at the same point of the program: that in which
+            the latest model has begun, or the nodes were fixed.
         facts: versions and settings by name; those of a node that joins must be equal.
         sync_calls: how often the program has called ``state.sync()``.
         shuffles: how many wires for sample shuffles there were; a new node takes over the number.

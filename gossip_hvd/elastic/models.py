@@ -11,6 +11,7 @@ from typing import Any
 
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.elastic.engine import ElasticNodes
+from gossip_hvd.elastic.followers import FollowingKeepingNodes, FollowingNodes
 from gossip_hvd.elastic.job import ROUNDS, LastingJob
 from gossip_hvd.elastic.kept_state import KeepingNodes
 from gossip_hvd.elastic.view import View
@@ -67,23 +68,23 @@ class ModelEngines:
         return self._engine
 
     def _new_nodes(self, sharded: bool) -> ElasticNodes:
-        job = self._job
-        self._membership, self._first_view = job.membership, job.common_view
-        if sharded or self._number:
-            cluster = job.cluster(self._first_view)
-            nodes = cluster.counterparts(job.links.rank).nodes if sharded else cluster.nodes
-            self._membership = job.follow(self._channel(VOTES), nodes)
-        kind = KeepingNodes if self._method.surviving else ElasticNodes
+        job, keeps = self._job, bool(self._method.surviving)
+        self._membership, self._whole_view = job.membership, job.common_view if sharded else None
+        kind: type[ElasticNodes] = KeepingNodes if keeps else ElasticNodes
+        if sharded:  # No node joins such a job.
+            shard = job.cluster(job.common_view).counterparts(job.links.rank)
+            self._membership = job.follow(self._channel(VOTES), shard.nodes)
+        elif self._number:
+            self._membership = job.follow(self._channel(VOTES), job.common_view.nodes)
+            kind = FollowingKeepingNodes if keeps else FollowingNodes
         return kind(self._membership, self._context_in, job.links.wire(self._channel(ALL_VIEWS)))
 
     def _context_in(self, view: View, memory: Memory) -> RankContext:
         """This rank's context in a view; the wire of an earlier view is closed."""
         job, channel = self._job, self._channel(ROUNDS + view.number)
-        if self._membership is job.membership:
-            job.operations.show(view)
-        else:  # The context needs all ranks of these nodes, whichever shards they hold.
-            job.operations.show(job.membership.view)
-            nodes = (node for node in self._first_view.nodes if view.ranks.intersection(node))
+        job.operations.show(view if self._membership is job.membership else job.membership.view)
+        if self._whole_view:  # The context needs all ranks of these nodes, with all shards.
+            nodes = (node for node in self._whole_view.nodes if view.ranks.intersection(node))
             view = View(view.number, tuple(nodes))
         if self._wire is None or self._wire[0] != channel:
             if self._wire is not None:

@@ -163,8 +163,9 @@ class LastingSession(Session):
             self.keep_nodes("nan_policy='skip'")
         elif why_no_node_loss(method, len(job.membership.others.nodes)):
             self.keep_nodes(f"method {method.name!r}, which needs this number of nodes")
-        elif number:
-            self.refuse_new_nodes("several optimizers")
+        elif number and not job.membership.fixed:
+            self.world.barrier("a further optimizer")  # Its membership begins with these nodes.
+            job.common_view = job.operations.program_view
         if self.reports is None:
             post = SocketPost(job.links, REPORTS)
             self.reports = Reports(post, post.rank, lambda: job.operations.program_view.order)

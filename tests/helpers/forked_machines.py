@@ -79,9 +79,12 @@ def die_inside(operation, prepare, seed, is_victim):
     return before, result
 
 
-def run_job(function, machines=2, ranks=1, limit=30, **settings):
-    """Call ``function(machine)`` on every rank; returns the ``Ended`` of each, by machine."""
-    ports = _free_ports(machines + 1)
+def run_job(function, machines=2, ranks=1, limit=30, returning=0, **settings):
+    """Call ``function(machine)`` on every rank; returns the ``Ended`` of each, by machine.
+
+    So many ``returning`` machines have the next numbers, and start when one has ended.
+    """
+    ports = _free_ports(machines + returning + 1)
     settings = {
         "MEET": f"127.0.0.1:{ports[-1]}",
         "SECRET": new_secret(),
@@ -91,8 +94,14 @@ def run_job(function, machines=2, ranks=1, limit=30, **settings):
     }
     with tempfile.TemporaryDirectory() as folder:
         started = {}
-        for machine in range(machines):
-            own = {"NODE": machine, "LISTEN": f"127.0.0.1:{ports[machine - 1]}", **settings}
+        for machine in range(machines + returning):
+            if machine >= machines:  # It leaves the process for ``_wait``.
+                os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT)
+            own = {
+                "NODE": machine % machines,
+                "LISTEN": f"127.0.0.1:{ports[machine - 1]}",
+                **settings,
+            }
             (home := Path(folder, f"{machine}")).mkdir()
             for rank in range(ranks):
                 sys.stdout.flush()

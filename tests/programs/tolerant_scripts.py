@@ -167,6 +167,35 @@ def case_two_optimizers_survive_a_loss():
         require_one_model(ends[1:])
 
 
+def case_a_machine_returns_to_two_optimizers_and_stops_with_the_others():
+    for options in (SPARSE, *soak_only({"recipe": "accurate"}, {})):
+
+        def machine(number, options=options):
+            model = network()
+            first = torch.optim.SGD(model[0].parameters(), lr=0.1, momentum=0.5)
+            second = torch.optim.AdamW(model[2].parameters(), lr=0.02)
+            gossips = [ddp.attach(model, one, **options) for one in (first, second)]
+            torch.manual_seed(number)
+            for i in (steps := gossips[0].steps(10**6)):
+                if (number, i) == (1, 5):
+                    die()
+                if number == 3 and i == steps.start + 10:
+                    stopping.request_stop()
+                step(model, first, second)
+                if stopping.after_step():
+                    break
+                time.sleep(0.02)
+            say("steps", [i, *(gossip.round for gossip in gossips)])
+            for gossip in gossips:
+                gossip.average_parameters()
+            say_weights(model)
+
+        ends = run_job(machine, 3, returning=1)
+        require(ends, [0, KILLED, 0, 0])
+        require_one_model([ends[0], *ends[2:]])
+        assert ends[0].said("steps") == ends[2].said("steps") == ends[3].said("steps")
+
+
 def case_unfreezing_survives_losses_before_and_after():
     for options in (SPARSE, *soak_only({})):
 
