@@ -15,6 +15,7 @@ ATTACH_NAMES = {
     "hvd.is_main_process": "ddp.is_main_process",
     "hvd.node_mesh": "ddp.node_mesh",
     "hvd.observe": "ddp.observe",
+    "hvd.on_terminate": "ddp.on_terminate",
     "hvd.rank": "ddp.rank",
     "hvd.restore": "gossip.restore",
     "hvd.save_checkpoint": "gossip.save_checkpoint",

@@ -169,8 +169,14 @@ class Joining(Commits):
 
     # Ranks of a new node ---------------------------------------------------------------------
 
+    @property
+    def _is_sharded(self) -> bool:
+        return any(model.sharded for model in self._state.models())
+
     def _inventory_of_node(self) -> bytes:
         """Return the hashes of the tensors that all ranks of this node have."""
+        if self._is_sharded:
+            return self._serializer.inventory()
         mine = np.frombuffer(self._serializer.inventory() + b"\n", np.uint8)
         (every,), _ = self._lasting.operations.compute("allgather", "inventory", [mine])
         return in_common(every.tobytes().splitlines())
@@ -179,14 +185,16 @@ class Joining(Commits):
         lasting, membership = self._lasting, self._lasting.membership
         own = sorted(membership.view.ranks)
         # The first rank of this node receives the state, and sends it to the others.
-        first, siblings = self._me == own[0], own[1:]
+        first, siblings, index = self._me == own[0], own[1:], 0
+        if self._is_sharded:  # Each rank receives its own shards, from the rank that has the same.
+            first, siblings, index = True, [], own.index(self._me)
         asked, has_state, commit = -1, at_once, 0
         while membership.joining:
             if membership.failure:
                 raise NoJobError(membership.failure)
             others = membership.others
             connected = lasting.connector.connect()
-            oldest = min(others.ranks, default=-1)
+            oldest = min(others.nodes, default=(-1,))[: index + 1][-1]
             # Ask the oldest rank for the state; again, if it is lost.
             if first and oldest != asked and oldest in lasting.links.peers:
                 lasting.states.send(oldest, held)
@@ -228,6 +236,9 @@ class Joining(Commits):
         """What must be equal on all nodes, by name."""
         found = {**self._lasting.facts, "calls of state.sync()": str(self._lasting.sync_calls)}
         found["the number of optimizers"] = str(len(models := self._state.models()))
+        if self._is_sharded:
+            node = next(node for node in self._lasting.membership.view.nodes if self._me in node)
+            found["the number of shards"] = str(len(node))
         for i, model in enumerate(models):
             of = f" (optimizer {i + 1})" if i else ""
             found[f"method{of}"], found[f"options{of}"] = str(model.method), str(model.options)

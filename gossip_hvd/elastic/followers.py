@@ -84,18 +84,25 @@ class FollowingMembership(Membership):
         links: of this rank.
         channel: for its votes; nothing else uses it.
         leader: the job's membership.
-        nodes: with which it begins; equal on all their ranks. On a node that joins, only this one.
+        first: the job's view in which it begins; equal on all ranks, except on a node that joins.
+        index: for a shard, the position in each node of the rank that holds it; otherwise None.
 
     Attributes:
         wire: carries its votes.
     """
 
-    def __init__(self, links: Links, channel: int, leader: Membership, nodes: Nodes) -> None:
-        self.wire, self._leader = FollowingWire(links, channel, leader), leader
+    def __init__(
+        self, links: Links, channel: int, leader: Membership, first: View, index: int | None
+    ) -> None:
+        self.wire, self._leader, self._index = FollowingWire(links, channel, leader), leader, index
+        nodes = self._nodes_of(first)
         # A new node learns the present view from the answers to its first heartbeats.
-        first, own = (View(-1, ()), nodes[0]) if leader.joining else (View(0, nodes), ())
-        super().__init__(self.wire, first, leader.clock, PACE, leader.room, own)
+        view, own = (View(-1, ()), nodes[0]) if leader.joining else (View(0, nodes), ())
+        super().__init__(self.wire, view, leader.clock, PACE, leader.room, own)
         self.halt = FollowingHalt(leader.halt)
+
+    def _nodes_of(self, job: View) -> Nodes:
+        return job.nodes if self._index is None else tuple((n[self._index],) for n in job.nodes)
 
     def waited(self, since: float) -> None:
         """The job's membership decides about ranks whose programs have ended."""
@@ -117,20 +124,20 @@ class FollowingMembership(Membership):
         """At a commit: wait until this membership has all nodes of the job's."""
         while True:
             with self.lock:
-                job = self._leader.view
+                nodes = self._nodes_of(self._leader.view)
                 if self.joining:
-                    self._ask_to_join(job)
+                    self._ask_to_join(nodes)
                 else:
-                    for node in (node for node in job.nodes if node not in self.view.nodes):
+                    for node in (node for node in nodes if node not in self.view.nodes):
                         for rank in node:
                             self.add_rank(rank, node)
                     if not self.must_wait():
                         return
             yield Facts(f"rank {self.wire.rank} waits until a new node has joined with all models")
 
-    def _ask_to_join(self, job: View) -> None:
+    def _ask_to_join(self, nodes: Nodes) -> None:
         if self.others.number < 0:  # Its heartbeats go to the ranks of this view.
-            older = tuple(node for node in job.nodes if self.wire.rank > max(node))
+            older = tuple(node for node in nodes if self.wire.rank > max(node))
             self._voter = Voter(self.wire.rank, View(-1, older))
         self.prepare(self.others.number, self._leader.halt.commits)
 

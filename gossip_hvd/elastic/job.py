@@ -25,7 +25,7 @@ from gossip_hvd.elastic.followers import FollowingMembership
 from gossip_hvd.elastic.new_nodes import Connector
 from gossip_hvd.elastic.operations import LastingOperations, counterparts_at
 from gossip_hvd.elastic.service import Membership
-from gossip_hvd.elastic.view import Nodes, View
+from gossip_hvd.elastic.view import View
 from gossip_hvd.errors import ConfigError, NodeLostError, OperationError
 from gossip_hvd.failures.memberships import Change, write_change
 from gossip_hvd.failures.output import say
@@ -110,9 +110,10 @@ class LastingJob:
         self.shuffles += 1
         return self.links.wire(SHUFFLES + self.shuffles)
 
-    def follow(self, channel: int, nodes: Nodes) -> Membership:
+    def follow(self, channel: int, index: int | None) -> Membership:
         """Make a membership that follows the job's; it is polled for as long as it exists."""
-        follower = FollowingMembership(self.links, channel, self.membership, nodes)
+        first = self.common_view
+        follower = FollowingMembership(self.links, channel, self.membership, first, index)
         self._followers.append((weakref.ref(follower), follower.wire))
         return follower
 

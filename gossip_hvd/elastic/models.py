@@ -14,7 +14,7 @@ from gossip_hvd.elastic.engine import ElasticNodes
 from gossip_hvd.elastic.followers import FollowingKeepingNodes, FollowingNodes
 from gossip_hvd.elastic.job import ROUNDS, LastingJob
 from gossip_hvd.elastic.kept_state import KeepingNodes
-from gossip_hvd.elastic.view import View
+from gossip_hvd.elastic.view import Position, View
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.job.context import MakeContext
@@ -42,6 +42,7 @@ class ModelEngines:
         self._nodes: ElasticNodes | None = None
         self._wire: tuple[int, SocketWire] | None = None
         self._engine: Engine | None = None
+        self._offsets: list[int] = []  # of a sharded model: from this rank to each of its node
 
     @property
     def reductions(self) -> int:
@@ -69,22 +70,25 @@ class ModelEngines:
 
     def _new_nodes(self, sharded: bool) -> ElasticNodes:
         job, keeps = self._job, bool(self._method.surviving)
-        self._membership, self._whole_view = job.membership, job.common_view if sharded else None
+        self._membership, me = job.membership, job.links.rank
         kind: type[ElasticNodes] = KeepingNodes if keeps else ElasticNodes
-        if sharded:  # No node joins such a job.
-            shard = job.cluster(job.common_view).counterparts(job.links.rank)
-            self._membership = job.follow(self._channel(VOTES), shard.nodes)
-        elif self._number:
-            self._membership = job.follow(self._channel(VOTES), job.common_view.nodes)
+        if sharded:
+            node = next(node for node in job.common_view.nodes if me in node)
+            self._offsets = [rank - me for rank in node]
+        if sharded or self._number:
+            index = self._offsets.index(0) if sharded else None
+            self._membership = job.follow(self._channel(VOTES), index)
             kind = FollowingKeepingNodes if keeps else FollowingNodes
+            if not self._number:  # The job's views then name a round only for messages.
+                job.membership.position = lambda: Position(self.reductions)
         return kind(self._membership, self._context_in, job.links.wire(self._channel(ALL_VIEWS)))
 
     def _context_in(self, view: View, memory: Memory) -> RankContext:
         """This rank's context in a view; the wire of an earlier view is closed."""
         job, channel = self._job, self._channel(ROUNDS + view.number)
         job.operations.show(view if self._membership is job.membership else job.membership.view)
-        if self._whole_view:  # The context needs all ranks of these nodes, with all shards.
-            nodes = (node for node in self._whole_view.nodes if view.ranks.intersection(node))
+        if self._offsets:  # The context needs all ranks of these nodes, with all shards.
+            nodes = (tuple(rank + offset for offset in self._offsets) for rank in view.order)
             view = View(view.number, tuple(nodes))
         if self._wire is None or self._wire[0] != channel:
             if self._wire is not None:

@@ -163,8 +163,8 @@ class LastingSession(Session):
             self.keep_nodes("nan_policy='skip'")
         elif why_no_node_loss(method, len(job.membership.others.nodes)):
             self.keep_nodes(f"method {method.name!r}, which needs this number of nodes")
-        elif number and not job.membership.fixed:
-            self.world.barrier("a further optimizer")  # Its membership begins with these nodes.
+        elif not job.membership.fixed:
+            self.world.barrier("a new optimizer")  # A membership of its own begins in this view.
             job.common_view = job.operations.program_view
         if self.reports is None:
             post = SocketPost(job.links, REPORTS)
@@ -247,7 +247,6 @@ class LastingSession(Session):
         if membership.fixed:
             return
         self._agree_on_view(what)
-        self.job.common_view = self.job.operations.program_view
         if not membership.closed_by:
             membership.close(what)
             self._warn_on_each_machine(

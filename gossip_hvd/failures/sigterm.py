@@ -175,8 +175,8 @@ class Terminator:
 
     def iteration_ended(self) -> None:
         """As ``after_step``, for a program that cannot be told to end its loop: it exits."""
-        if (decision := self.after_step()) and (decision.stop or decision.leave):
-            self.exit()
+        if decision := self.after_step():
+            self._exit_if_told(decision)
 
     def leave(self, doubt: str = "") -> None:
         """Run the callbacks, and exit unless only other nodes leave.
@@ -189,7 +189,16 @@ class Terminator:
                 f"SIGTERM: the job stops {doubt}. A resumed job may repeat or miss a part of an "
                 f"iteration: call {name_of('hvd.end_of_iteration')}() where the job may stop."
             )
-        decision = self._conclude()
+        self._exit_if_told(self._conclude())
+
+    def _exit_if_told(self, decision: Decision) -> None:
+        if decision.stop and self._is_lowest and decision.save and not self.callbacks:
+            output.warn(
+                f"{decision.reason}. The job stops without a checkpoint, since the script has not "
+                f"given a function that saves one to {name_of('hvd.on_terminate')}."
+            )
+        elif decision.stop and self._is_lowest and not decision.leave:
+            output.say(f"gossip_hvd: {decision.reason}. All ranks stop after the same step.\n")
         if decision.stop or decision.leave:
             self.exit()
 

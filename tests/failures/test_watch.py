@@ -21,7 +21,7 @@ from launch import launch
 import gossip_hvd
 from gossip_hvd.errors import StallError
 from gossip_hvd.failures import watch as watch_module
-from gossip_hvd.failures.activity import user_line
+from gossip_hvd.failures.activity import Activity, user_line
 from gossip_hvd.failures.exits import STALLED
 from gossip_hvd.failures.inquiry import FEW, Inquiry
 from gossip_hvd.failures.messages import Mailbox
@@ -448,3 +448,42 @@ def test_sigterm_while_the_record_is_written_waits_for_it_and_ends_the_process(
     assert outcome.code in (143, -15), outcome
     assert read_record(path_of(tmp_path, 0)).why == "the first reason"
     assert [p.name for p in tmp_path.iterdir()] == ["record00000.jsonl"]
+
+
+# Busy ranks --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("seconds", "excused", "busy_for", "ends"),
+    [
+        (400, 399, 3600, False),  # Another rank is still busy.
+        (699, 400, 3600, False),
+        (701, 400, 3600, True),  # Since then all ranks have waited: a deadlock.
+        (301, 0, 3600, True),
+        (3601, 3600, 3600, True),
+        (301, 300, 0, True),  # Under a single launcher.
+    ],
+)
+def test_the_stall_timeout_counts_from_when_no_rank_is_busy(
+    seconds: float, excused: float, busy_for: float, ends: bool
+) -> None:
+    wait = watch_module.LongWait(seconds, warned=True, excused=excused)
+    decision = watch_module.decide(wait, Patience(60, 300, busy_for))
+    assert (decision == watch_module.Decision.FAIL_TOO_LONG) == ends
+
+
+@pytest.mark.parametrize(("module", "busy"), [("train", True), ("torch.distributed.c10d", False)])
+def test_a_rank_in_a_collective_of_another_library_is_not_busy(module: str, busy: bool) -> None:
+    found, gate = [], threading.Lock()
+
+    def ask() -> None:
+        wait_for(lambda: user_line().startswith("train.py"))
+        found.append(Activity(0, 2, "here").answer(-1)["busy"])
+        gate.release()
+
+    gate.acquire()
+    threading.Thread(target=ask, daemon=True).start()
+    exec(
+        compile("gate.acquire(timeout=60)", "train.py", "exec"), {"__name__": module, "gate": gate}
+    )
+    assert found == [busy]

@@ -79,14 +79,14 @@ def die_inside(operation, prepare, seed, is_victim):
     return before, result
 
 
-def run_job(function, machines=2, ranks=1, limit=30, returning=0, **settings):
+def run_job(function, machines=2, ranks=1, limit=30, returning=(), **settings):
     """Call ``function(machine)`` on every rank; returns the ``Ended`` of each, by machine.
 
-    So many ``returning`` machines have the next numbers, and start when one has ended.
+    The ``returning`` machines are started again, with the next numbers, when a rank has ended.
     """
-    ports = _free_ports(machines + returning + 1)
+    ports = _free_ports(machines)
     settings = {
-        "MEET": f"127.0.0.1:{ports[-1]}",
+        "MEET": f"127.0.0.1:{ports[0]}",
         "SECRET": new_secret(),
         "MACHINES": machines,
         "LOSS_PATIENCE": 5 * SLOWER,
@@ -94,14 +94,10 @@ def run_job(function, machines=2, ranks=1, limit=30, returning=0, **settings):
     }
     with tempfile.TemporaryDirectory() as folder:
         started = {}
-        for machine in range(machines + returning):
-            if machine >= machines:  # It leaves the process for ``_wait``.
+        for machine, place in enumerate((*range(machines), *returning)):
+            if machine >= machines:  # This leaves the ended process for ``_wait``.
                 os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT)
-            own = {
-                "NODE": machine % machines,
-                "LISTEN": f"127.0.0.1:{ports[machine - 1]}",
-                **settings,
-            }
+            own = {"NODE": place, "LISTEN": f"127.0.0.1:{ports[place]}", **settings}
             (home := Path(folder, f"{machine}")).mkdir()
             for rank in range(ranks):
                 sys.stdout.flush()

@@ -15,6 +15,7 @@ from forked_machines import die, die_inside, main, require, run_job, say
 from launch import SLOWER
 from repeats import SOAK, soak_only
 
+from gossip_hvd.failures.exits import STALLED
 from gossip_hvd.job import session, stopping
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.torch import ddp
@@ -190,7 +191,7 @@ def case_a_machine_returns_to_two_optimizers_and_stops_with_the_others():
                 gossip.average_parameters()
             say_weights(model)
 
-        ends = run_job(machine, 3, returning=1)
+        ends = run_job(machine, 3, limit=60, returning=[1])
         require(ends, [0, KILLED, 0, 0])
         require_one_model([ends[0], *ends[2:]])
         assert ends[0].said("steps") == ends[2].said("steps") == ends[3].said("steps")
@@ -252,8 +253,10 @@ def case_what_needs_all_nodes_trains_and_says_so_once():
         assert "with nan_policy='skip' the job cannot continue without them" in end.text
 
 
-def case_a_sharded_model_resumes_and_survives_a_loss():
+def case_a_sharded_model_resumes_survives_a_loss_and_takes_the_machine_back():
     from torch.distributed.fsdp import fully_shard
+
+    machines = 3 if SOAK else 2
 
     def machine(number):
         model = network()
@@ -264,20 +267,27 @@ def case_a_sharded_model_resumes_and_survives_a_loss():
         optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
         gossip = ddp.attach(model, optimizer, **SPARSE)
         torch.manual_seed(ddp.rank())
-        gossip.save_checkpoint("saved")
-        assert gossip.restore("saved")
-        losses = []
-        for i in range(30):
+        if number < machines:
+            gossip.save_checkpoint("saved")
+            assert gossip.restore("saved")
+        for i in (steps := gossip.steps(10**6)):
             if (number, i) == (0, 9):
                 die()
-            losses.append(step(model, optimizer))
-        assert losses[-1] < losses[0] / 5
+            if number == machines and i == steps.start + 10:
+                stopping.request_stop()
+            say("loss", step(model, optimizer))
+            if stopping.after_step():
+                break
+            time.sleep(0.05)
         gossip.average_parameters()
         say_weights(model)
 
-    ends = run_job(machine, 3, ranks=2)
-    assert ENDS_THE_JOB not in require(ends, [KILLED] * 2 + [0] * 4)
+    ends = run_job(machine, machines, ranks=2, limit=90, returning=[0])
+    assert ENDS_THE_JOB not in require(ends, [KILLED] * 2 + [0] * 2 * machines)
     require_one_model(ends[2:])
+    untrained = ends[2].said("loss")[0]
+    assert all(end.said("loss")[-1] < untrained / 5 for end in ends[2:])
+    assert all(end.said("loss")[0] < untrained / 2 for end in ends[-2:])
 
 
 # Leaving and stopping -----------------------------------------------------------------------------
@@ -365,6 +375,19 @@ def case_a_busy_machine_is_waited_for_and_named():
         require_one_model(ends)
         assert "in upload" in ends[1].text
         assert "Rank 0 is alive and busy" in ends[1].text
+
+
+def case_machines_that_wait_for_each_other_are_not_busy():
+    def machine(number):
+        ddp.init()
+        current = session.current()
+        current.watch.patience = type(current.watch.patience)(1.0, 1.0, 3600.0)
+        current.world.barrier(f"a call of machine {number}")
+
+    ends = run_job(machine)
+    # If one is slower, it sees the other end first, and is alone in its call.
+    assert STALLED in [end.code for end in ends], require(ends, [STALLED] * 2)
+    assert any("waits too" in end.text and "a call of machine 0" in end.text for end in ends)
 
 
 def case_a_machine_with_fewer_steps_leaves_and_says_so():

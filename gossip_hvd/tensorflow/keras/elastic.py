@@ -20,6 +20,7 @@ from gossip_hvd.adapter.variables import trainings
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.checkpoint.serializer import StateSerializer
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.job import session
 from gossip_hvd.job.ranks import collective_rank
 from gossip_hvd.tensorflow.functions import broadcast_object
 from gossip_hvd.tensorflow.keras.callbacks.base import Callback, build_for, use_loaded_statistics
@@ -417,10 +418,9 @@ def require_whole(variables: Sequence[Any]) -> None:
     """
     trained = trainings(running())
     if not trained:
-        raise ConfigError(
-            "nothing is trained yet, so no node could join this job later: give the state a "
-            "compiled model with a DistributedOptimizer, or KerasState(model, optimizer). With "
-            "DistributedGradientTape nodes cannot join; without a state the others train on."
+        session.current().refuse_new_nodes(
+            "an elastic state that has no DistributedOptimizer (a DistributedGradientTape learns "
+            "its variables only in the first step)"
         )
     for training in trained:
         missing = [] if training.trains_only(variables) else ["the model's variables"]

@@ -14,7 +14,13 @@ from gossip_hvd.adapter.elastic import JoiningState
 from gossip_hvd.checkpoint.serializer import StateSerializer
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.torch.core.model.resuming import has_state, missing_from, steps_of
+from gossip_hvd.torch.core.model.resuming import (
+    TorchLoopState,
+    has_state,
+    load_part,
+    missing_from,
+    steps_of,
+)
 from gossip_hvd.torch.core.model.saved import FORMAT
 from gossip_hvd.torch.horovod_api.functions import (
     broadcast_object,
@@ -159,12 +165,14 @@ class TorchState(JoiningState, horovods.TorchState):  # type: ignore[misc]
     def _collect(self) -> dict[str, Any]:
         """All values, as a new node needs them."""
         names = {**self._handlers, **self._saved_state}
-        return {n: v.state_dict() if has_state(v := getattr(self, n)) else v for n in names}
+        values = {name: getattr(self, name) for name in names}
+        stateful = TorchLoopState({n: v for n, v in values.items() if has_state(v)})
+        return values | dict(stateful.collect())
 
     def _load(self, values: dict[str, Any]) -> None:
         for name, value in values.items():
             mine = getattr(self, name)
             if has_state(mine):
-                mine.load_state_dict(value)
+                load_part(mine, value)
             else:
                 setattr(self, name, value)

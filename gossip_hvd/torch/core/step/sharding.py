@@ -83,8 +83,6 @@ class Sharding:
             self._session.keep_nodes("a sharded model of which some parameters are not sharded")
         elif len(cluster.flat.nodes) > len(cluster.nodes):
             self._session.keep_nodes("a sharded model on sites of several machines")
-        else:
-            self._session.refuse_new_nodes("a sharded model")
         own, sharded = {p for _, p in named}, dtensors.fsdp_modules()
         self._modules = [weakref.ref(m) for m in sharded if not own.isdisjoint(m.parameters())]
         inside = [inner for module in sharded for inner in module.modules()]
