@@ -148,7 +148,8 @@ class LastingJob:
             self.operations.poll()
             self._end_waits()
             view = self.membership.view
-            if view is not previous and self.links.rank == min(view.ranks, default=-1):
+            reports = self.links.rank == min(view.ranks, default=-1) and not self.membership.failure
+            if view is not previous and reports:
                 _report(previous, view, self.connector.addresses)
             previous = view
 

@@ -131,7 +131,8 @@ def case_a_machine_dies_just_before_the_statistics_are_summed():
 
     def machine(number):
         model = torch.nn.BatchNorm1d(2)
-        gossip = ddp.attach(model, torch.optim.SGD(model.parameters(), 0.1))
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        gossip = ddp.attach(model, optimizer)
         model.running_mean.fill_(5.0 + number)
         if number:
             averaging._average = lambda *_: die()
@@ -141,7 +142,24 @@ def case_a_machine_dies_just_before_the_statistics_are_summed():
     require(run_job(machine), [0, KILLED])
 
 
-# What fault tolerance once refused ----------------------------------------------------------------
+def case_rank_0_dies_just_before_its_buffers_are_copied():
+    from gossip_hvd.torch.core.model import buffers
+
+    def machine(number):
+        model = torch.nn.Linear(2, 2)
+        model.register_buffer("codebook", torch.zeros(2))
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        gossip = ddp.attach(model, optimizer)
+        model.codebook.fill_(number)
+        if not number:
+            buffers._copy_from_rank_0 = lambda _: die()
+        gossip.average_parameters()
+        assert model.codebook.tolist() == [1.0, 1.0]
+
+    require(run_job(machine, 3), [KILLED, 0, 0])
+
+
+# Features that involve the membership -------------------------------------------------------------
 
 
 def case_two_optimizers_survive_a_loss():
@@ -250,7 +268,24 @@ def case_what_needs_all_nodes_trains_and_says_so_once():
     for end in ends[::2]:
         assert end.said("done")
         assert end.text.count(ENDS_THE_JOB) == 1
+        assert "Training continues" not in end.text
         assert "with nan_policy='skip' the job cannot continue without them" in end.text
+
+
+def case_a_signal_ends_all_of_a_job_that_needs_all_nodes():
+    def machine(number):
+        model, optimizer, gossip = attached(**SPARSE)
+        step(model, optimizer)
+        gossip.load_state_dict(gossip.state_dict())
+        ddp.on_terminate(lambda: say("saved", i))
+        for i in range(100):
+            if (number, i) == (1, 3):
+                os.kill(os.getpid(), signal.SIGTERM)
+            step(model, optimizer)
+
+    ends = run_job(machine)
+    assert require(ends, [TERMINATED] * 2).count(ENDS_THE_JOB) == 2
+    assert ends[0].said("saved") == ends[1].said("saved") != []
 
 
 def case_a_sharded_model_resumes_survives_a_loss_and_takes_the_machine_back():
@@ -313,16 +348,17 @@ def case_after_sigterm_all_save_and_that_machine_leaves():
 def case_one_request_stops_all_at_one_step_with_a_checkpoint():
     for on_loss in ("continue", "abort"):
 
-        def machine(number):
-            model, optimizer, gossip = attached(method="diloco", period=50)
+        def machine(number, on_loss=on_loss):
+            model, optimizer, gossip = attached(method="diloco", period=50, on_node_loss=on_loss)
+            assert session.current().arguments["on_node_loss"] == on_loss
             ddp.on_terminate(lambda: say("saved", [i, gossip.save_checkpoint("saved").name]))
             for i in range(1000):
                 if (number, i) == (1, 5):
                     ddp.request_stop("enough")
                 step(model, optimizer)
 
-        ends = run_job(machine, ON_NODE_LOSS=on_loss)
-        require(ends, [TERMINATED] * 2)
+        ends = run_job(machine)
+        assert "has requested a stop: enough" in require(ends, [TERMINATED] * 2)
         assert len(ends[0].said("saved")) == 1
         assert ends[0].said("saved") == ends[1].said("saved")
 

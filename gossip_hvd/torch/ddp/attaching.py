@@ -49,6 +49,7 @@ def attach(
     *,
     node_size: int | None = None,
     sites: Sites | None = None,
+    on_node_loss: str | None = None,
     backward_passes_per_step: int = 1,
     method: str | Method | None = None,
     segments: Segments = "blocks",
@@ -63,6 +64,7 @@ def attach(
         optimizer: it gets the result as ``optimizer.gossip``. Call ``attach`` for each optimizer.
         node_size: see ``init``.
         sites: see ``init``.
+        on_node_loss: see ``init``.
         backward_passes_per_step: how many backward passes outside of ``no_sync`` accumulate
             before gradients are averaged.
         method: as for ``DistributedOptimizer``.
@@ -74,7 +76,7 @@ def attach(
         ConfigError: for unknown options, settings that differ between ranks, and options of DDP
             that cannot be kept.
     """
-    init(node_size=node_size, sites=sites)
+    init(node_size=node_size, sites=sites, on_node_loss=on_node_loss)
     current = session.current()
     keep_compiler_out()
     require_plain(optimizer)

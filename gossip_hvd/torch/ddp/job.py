@@ -14,7 +14,9 @@ from gossip_hvd.torch.core.groups import mesh, torchrun
 from gossip_hvd.transport.mpi.implementations import OF_MPIRUN
 
 
-def init(*, node_size: int | None = None, sites: Sites | None = None) -> None:
+def init(
+    *, node_size: int | None = None, sites: Sites | None = None, on_node_loss: str | None = None
+) -> None:
     """Connect the ranks of ``torch.distributed`` and find the nodes; ``attach`` calls it.
 
     With ``GOSSIP_HVD_MEET`` it waits for the other machines. Without a process group, this process
@@ -24,19 +26,21 @@ def init(*, node_size: int | None = None, sites: Sites | None = None) -> None:
     Args:
         node_size: ranks of a node. By default ``GOSSIP_HVD_NODE_SIZE``, else those of a torchrun.
         sites: as for ``hvd.init``.
+        on_node_loss: ``"abort"`` or ``"continue"``; by default ``GOSSIP_HVD_ON_NODE_LOSS``, else
+            ``"continue"`` for machines that meet by address.
     """
     advise_for_attach(True)
-    if session.started("torch") and node_size is None and sites is None:
+    if session.started("torch") and node_size is None and sites is None and on_node_loss is None:
         return
     by_mpirun = any(name in os.environ for name in OF_MPIRUN) or session.is_initialized()
     by_torchrun = "TORCHELASTIC_RUN_ID" in os.environ or not (by_mpirun and find_spec("horovod"))
     started = session.started("torch")
     if isinstance(started, torchrun.Backend) if started else by_torchrun:
-        torchrun.start(node_size, sites)
+        torchrun.start(node_size, sites, on_node_loss)
     else:
         from gossip_hvd.torch.horovod_api.basics import init as with_horovod
 
-        with_horovod(node_size=node_size, sites=sites)
+        with_horovod(node_size=node_size, sites=sites, on_node_loss=on_node_loss)
         advise_for_attach(True)
 
 

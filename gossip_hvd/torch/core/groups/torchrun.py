@@ -48,7 +48,7 @@ LOOPBACK = ("127.", "::1")
 _gatherings = itertools.count()
 
 
-def start(node_size: int | None, sites: Sites | None) -> None:
+def start(node_size: int | None, sites: Sites | None, on_node_loss: str | None = None) -> None:
     """Start the session; all ranks of the default process group must call, if there is one."""
     if not dist.is_initialized() and (variable := several_ranks()):
         require_room_for_slurm_tasks()
@@ -56,13 +56,21 @@ def start(node_size: int | None, sites: Sites | None) -> None:
             f"{variable} says that several ranks were started, but they have no process group. "
             "Call torch.distributed.init_process_group first, and start the program by torchrun."
         )
-    if not setting("MEET") and (setting("ON_NODE_LOSS") != "abort" or setting("SCOPE") != "node"):
+    continues = setting("ON_NODE_LOSS", on_node_loss) == "continue"
+    if not setting("MEET") and (continues or setting("SCOPE") != "node"):
         raise ConfigError(
             "under one torchrun, GOSSIP_HVD_ON_NODE_LOSS and GOSSIP_HVD_SCOPE keep their defaults. "
             "To survive a lost machine, start a torchrun on each, with GOSSIP_HVD_MEET."
         )
     backend: Any = Backend()
-    start_session("torch", backend, node_size=node_size, sites=sites, network=_connect)
+    start_session(
+        "torch",
+        backend,
+        node_size=node_size,
+        sites=sites,
+        on_node_loss=on_node_loss,
+        network=_connect,
+    )
     if multiprocessing.parent_process():
         threading._register_atexit(_end_worker)  # type: ignore[attr-defined]
     shard, shards = session.current().data_shard
