@@ -2,9 +2,9 @@
 
     trainer = Trainer(strategy="ddp", callbacks=[GossipCallback(method="crossover")])
 
-``GossipCallback`` works on Lightning's own DDP path. ``GossipStrategy`` takes its place under
-``horovodrun`` or ``launch``. If a program has imported ``pytorch_lightning`` and not
-``lightning.pytorch``, both are for that package.
+``GossipCallback`` works with Lightning's own strategies. ``GossipStrategy`` is for scripts under
+``horovodrun`` or ``launch`` that have no DDP, and adds the callback itself. If a program has
+imported ``pytorch_lightning`` and not ``lightning.pytorch``, both are for that package.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ else:
     class GossipStrategy(Gossiping, ParallelStrategy):  # type: ignore[misc,no-redef] # noqa: D101
         __doc__ = Gossiping.__doc__
         package = "lightning.pytorch"
+        callback_class = GossipCallback
 
 
 __all__ = ["GossipCallback", "GossipStrategy"]

@@ -20,3 +20,4 @@ class GossipCallback(Attaching, Callback):  # type: ignore[misc] # noqa: D101
 class GossipStrategy(Gossiping, ParallelStrategy):  # type: ignore[misc] # noqa: D101
     __doc__ = Gossiping.__doc__
     package = "pytorch_lightning"
+    callback_class = GossipCallback

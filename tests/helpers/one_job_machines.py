@@ -16,6 +16,7 @@ KINDS = {
     "keras": ("tensorflow", "tensorflow"),
     "accelerate": ("accelerate", "transformers"),
     "transformers": ("transformers", "transformers"),
+    "lightning": ("lightning", "lightning"),
 }
 """By the kind of script: the package that it needs, and the server of its warm start."""
 

@@ -204,6 +204,31 @@ def checkpoint_and_resume() -> None:
     second.save_checkpoint(os.path.join(folder, "by_hand.ckpt"))
 
 
+def resume_in_the_middle_of_an_epoch() -> None:
+    class Counting(Model):
+        def training_step(self, batch, index):
+            seen.append(batch.tolist())
+            return self.net(data[batch][0]).square().mean()
+
+    def fit(resume: str | None, *keep: Any) -> None:
+        loader = DataLoader(torch.arange(32), 4, num_workers=1, persistent_workers=True)
+        options = {"strategy": GossipStrategy(timing="delayed"), "enable_checkpointing": True}
+        fitted(Counting(), loader, None, None, resume, max_epochs=3, callbacks=[*keep], **options)
+
+    def keep(name: str, **options: Any) -> Any:
+        return callbacks.ModelCheckpoint(folder, name + "{step}", save_top_k=-1, **options)
+
+    seen: list[list[int]] = []
+    fit(None, keep("all", every_n_train_steps=5))
+    whole, seen = seen, []
+    merged = callbacks.LambdaCallback(
+        on_train_batch_start=lambda made, net, *_: made.global_step != 7 or assert_equal(net)
+    )
+    only = keep("only", every_n_train_steps=7, save_weights_only=True)
+    fit(os.path.join(folder, "allstep=5.ckpt"), merged, only)
+    assert seen == whole[5:]
+
+
 def averages_of_weights() -> None:
     swa = callbacks.StochasticWeightAveraging(swa_lrs=0.01, swa_epoch_start=1, annealing_epochs=1)
     fitted(callbacks=[swa], max_epochs=4)
@@ -394,6 +419,7 @@ USES = [
     accumulation_and_clipping,
     precisions,
     checkpoint_and_resume,
+    resume_in_the_middle_of_an_epoch,
     averages_of_weights,
     searches_and_refusals,
     evaluation,

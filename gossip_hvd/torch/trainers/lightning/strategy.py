@@ -1,29 +1,31 @@
-"""``GossipCallback`` and ``GossipStrategy``, as far as both packages of Lightning share them."""
+"""``GossipStrategy``: gives Lightning Horovod's ranks, devices and collectives instead of DDP's.
+
+All else is done by the ``GossipCallback`` that it adds to the trainer.
+"""
 
 from __future__ import annotations
 
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from copy import copy
 from functools import partial
 from typing import Any, TypeVar
 
 import torch
 from lightning_utilities.core.rank_zero import rank_zero_only
-from torch.nn.parallel import DistributedDataParallel
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.adapter.registry import run_all_pending
-from gossip_hvd.errors import CheckpointError, ConfigError
+from gossip_hvd.errors import CheckpointError
+from gossip_hvd.job import session
 from gossip_hvd.job.rendezvous import wait_for_all
 from gossip_hvd.topology.sites import Sites
-from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.groups.default_group import init_process_group
-from gossip_hvd.torch.core.model.averaging import average_parameters
 from gossip_hvd.torch.core.model.buffers import broadcast_model
 from gossip_hvd.torch.core.operations import dtensors
+from gossip_hvd.torch.trainers.lightning.callback import Attaching
+from gossip_hvd.torch.trainers.lightning.fit import keep_ranks_independent
 
 T = TypeVar("T")
 MODULES = {
@@ -36,79 +38,11 @@ REDUCTIONS = {"mean": "Average", "avg": "Average"}
 """Horovod's names, where they are not Lightning's with a capital."""
 
 
-class Attaching:
-    """Lets a ``Trainer`` of Lightning train by gossip, with its own strategy ``"ddp"``.
-
-    The replicas are merged before each validation and checkpoint, and when training ends; so
-    are the models of ``WeightAveraging`` and ``StochasticWeightAveraging``.
-
-    Args:
-        options: those of ``gossip_hvd.torch.ddp.attach``, such as ``method`` and ``recipe``.
-
-    Example:
-        >>> from lightning.pytorch import Trainer
-        >>> from gossip_hvd.torch.lightning import GossipCallback
-        >>> trainer = Trainer(callbacks=[GossipCallback(recipe="accurate")], logger=False)
-    """
-
-    def __init__(self, **options: Any) -> None:
-        self._options = options
-        self._optimizers: list[Any] = []
-        self._saved_rounds: list[int] = []
-        self._replicas_differ = False
-
-    def on_fit_start(self, trainer: Any, _: Any) -> None:
-        """Attach gossip to the model and all its optimizers.
-
-        Raises:
-            ConfigError: if there are several ranks, and the strategy does not use DDP.
-        """
-        model = trainer.strategy.model
-        if trainer.world_size > 1 and not isinstance(model, DistributedDataParallel):
-            name = type(trainer.strategy).__name__
-            raise ConfigError(f'GossipCallback needs strategy="ddp", not {name}.')
-        _keep_ranks_independent(trainer)
-        # Other callbacks are to see the merged model. A new list: Lightning is walking the old one.
-        trainer.callbacks = sorted(trainer.callbacks, key=lambda one: one is not self)
-        self._copies_buffers = getattr(model, "broadcast_buffers", True)
-        self._optimizers = list(trainer.optimizers)
-        for optimizer in self._optimizers:
-            ddp.attach(model, optimizer, **self._options)
-
-    def on_train_start(self, *_: Any) -> None:
-        """A resumed job goes on at the rounds of its checkpoint."""
-        for optimizer, number in zip(self._optimizers, self._saved_rounds, strict=False):
-            optimizer.gossip.begin_at(number)
-        self._saved_rounds = []
-
-    def on_train_batch_end(self, *_: Any) -> None:
-        """Run the round of a step that the loss scaler has left out, since peers wait for it."""
-        run_all_pending()
-        self._replicas_differ = True
-
-    def on_train_end(self, trainer: Any, module: torch.nn.Module, *_: Any) -> None:
-        """Merge the replicas; a checkpoint's tensors share their memory with the model."""
-        if self._replicas_differ:
-            averages = (getattr(one, "_average_model", None) for one in trainer.callbacks)
-            for model in (module, *(one for one in averages if isinstance(one, torch.nn.Module))):
-                average_parameters(model, buffers="auto" if self._copies_buffers else "statistics")
-            self._replicas_differ = False
-
-    on_validation_start = on_save_checkpoint = on_train_end
-
-    def state_dict(self) -> dict[str, Any]:
-        """What Lightning puts into a checkpoint."""
-        return {"rounds": [optimizer.gossip.round for optimizer in self._optimizers]}
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Take note of a checkpoint's rounds."""
-        self._saved_rounds = state_dict["rounds"]
-
-
 class Gossiping:
     """Trains by gossip under Lightning: all optimizers become ``DistributedOptimizer``.
 
-    Pass it to a ``Trainer`` as ``strategy``. Lightning creates its first three arguments itself.
+    Pass it to a ``Trainer`` as ``strategy`` under ``horovodrun``, where DDP is not wanted. It adds
+    a ``GossipCallback``. Lightning creates its first three arguments itself.
 
     Args:
         accelerator: as for every strategy of Lightning.
@@ -118,7 +52,8 @@ class Gossiping:
         node_size: argument of ``hvd.init``.
         sites: argument of ``hvd.init``.
         merge_on_fit_end: whether to replace the weights by their mean over nodes when training
-            ends. Running statistics are averaged too, and other buffers are those of rank 0.
+            ends, and before validations and checkpoints. Running statistics are averaged too, and
+            other buffers are those of rank 0.
         options: arguments of ``DistributedOptimizer``, such as ``method`` and ``timing``.
 
     Example:
@@ -132,6 +67,9 @@ class Gossiping:
 
     package: str
     """The package of Lightning whose ``Trainer`` accepts this strategy."""
+
+    callback_class: type[Attaching]
+    """That package's ``GossipCallback``."""
 
     # Attributes of the other base class, the package's ``ParallelStrategy``.
     accelerator: Any
@@ -167,7 +105,8 @@ class Gossiping:
         if not hvd.is_initialized():
             hvd.init(horovod_scope=horovod_scope, node_size=node_size, sites=sites)
         rank_zero_only.rank = hvd.rank()
-        self._merge, self._options = merge_on_fit_end, options
+        self._options, self._callback = options, self.callback_class()
+        self._callback.merges = merge_on_fit_end
         self._synced: Any = None
         self._seed: int | None = None  # of Lightning's DistributedSampler
         self._sampler_seeds: torch.Generator | None = None  # of other random samplers
@@ -259,7 +198,9 @@ class Gossiping:
         super().connect(model)  # type: ignore[misc]
         init_process_group()
         if (trainer := model._trainer) is not None:
-            _keep_ranks_independent(trainer)
+            keep_ranks_independent(trainer)
+            others = (one for one in trainer.callbacks if one is not self._callback)
+            trainer.callbacks = [self._callback, *others]
             if torch.distributed.get_backend() == "gossip_hvd":
                 data = trainer._data_connector
                 data.prepare_data = partial(_prepare_data, data)
@@ -300,10 +241,9 @@ class Gossiping:
                 stack.enter_context(optimizer.gossip.no_sync())
             yield
 
-    def on_train_end(self) -> None:
-        """Replace the weights by their mean over nodes, unless ``merge_on_fit_end`` is off."""
-        if self._merge and self.lightning_module is not None:
-            hvd.average_parameters(self.lightning_module, buffers="auto")
+    def on_train_batch_start(self, *_: Any) -> None:
+        """Let another rank log once rank 0 is lost."""
+        rank_zero_only.rank = hvd.rank()
 
     def teardown(self) -> None:
         """Move the model back to the host; MPI and Horovod keep running for the next ``fit``."""
@@ -322,7 +262,20 @@ class Gossiping:
             assert self.model is not None
             hvd.DistributedOptimizer(optimizer, self.model.named_parameters(), **self._options)
 
-    # Checkpoints: rank 0 alone writes the file, so it must hold whole tensors of a sharded model --
+    # Checkpoints: one rank writes the file, so it must hold whole tensors of a sharded model -----
+
+    def save_checkpoint(self, checkpoint: Any, filepath: Any, storage_options: Any = None) -> None:
+        """Write the file on rank 0, and on every machine if the machines meet by address."""
+        if _writes_files():
+            self.checkpoint_io.save_checkpoint(
+                checkpoint, filepath, storage_options=storage_options
+            )
+
+    def remove_checkpoint(self, filepath: Any) -> None:
+        """Remove the file where it was written; machines may share a disk."""
+        if _writes_files():
+            with suppress(FileNotFoundError):
+                self.checkpoint_io.remove_checkpoint(filepath)
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """The model's state, with shards gathered from this rank's node; all ranks call this."""
@@ -390,6 +343,11 @@ class Gossiping:
         return hvd.allreduce(tensor, op=getattr(hvd, REDUCTIONS.get(name, name.capitalize())))
 
 
+def _writes_files() -> bool:
+    current = session.current()
+    return current.world.rank == (current.node_ranks[0] if current.own_job else 0)
+
+
 def _parameters(optimizer: Any) -> list[torch.Tensor]:
     return [p for group in optimizer.param_groups for p in group["params"]]
 
@@ -436,18 +394,3 @@ def _prepare_data(connector: Any) -> None:
             type(connector).prepare_data(connector)
     finally:
         names["_InfiniteBarrier"] = original
-
-
-def _keep_ranks_independent(trainer: Any) -> None:
-    """Turn off Lightning's broadcast of SIGTERM, for which all ranks would wait in every step."""
-    trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = _nothing
-    signals = trainer._signal_connector
-    signals._sigterm_notifier_fn = partial(_note_sigterm, signals)
-
-
-def _note_sigterm(signals: Any, *_: Any) -> None:
-    signals.received_sigterm = True
-
-
-def _nothing() -> None:
-    pass

@@ -1,0 +1,287 @@
+"""Makes validating, saving and stopping decisions of the job, whichever callback asks for them.
+
+All ranks pass the same *places*: the end of each optimizer step, and the end of each epoch. What a
+rank's trainer is about to do there is only a wish, which goes to the job's ``TrainingLoop``. A rank
+without wishes waits for nobody. If there are any, all ranks meet at one place, merge their replicas
+and do the same. A rank meets the others as soon as a callback needs them, for example to save, and
+at the latest when all callbacks have run. So the order of the callbacks does not matter.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable, Collection
+from typing import Any
+
+from gossip_hvd.adapter.loop import EVALUATE, SAVE, STOP, TrainingLoop
+from gossip_hvd.failures.output import say
+from gossip_hvd.job import session
+from gossip_hvd.torch.trainers.lightning import checkpoints
+from gossip_hvd.torch.trainers.lightning.metrics import JobMetrics
+from gossip_hvd.torch.trainers.lightning.patches import Patches
+from gossip_hvd.torch.trainers.lightning.replicas import Replicas
+
+log = logging.getLogger("gossip_hvd")
+
+# SAVE and STOP come from SIGTERM and from ``request_stop``; these come from the trainer.
+SHOULD_STOP, CHECKPOINT, METRICS, END_EPOCH = (
+    "should_stop",
+    "checkpoint",
+    "metrics",
+    "end the epoch",
+)
+
+BY_CLOCK = "timed checkpoint"
+
+STEP, BATCH, EPOCH = "step", "batch", "epoch"
+"""What has just ended at a place. A batch within a step counts where Lightning spans the job."""
+
+
+class Decisions:
+    """One rank's part in the decisions of one call of ``fit``; all ranks must create it.
+
+    Args:
+        trainer: one that is about to run its first epoch.
+        patches: those of this ``fit``.
+        loop: one that has begun.
+        replicas: merges the model.
+        spans_job: whether Lightning's own collectives reach all machines. Then its callbacks save
+            on all ranks at once by themselves.
+    """
+
+    def __init__(
+        self,
+        trainer: Any,
+        patches: Patches,
+        loop: TrainingLoop,
+        replicas: Replicas,
+        spans_job: bool,
+    ) -> None:
+        self._trainer, self._patches, self._loop = trainer, patches, loop
+        self._replicas, self._spans_job = replicas, spans_job
+        self._place: str | None = None
+        self._decided: frozenset[str] | None = None  # at this place, once the ranks could meet
+        self._unmerged_saves: list[Callable[[], None]] = []
+        self._saved_step, self._next_batch = -1, list[Any]()
+        self._stops = self._is_acting = self._is_validating = self._has_metrics = False
+        self._warned: set[str] = set()
+        savers = [] if spans_job else checkpoints.savers_of(trainer)
+        timed = (one for one in savers if one._train_time_interval)
+        self._timed = {f"{BY_CLOCK} {number}": one for number, one in enumerate(timed)}
+        self._saved_at = dict.fromkeys(self._timed, time.monotonic())
+        self._metrics = JobMetrics(trainer, patches, loop) if session.current().own_job else None
+        self._follow_loops()
+        self._withhold_stop()  # A resumed Timer may have run out already.
+        if not loop.has_joined:
+            self._act(loop.decide_now())
+
+    def _follow_loops(self) -> None:
+        trainer, wrap = self._trainer, self._patches.wrap
+        fit_loop, epoch_loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
+        wrap(fit_loop, "on_advance_start", self._begin_epoch)
+        wrap(epoch_loop, "advance", self._run_batch)
+        wrap(epoch_loop, "on_advance_end", self._validate_if_decided)
+        wrap(fit_loop, "on_advance_end", self._end_epoch)
+        wrap(trainer, "save_checkpoint", self._save_checkpoint)
+        if not self._spans_job:
+            wrap(fit_loop, "on_run_start", self._without_stop)
+            wrap(epoch_loop, "on_run_start", self._without_stop)
+        if self._metrics is not None:
+            wrap(epoch_loop, "_get_monitor_value", self._with_job_metrics)
+            for monitor in checkpoints.monitors_of(trainer):
+                wrap(monitor, "on_train_epoch_end", self._with_job_metrics)
+
+    # Places ------------------------------------------------------------------------------------
+
+    def _open(self, place: str) -> None:
+        self._place, self._decided, self._has_metrics = place, None, False
+
+    def _meet(self, wishes: Collection[str] = ()) -> bool:
+        """Return whether all ranks are at this place, with merged replicas."""
+        self._loop.wish(wishes)
+        if self._decided is None:
+            self._decided = self._loop.after_step() if self._place == STEP else self._loop.decide()
+            if self._decided:
+                self._replicas.merge()
+        return bool(self._decided)
+
+    def _close(self) -> frozenset[str]:
+        """Leave the place, now that all callbacks have run; returns what the job has decided."""
+        decided = frozenset[str]()
+        if self._meet():  # Ranks that have come early may have further wishes by now.
+            decided = self._loop.decide_now() | (self._decided or decided)
+        self._place = None
+        self._act(decided)
+        return decided
+
+    def _act(self, decided: frozenset[str]) -> None:
+        """Save, leave and stop; all ranks are here, with merged replicas."""
+        trainer = self._trainer
+        self._is_acting = True
+        for key in sorted(decided & self._timed.keys()):
+            self._save_by_clock(key)
+        while decided and self._unmerged_saves:
+            self._unmerged_saves.pop(0)()
+            self._saved_step = trainer.global_step
+        lacks_one = self._saved_step != trainer.global_step and checkpoints.savers_of(trainer)
+        others_save = CHECKPOINT in decided or any(
+            wish.startswith(BY_CLOCK) for wish in decided - self._timed.keys()
+        )
+        if SAVE in decided or (others_save and lacks_one):
+            path = checkpoints.save_last(trainer, is_final=STOP in decided)
+            if SAVE in decided and trainer.is_global_zero:
+                say(f"gossip_hvd: the checkpoint of step {trainer.global_step} is {path}\n")
+        self._is_acting = False
+        if SAVE in decided:
+            self._loop.leave_if_told()
+        if STOP in decided:
+            self._patches.set(trainer.fit_loop, "min_epochs", 0)
+            self._patches.set(trainer.fit_loop.epoch_loop, "min_steps", None)
+        if decided & {STOP, SHOULD_STOP}:
+            self._stops = trainer.should_stop = True
+
+    # Steps and epochs --------------------------------------------------------------------------
+
+    def _begin_epoch(self, begin: Callable[[], None]) -> None:
+        if self._trainer.fit_loop._should_reload_train_dl:  # All ranks make new loaders together.
+            self._loop.before_step(self._trainer.global_step)
+        begin()
+
+    def _run_batch(self, run: Callable[[Any], None], fetcher: Any) -> None:
+        if not self._trainer.reload_dataloaders_every_n_epochs:
+            self._loop.before_step(self._trainer.global_step)
+        self._next_batch = getattr(fetcher, "batches", [])[:1]  # Only a stream is prefetched.
+        run(fetcher)
+
+    def begin_batch(self) -> None:
+        """End the epoch of a stream for all ranks, once it has run out on one of them."""
+        if not (self._next_batch and session.current().own_job):
+            return
+        fit_loop = self._trainer.fit_loop
+        progress, fetcher = fit_loop.epoch_loop.batch_progress, fit_loop._data_fetcher
+        decided = self._loop.decide([END_EPOCH] * progress.is_last_batch)
+        self._loop.wish(decided - {END_EPOCH})  # That is for the end of the step.
+        if END_EPOCH in decided and not progress.is_last_batch:
+            self._warn_once(
+                "another machine's stream has run out, so the epoch ends before this rank has read "
+                "all of its own. Give the ranks streams of equal length."
+            )
+        # Others may be a step ahead. Until they have heard, this rank repeats its last batch.
+        if END_EPOCH in decided or progress.is_last_batch:
+            progress.is_last_batch = fetcher.done = END_EPOCH in decided
+            fetcher.batches = [] if fetcher.done else self._next_batch
+
+    def end_batch(self) -> None:
+        """Open the place after a batch, before the other callbacks run."""
+        trainer = self._trainer
+        for saver in self._timed.values():
+            saver._last_time_checked = None  # It does not go by this machine's clock.
+        if trainer.fit_loop._should_accumulate():
+            if self._spans_job:
+                self._open(BATCH)
+            return
+        self._open(STEP)
+        for key, saver in self._timed.items():
+            if time.monotonic() - self._saved_at[key] >= saver._train_time_interval.total_seconds():
+                self._loop.wish([key])
+        if self._metrics is not None:
+            self._metrics.forget()
+            if not self._spans_job:
+                self._metrics.warn_of_sums()
+            monitors = checkpoints.monitors_of(trainer)
+            periods = (getattr(one, "_every_n_train_steps", 0) for one in monitors)
+            if any(period and trainer.global_step % period == 0 for period in periods):
+                self._with_job_metrics(lambda: None)
+
+    def _validate_if_decided(self, end_batch: Callable[[Any], None], fetcher: Any) -> None:
+        trainer, epoch_loop = self._trainer, self._trainer.fit_loop.epoch_loop
+        self._withhold_stop()
+        self._loop.wish([EVALUATE] * bool(epoch_loop._should_check_val_fx(fetcher)))
+        decided = self._close() if self._place else frozenset()
+        self._loop.wish(decided & {END_EPOCH})  # That is for the start of a batch.
+        # Lightning also validates before it stops.
+        validates = EVALUATE in decided or (
+            self._stops and epoch_loop._should_check_val_fx(fetcher)
+        )
+        if validates and self._metrics is not None:
+            self._metrics.forget()
+        with Patches() as patches:
+            patches.set(epoch_loop, "_should_check_val_fx", lambda _: validates)
+            patches.set(self, "_is_validating", validates)
+            end_batch(fetcher)
+        self._withhold_stop()
+        if validates:
+            decided = self._loop.decide_now()
+            self._loop.wish(decided & {END_EPOCH})
+            self._act(decided)
+        trainer.should_stop |= self._stops
+
+    def end_validation(self) -> None:
+        """Agree on the metrics of a validation that the job has decided on."""
+        if self._is_validating and self._metrics is not None:
+            self._metrics.agree()
+
+    def _end_epoch(self, end_epoch: Callable[[], None]) -> None:
+        self._open(EPOCH)
+        if self._metrics is not None:
+            self._metrics.forget()
+        end_epoch()
+        self._withhold_stop()
+        self._loop.wish(self._close() & {EVALUATE})  # That is for the end of a step.
+
+    # What callbacks ask for --------------------------------------------------------------------
+
+    def _withhold_stop(self) -> None:
+        trainer = self._trainer
+        if trainer.should_stop and not self._stops and trainer.fit_loop._can_stop_early:
+            trainer.should_stop = False
+            self._loop.wish([SHOULD_STOP])
+
+    def _without_stop(self, run_hooks: Callable[..., None], *arguments: Any) -> None:
+        run_hooks(*arguments)
+        self._withhold_stop()
+
+    def _with_job_metrics(self, act: Callable[..., Any], *arguments: Any) -> Any:
+        """Agree on the metrics, and call what acts on them; all ranks come here alike."""
+        assert self._metrics is not None
+        if self._place:
+            self._meet([METRICS])
+        if not (self._place and self._has_metrics):
+            self._metrics.agree()
+            self._has_metrics = True
+        return act(*arguments)
+
+    def _save_by_clock(self, key: str) -> None:
+        trainer, saver = self._trainer, self._timed[key]
+        if saver.monitor and self._metrics is not None:
+            self._metrics.agree()
+        saver._last_time_checked, self._saved_at[key] = -math.inf, time.monotonic()
+        saver.on_train_batch_end(
+            trainer, trainer.lightning_module, None, None, trainer.fit_loop.batch_idx
+        )
+        saver._last_time_checked = None
+
+    def _save_checkpoint(self, save: Callable[..., None], *arguments: Any, **options: Any) -> None:
+        """Save the merged model, and let the other machines save theirs."""
+        if self._spans_job:
+            self._replicas.merge()
+        elif self._place:
+            self._meet([CHECKPOINT])
+        elif not self._is_acting and (self._replicas.differ or self._is_validating):
+            self._loop.wish([CHECKPOINT])
+        save(*arguments, **options)
+        if not self._replicas.differ:
+            self._saved_step = self._trainer.global_step
+            return
+        self._unmerged_saves.append(lambda: save(*arguments, **options))
+        self._warn_once(
+            "a checkpoint was saved inside a step, or while other machines were ahead. It holds "
+            "this machine's replica, and is replaced by the merged model of one of the next steps."
+        )
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warned and self._trainer.is_global_zero:
+            self._warned.add(text)
+            log.warning("gossip_hvd: %s", text)
