@@ -146,8 +146,8 @@ def a_card(*, holds_a_model: bool = True) -> Iterator[torch.device]:
 
 
 @contextmanager
-def device_runs(*operations: str) -> Iterator[None]:
-    """Fail unless each of these methods of ``DeviceMemory`` is called within it."""
+def device_runs(*operations: str, of: type = DeviceMemory) -> Iterator[None]:
+    """Fail unless each of these methods of a GPU's class is called within it."""
     missing = {*operations}
 
     def noting(name, method):
@@ -159,7 +159,7 @@ def device_runs(*operations: str) -> Iterator[None]:
 
     with ExitStack() as stack:
         for name in operations:
-            noted = noting(name, getattr(DeviceMemory, name))
-            stack.enter_context(mock.patch.object(DeviceMemory, name, noted))
+            noted = noting(name, getattr(of, name))
+            stack.enter_context(mock.patch.object(of, name, noted))
         yield
-    assert not missing, f"the GPU's path has not run: DeviceMemory.{min(missing)} was never called"
+    assert not missing, f"the GPU's path has not run: {of.__name__}.{min(missing)} was not called"

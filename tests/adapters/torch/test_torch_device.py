@@ -131,7 +131,7 @@ def assert_as_on_the_cpu(method: Method, timing: str, within: float = 1e-6, **ho
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64], ids=str)
 def test_sparse_sums_have_the_bits_of_the_cpu(dtype: torch.dtype) -> None:
-    with device_runs("call", "codec"):
+    with device_runs("encode", "summed", of=DeviceTopK):
         assert_as_on_the_cpu(Sparse(100), "awc", 0, dtype=dtype)
 
 
@@ -141,7 +141,7 @@ def test_only_sparse_messages_reach_the_host(monkeypatch: pytest.MonkeyPatch) ->
     nodes.train(1)
     for name in ("read", "write", "fetch", "upload", "download"):
         monkeypatch.setattr(DeviceMemory, name, None)
-    with device_runs("call", "codec"):
+    with device_runs("encode", "summed", of=DeviceTopK):
         nodes.train(3)
     monkeypatch.undo()
     for name in ("upload", "download"):  # A skipped step copies the weights, but not the arrays.
@@ -209,7 +209,8 @@ def test_bad_values_are_named(value: float, error: Any, words: str, timing: str)
     with a_card() as device:
         nodes = Nodes(device, Crossover(), timing, node_size=1, wire_dtype="float16")
     nodes.slots[2][WEIGHTS][1][7] = value
-    with device_runs("fetch"), pytest.raises(error, match=words):
+    finds_it = "fetch" if error is PlanError else MIXES[timing][1]
+    with device_runs(finds_it), pytest.raises(error, match=words):
         nodes.train(1)
 
 
@@ -326,7 +327,8 @@ def test_nodes_with_and_without_a_gpu_share_one_model(monkeypatch: pytest.Monkey
         streams = [cuda.streams_of(device), None] * 2
         with mock.patch.object(cuda, "streams_of", side_effect=streams):
             nodes = Nodes(device, Sparse(100), "awc", node_size=1)
-    nodes.train(7, skipped=3)
+    with device_runs("encode", "summed", of=DeviceTopK):
+        nodes.train(7, skipped=3)
     values = [engine.ctx.values for engine in nodes.sim.engines]
     assert [one.device is None for one in values] == [False, True] * 2
     assert values[0].arrays["shared"].any()
@@ -399,7 +401,8 @@ def test_a_sparse_round_is_completed_on_the_gpu_with_the_result_of_another_node(
             flight.state = FlightState.IN_TRANSIT
             assert lacking.sizes_from(1) == {1: result.nbytes}
             lacking.supply({1: result})
-        drain()
+        with device_runs("summed", of=DeviceTopK):
+            drain()
         return torch.cat(nodes.slots[0][WEIGHTS]).cpu()
 
     assert torch.equal(trained(supplied=True), trained(supplied=False))
