@@ -18,6 +18,9 @@ from gossip_hvd.failures import output
 LARGEST = 1 << 22
 """The number of bytes that the job keeps; its answer to a new node has a limit."""
 
+LIBRARIES = ("gossip_hvd", "torch")
+"""Packages whose frames may lie between the script and a collective."""
+
 
 class StartupResults:
     """The results of collectives on objects, by the line of the script that has called them.
@@ -63,14 +66,14 @@ class StartupResults:
             self._warned.add(what)
             output.warn(
                 f"{what} at {_calling_line()}: this machine has not joined the running job yet, so "
-                "only its own ranks take part, and its first rank is the root. If the value must "
-                "be the job's, compute it on every rank, or send a small one by broadcast_object."
+                "only its own ranks take part, whatever the size of the job. If the value must be "
+                "the job's, exchange it by broadcast_object or allgather_object."
             )
 
 
 def _calling_line() -> str:
-    """Return the file name and the line of the innermost caller outside this package."""
+    """Return the file name and the line of the innermost caller that is not in ``LIBRARIES``."""
     frame = inspect.currentframe()
-    while frame and frame.f_globals.get("__name__", "").partition(".")[0] == "gossip_hvd":
+    while frame and frame.f_globals.get("__name__", "").partition(".")[0] in LIBRARIES:
         frame = frame.f_back
     return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}" if frame else ""

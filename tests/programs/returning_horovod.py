@@ -35,7 +35,7 @@ def main():
     sgd = torch.optim.SGD(model.parameters(), settings["rate"])
     optimizer = hvd.DistributedOptimizer(sgd, model.named_parameters())
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
-    hvd.broadcast(torch.zeros(1), root_rank=0)
+    hvd.allgather(hvd.allreduce(hvd.broadcast(torch.zeros(1), root_rank=0)))
     torch.nn.init.constant_(model.bias, resumed)
     state = hvd.elastic.TorchState(model, optimizer, step=resumed, last=10**6)
 

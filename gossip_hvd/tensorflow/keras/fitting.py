@@ -90,7 +90,7 @@ def surround_callbacks(container: Any, *args: Any, **kwargs: Any) -> None:
         return
     for one in (*first, *last):
         one.set_model(model)
-        one.set_params(container.params)
+        one.set_params(getattr(container, "params", None) or {})
     every[:] = *first, *given, *last
     container.callbacks = every
     fit.cleanup.callback(setattr, container, "callbacks", given)

@@ -95,7 +95,6 @@ def broadcast(value: Any, root_rank: int, name: str | None = None) -> Any:
     """
     if symbolic := _for_graphs(value):
         return symbolic.broadcast(value, root_rank, name)
-    session.current().warn_if_local("broadcast")
     return _computed("broadcast", name, value, root=root_rank)
 
 
@@ -146,6 +145,7 @@ def _op(default: str, op: Any) -> str:
 
 def _computed(kind: str, name: str | None, value: Any, **details: Any) -> Any:
     """The result of an operation of all ranks, as a tensor of the backend."""
+    session.current().warn_if_local(kind)
     label = None if name is None else f"keras.{name}"
     (result,), _ = session.current().operations.compute(kind, label, [_array(value)], **details)
     return ops.convert_to_tensor(result)

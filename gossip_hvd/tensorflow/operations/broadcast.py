@@ -53,7 +53,6 @@ def broadcast(
         0
     """
     tensor = tensor_of(tensor)
-    session.current().warn_if_local("broadcast")
 
     def send(*inputs: Any) -> list[Any]:
         if horovod_answers(process_set):

@@ -55,6 +55,8 @@ def world_operation(
     """
     if not tf.executing_eagerly() and name is None:
         name = traced_name(kind)
+    if tf.executing_eagerly():
+        session.current().warn_if_local(kind)
 
     def body(*arrays: Array) -> list[Array]:
         return _submit(kind, [np.require(a, requirements="C") for a in arrays], name, details)

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from horovod.torch import Average
 
+from gossip_hvd.job import session
 from gossip_hvd.torch.core.operations.handles import Pending, begin, synchronize
 from gossip_hvd.torch.core.operations.process_sets import ProcessSet, global_process_set
 from gossip_hvd.torch.horovod_api.allreduce import allreduce, grouped_allreduce
@@ -63,6 +64,7 @@ def allgather(
         >>> hvd.allgather(predictions, name="predictions")
         tensor([[0.1000, 0.9000]])
     """
+    session.current().warn_if_local("allgather")
     return _Allgather.apply(name, process_set, False, tensor)  # type: ignore[no-any-return, no-untyped-call]
 
 

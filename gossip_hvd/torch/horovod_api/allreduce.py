@@ -14,6 +14,7 @@ import torch
 from horovod.torch import Average, Compression
 from horovod.torch.mpi_ops import handle_average_backwards_compatibility as reduction
 
+from gossip_hvd.job import session
 from gossip_hvd.torch.core.operations.handles import Pending, begin, synchronize
 from gossip_hvd.torch.core.operations.process_sets import (
     ProcessSet,
@@ -177,6 +178,7 @@ def begin_allreduce(
 ) -> Pending:
     """Start the reduction of one tensor or of a group; ``how`` as for ``begin``."""
     details = {"op": op, "prescale": prescale, "postscale": postscale}
+    session.current().warn_if_local("allreduce")
     return begin("allreduce", tensors, name, process_set, **details, **how)
 
 

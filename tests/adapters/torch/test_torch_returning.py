@@ -32,5 +32,6 @@ def test_a_machine_returns_with_its_numbers_and_the_end_is_checked(lost, tmp_pat
     assert again.lines("begins: ") == before.lines("begins: ") != survivor.lines("begins: ")
     shares = "shares: {'rate': 0.02} ['name0', 'name1'] 50"
     assert again.lines("shares: ") == survivor.lines("shares: ") == [shares]
-    assert "broadcast at returning_horovod.py" in again.text
+    for collective in ("broadcast", "allreduce", "allgather"):
+        assert f"{collective} at returning_horovod.py" in again.text
     assert ("nobody saves until that machine returns" in survivor.text) == (lost == "a")
