@@ -52,24 +52,29 @@ plugins:
 
 nav:
   - Home: index.md
-  - Manual:
-      - getting-started.md
-      - choosing.md
-      - pytorch.md
-      - from-ddp.md
+  - First steps:
       - two-machines.md
-      - run.md
-      - keras.md
+      - troubleshooting.md
+  - "Reference: your script":
+      - getting-started.md
+      - from-ddp.md
       - integrations.md
+      - run.md
+      - pytorch.md
+      - keras.md
       - horovod.md
+  - "Reference: options":
+      - choosing.md
+      - methods.md
+      - results.md
+  - "Reference: running a job":
       - clusters.md
       - fault-tolerance.md
       - checkpoints.md
       - observing.md
-      - troubleshooting.md
+  - "Reference: looking things up":
+      - messages.md
       - compatibility.md
-      - methods.md
-      - results.md
       - glossary.md
   - API reference:
       - api/torch.md

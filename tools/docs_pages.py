@@ -31,7 +31,7 @@ def target_of(link: re.Match[str], page: str) -> str:
 
 def _boost(path: str) -> float:
     """A page's weight in the search: messages first, then the manual, then all else."""
-    if path == "docs/troubleshooting.md":
+    if path in ("docs/troubleshooting.md", "docs/messages.md"):
         return 3
     return 2 if posixpath.dirname(path) == "docs" else 0.5
 

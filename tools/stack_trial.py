@@ -165,11 +165,11 @@ class User:
         return f"{sum(one['verdict'] == 'ok' for one in said['check'])} ok"
 
     def train(self, stack: Stack) -> str:
-        """README's script on two ranks; without PyTorch, Horovod's example for Keras."""
+        """The manual's script on two ranks; without PyTorch, Horovod's example for Keras."""
         script = self.folder / "train.py"
         if stack.torch:
-            readme = (PROJECT / "README.md").read_text(encoding="utf-8")
-            script.write_text(readme.split("```python\n")[1].partition("```")[0], encoding="utf-8")
+            page = (PROJECT / "docs" / "getting-started.md").read_text(encoding="utf-8")
+            script.write_text(page.split("```python\n")[1].partition("```")[0], encoding="utf-8")
         else:
             shutil.copy(PROJECT / "examples" / "migrate" / "keras_after.py", script)
         two_nodes = ("env", "GOSSIP_HVD_NODE_SIZE=1", "mpirun", "--bind-to", "none", "-np", 2)

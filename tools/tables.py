@@ -44,21 +44,22 @@ BANDS = {
         "up to 1.1 times the steps on 4 nodes, 1.45 on 16; with tiny batches more, or divergence",
     ),
 }
-"""The rows that README shows: the largest transfer ÷ compute of each, and its cost.
+"""The rows that the manual shows: the largest transfer ÷ compute of each, and its cost.
 
 ``tests/analysis/test_choices.py`` compares these bands with what ``plan`` recommends.
 """
 
 KEEP = "nothing: keep Horovod or DDP"
 
+DEFAULT = "up to 0.3, if machines are now and then late", "no option: the default, Crossover-SGD"
+DEFAULT_COST = "no measured loss of accuracy on 4 nodes; 0.3 points on 16"
+
 LEGEND = (
-    "*Transfer* is the time in which your link carries one float32 copy of the model (100 MB at "
-    "1 Gbit/s: 0.8 s), and *compute* that of a step on one machine. With more than "
+    "For example, a model of 100 MB takes 0.8 s to transfer at 1 Gbit/s. Stay with "
+    '`recipe="accurate"`, and add `bits=4` on slower links, in three cases: if you have more than '
     f"{FEW} machines or sites, if each has classes or sources of its own (non-IID data), or "
-    "if your script needs equal gradients on all, stay with "
-    '`recipe="accurate"`, and add `bits=4` on slower links. `plan` '
-    "[decides for your numbers](docs/choosing.md), latency and stragglers included, and says "
-    "whether one machine alone is faster:\n\n```sh\n"
+    "if your script needs equal gradients on all. `plan` decides for your numbers, including "
+    "latency and stragglers, and says whether one machine alone is faster:\n\n```sh\n"
     "python -m gossip_hvd plan --nodes 4 --model-mb 100 --compute-ms 250 --bandwidth 1gbit\n```"
 )
 
@@ -92,6 +93,7 @@ def choices() -> str:
         band, start = f"up to {end:g}" if end < math.inf else f"above {start:g}", end
         typed = "`" + row.text.replace("'", '"') + "`"
         rows.append((band, KEEP if name == "allreduce" else typed, row.speed, cost))
+    rows.insert(1, (*DEFAULT, by_name["default"].speed, DEFAULT_COST))
     return f"{markdown(('transfer ÷ compute', 'what to type', 'gain', 'cost'), rows)}\n{LEGEND}\n"
 
 

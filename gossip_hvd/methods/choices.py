@@ -1,8 +1,8 @@
 """The table of choices: which arguments of ``DistributedOptimizer`` suit which situation.
 
 ``plan``, ``bench`` and ``report`` advise from it, ``"auto"`` chooses among its rows of gossip, and
-``python tools/tables.py`` prints four rows into README. Of two rows that reach the same loss about
-equally soon, the earlier is preferred.
+``python tools/tables.py`` prints five rows into the manual. Of two rows that reach the same loss
+about equally soon, the earlier is preferred.
 """
 
 from __future__ import annotations

@@ -79,10 +79,11 @@ def test_the_digits_example_learns_under_awc_in_scope_world(tmp_path: Path) -> N
     assert line["consensus_distance"] > 0
 
 
-def test_the_script_of_the_readme_gossips_and_learns(tmp_path: Path) -> None:
-    readme = (EXAMPLES.parent / "README.md").read_text(encoding="utf-8")
-    (script,) = re.findall(r"^```python\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)
-    (command,) = re.findall(r"^horovodrun -np \d+ python \S+", readme, re.MULTILINE)
+def test_the_script_of_getting_started_gossips_and_learns(tmp_path: Path) -> None:
+    page = (EXAMPLES.parent / "docs" / "getting-started.md").read_text(encoding="utf-8")
+    section = page.partition("## A whole script")[2].partition("\n## ")[0]
+    (script,) = re.findall(r"^```python\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
+    (command,) = re.findall(r"^horovodrun -np \d+ python \S+", section, re.MULTILINE)
     launcher, _, ranks, _, name = shlex.split(command)
     assert len(script.splitlines()) <= 30
     (tmp_path / name).write_text(script, encoding="utf-8")

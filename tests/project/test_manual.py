@@ -81,7 +81,8 @@ def test_messages_and_docstrings_name_pages_that_exist():
 
 
 def test_troubleshooting_quotes_the_real_messages():
-    cells = re.findall(r"(?m)^\| (.*?) \|", prose(ROOT / "docs" / "troubleshooting.md"))
+    pages = prose(ROOT / "docs" / "troubleshooting.md") + prose(ROOT / "docs" / "messages.md")
+    cells = re.findall(r"(?m)^\| (.*?) \|", pages)
     quoted = {one for cell in cells for one in re.findall(r"`(.*?)`", cell)} - NO_STRINGS
     parts = {part.strip() for message in quoted for part in message.split("…")}
     assert len(parts) > 40

@@ -44,8 +44,10 @@ def test_two_machines_of_different_sizes_train(shape, tmp_path):
 
 def test_the_manuals_page_leads_from_two_containers_to_a_trained_model(tmp_path):
     page = (ROOT / "docs" / "two-machines.md").read_text(encoding="utf-8")
-    (tmp_path / "train.py").write_text(re.findall(r"(?s)```python\n(.*?)```", page)[0])
-    variables, *commands = re.findall(r"(?s)```sh\n(.*?)```", page)
+    script = (ROOT / "docs" / "from-ddp.md").read_text(encoding="utf-8").split("## A whole script")
+    (tmp_path / "train.py").write_text(re.findall(r"(?s)```python\n(.*?)```", script[1])[0])
+    variables, *commands = re.findall(r"(?s)```sh\n(.*?)```", page.split("## Without `run`")[1])
+    commands.append(re.findall(r"(?s)```sh\n(.*?)```", script[1])[0])
     settings = dict(re.findall(r"export GOSSIP_HVD_(\w+)=(\S+)", variables.replace(".example", "")))
     with Internet("mapped") as net, Machines(tmp_path, net, **settings) as machines:
         script = "\n".join(["set -e", "cp ../train.py .", *commands])
