@@ -29,6 +29,7 @@ class Settings:
     steps: int
     seed: int = 0
     rank: int = 8
+    rate: float = 0.005
 
 
 @dataclass(frozen=True)
@@ -92,7 +93,7 @@ def _of_a_trainer(settings: Settings) -> Json:
     return {
         "output_dir": "out",
         "max_steps": settings.steps,
-        "learning_rate": 0.005,
+        "learning_rate": settings.rate,
         "eval_strategy": "steps",
         "eval_steps": settings.steps,
         "save_steps": settings.steps,

@@ -17,8 +17,8 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from benchmarks.programs.programs import Program, Settings, newest, pretrained, write_data
 from benchmarks.testbed import refusal
@@ -104,8 +104,7 @@ class Host:
         self.wait_until(lambda: self.process.poll() == 0)
 
 
-@dataclass(frozen=True)
-class Outcome:
+class Outcome(NamedTuple):
     """What a trial has found.
 
     Attributes:

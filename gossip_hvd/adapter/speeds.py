@@ -11,6 +11,7 @@ import logging
 import math
 import statistics
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from numbers import Real
 from typing import Any
 
@@ -23,7 +24,15 @@ from gossip_hvd.job import session
 from gossip_hvd.job.agreement import ADVICE, gather_values
 from gossip_hvd.job.context import Session
 from gossip_hvd.job.sample_weight import DECLARED, LOADER, Position
-from gossip_hvd.job.shares import LEAST, Batching, Division, balanced, divide, is_worthwhile
+from gossip_hvd.job.shares import (
+    LEAST,
+    Batching,
+    Division,
+    balanced,
+    divide,
+    is_worthwhile,
+    throughput,
+)
 from gossip_hvd.settings import setting
 
 log = logging.getLogger("gossip_hvd")
@@ -138,6 +147,18 @@ def gather_settings(
     return [settings for *_, settings in every]
 
 
+class ByDefault:
+    """Whether speeds are measured although nobody has asked for it; ``run`` turns this on.
+
+    Unlike ``"auto"`` it refuses nothing: if a pass cannot be timed, all ranks keep their batches.
+    """
+
+    measures = False
+
+    GAIN = 1.15
+    """The factor by which batches by speed must be faster; equal machines keep equal batches."""
+
+
 def agree_on_division(
     what: str,
     length: int,
@@ -172,6 +193,7 @@ def agree_on_division(
     mistake = _mistake_in(limit, speed, can_measure=measure is not None)
     own: dict[str, Any] = {} if mistake else {"limit": [*map(int, limit)], "resumed": resumed}
     own["speed"] = float(speed) if speed and is_speed(speed) else None if speed is None else AUTO
+    own["by default"] = ByDefault.measures and speed is None and measure is not None
     common = {"the length of the data set": length, "drop_last": bool(drop_last), **common}
     every = gather_settings(what, common, own, mistake)
     limits = tuple(Batching(*one["limit"]) for one in every)
@@ -180,10 +202,17 @@ def agree_on_division(
     def balance(speeds: Sequence[float]) -> tuple[Batching, ...]:
         return balanced(limits, speeds, lowers_accumulation=lowers_accumulation)
 
-    if AUTO not in speeds:
+    by_default = all(one["by default"] for one in every)
+    if AUTO not in speeds and not by_default:
         ranks = balance(speeds) if any(one["speed"] for one in every) else limits
     elif earlier := _first_fitting([one["resumed"] for one in every], limits, lowers_accumulation):
         ranks = earlier
+    elif by_default:
+        assert measure is not None
+        found = _measured_speeds(what, limits, partial(_seconds_or_infinity, measure), common)
+        ranks = balance(found) if all(found) else limits
+        if ranks != limits and _rate(ranks, found) < ByDefault.GAIN * _rate(limits, found):
+            ranks = limits
     else:
         assert measure is not None
         ranks = limits
@@ -202,6 +231,22 @@ def agree_on_division(
         current.notices.tells(f"in each step a rank computes {machines}.")
     current.sample_weight.divides_data = True
     return Division(length, ranks, bool(drop_last))
+
+
+def _rate(ranks: Sequence[Batching], speeds: Sequence[float]) -> float:
+    return throughput([rank.samples for rank in ranks], speeds)
+
+
+def _seconds_or_infinity(measure: Measure, size: int) -> float:
+    try:
+        return measure(size)
+    except Exception as error:  # The program's own code runs in an unusual way there.
+        logging.getLogger("gossip_hvd").warning(
+            "gossip_hvd: this machine's speed cannot be measured before training (%r), so all "
+            "machines keep their batch sizes. If one is slower, give run its --speed there.",
+            error,
+        )
+        return math.inf
 
 
 def _mistake_in(limit: Batching, speed: object, *, can_measure: bool) -> str:

@@ -2,13 +2,15 @@
 
 For each training batch, a line with the process and the tokens of each row is added to the file
 ``rows`` in that folder. If the file ``pause`` there holds a batch number and seconds, each batch
-from that number on waits so long first.
+from that number on waits so long first. ``PROBE_HIDDEN`` names packages that the program is not to
+import, which saves time where they happen to be installed.
 """
 
 import json
 import os
 import sys
 import time
+import traceback
 from pathlib import Path
 
 FOLDER = os.environ.get("PROBE_FOLDER")
@@ -29,14 +31,21 @@ def pause_before(batch):
         time.sleep(0.02)
 
 
+def is_timed():
+    """Whether this pass only measures the machine's speed, and trains nothing."""
+    frames = traceback.walk_stack(sys._getframe())
+    return any(frame.f_code.co_name == "seconds_of_pass" for frame, _ in frames)
+
+
 def watch(torch):
     batches = []
 
     def before_forward(module, inputs):
         is_table = isinstance(module, torch.nn.Embedding) and module.num_embeddings > VOCABULARY
-        if is_table and inputs and torch.is_grad_enabled():
+        if is_table and inputs and torch.is_grad_enabled() and not is_timed():
             with Path(FOLDER, "rows").open("a") as file:
-                print(json.dumps({"pid": os.getpid(), "rows": inputs[0].tolist()}), file=file)
+                batch = {"pid": os.getpid(), "time": time.time(), "rows": inputs[0].tolist()}
+                print(json.dumps(batch), file=file)
             batches.append(None)
             pause_before(len(batches))
 
@@ -55,4 +64,5 @@ class AfterTorch:
 
 
 if FOLDER:
+    sys.modules.update(dict.fromkeys(os.environ.get("PROBE_HIDDEN", "").split()))
     sys.meta_path.insert(0, AfterTorch())

@@ -8,6 +8,7 @@ from typing import Any
 
 import transformers
 
+from gossip_hvd.adapter.speeds import ByDefault
 from gossip_hvd.failures.output import warn
 from gossip_hvd.job import session
 from gossip_hvd.job.unattached import stop_program
@@ -44,6 +45,7 @@ def adopt(trainer: Any) -> None:
     """Prepare a trainer that has just been made. It meets the others only if it trains."""
     if task() and not isinstance(trainer, _UnderRun):
         require_supported_version()
+        ByDefault.measures = True
         trainer.__class__ = _subclass_of(type(extend(trainer)))
 
 

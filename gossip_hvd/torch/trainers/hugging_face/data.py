@@ -17,7 +17,7 @@ from typing import Any, cast
 from accelerate.data_loader import BatchSamplerShard, SeedableRandomSampler
 from torch.utils.data import BatchSampler, DistributedSampler, IterableDataset
 
-from gossip_hvd.adapter.speeds import agree_on_division, declare_samples
+from gossip_hvd.adapter.speeds import ByDefault, agree_on_division, declare_samples
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.output import say
 from gossip_hvd.job import session
@@ -28,6 +28,13 @@ from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler, epoch_
 from gossip_hvd.torch.core.data.fingerprint import fingerprint_of, is_same_data
 from gossip_hvd.torch.core.groups.torchrun import warn
 from gossip_hvd.torch.trainers.hugging_face.speeds import TrainerBatching
+
+PLAIN_SAMPLERS = (
+    "RandomSampler",
+    "SeedableRandomSampler",
+    "SequentialSampler",
+    "LengthGroupedSampler",
+)
 
 
 class TrainingData:
@@ -56,6 +63,7 @@ class TrainingData:
             "fingerprint": fingerprint_of(trainer.train_dataset),
             "batching": [*self.batching.limit],
             "has speed": setting("SPEED") is not None,
+            "measures": ByDefault.measures,
             "seed": args.seed if args.data_seed is None else args.data_seed,
             "logging": f"{args.logging_strategy} {args.logging_steps}",
         }
@@ -145,7 +153,10 @@ class TrainingData:
         sampler, seed, args = batches.sampler, self._every[0]["seed"], self._trainer.args
         if isinstance(sampler, SeedableRandomSampler):
             sampler.initial_seed = seed
-        if self._is_even:
+        options = self.batching.options(loader, batches.batch_size)
+        # Other samplers, such as that of GRPO, rely on how their order is cut into batches.
+        measures = options["measure"] and type(sampler).__name__ in PLAIN_SAMPLERS
+        if self._is_even and not (measures and all(one["measures"] for one in self._every)):
             shard.sampler = batches.sampler = self._order = _SeededOrder(sampler, seed)
             return
         self._divided = DividedBatchSampler(
@@ -155,7 +166,7 @@ class TrainingData:
             seed=seed,
             drop_last=batches.drop_last,
             loss_mean=self._loss_mean(),
-            **self.batching.options(loader, batches.batch_size),
+            **options,
         )
         followed = self.batching.limit._replace(accumulation=self._divided.accumulation)
         self.batching.follow(self._divided.division.ranks, followed)

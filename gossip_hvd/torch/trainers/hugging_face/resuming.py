@@ -97,6 +97,11 @@ def position_of(trainer: Any) -> Iterator[str]:
     """Yield a checkpoint with the trainer's counters, from which it loads nothing else."""
     made_schedule, trainer._created_lr_scheduler = trainer._created_lr_scheduler, False
     trainer._load_from_checkpoint = lambda *_, **__: None  # FSDP would load its shards again.
+    if trainer.is_fsdp_enabled:  # It would also wrap the layers again, and replace the parameters.
+        prepare = trainer.accelerator.prepare
+        trainer.accelerator.prepare = lambda *parts, **how: (
+            parts if parts[0] is trainer.model else prepare(*parts, **how)
+        )
     try:
         with tempfile.TemporaryDirectory() as folder:
             trainer.state.save_to_json(f"{Path(folder, TRAINER_STATE_NAME)}")
@@ -104,6 +109,7 @@ def position_of(trainer: Any) -> Iterator[str]:
     finally:
         trainer._created_lr_scheduler = made_schedule
         del trainer._load_from_checkpoint
+        vars(trainer.accelerator).pop("prepare", None)
 
 
 def usable_checkpoint(asked: Any, output_dir: str) -> Any:
