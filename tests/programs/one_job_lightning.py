@@ -1,6 +1,7 @@
 """Lightning's ``Trainer``; see ``one_job.py``, and ``MORE`` for further options."""
 
 import logging
+import os
 import time
 import warnings
 from datetime import timedelta
@@ -24,6 +25,7 @@ MORE = {
     "saves every": None,  # seconds, by this machine's clock
     "saves after": None,  # this machine alone saves, after so many steps
     "requests stop": None,  # after so many steps
+    "waits for": None,  # a file; this machine stays in its second step until it exists
     "per sample": 0.0,  # seconds
     "way": "callback",  # or "last callback", "twice", "sharded" or "strategy"
 } | job.OPTIONS
@@ -52,6 +54,8 @@ class Module(pl.LightningModule):
             fully_shard(self.net, mesh=self.device_mesh["data_parallel"])
 
     def configure_optimizers(self):
+        if MORE.get("estimates"):  # Then Lightning makes the loaders before it has resumed.
+            job.say("estimate", steps=self.trainer.estimated_stepping_batches)
         optimizer, schedule = optimizer_and_schedule(self.net)
         how = {"scheduler": schedule, "interval": "step"}
         if MORE["scores"]:
@@ -94,7 +98,8 @@ class Module(pl.LightningModule):
 
     def on_validation_end(self):
         rows, self.validated = self.validated, []
-        job.say("evaluated", step=self.global_step, rows=rows, head=head_of(self.state_dict()))
+        if not self.trainer.sanity_checking:
+            job.say("evaluated", step=self.global_step, rows=rows, head=head_of(self.state_dict()))
 
     def on_save_checkpoint(self, checkpoint):
         checkpoint["by the module"] = self.global_step
@@ -111,6 +116,8 @@ class Reporting(pl.Callback):
         module.net.stepped(trainer.global_step - 1, module.rate)
         for logger in trainer.loggers:
             logger.log_metrics({"reported": 1}, trainer.global_step - 1)
+        while trainer.global_step == 2 and not os.path.exists(MORE["waits for"] or "."):
+            time.sleep(0.05)
         trainer.should_stop |= job.wants_to_stop()
         if trainer.global_step == MORE["saves after"]:
             trainer.save_checkpoint("saved/alone.ckpt")
@@ -156,8 +163,9 @@ if MORE["saves every"]:
 else:
     callbacks.append(Checkpoint("saved", every_n_train_steps=job.SAVE_EVERY, save_last=True))
 arguments = {"limit_val_batches": 0, "devices": 1, "max_steps": job.STEPS}
+arguments["enable_progress_bar"] = False
 if MORE["scores"]:
-    best = Checkpoint(Path("best").absolute(), "{step}", "score")
+    best = Checkpoint(os.path.abspath("best"), "{step}", "score")
     callbacks += [best, pl.callbacks.EarlyStopping("score", patience=2)]
     arguments |= {"limit_val_batches": 1.0, "val_check_interval": 4}
 if MORE["way"] == "strategy":
@@ -166,6 +174,8 @@ else:
     callbacks.insert(
         len(callbacks) * (MORE["way"] == "last callback"), gossip.GossipCallback(**options)
     )
+if MORE.get("averages"):
+    callbacks.append(pl.callbacks.StochasticWeightAveraging(0.01, swa_epoch_start=1))
 if MORE["way"] == "twice":
     callbacks.append(gossip.GossipCallback(method="none"))
 if IS_SHARDED:
@@ -176,8 +186,6 @@ trainer = pl.Trainer(
     accumulate_grad_batches=job.OPTIONS["accumulation"],
     callbacks=callbacks,
     logger=Tracker(),
-    num_sanity_val_steps=0,
-    enable_progress_bar=False,
     enable_model_summary=False,
     **arguments | MORE["trainer"],
 )

@@ -10,6 +10,7 @@ import shutil
 import socket
 import uuid
 
+import numpy as np
 import pytest
 import warm
 from launch import PROGRAMS, environment
@@ -47,9 +48,39 @@ def saved_in(folder):
     return sorted(path.name for path in (folder / "saved").iterdir())
 
 
+def head_alone(machines, steps):
+    """Train the model of ``one_job_torch.py`` on the rows of all machines, as one batch a step."""
+    import torch
+
+    points = torch.from_numpy(np.random.RandomState(0).randn(96, 8).astype(np.float32))
+    with torch.random.fork_rng([]):
+        torch.manual_seed(0)
+        features = torch.nn.Linear(8, 256)(points).detach() / 8
+        torch.manual_seed(0)
+        head = torch.nn.Linear(256, 1)
+    optimizer = torch.optim.AdamW(head.parameters())
+    for step in range(steps):
+        batch, optimizer.param_groups[0]["lr"] = rows(machines, [step]), 0.02 / (1 + step / 10)
+        optimizer.zero_grad()
+        (head(features[batch]) - points[batch].sum(1, keepdim=True)).square().mean().backward()
+        optimizer.step()
+    return head.weight.sum().item()
+
+
+def test_no_ordinary_step_waits_for_the_other_machine(tmp_path):
+    common = {"steps": 8, "gossip": {"method": "local_sgd", "period": 8}, "saves every": 1e6}
+    common["trainer"] = {"max_time": {"days": 1}}
+    with Job("lightning", tmp_path) as job:
+        a, b = job.run_both(common, b={"waits for": f"{tmp_path / 'go'}"})
+        a.wait_for('"step": 5')
+        (tmp_path / "go").touch()
+        assert_one_model(a, b)
+
+
 def test_batches_of_8_and_16_with_a_checkpoint_that_is_on_one_disk(tmp_path):
     common, a, b = {"data": "sampler"}, {"batch": 8}, {"batch": 8, "accumulation": 2}
-    first = run(tmp_path, {**common, "steps": 10, "pickles": False}, a, b)
+    first = run(tmp_path, {**common, "steps": 10, "gossip": {"method": "allreduce"}}, a, b)
+    assert said(first[0], "head")[-1]["sum"] == pytest.approx(head_alone(first, 10), abs=1e-4)
     assert rows(first, range(4)) == rows(first, range(4, 8)) == ALL_ROWS
     assert [len(rows_of(one, [0])) for one in first] == [8, 16]
     assert [said(one, "rounds") for one in first] == [[{"count": 10}]] * 2
@@ -193,6 +224,37 @@ def test_gossip_strategy_resumes_from_the_furthest_and_saves_on_every_machine(tm
     assert sorted(rows(first, range(8)) + rows(again, range(8, 12))) == ALL_ROWS
     assert said(again[0], "begin")[0]["loss"] < said(first[0], "begin")[0]["loss"]
     assert saved_in(tmp_path / "a") == saved_in(tmp_path / "b")
+
+
+def test_gossip_strategy_joins_a_running_job(tmp_path):
+    pytest.importorskip("horovod")
+    endless = {
+        "way": "strategy",
+        "steps": 12_000,
+        "pause": 0.05,
+        "trainer": {"limit_val_batches": 1},
+    }
+    with Job("lightning", tmp_path) as job:
+        a, b = job.run_both(endless, {"killed at": 2})
+        a.ends(well=False)
+        b.wait_for('"step": 6')
+        again = job.run("a", {**endless, "stops after": 25, "seed": 1})
+        assert_one_model(again, b)
+    start = steps_of(again)[0] // 12 * 12 + 12
+    assert rows([again, b], range(start, start + 12)) == ALL_ROWS
+
+
+def test_a_resume_with_weight_averaging_and_a_schedule_by_estimated_steps(tmp_path):
+    common = {"estimates": True, "averages": True, "trainer": {**BY_EPOCHS, "max_epochs": 3}}
+    common["trainer"] |= {"enable_progress_bar": True, "limit_val_batches": 1}
+    first = run(tmp_path, {**common, "killed at": 18}, well=False)
+    assert said(first[0], "estimate") == [{"steps": 36}]
+    wipe(tmp_path / "a")
+    again = run(tmp_path, common)
+    assert steps_of(again[0]) == list(range(16, 36))
+    assert sorted(rows(first, range(12, 16)) + rows(again, range(16, 24))) == ALL_ROWS
+    rates = [[one["rate"] for one in said(machine, "step")] for machine in again]
+    assert rates[0] == rates[1]
 
 
 def test_lightnings_own_launcher_beside_a_single_device(tmp_path):

@@ -209,6 +209,7 @@ class TrainingData:
         self._batches = sampler._batches = batches
         loader = copy.copy(loader)  # Also a subclass keeps all its settings.
         vars(loader).update(sampler=sampler, batch_sampler=batches, _iterator=None)
+        vars(loader)["batch_size"] = batches.batch_size
         return loader
 
     def _weigh_own_data(self, every: list[Any]) -> None:

@@ -78,14 +78,16 @@ class Resuming:
         self._saved, self._key = saved, key
         self._missing: Any = None
         self._start: Position | None = None  # until the first batch
-        if session.current().own_job:
-            patches.wrap(trainer._checkpoint_connector, "resume_start", self._open_checkpoint)
+        self._loaded_callbacks: dict[str, Any] = {}  # until the loop has begun
+        patches.wrap(trainer._checkpoint_connector, "resume_start", self._open_checkpoint)
 
     def _open_checkpoint(self, load: Callable[..., None], path: Any = None, **how: Any) -> None:
         """Go on without a checkpoint that is not on this disk; another machine may have it."""
-        if path and not url_to_fs(f"{path}")[0].exists(f"{path}"):
+        if path and session.current().own_job and not url_to_fs(f"{path}")[0].exists(f"{path}"):
             self._missing, path = path, None
         load(path, **how)
+        checkpoint = self._trainer._checkpoint_connector._loaded_checkpoint
+        self._loaded_callbacks.update(checkpoint.get("callbacks", {}))
 
     def give_newest_weights(self, *, reloads: bool) -> None:
         """Let the furthest checkpoint's weights be those that ``attach`` makes equal; all call.
@@ -104,7 +106,8 @@ class Resuming:
 
     def state(self) -> TorchLoopState:
         """Return what this rank gives to a machine that is behind, or gets from another one."""
-        return _TrainerState(self._trainer, self._key, self._position, self._receive)
+        loaded = self._loaded_callbacks
+        return _TrainerState(self._trainer, self._key, loaded, self._position, self._receive)
 
     def begin(self, loop: TrainingLoop, plan: Callable[[], Mapping[str, object]]) -> None:
         """Bring all machines to the same place of the same run; all ranks must call.
@@ -126,6 +129,7 @@ class Resuming:
         if not trainer.reload_dataloaders_every_n_epochs:  # Otherwise they depend on the epoch.
             self._make_loaders()
         step = loop.begin(trainer.global_step, plan())
+        self._loaded_callbacks.clear()
         if self._missing and not step:
             raise FileNotFoundError(f"Checkpoint file not found on any machine: {self._missing}")
         if step and not loop.has_joined:
@@ -219,18 +223,27 @@ class _TrainerState(AttachedState):
     """Lightning's checkpoint of a trainer, with the shards of this rank and with a ``Position``.
 
     So the hooks of the module and of all callbacks add and load their own entries, as in a resume.
+
+    Args:
+        trainer: this rank's.
+        key: that of the ``GossipCallback``, whose state does not travel.
+        loaded: the callbacks' states in the checkpoint that has just been loaded. Some callbacks,
+            such as ``StochasticWeightAveraging``, cannot return theirs until training has begun.
+        position: returns this rank's.
+        receive: takes that of another machine.
     """
 
     def __init__(
         self,
         trainer: Any,
         key: str,
+        loaded: Mapping[str, Any],
         position: Callable[[], Position],
         receive: Callable[[Position], None],
     ) -> None:
         super().__init__({f"{i}": one for i, one in enumerate(trainer.optimizers)})
         self._trainer, self._key, self._position, self._receive = trainer, key, position, receive
-        self._left_out: set[str] = set()
+        self._loaded, self._left_out = loaded, set[str]()
 
     def require_whole(self) -> None:
         """The trainer knows all its parts."""
@@ -244,7 +257,8 @@ class _TrainerState(AttachedState):
             patches.set(trainer.strategy, "lightning_module_state_dict", model)
             patches.set(trainer.strategy, "optimizer_state", _shards_of)
             checkpoint = trainer._checkpoint_connector.dump_checkpoint(False)
-        callbacks = checkpoint.pop("callbacks")
+        callbacks = {k: self._loaded.get(k, v) for k, v in checkpoint.pop("callbacks").items()}
+        callbacks |= checkpoints.states_of(trainer)
         sent = self._sendable({k: v for k, v in checkpoint.items() if k not in OWN_KEYS})
         sent["callbacks"] = self._sendable({k: v for k, v in callbacks.items() if k != self._key})
         return [[*self._position()], sent]
