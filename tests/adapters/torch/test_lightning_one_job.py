@@ -15,6 +15,7 @@ import pytest
 import warm
 from launch import PROGRAMS, environment
 from one_job_machines import Job, assert_one_model, rows_of, said, steps_of
+from repeats import soak_only
 
 pytestmark = pytest.mark.slow
 
@@ -297,6 +298,21 @@ def test_fsdp2_shards_inside_each_machine_and_resumes_with_a_new_disk(tmp_path):
     assert steps_of(runs[4]) == [8, 9, 10, 11]
     assert rows(runs, range(12)) == ALL_ROWS
     assert said(runs[4], "head")[0] == said(runs[0], "head")[-1]
+
+
+@pytest.mark.parametrize("lost_after", soak_only(2))
+def test_a_machine_returns_to_a_sharded_job(lost_after, tmp_path):
+    pytest.importorskip("torch", minversion="2.6")
+    pytest.importorskip("lightning", minversion="2.3")
+    options = {"steps": 12_000, "batch": 2, "pause": 0.2}
+    with Job("lightning", tmp_path) as job:
+        lost = sharded(job, "a", {**options, "killed at": lost_after})
+        lost[0].wait_for("gossip_hvd: ")
+        ranks = sharded(job, "b", options)
+        ranks[0].wait_for('"step": 5')
+        ranks += sharded(job, "a", {**options, "stops after": 3, "seed": 1})
+        assert_one_model(*ranks)
+    assert steps_of(ranks[2])[0] > 5
 
 
 @pytest.mark.filterwarnings("ignore")

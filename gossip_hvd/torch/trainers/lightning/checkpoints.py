@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -123,12 +124,10 @@ def copy_best(trainer: Any) -> None:
     """Give each best checkpoint to the machines that came after it was saved; all ranks call."""
     for saver in sorted(savers_of(trainer), key=lambda one: one.state_key):
         if saver.monitor:
-            session.current().with_same_ranks(
-                lambda ranks, s=saver: _copy(ranks, s.best_model_path)
-            )
+            session.current().with_same_ranks(partial(_copy, saver.best_model_path))
 
 
-def _copy(ranks: Gatherer, path: str) -> None:
+def _copy(path: str, ranks: Gatherer) -> None:
     """Copy a file or a folder from the first machine that has it to those that do not."""
     current, own = session.current(), Path(path)
     is_local = bool(path) and "://" not in path and current.world.rank == current.node_ranks[0]

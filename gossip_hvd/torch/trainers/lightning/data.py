@@ -229,7 +229,7 @@ class TrainingData:
         if how["mode"] != "train" and not self._spans_job and type(sampler) in PLAIN_SAMPLERS:
             place = self._trainer.distributed_sampler_kwargs or {"num_replicas": 1, "rank": 0}
             options = {name: getattr(sampler, name) for name in ("shuffle", "seed", "drop_last")}
-            whole = DistributedSampler(sampler.dataset, **place, **options)
+            whole: Any = DistributedSampler(sampler.dataset, **place, **options)
             return module_of(self._trainer, "utilities.data")._update_dataloader(loader, whole)
         return prepare(loader, **how)
 

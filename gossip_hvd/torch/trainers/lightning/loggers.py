@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import copyreg
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 from gossip_hvd.job import session
@@ -37,7 +37,7 @@ def upload_once(trainer: Any) -> None:
         is_local = class_names(logger) & LOCAL and "://" not in f"{logger.save_dir}"
         if not is_local and MARK not in vars(logger):
             vars(logger)[MARK] = _Role(dummy)
-            logger.__class__ = _on_main_process(type(logger))
+            logger.__class__ = _on_main_process(logger.__class__)
 
 
 class _Role:
@@ -59,10 +59,8 @@ class _Role:
 def _on_main_process(kind: Any) -> type:
     def silent_elsewhere(name: str) -> Callable[..., Any]:
         def method(logger: Any, *arguments: Any, **options: Any) -> Any:
-            role, call = (
-                vars(logger)[MARK],
-                lambda: getattr(kind, name)(logger, *arguments, **options),
-            )
+            role = vars(logger)[MARK]
+            call = partial(getattr(kind, name), logger, *arguments, **options)
             if role.is_main():
                 return call()
             if name == "log_hyperparams":

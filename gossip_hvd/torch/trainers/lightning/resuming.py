@@ -153,7 +153,7 @@ class Resuming:
         """Checkpoints of the same step may still differ, such as in whether the epoch is over."""
         trainer, start = self._trainer, self._position()
         if session.current().own_job:
-            mine = [*start._replace(loader_states=[])], checkpoints.states_of(trainer)
+            mine: Any = [*start._replace(loader_states=[])], checkpoints.states_of(trainer)
             fields, states = ddp.broadcast(mine)
             start = Position(*fields)._replace(loader_states=start.loader_states)
             checkpoints.take_over(trainer, states)
