@@ -12,7 +12,7 @@ import socket
 import time
 import weakref
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Any, ClassVar
 
@@ -130,7 +130,8 @@ class JobStatus:
         others = self._other_ranks
         self._send(others, "status of a machine", report=machine)
         heard = (report for rank, report in self._of_machines.items() if rank in others)
-        self.latest = job_status([machine, *heard])
+        known = {one["data_rank"] for one in self._of_machines.values()}
+        self.latest = job_status([machine, *heard], known)
         with suppress(OSError):  # A full disk must not end the training.
             self._folder.write(STATUS, self.latest | {"time": time.time(), "pid": os.getpid()})
 
@@ -170,16 +171,21 @@ def machine_report(reports: Sequence[Json], ranks: int) -> Json:
     }
 
 
-def job_status(reports: Sequence[Json]) -> Json:
+def job_status(reports: Sequence[Json], known: Collection[int] = ()) -> Json:
     """Return the status of the job from the reports of its machines; None is what is not known.
 
     ``speedup`` is the job's samples a second over those that its fastest machine would compute if
     it never waited. Without batch sizes, all ranks are assumed to have the same.
+
+    Args:
+        reports: of the machines that take part now.
+        known: the first data ranks of all machines so far; a loss changes no machine's number.
     """
+    firsts = sorted({*known, *(one["data_rank"] for one in reports)})
     reports = sorted(reports, key=lambda one: one["data_rank"])
     machines = [
         {
-            "machine": number,
+            "machine": firsts.index(one["data_rank"]),
             "host": one["host"],
             "ranks": one["ranks"],
             "step": one["step"],
@@ -192,7 +198,7 @@ def job_status(reports: Sequence[Json]) -> Json:
             "mbit_per_second": None if one["bits"] is None else one["bits"] / 1e6,
             "round_trip_ms": one["round_trip_ms"],
         }
-        for number, one in enumerate(reports)
+        for one in reports
     ]
     samples_per_second = speedup = None
     if all(one["times"] for one in reports):

@@ -16,13 +16,6 @@ FOR_PYTORCH = """\
 Give the training DataLoader sampler=ddp.DistributedSampler(data), so that the machines divide the
 data."""
 
-FOR_KERAS = """\
-    import gossip_hvd.tensorflow.keras as hvd; hvd.init()
-    optimizer = hvd.DistributedOptimizer(optimizer, recipe="sparse")    # before compile
-    hvd.average_parameters(model)    # after fit, on all ranks, before you evaluate or save
-
-Divide the data by hvd.rank() and hvd.size(). Keras needs Horovod with MPI."""
-
 
 def stop_program(why: str) -> NoReturn:
     """Print why the program cannot train, tell ``run`` not to restart it, and exit with code 2."""
@@ -40,8 +33,3 @@ def stop_unattached(optimizer: str, lines: str = FOR_PYTORCH) -> NoReturn:
         "machine alone. run attaches by itself only to Hugging Face's Trainer and to Lightning. "
         f"Add these three lines to the program, and start it in the same way:\n\n{lines}"
     )
-
-
-def stop_keras_program() -> NoReturn:
-    """Stop a Keras program that has not imported this library."""
-    stop_unattached("its Keras optimizer", FOR_KERAS)

@@ -4,6 +4,7 @@
 - ``program.py`` starts the command, passes signals on, and restarts it.
 - ``injection.py`` prepares the environment in which each Python of the command runs ``startup.py``.
 - ``startup.py`` waits for the import of a framework, and then calls ``torch/trainers/automatic/``.
+- ``keras_programs.py`` stops a Keras program that would train alone.
 - ``display.py`` turns the job's status into text.
 
 The check before the program starts is ``rendezvous/preflight.py``, and the files that all these

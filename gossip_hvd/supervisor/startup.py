@@ -62,7 +62,7 @@ def _watch_keras(keras: Any) -> None:
     @functools.wraps(step)
     def checked_step(*args: Any, **kwargs: Any) -> Any:
         if "gossip_hvd.tensorflow" not in sys.modules:
-            _load("gossip_hvd.job.unattached").stop_keras_program()
+            _load("gossip_hvd.supervisor.keras_programs").stop()
         return step(*args, **kwargs)
 
     setattr(base, name, checked_step)

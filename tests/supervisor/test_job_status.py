@@ -34,6 +34,11 @@ def test_without_batch_sizes_all_ranks_count_alike():
     assert (status["speedup"], status["samples_per_second"]) == (2.0, None)
 
 
+def test_a_machine_keeps_its_number_when_the_first_is_lost():
+    status = job_status([machine("b", rank(2, 8, 1.0))], known={0})
+    assert [one["machine"] for one in status["machines"]] == [1]
+
+
 def test_what_is_not_measured_yet_is_not_shown():
     status = job_status([machine("a", rank(0, 8, None), size=2), machine("b", rank(2, 8, 1.0))])
     assert status["speedup"] is status["machines"][0]["mbit_per_second"] is None
