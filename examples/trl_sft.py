@@ -1,12 +1,18 @@
 """Fine-tunes a pretrained language model with LoRA and TRL's SFTTrainer, on several machines.
 
-It needs `pip install trl peft`. Run it on each machine, with GOSSIP_HVD_MEET and GOSSIP_HVD_SECRET
-set as docs/two-machines.md says; without them it trains on one machine:
+It needs `pip install trl peft`. Type this on each machine, with the first machine's address, as
+docs/two-machines.md explains:
 
-    python examples/trl_sft.py                                           one GPU, or none
-    torchrun --standalone --nproc-per-node 4 examples/trl_sft.py         four GPUs
+    gossip_hvd run --meet a.example:29500 -- python examples/trl_sft.py
 
-If a machine is lost, run its command again. Only the two marked lines belong to gossip_hvd.
+On a machine with four GPUs, write `torchrun --standalone --nproc-per-node 4` in place of `python`.
+The command after `--` also works by itself, and then trains on one machine.
+
+If a machine is lost, type its command again. The script resumes from any checkpoint in its output
+folder, so delete that folder to train anew.
+
+Only the two marked lines belong to gossip_hvd. `run` does not need them. They let the script choose
+its own options, and train on several machines without `run` too.
 """
 
 from __future__ import annotations
@@ -66,7 +72,8 @@ def main() -> None:
     )
     attach(trainer, recipe="sparse")  # added
 
-    # Each machine resumes from its own disk if it can, and gets the rest from the furthest one.
+    # Each machine loads its own checkpoint, if it has one. If another machine has trained for more
+    # steps, this one then gets the model and the optimizer from there.
     trainer.train(resume_from_checkpoint=any(Path(args.output).glob("checkpoint-*")))
     trainer.save_model()
     loss = trainer.evaluate()["eval_loss"]

@@ -235,8 +235,9 @@ class Terminator:
     def _report_leaving(self, outcome: Outcome) -> None:
         if any(self._rank == node[0] for node in self.nodes()):
             output.say(
-                f"gossip_hvd: {outcome.reason}. All ranks save, ranks {list(outcome.leaving)} "
-                "leave, and the others train on.\n"
+                f"gossip_hvd: {outcome.reason}. All ranks save. Then the others train "
+                f"on without rank{'s' * (len(outcome.leaving) > 1)} "
+                f"{', '.join(map(str, outcome.leaving))}.\n"
             )
 
     def _drop_wishes(self, is_over: Callable[[Wish], bool]) -> None:

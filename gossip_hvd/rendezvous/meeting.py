@@ -131,7 +131,10 @@ class Meeting:
             present = self._names() if self._waiting else self._present
             replies = dict(self._replies)
         sentences = [
-            f"The last call to {Endpoint(*a)} found: {text}." for a, text in replies.items()
+            f"{Endpoint(*a)} is its own address."
+            if text == OWN_ADDRESS
+            else f"The last call to {Endpoint(*a)} found: {text}."
+            for a, text in replies.items()
         ]
         if self._nodes is None:
             sentences.append("If the job has ended, start it again on all machines.")

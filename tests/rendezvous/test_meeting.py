@@ -160,7 +160,7 @@ def test_a_long_wait_names_its_likely_causes(stack, capfd, monkeypatch, pool) ->
         assert not wait.done(), said
         said += capfd.readouterr().err
     first._finish({})
-    assert f"127.0.0.1:{own[1]} found: that is this machine." in said
+    assert f"127.0.0.1:{own[1]} is its own address." in said
 
 
 ARRIVES = """
