@@ -3,16 +3,21 @@
 A script that can resume knows how to go on from a checkpoint's ``extra``. So on a machine that
 returns, ``restore`` waits for the next ``save_checkpoint`` of the others, and gets what they save
 there instead of what its own disk holds.
+
+That machine goes on after ``restore``, and the others after ``save_checkpoint``. This works only if
+the next thing that they do together is a step. The job's first checkpoint shows whether it is.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from gossip_hvd.checkpoint.format import Format
 from gossip_hvd.checkpoint.serializer import StateSerializer
+from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.output import say
 from gossip_hvd.failures.watch import Patience
 from gossip_hvd.job.context import Commits, ProgramState, Session
@@ -25,10 +30,16 @@ class CheckpointJoins:
         current: the running session.
         form: how the framework's tensors become bytes.
         models: returns the models that exchange weights.
+
+    Attributes:
+        directory: from which the script restores, if it has said so. Checkpoints in other folders,
+            such as that of the best model, are no place to resume at.
     """
 
     def __init__(self, current: Session, form: Format, models: Callable[[], list[Any]]) -> None:
         self._session = current
+        self.directory: Path | None = None
+        self._has_saved = self._goes_on_together = False
         self._collect: Callable[[], Any] = dict
         self._load: Callable[[Any], None] = lambda _: None
         state = ProgramState(
@@ -40,17 +51,44 @@ class CheckpointJoins:
         )
         self._commits = current.commits(state, Commits())
 
-    def admit(self, collect: Callable[[], Any]) -> None:
+    def admit(self, directory: Path, collect: Callable[[], Any]) -> None:
         """Give the state to machines that wait, and take them in; all ranks call after saving."""
-        self._collect = collect
-        try:
-            self._commits.commit(lambda: None)
-        finally:
-            self._collect = dict
+        if self.directory not in (None, directory):
+            return
+        if self._has_saved:
+            self._collect = lambda: [self._goes_on_together, self.directory is None, collect()]
+            try:
+                self._commits.commit(lambda: None)
+            finally:
+                self._collect = dict
+        self._has_saved = True
+        self._session.operations.on_submit = self._note_collective
+
+    def _note_collective(self) -> None:
+        self._goes_on_together = True
 
     def join(self, collect: Callable[[], Any], load: Callable[[Any], None]) -> None:
-        """Wait until the others save, load their state, and take part from then on."""
-        current, self._collect, self._load = self._session, collect, load
+        """Wait until the others save, load their state, and take part from then on.
+
+        Raises:
+            ConfigError: if the others call a collective that this machine would miss.
+        """
+
+        def take_over(values: list[Any]) -> None:
+            goes_on_together, any_directory, state = values
+            if goes_on_together:
+                raise ConfigError(
+                    "this machine cannot join at a checkpoint: after save_checkpoint, and before "
+                    "their next step, the others call a collective operation or save again, and "
+                    "this machine would miss that. Move save_checkpoint behind it, or loop over "
+                    "gossip.steps(…)."
+                )
+            load(state)
+            self._has_saved = True
+            self.directory = None if any_directory else self.directory
+
+        current, self._load = self._session, take_over
+        self._collect = lambda: [False, False, collect()]
         if current.world.rank == current.node_ranks[0]:
             say(
                 "gossip_hvd: the job is running already. This machine waits until the others save "

@@ -34,10 +34,12 @@ class NamedOperations(ABC):
     Attributes:
         rank: this one, as the program counts.
         sets: world ranks of every process set, by number.
+        on_submit: is called for every operation until the next step of an optimizer.
     """
 
     def __init__(self, rank: int, sets: dict[int, tuple[int, ...]], steps: StepCounter) -> None:
         self.rank, self.sets, self._steps = rank, sets, steps
+        self.on_submit: Callable[[], None] | None = None
 
     def submit(
         self,
@@ -64,6 +66,8 @@ class NamedOperations(ABC):
             OperationError: if the name is in use, or the operations have ended.
         """
         refuse_in_child()
+        if (listener := self.on_submit) is not None:
+            listener()
         if name is None:
             name = self.next_name(kind, details.get("members", 0))
         request = request_for(kind, name, inputs, shapes, details)
@@ -86,6 +90,7 @@ class NamedOperations(ABC):
         Call it when this rank's part of the step can no longer be taken back, and before waiting
         for any other rank's.
         """
+        self.on_submit = None
         report = self._steps.add(key)
         if self._steps.reporting:
             self._report([report])

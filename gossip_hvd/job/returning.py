@@ -13,6 +13,7 @@ import os
 from collections import Counter
 from collections.abc import Callable
 
+from gossip_hvd.advice import either
 from gossip_hvd.failures import output
 
 LARGEST = 1 << 22
@@ -64,10 +65,14 @@ class StartupResults:
         """Say once that a collective of the script does not reach the other machines yet."""
         if self._is_joining() and what not in self._warned:
             self._warned.add(what)
+            advice = either(
+                horovod="exchange it by broadcast_object or allgather_object",
+                attach="let all machines reach this line before their training begins",
+            )
             output.warn(
                 f"{what} at {_calling_line()}: this machine has not joined the running job yet, so "
                 "only its own ranks take part, whatever the size of the job. If the value must be "
-                "the job's, exchange it by broadcast_object or allgather_object."
+                f"the job's, {advice}."
             )
 
 

@@ -140,8 +140,8 @@ class Attached(TorchGossip):
     """What ``attach`` returns: ``optimizer.gossip``, which also knows the model."""
 
     _has_warned = False
-    _more_parts: Callable[[], dict[str, Any]] = dict
-    """Returns the schedules and other objects that a library knows to belong to the loop."""
+    _more_parts: Callable[[dict[str, Any]], dict[str, Any]] = dict
+    """Adds to the script's objects those that a library knows to belong to the loop."""
 
     def _follow(self, module: Module, followers: Sequence[Follower]) -> None:
         self._module = module
@@ -178,12 +178,12 @@ class Attached(TorchGossip):
         for name, part in state.items():
             if not has_state(part):
                 raise ConfigError(f"steps: {name} has no state_dict and load_state_dict.")
-        parts = self._saved() | self._more_parts()
+        parts = self._saved()
         others = (getattr(one.optimizer.found(), "gossip", None) for one in trainings(running()))
         for i, other in enumerate(one for one in others if isinstance(one, Attached)):
             known = [*map(id, parts.values())]
             parts |= {f"{name} {i}": v for name, v in other._saved().items() if id(v) not in known}
-        return Steps(start, stop, AttachedState(parts | state))
+        return Steps(start, stop, AttachedState(parts | self._more_parts(state)))
 
     def broadcast_parameters(self, root_rank: int = 0) -> None:
         """Give all ranks the weights and buffers of one; all ranks must call.

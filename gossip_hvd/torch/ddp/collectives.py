@@ -14,7 +14,6 @@ import torch
 from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.checkpoint.serializer import StateSerializer
 from gossip_hvd.errors import ConfigError, OperationError, unknown
-from gossip_hvd.failures import output
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import Gatherer
 from gossip_hvd.job.context import Session
@@ -52,11 +51,18 @@ def all_reduce(value: Any, op: Literal["sum", "mean", "min", "max"] = "sum") -> 
     if own.is_complex() or (is_tensor and op == "mean" and not own.is_floating_point()):
         raise ConfigError(f"all_reduce cannot take the {op} of a tensor of {own.dtype}.")
     wide = torch.float64 if own.is_floating_point() else torch.int64
-    values, world = own.to(wide, copy=True).contiguous().numpy(), _job("all_reduce").world
+    values, current = own.to(wide, copy=True).contiguous().numpy(), _job()
+
+    def reduce() -> list[bytes]:
+        if op == "mean":
+            return [mean_over(current.world, values, "all_reduce").tobytes()]
+        current.world.reduce(values, op.upper(), "all_reduce")
+        return [values.tobytes()]
+
     if op == "mean":
-        values = mean_over(world, values, "all_reduce")
-    else:
-        world.reduce(values, op.upper(), "all_reduce")
+        values = values.astype(np.float64, copy=False)
+    (data,) = current.exchange_objects("ddp.all_reduce", reduce)
+    values = np.frombuffer(bytearray(data), values.dtype).reshape(values.shape)
     if not is_tensor:
         return values.tolist()
     overwrite(value, torch.from_numpy(values).to(value.dtype).to(value.device))
@@ -75,7 +81,7 @@ def broadcast(value: T, root_rank: int | None = None) -> T:
     Raises:
         OperationError: if no rank has the number ``root_rank``, as after the loss of a machine.
     """
-    current, received = _job("broadcast"), list[Any]()
+    current, received = _job(), list[Any]()
     serializer = StateSerializer(FORMAT, lambda: value, received.append, "broadcast")
 
     def send(ranks: Gatherer) -> bytes:
@@ -83,7 +89,8 @@ def broadcast(value: T, root_rank: int | None = None) -> T:
         mine = serializer.serialize({}, None)[0] if is_root else b""
         return b"".join(ranks.allgather(mine, "broadcast"))
 
-    if not (data := current.with_same_ranks(send)):
+    (data,) = current.exchange_objects("ddp.broadcast", lambda: [current.with_same_ranks(send)])
+    if not data:
         raise OperationError(
             f"broadcast: none of the {size()} ranks that take part has the number {root_rank}. Its "
             "machine may be lost. Leave root_rank out, so that the main process sends."
@@ -103,7 +110,7 @@ def broadcast(value: T, root_rank: int | None = None) -> T:
 
 def barrier() -> None:
     """Wait for the ranks of all machines, for at most ``GOSSIP_HVD_SHUTDOWN_TIMEOUT`` seconds."""
-    _job("")
+    _job()
     wait_for_all("barrier")
 
 
@@ -118,14 +125,9 @@ def is_main_process() -> bool:
     return bool(session.number("is_main"))
 
 
-def _job(operation: str) -> Session:
+def _job() -> Session:
     """Return the session, once no peer waits for a round of this rank."""
     rank()
     current = session.current()
     run_all_pending()
-    if operation and current.is_joining and not current.world.rank:
-        output.warn(
-            f"this machine has returned to a running job, and joins it only when its training loop "
-            f"begins. So this ddp.{operation} sees the ranks of this machine only."
-        )
     return current

@@ -2,9 +2,9 @@
 
 ``attach`` makes the weights equal, as DDP's constructor does inside one machine. A script may have
 loaded a checkpoint before, on some machines only. So the weights come from the machine whose
-optimizer has counted the most steps. SGD counts none, and the step of a script is known only when
-its loop begins. Until then every machine therefore keeps the tensors that the broadcast has
-replaced.
+optimizer has taken the most steps. SGD without momentum shows none, and the step of a script is
+known only when its loop begins. Until then every machine therefore keeps the tensors that the
+broadcast has replaced.
 """
 
 from __future__ import annotations
@@ -81,9 +81,10 @@ class FirstWeights:
         every = gather_values(session.current().world, mine, "the first step")
         (steps, rounds, host), (fewest, earliest, other) = max(every), min(every)
         if rounds != earliest or (steps and not fewest):
+            at = f" at step {max(steps, rounds)}" if max(steps, rounds) > 1 else ""
             raise ConfigError(
-                f"the machines begin at different steps: {host} has resumed at step "
-                f"{steps or rounds}, and {other} begins at step {fewest or earliest}. Nothing has "
+                f"the machines begin at different steps: {host} has resumed{at}, "
+                f"and {other} begins at step {max(fewest, earliest)}. Nothing has "
                 f"been trained or saved yet. {ADVICE}"
             )
         if steps != fewest:

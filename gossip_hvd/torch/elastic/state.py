@@ -142,10 +142,9 @@ class TorchState(JoiningState, horovods.TorchState):  # type: ignore[misc]
         )
 
     def _optimizer_steps(self) -> int:
-        """An optimizer that counts no steps, such as SGD, has taken one if it has a momentum."""
         values = (handler.value for handler in self._handlers.values())
         optimizers = (one for one in values if isinstance(one, torch.optim.Optimizer))
-        return max((steps_of(one) or int(any(one.state.values())) for one in optimizers), default=0)
+        return max(map(steps_of, optimizers), default=0)
 
     def _serializer(self) -> StateSerializer:
         return StateSerializer(FORMAT, self._collect, self._load)

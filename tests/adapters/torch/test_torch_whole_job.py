@@ -87,7 +87,7 @@ def test_weights_that_one_machine_has_loaded_before_attach_survive_its_broadcast
 
 
 WITHOUT_STEPS = """
-optimizer = torch.optim.Adam(model.parameters())
+optimizer = torch.optim.KIND
 for _ in range(3 if name == "b" else 0):
     step(optimizer)
 ddp.attach(model, optimizer)
@@ -96,11 +96,20 @@ print("trained")
 """
 
 
-def test_a_loop_that_cannot_be_told_its_step_is_refused_if_only_one_machine_resumes(tmp_path):
+@pytest.mark.parametrize(
+    ("kind", "message"),
+    [
+        ("Adam(model.parameters())", "has resumed at step 3,"),
+        ("SGD(model.parameters(), 0.1, momentum=0.9)", "has resumed,"),
+    ],
+)
+def test_a_loop_that_cannot_be_told_its_step_is_refused_if_only_one_machine_resumes(
+    tmp_path, kind, message
+):
     with Machines(tmp_path) as machines:
-        a, b = [start(machines, name, WITHOUT_STEPS) for name in "ab"]
+        a, b = [start(machines, name, WITHOUT_STEPS.replace("KIND", kind)) for name in "ab"]
         for one in (a, b):
-            assert "has resumed at step 3" in one.ends(well=False).text
+            assert message in one.ends(well=False).text
             assert not one.lines("trained")
 
 
@@ -115,6 +124,7 @@ def test_an_optimizer_that_nothing_attaches_is_named(tmp_path):
 BY_CHECKPOINTS = """
 optimizer = torch.optim.Adam(model.parameters())
 gossip = ddp.attach(model, optimizer, recipe="sparse", compression_ratio=20)
+print("run:", ddp.broadcast(os.getpid(), root_rank=1), ddp.all_reduce(1))
 found = gossip.restore("saved")
 first = found.extra + 1 if found else 0
 for epoch in range(first, 10_000):
@@ -126,6 +136,7 @@ for epoch in range(first, 10_000):
     time.sleep(0.1)
     if ddp.all_reduce(first and epoch > first, "max"):
         break
+    gossip.save_checkpoint("best")
     gossip.save_checkpoint("saved", extra=epoch)
 gossip.average_parameters()
 print("ends:", epoch, int(optimizer.state[model.weight]["step"]), model.weight.tolist())
@@ -140,5 +151,17 @@ def test_a_machine_returns_at_a_checkpoint_of_a_loop_without_steps(tmp_path):
         again = start(machines, "a", BY_CHECKPOINTS, "another seed").ends()
         (end,) = again.lines("ends")
         assert b.ends().lines("ends") == [end]
+    assert again.lines("run:") == b.lines("run:") == a.lines("run:")
     _, epoch, steps, *_ = end.split()
     assert int(steps) == 3 * (int(epoch) + 1) > 15
+
+
+def test_a_machine_that_would_miss_a_collective_after_the_checkpoint_is_refused(tmp_path):
+    saves = '    gossip.save_checkpoint("saved", extra=epoch)\n'
+    program = BY_CHECKPOINTS.replace(saves, saves + "    ddp.barrier()\n")
+    with Machines(tmp_path) as machines:
+        a, b = [start(machines, name, program) for name in "ab"]
+        a.ends(well=False)
+        b.wait_for("epoch 4")
+        assert "cannot join at a checkpoint" in start(machines, "a", program).ends(well=False).text
+        b.wait_for(f"epoch {len(b.lines('epoch')) + 3}")

@@ -15,10 +15,11 @@ Fingerprint = dict[str, Any]
 
 
 def fingerprint_of(dataset: Any) -> Fingerprint:
-    """Return a data set's ``"length"``, and a hash of its first, middle and last ``"samples"``.
+    """Return a data set's ``"length"``, and hashes of its first, middle and last sample.
 
-    Either is None if it is unknown. The hash is unknown if reading the samples twice gives other
-    values, as with random augmentation.
+    ``"samples"`` covers all their values, and ``"labels"`` only single integers and texts. Each is
+    None if it is unknown. A hash is unknown if reading the samples twice gives other values, as
+    with random augmentation, which usually leaves the labels alone.
     """
     try:
         length = len(dataset)
@@ -27,17 +28,34 @@ def fingerprint_of(dataset: Any) -> Fingerprint:
     if not length or isinstance(dataset, IterableDataset):
         return {"length": length, "samples": None}
     places = sorted({0, length // 2, length - 1})
-    with torch.random.fork_rng(devices=[]):
-        first, second = (digest(_bytes_of([dataset[i] for i in places])) for _ in range(2))
-    return {"length": length, "samples": first if first == second else None}
+    try:
+        with torch.random.fork_rng(devices=[]):
+            readings = [[dataset[i] for i in places] for _ in range(2)]
+    except Exception:  # Its sampler may use other keys than numbers.
+        return {"length": length, "samples": None}
+    found: Fingerprint = {"length": length}
+    for name, parts_of in (("samples", _bytes_of), ("labels", _labels_of)):
+        first, second = (digest(parts_of(reading)) for reading in readings)
+        found[name] = first if first == second else None
+    return found
 
 
 def is_same_data(fingerprints: Sequence[Fingerprint]) -> bool:
     """Return whether nothing in the fingerprints shows that the data sets differ."""
-    hashes = {one["samples"] for one in fingerprints}
-    return len({one["length"] for one in fingerprints}) == 1 and (
-        len(hashes) == 1 or None in hashes
+    hashes = ({one.get(name) for one in fingerprints} for name in ("samples", "labels"))
+    return len({one["length"] for one in fingerprints}) == 1 and all(
+        len(found) == 1 or None in found for found in hashes
     )
+
+
+def _labels_of(samples: list[Any]) -> Iterator[bytes]:
+    """Yield those fields of the samples that are a single integer or a text."""
+    for sample in samples:
+        fields = sample.values() if isinstance(sample, Mapping) else sample
+        for field in fields if isinstance(sample, Mapping | list | tuple) else ():
+            is_scalar = isinstance(field, torch.Tensor | np.generic) and not field.ndim
+            if isinstance(value := field.item() if is_scalar else field, int | str):
+                yield from _bytes_of(value)
 
 
 def _bytes_of(value: Any) -> Iterator[bytes]:

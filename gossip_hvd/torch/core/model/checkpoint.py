@@ -138,7 +138,8 @@ def save_checkpoint(
     if session.current().world.rank == 0:
         log.info("gossip_hvd: saved %s", path)
     if joins := _joins():
-        joins.admit(lambda: [_parts(models, optimizers).collect(), extra, path.name])
+        parts = _parts(models, optimizers)
+        joins.admit(located(directory), lambda: [parts.collect(), extra, path.name])
     return path
 
 
@@ -186,8 +187,10 @@ def restore(
     """
     models, optimizers = _by_name(model), _by_name(optimizer)
     gossips = _gossips(optimizers)
-    if session.current().is_joining and (joins := _joins()):
-        return _from_running_job(joins, located(directory), _parts(models, optimizers), gossips)
+    if joins := _joins():
+        joins.directory = located(directory)
+        if session.current().is_joining:
+            return _from_running_job(joins, joins.directory, _parts(models, optimizers), gossips)
     for gossip in gossips.values():
         gossip.drain()
     loaded = load_newest(

@@ -100,8 +100,12 @@ def _is_frozen_copy(own: Any, other: Any) -> bool:
 
 
 def steps_of(optimizer: torch.optim.Optimizer) -> int:
-    """Return the steps that an optimizer such as Adam has counted; 0 if it counts none."""
-    counts = (state.get("step", 0) for state in optimizer.state.values() if isinstance(state, dict))
+    """Return the steps that an optimizer is known to have taken, at least.
+
+    Adam counts them. SGD does not, but has taken one if it has a momentum.
+    """
+    states = (state for state in optimizer.state.values() if isinstance(state, dict))
+    counts = (state.get("step", any(map(torch.is_tensor, state.values()))) for state in states)
     return max((int(count) for count in counts if count is not None), default=0)
 
 

@@ -20,6 +20,7 @@ from gossip_hvd.job.environment import several_ranks
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.hooks.wrapped import is_distributed
 from gossip_hvd.torch.core.step.events import trainings
+from gossip_hvd.torch.trainers.accelerate.schedule import RepeatedSchedule
 
 
 def attach(accelerator: Accelerator, model: Any, optimizer: Any, **options: Any) -> ddp.Attached:
@@ -95,9 +96,15 @@ def plain(optimizer: Any) -> Any:
     return plain(optimizer.optimizer) if isinstance(optimizer, AcceleratedOptimizer) else optimizer
 
 
-def _parts_of(accelerator: Any) -> dict[str, Any]:
-    """Return what ``save_state`` saves beside models and optimizers."""
-    parts = {f"schedule {i}": one.scheduler for i, one in enumerate(accelerator._schedulers)}
+def _parts_of(accelerator: Any, named: dict[str, Any]) -> dict[str, Any]:
+    """Return the script's objects, and what ``save_state`` saves beside models and optimizers."""
+    schedules = accelerator._schedulers
+    known = {id(form) for one in schedules for form in (one, one.scheduler)}
+    parts = {name: one for name, one in named.items() if id(one) not in known}
+    for i, one in enumerate(schedules):
+        is_repeated = one.step_with_optimizer and not one.split_batches
+        calls = accelerator.num_processes if is_repeated else 1
+        parts[f"schedule {i}"] = RepeatedSchedule(one.scheduler, calls)
     parts |= {f"registered object {i}": one for i, one in enumerate(accelerator._custom_objects)}
     return parts | ({"loss scaler": accelerator.scaler} if accelerator.scaler else {})
 

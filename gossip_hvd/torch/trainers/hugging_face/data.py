@@ -36,6 +36,9 @@ PLAIN_SAMPLERS = (
     "LengthGroupedSampler",
 )
 
+GENERATED = "generation_batch_size"
+"""The argument of TRL's GRPO and RLOO that counts the completions of all ranks at a time."""
+
 
 class TrainingData:
     """What all machines know of each other's training data; all ranks must create it.
@@ -81,7 +84,9 @@ class TrainingData:
             one["batching"] != mine["batching"] or one["has speed"] for one in every
         )
         self.step_size = sum(math.prod(one["batching"]) for one in every)
-        self.logs_alike = len({one["logging"] for one in every}) == 1
+        self.logs_alike = len({one["logging"] for one in every}) == 1 and (
+            args.logging_strategy != "epoch" or self.epochs_end_together
+        )
         self._loader: Any = None
         self._order: _SeededOrder | None = None
         self._divided: DividedBatchSampler | None = None
@@ -127,7 +132,7 @@ class TrainingData:
         return loader
 
     def _shared_loader(self, make: Callable[[], Any]) -> Any:
-        with _as_rank_of_the_job(self._trainer.accelerator):
+        with _as_rank_of_the_job(self._trainer):
             loader = make()
         shard = getattr(loader, "batch_sampler", None)
         batches = shard.batch_sampler if isinstance(shard, BatchSamplerShard) else shard
@@ -153,6 +158,8 @@ class TrainingData:
         sampler, seed, args = batches.sampler, self._every[0]["seed"], self._trainer.args
         if isinstance(sampler, SeedableRandomSampler):
             sampler.initial_seed = seed
+        if getattr(args, GENERATED, None):
+            self._require_even("a trainer that generates several completions of a prompt")
         options = self.batching.options(loader, batches.batch_size)
         # Other samplers, such as that of GRPO, rely on how their order is cut into batches.
         measures = options["measure"] and type(sampler).__name__ in PLAIN_SAMPLERS
@@ -244,10 +251,13 @@ class _SeededOrder:
 
 
 @contextmanager
-def _as_rank_of_the_job(accelerator: Any) -> Iterator[None]:
+def _as_rank_of_the_job(trainer: Any) -> Iterator[None]:
     """Within it, loaders are prepared for the ranks of all machines, which each read for itself."""
+    accelerator, args = trainer.accelerator, trainer.args
     state, config = accelerator.state, accelerator.dataloader_config
     local = state.num_processes, state.process_index
+    if generated := getattr(args, GENERATED, None):
+        setattr(args, GENERATED, generated // state.num_processes * ddp.size())
     state.num_processes, state.process_index = ddp.size(), ddp.rank()
     accelerator.dataloader_config = replace(config, dispatch_batches=False)
     try:
@@ -255,3 +265,5 @@ def _as_rank_of_the_job(accelerator: Any) -> Iterator[None]:
     finally:
         state.num_processes, state.process_index = local
         accelerator.dataloader_config = config
+        if generated:
+            setattr(args, GENERATED, generated)

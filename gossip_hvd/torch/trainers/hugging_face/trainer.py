@@ -175,6 +175,11 @@ class GossipTrainer(_Trainer):  # type: ignore[misc]
             self._was_main: bool = ddp.is_main_process()
         return getattr(self, "_was_main", True) and bool(super().is_world_process_zero())
 
+    def _load_best_model(self) -> None:
+        if self._gossip_run is not None:  # A later merge would mix it with other machines' last.
+            self._gossip_run.merge()
+        super()._load_best_model()
+
     def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
         own = super()._maybe_log_save_evaluate
         if self._gossip_run is None:
