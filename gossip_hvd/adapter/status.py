@@ -204,7 +204,10 @@ def job_status(reports: Sequence[Json], known: Collection[int] = ()) -> Json:
     if all(one["times"] for one in reports):
         is_known = all(one["samples"] for one in reports)
         work = [(one["samples" if is_known else "ranks"], one["times"]) for one in reports]
-        together = sum(count / times["step_seconds"] for count, times in work)
+        # The two times are estimated apart, and no step is shorter than its computation.
+        together = sum(
+            count / max(times["step_seconds"], times["compute_seconds"]) for count, times in work
+        )
         speedup = together / max(count / times["compute_seconds"] for count, times in work)
         samples_per_second = together if is_known else None
     return {"machines": machines, "samples_per_second": samples_per_second, "speedup": speedup}

@@ -113,6 +113,7 @@ def run(given: argparse.Namespace) -> int:
         found = secret.find_secret(given.secret_file, _command_for_others(given, program))
         task = {"pid": os.getpid(), "meet": f"{Endpoint(*setting('MEET')[0])}", "program": program}
         task |= {"options": options, "data": given.data, "fresh": given.fresh}
+        task["typed options"] = _typed_options(given)
         folder.write(TASK, task | {"facts": _facts(given, options)})
         with variables({f"{PREFIX}SECRET": found.text, f"{PREFIX}RUN_DIR": f"{folder.path}"}):
             say(f"gossip_hvd: {_checked(found)}\n")
@@ -156,14 +157,20 @@ def _program(given: argparse.Namespace) -> list[str]:
     return words
 
 
-def _options(given: argparse.Namespace) -> dict[str, Any]:
-    """Return the options of ``attach``, checked as far as that is possible without the model."""
+def _typed_options(given: argparse.Namespace) -> dict[str, Any]:
+    """Return the options of ``attach`` that the command line names."""
     options = {name: v for name in FLAGS_FOR_OPTIONS if (v := getattr(given, name)) is not None}
     for text in given.option:
         name, equals, value = text.partition("=")
         if not equals:
             raise ConfigError(f"run --option {text}: expected NAME=VALUE, such as staleness=1.")
         options[name.strip().replace("-", "_")] = _value(value)
+    return options
+
+
+def _options(given: argparse.Namespace) -> dict[str, Any]:
+    """Return the options of ``attach``, checked as far as that is possible without the model."""
+    options = _typed_options(given)
     if not (options.keys() & {"recipe", "method", "wire_dtype"} or is_set("METHOD")):
         options = {"recipe": "sparse"} | options
     others = {name: v for name, v in options.items() if name not in (*OF_ATTACH, "method")}

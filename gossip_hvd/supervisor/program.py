@@ -130,7 +130,7 @@ class Supervisor:
                 f"{HOW_IT_ATTACHES}\n"
             )
         elif status is not None and age_of(status) < FRESH:
-            say(f"gossip_hvd: {status_line(status)}\n")
+            say(f"\ngossip_hvd: {status_line(status)}\n")  # A progress bar leaves its line open.
 
     def _pass_on(self, number: int, program: Attended) -> None:
         """Send a signal to the program; SIGTERM goes to its first rank if that is training.

@@ -29,6 +29,11 @@ def test_the_job_is_compared_with_its_fastest_machine_without_its_waits():
     )
 
 
+def test_two_machines_are_never_more_than_twice_as_fast_as_one():
+    status = job_status([machine(host, rank(n, 8, 2.2, step=2.0)) for n, host in enumerate("ab")])
+    assert status["speedup"] == 2
+
+
 def test_without_batch_sizes_all_ranks_count_alike():
     status = job_status([machine("a", rank(0, None, 2.0)), machine("b", rank(1, 8, 2.0))])
     assert (status["speedup"], status["samples_per_second"]) == (2.0, None)

@@ -72,3 +72,11 @@ def test_status_a_rerun_of_the_first_machine_and_stop(tmp_path):
             assert one.ends(well=False).process.returncode == 143
             assert one.lines("saves") == ["saves"]
         assert "started again" not in b.text
+
+
+@needs_torch
+def test_options_that_the_scripts_own_attach_overrules_are_named(tmp_path):
+    words = "--recipe", "sparse", "--compression-ratio", "50", "--", sys.executable, LOOP
+    with RunMachines(tmp_path, MACHINES="1") as machines:
+        a = machines.run("a", *words, "attaches", "briefly").ends()
+    assert "run was given compression_ratio=50" in a.text

@@ -19,6 +19,7 @@ from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.horovod import counterparts
 from gossip_hvd.methods import Method
+from gossip_hvd.rendezvous.run_folder import TASK, current_run
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch.core.groups import torchrun
@@ -78,6 +79,7 @@ def attach(
     """
     init(node_size=node_size, sites=sites, on_node_loss=on_node_loss)
     current = session.current()
+    _warn_of_unused_options({"method": method, "segments": segments, **options})
     keep_compiler_out()
     require_plain(optimizer)
     if not (hasattr(backward_passes_per_step, "__index__") and backward_passes_per_step > 0):
@@ -126,6 +128,18 @@ def attach(
         gossip._check_data([p for _, p in named], optimizer)
         gossip._check_start(first)
     return gossip
+
+
+def _warn_of_unused_options(given: Mapping[str, Any]) -> None:
+    """Under ``run``, name the options of its command line that the script's own call overrules."""
+    folder = current_run()
+    typed = ((folder and folder.read(TASK)) or {}).get("typed options", {})
+    names = typed.keys() - {"node_size", "sites", "on_node_loss", "backward_passes_per_step"}
+    if unused := sorted(name for name in names if given.get(name) != typed[name]):
+        warn(
+            f"run was given {', '.join(f'{name}={typed[name]}' for name in unused)}, which has no "
+            "effect, because the script calls attach with options of its own. Change them there."
+        )
 
 
 def _begin_alike(model: Module, first: FirstWeights, agrees_on_unused: bool) -> None:

@@ -103,7 +103,7 @@ class GossipCallback(transformers.TrainerCallback):  # type: ignore[misc]
         """Extend the trainer that is being made."""
         extend(_calling_trainer())._meet_machines()
 
-    def on_train_begin(self, *_: Any, **__: Any) -> None:
+    def on_train_begin(self, args: Any, state: Any, *_: Any, model: Any, **given: Any) -> None:
         """Take part in a training that has begun without this library, after ``add_callback``.
 
         Raises:
@@ -124,7 +124,7 @@ class GossipCallback(transformers.TrainerCallback):  # type: ignore[misc]
                 "gossip_hvd.torch.transformers."
             ) from None
 
-    def on_train_end(self, *_: Any, **__: Any) -> None:
+    def on_train_end(self, args: Any, *_: Any, model: Any, **__: Any) -> None:
         """End what ``on_train_begin`` has begun."""
         if self._late_run is not None:
             self._late_run.close()
