@@ -41,6 +41,7 @@ from benchmarks.studies.sparse_scaling import SCALING_IMAGES, SCALING_PRETRAINED
 from benchmarks.studies.text import TEXT
 from benchmarks.studies.timings import TIMINGS
 from benchmarks.studies.transient import TRANSIENT
+from benchmarks.studies.unequal_speeds import SPEEDS_IMAGES, SPEEDS_TEXT
 from tools.tables import markdown
 
 STUDIES: Mapping[str, Study] = {
@@ -58,6 +59,8 @@ STUDIES: Mapping[str, Study] = {
     "machines_text": SCALING_TEXT,
     "machines_images": SCALING_IMAGES,
     "machines_pretrained": SCALING_PRETRAINED,
+    "speeds_text": SPEEDS_TEXT,
+    "speeds_images": SPEEDS_IMAGES,
     "skew": SKEW,
     "sparse_text": SPARSE_TEXT,
     "sparse_images": SPARSE_IMAGES,

@@ -6,7 +6,7 @@ import math
 import platform
 import time
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cache, partial
 from typing import Any
 
@@ -53,6 +53,30 @@ class Divided(Shards):
     def at(self, step: int) -> Array:
         """See ``Shards.at``."""
         return super().at(step).reshape(self._nodes, -1)
+
+
+class Unequal(Shards):
+    """Batches of which each node has its own share."""
+
+    def __init__(self, samples: Samples, shares: Sequence[int], seed: int) -> None:
+        super().__init__(samples, 1, sum(shares), seed=seed)
+        self._cuts = np.cumsum(shares)[:-1]
+
+    def at(self, step: int) -> Any:
+        """A list with the samples of each node."""
+        return np.split(super().at(step)[0], self._cuts)
+
+
+class Weighted(ModuleProblem):
+    """Multiplies each node's gradient by its part of the step's samples, as a job does."""
+
+    def gradients(self, weights: Weights, step: int, out: Weights) -> Array:
+        """See ``Problem.gradients``."""
+        losses, shares = super().gradients(weights, step, out), [*map(len, self._shards.at(step))]
+        for rows in out.values():
+            for row, share in zip(rows, shares, strict=True):
+                row *= len(shares) * share / sum(shares)
+        return losses
 
 
 class Stacked(ModuleProblem):
@@ -140,6 +164,8 @@ def _task(name: str) -> tuple[Any, Samples]:
 def _shards(run: Mapping[str, Any], samples: Samples) -> Shards:
     """Which samples each node trains with."""
     nodes, batch, seed, skew = run["nodes"], run["batch"], run["seed"], run.get("skew")
+    if "shares" in run:
+        return Unequal(samples, run["shares"], seed)
     if skew is None:
         return Divided(samples, nodes, batch, seed)
     alpha = 1.0 if skew == "moderate" else math.inf
@@ -171,6 +197,7 @@ def trained(run: Mapping[str, Any]) -> dict[str, Any]:
     make, samples = _task(run["task"])
     nodes, steps, seed, began = run["nodes"], run["steps"], run["seed"], time.process_time()
     kind = Stacked if nodes > 4 and run["batch"] < 8 * nodes else ModuleProblem
+    kind = Weighted if run.get("weighted") else kind
     problem = kind(make, samples, _shards(run, samples), seed=seed)
     layout = layout_for(problem, "blocks")
     by_sgd = run["task"] == "images" or run.get("optimizer") == "SGD"
@@ -179,6 +206,7 @@ def trained(run: Mapping[str, Any]) -> dict[str, Any]:
     simulation = VectorSimulation(
         Cluster.grouped(nodes, 1), method, layout, seed=seed, slots=inner.slots, **exchange
     )
+    simulation.rounds.samples = run["shares"] if run.get("weighted") else None
     weights, split = simulation.values(), partial(tensors, problem, layout)
     dense = 64 * (nodes - 1) / nodes  # bits of a ring all-reduce, for each weight and step
     optimizer: Optimizer = inner

@@ -101,12 +101,12 @@ class ScalingStudy:
     def steps_needed(self, found: Found, nodes: int) -> str:
         """The multiple of all-reduce's steps with which the recipe reaches its loss."""
         curve = {one: self._mean(found, SPARSE, nodes, one) for one in self._lengths(found, nodes)}
-        return _crossing(curve, self._mean(found, ALLREDUCE, nodes))
+        return crossing(curve, self._mean(found, ALLREDUCE, nodes))
 
     def speed_up(self, found: Found, rule: str, nodes: int) -> str:
         """The multiple of steps with which one machine alone reaches the loss of a rule."""
         curve = {length: self._mean(found, ALLREDUCE, 1, length) for length in ALONE}
-        return _crossing(curve, self._mean(found, rule, nodes))
+        return crossing(curve, self._mean(found, rule, nodes))
 
     def findings(self, found: Found) -> list[Finding]:
         """The steps for each number of nodes, the gain of each doubling, and divergence."""
@@ -115,13 +115,13 @@ class ScalingStudy:
             claim = f"On {nodes} nodes {goal:g} times the steps give all-reduce's loss."
             length = min(goal, self._lengths(found, nodes)[-1])
             losses = self._losses(found, SPARSE, nodes, length)
-            lead = _difference(self._losses(found, ALLREDUCE, nodes), losses)
+            lead = difference_of(self._losses(found, ALLREDUCE, nodes), losses)
             more = f" Multiple of steps needed: {self.steps_needed(found, nodes)}."
-            findings.append(_finding(claim, f"all-reduce − sparse at {length:g} ×", lead, more))
+            findings.append(finding_of(claim, f"all-reduce − sparse at {length:g} ×", lead, more))
         for fewer, nodes in itertools.pairwise(GOALS):
-            gain = _difference(*(self._losses(found, SPARSE, n) for n in (fewer, nodes)))
+            gain = difference_of(*(self._losses(found, SPARSE, n) for n in (fewer, nodes)))
             claim = f"In equal steps {nodes} nodes reach a lower loss than {fewer}."
-            findings.append(_finding(claim, f"{fewer} nodes − {nodes}", gain))
+            findings.append(finding_of(claim, f"{fewer} nodes − {nodes}", gain))
         return [*findings, self._divergence(found)]
 
     def _divergence(self, found: Found) -> Finding:
@@ -169,7 +169,7 @@ class ScalingStudy:
             axes.legend(frameon=False)
 
 
-def _crossing(curve: dict[float, float], target: float) -> str:
+def crossing(curve: dict[float, float], target: float) -> str:
     """The multiple of steps at which a curve of losses falls to a target, as text."""
     known = [(length, loss) for length, loss in curve.items() if not math.isnan(loss - target)]
     if not known:
@@ -182,12 +182,14 @@ def _crossing(curve: dict[float, float], target: float) -> str:
     return f"more than {known[-1][0]:g}"
 
 
-def _difference(first: Sequence[float], second: Sequence[float]) -> Interval | None:
+def difference_of(first: Sequence[float], second: Sequence[float]) -> Interval | None:
+    """The interval of the differences of paired seeds; None without any."""
     pairs = [a - b for a, b in zip(first, second, strict=False)]
     return Interval.of(pairs) if pairs else None
 
 
-def _finding(claim: str, what: str, difference: Interval | None, more: str = "") -> Finding:
+def finding_of(claim: str, what: str, difference: Interval | None, more: str = "") -> Finding:
+    """The verdict on a claim that a difference of losses is above 0."""
     if difference is None:
         return Finding(claim, "not run", "")
     reason = f"Loss of {what}: {difference.text(3)}; {difference.count} seeds.{more}"
