@@ -74,13 +74,16 @@ test-ddp:  ## install PyTorch and this package only, in build/ddp-env, and train
 	cd build/ddp-env && timeout 900 bin/gossip_hvd run --meet 127.0.0.1:29517 --machines 1 -- \
 		bin/python ../../tests/programs/run_loop.py attaches briefly
 
-# Each of these programs asks for its own versions of transformers and other packages.
+# Each of these programs asks for its own versions of transformers and other packages. Text needs
+# neither torchvision nor torchaudio's libraries, which do not load beside PyTorch's CPU build.
 PROGRAMS = llamafactory==0.9.5 axolotl==0.19.0
 
 test-programs:  ## train LLaMA-Factory and Axolotl by `gossip_hvd run`, each in its own environment; PROGRAMS=
 	set -e; for program in $(PROGRAMS); do name=$${program%%=*}; env=build/$$name-env; \
 		$(ANY_PYTHON) -m venv $$env; rm -rf build/lib; \
 		$$env/bin/python -m pip install --quiet $$(grep '^torch==' tools/constraints.txt) $$program .; \
+		$$env/bin/python -m pip uninstall --quiet --yes torchvision; \
+		rm -f $$env/lib/python*/site-packages/torchaudio/lib/*.so; \
 		$$env/bin/python -m benchmarks.programs $$name; done
 
 test-gpu:  ## values, times and a trace on a GPU; without one, the same path on the CPU; ARGS=
