@@ -46,7 +46,8 @@ def adopt(trainer: Any) -> None:
     if task() and not isinstance(trainer, _UnderRun):
         require_supported_version()
         ByDefault.measures = True
-        trainer.__class__ = _subclass_of(type(extend(trainer)))
+        kind: type = type(extend(trainer))
+        trainer.__class__ = _subclass_of(kind)
 
 
 @cache

@@ -89,7 +89,8 @@ def attach(trainer: T, *, data: Data = "auto", **options: Any) -> T:
 def extend(trainer: Any) -> GossipTrainer:
     """Give a trainer the methods of ``GossipTrainer``; references to it stay valid."""
     if not isinstance(trainer, GossipTrainer):
-        trainer.__class__ = _subclass_of(type(trainer))
+        kind: type = type(trainer)
+        trainer.__class__ = _subclass_of(kind)
     extended: GossipTrainer = trainer
     return extended
 
