@@ -122,7 +122,7 @@ def train(net: Internet, command: list[str], steps: int, *, disturbed: bool) -> 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--model", default="distilbert/distilgpt2")
-    parser.add_argument("--steps", type=int, default=160)
+    parser.add_argument("--steps", type=int, default=70)
     parser.add_argument("--seeds", type=int, default=3, help="of the undisturbed runs")
     args = parser.parse_args()
     exit_on_sigterm()
