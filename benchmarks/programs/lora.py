@@ -21,6 +21,7 @@ from pydoc_data.topics import topics
 
 from benchmarks.programs.programs import PROGRAMS, Settings, pretrained
 from benchmarks.programs.trial import Host
+from benchmarks.testbed import exit_on_sigterm
 from gossip_hvd.transport.sockets.secret import new_secret
 
 CHOICES = {"exact gradients": ["--method", "allreduce"], "sparse recipe": ["--recipe", "sparse"]}
@@ -72,6 +73,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=40)
     parser.add_argument("--seeds", type=int, default=3)
     given = parser.parse_args()
+    exit_on_sigterm()
     if given.steps < WARM_UP + 2:
         parser.error(f"--steps must be at least {WARM_UP + 2}")
     found: dict[str, list[tuple[float, float]]] = {name: [] for name in CHOICES}

@@ -156,6 +156,8 @@ def _axolotl(settings: Settings) -> Json:
         "lora_r": settings.rank,
         "lora_alpha": 2 * settings.rank,
         "lora_target_modules": ["c_attn", "c_fc", "c_proj"],
+        # Axolotl turns its GPU kernels for LoRA on by default.
+        **{f"lora_{part}_kernel": False for part in ("mlp", "qkv", "o", "embedding")},
         "datasets": train,
         "test_datasets": test,
         "micro_batch_size": settings.batch,
@@ -238,7 +240,7 @@ PROGRAMS = {
         _trainers_logs,
     ),
     "axolotl": Program(
-        ("axolotl", "train", "config.yaml"),
+        ("axolotl", "train", "config.yaml", "--launcher", "python"),
         ("axolotl", "peft", *BENEATH),
         LANGUAGE_MODEL,
         _axolotl,
