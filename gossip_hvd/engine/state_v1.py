@@ -15,7 +15,7 @@ can be told apart by the values: only with the right cells they are near those o
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import is_dataclass, replace
+from dataclasses import fields, is_dataclass, replace
 from itertools import groupby
 from typing import Any
 
@@ -39,7 +39,9 @@ def is_first(plain: Mapping[str, Any]) -> bool:
 
 
 def completed(start: Any, saved: Any, *, first: bool) -> Any:
-    """A method's saved state, in which each ``quasi_global`` says where it keeps its momentum.
+    """A method's saved state, with the fields that were added after it was saved.
+
+    Optional fields get their defaults, and each ``quasi_global`` says where it keeps its momentum.
 
     Args:
         start: any state of the same method.
@@ -51,6 +53,7 @@ def completed(start: Any, saved: Any, *, first: bool) -> Any:
     if not (is_dataclass(start) and isinstance(saved, Mapping)):
         return saved
     found = {k: completed(getattr(start, f"{k}", None), v, first=first) for k, v in saved.items()}
+    found = {f.name: f.default for f in fields(start) if f.metadata.get("optional")} | found
     return {"in_replicas": first, **found} if isinstance(start, QuasiGlobalState) else found
 
 
