@@ -21,7 +21,7 @@ from gossip_hvd.collectives.named import Handle
 from gossip_hvd.elastic.job import LastingJob
 from gossip_hvd.failures import output
 from gossip_hvd.failures.waits import current_waits
-from gossip_hvd.failures.watch import ASK, GONE, Watch
+from gossip_hvd.failures.watch import ASK, GONE, TICK, Watch
 from gossip_hvd.transport.world import SHUTDOWN
 
 STUCK = 1.0
@@ -99,6 +99,7 @@ class OutOfSteps:
             f"{ADVICE}"
         )
         self._watch.mailbox.send(sorted(membership.view.ranks - {me}), "ran out", text=text)
+        time.sleep(3 * TICK)  # The others may finish their program before their next check.
         membership.withdraw(text)
 
     def _report(self, sender: int, text: str) -> None:

@@ -49,7 +49,7 @@ class JobMetrics:
         """Take the means, which hold until ``forget``; all ranks must call."""
         self.forget()
         trainer, own = self._trainer, self._trainer.callback_metrics
-        numbers = {name: float(v) for name, v in own.items() if torch.as_tensor(v).numel() == 1}
+        numbers = {n: float(v) for n, v in own.items() if not torch.is_tensor(v) or v.numel() == 1}
         found: dict[str, dict[int, list[float]]] = defaultdict(lambda: defaultdict(list))
         # As texts, since JSON has no NaN.
         mine = [session.current().node, {name: repr(value) for name, value in numbers.items()}]
