@@ -75,7 +75,7 @@ def test_a_lost_rank_gives_that_error_wherever_it_wakes(place) -> None:
     job.stopped[2] = 500
     run(job, 800)
     if place == "operation":
-        wake = operations.submit("barrier", "after waking").wait
+        wake = partial(operations.compute, "barrier", "after waking", [])
     else:
         wake = partial(commits.commit, Mock())
     with pytest.raises(NodeLostError, match="was stopped or paused for 500 s"):

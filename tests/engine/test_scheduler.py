@@ -84,7 +84,8 @@ class Program(Model):
         self._aside = self._first = None
         self.first_meeting = FirstMeeting(keeps=False)
         terminator = SimpleNamespace(stepped=lambda: log.append("completed"))
-        self.session = SimpleNamespace(scope="node", terminator=terminator)  # type: ignore[assignment]
+        equal = {"sample_weight": SimpleNamespace(shares=None), "data_rank_of": int}
+        self.session = SimpleNamespace(scope="node", terminator=terminator, **equal)  # type: ignore[assignment]
 
     def _keep_weights(self) -> None:
         self._log.append("aside")
