@@ -12,7 +12,7 @@ from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.advice import name_of
 from gossip_hvd.buffer.layout import Layout
-from gossip_hvd.compat.old_members import OldMembers
+from gossip_hvd.compat.old_members import Rounds
 from gossip_hvd.engine.consensus import copy_of_weights, mean_over_nodes, squared_distance
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.state import plain_state, set_state
@@ -22,7 +22,7 @@ from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import WEIGHTS
 
 
-class Gossip(OldMembers):
+class Gossip(Rounds):
     """The gossip of one model on this rank: ``optimizer.gossip``.
 
     Its methods are for the time between two training steps. All ranks must call them together,

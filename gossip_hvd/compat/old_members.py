@@ -15,20 +15,18 @@ def forward(front: type, path: str, *same: str, **renamed: str) -> None:
         setattr(front, old, _OldName(attrgetter(path + new)))
 
 
-class OldMembers:
-    """The old names by which adapters ran rounds."""
+class Rounds:
+    """The old names by which adapters ran rounds; released classes have a base of this name."""
 
     def __dir__(self) -> list[str]:
         kind = type(self)
         return [n for n in super().__dir__() if not isinstance(getattr(kind, n, None), _OldName)]
 
 
+forward(Rounds, "_model.", "session", "engine", "key", "merging", "broken", "delegated", "slots")
+forward(Rounds, "_model.", "build", "reduced", "break_off", meet="meet_new_nodes")
+forward(Rounds, "_model.", stepping="before_step", stepped="after_step", completed="count_step")
 forward(
-    OldMembers, "_model.", "session", "engine", "key", "merging", "broken", "delegated", "slots"
+    Rounds, "_model.", "replaced", run_owed="run_pending", pay="run_overdue", payments="skipped"
 )
-forward(OldMembers, "_model.", "build", "reduced", "break_off", meet="meet_new_nodes")
-forward(OldMembers, "_model.", stepping="before_step", stepped="after_step", completed="count_step")
-forward(
-    OldMembers, "_model.", "replaced", run_owed="run_pending", pay="run_overdue", payments="skipped"
-)
-forward(OldMembers, "_model.engine.", "learn", "poll", stop="close")
+forward(Rounds, "_model.engine.", "learn", "poll", stop="close")

@@ -8,6 +8,7 @@ import json
 import sys
 import tempfile
 import time
+from pathlib import Path
 from unittest import mock
 
 from launch import SLOWER
@@ -21,9 +22,20 @@ RUN = (sys.executable, "-m", "gossip_hvd", "run")
 class RunMachines(Machines):
     """Machines whose home folder and temporary files are in their own folders."""
 
+    def __init__(self, *args, **settings):
+        super().__init__(*args, **settings)
+        self._links = tempfile.TemporaryDirectory()
+
+    def __exit__(self, *error):
+        with self._links:
+            super().__exit__(*error)
+
     def variables(self, name):
         (temporary := self._folder / name / "tmp").mkdir(parents=True, exist_ok=True)
-        return {"TMPDIR": f"{temporary}", "XDG_CONFIG_HOME": f"{self._folder / name / 'config'}"}
+        short = Path(self._links.name, name)  # The path of a Unix socket has 107 bytes at most.
+        if not short.exists():
+            short.symlink_to(temporary)
+        return {"TMPDIR": f"{short}", "XDG_CONFIG_HOME": f"{self._folder / name / 'config'}"}
 
     def run(self, name, *words, environ=None, **settings):
         environ = self.variables(name) | (environ or {})
