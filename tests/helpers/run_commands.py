@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import io
 import json
+import shutil
 import sys
 import tempfile
 import time
@@ -24,15 +26,12 @@ class RunMachines(Machines):
 
     def __init__(self, *args, **settings):
         super().__init__(*args, **settings)
-        self._links = tempfile.TemporaryDirectory()
-
-    def __exit__(self, *error):
-        with self._links:
-            super().__exit__(*error)
+        self._links = tempfile.mkdtemp()
+        atexit.register(shutil.rmtree, self._links, ignore_errors=True)
 
     def variables(self, name):
         (temporary := self._folder / name / "tmp").mkdir(parents=True, exist_ok=True)
-        short = Path(self._links.name, name)  # The path of a Unix socket has 107 bytes at most.
+        short = Path(self._links, name)  # The path of a Unix socket has 107 bytes at most.
         if not short.exists():
             short.symlink_to(temporary)
         return {"TMPDIR": f"{short}", "XDG_CONFIG_HOME": f"{self._folder / name / 'config'}"}
