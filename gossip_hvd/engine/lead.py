@@ -11,13 +11,19 @@ A merge uses the same array. It shows the merged model θ as x ← θ and a ← 
 goes on from the replica, and evaluating or saving does not change training.
 
 From ``remove`` to ``add``, and from ``begin_merge`` to ``end_merge``, the array holds y instead.
+``lead.c`` has the same arithmetic for float32 in host memory, in one pass each.
 """
 
 from __future__ import annotations
 
-from functools import partial
+import ctypes
+from functools import cache, partial
+from pathlib import Path
 from typing import Any
 
+import numpy as np
+
+from gossip_hvd.buffer.compiled import load
 from gossip_hvd.engine.values import Values
 from gossip_hvd.methods.contract import Slots, StepFactors
 from gossip_hvd.methods.plan import WEIGHTS
@@ -93,13 +99,17 @@ class Lead:
 
     def _remove(self, slots: Slots) -> None:
         x, a = slots[WEIGHTS], slots[self._name]
-        x -= a
-        a[...] = x
+        if not _run_compiled("remove", x, a):
+            x -= a
+            a[...] = x
 
     def _add(self, factors: StepFactors, slots: Slots) -> None:
         x, a = slots[WEIGHTS], slots[self._name]
+        ahead = factors.scale * factors.lead
+        if _run_compiled("add", x, a, ahead, factors.scale - 1, not self._is_in_weights):
+            return
         move = _difference(x, a)
-        a[...] = move * (factors.scale * factors.lead)
+        a[...] = move * ahead
         if factors.scale != 1:
             move *= factors.scale - 1
             x += move
@@ -108,8 +118,9 @@ class Lead:
 
     def _swap(self, slots: Slots) -> None:
         """Turn the lead into the replica, or the replica into the lead."""
-        a = slots[self._name]
-        a[...] = _difference(slots[WEIGHTS], a)
+        x, a = slots[WEIGHTS], slots[self._name]
+        if not _run_compiled("swap", x, a):
+            a[...] = _difference(x, a)
 
 
 def _difference(x: Any, y: Any) -> Any:
@@ -117,3 +128,19 @@ def _difference(x: Any, y: Any) -> Any:
     difference = x - y
     difference[x == y] = 0
     return difference
+
+
+def _run_compiled(loop: str, x: Any, a: Any, *factors: float) -> bool:
+    """Run a loop of ``lead.c``; returns False if it cannot take these values."""
+    fits = isinstance(x, np.ndarray) and x.dtype == np.float32
+    if not fits or (library := _library()) is None:
+        return False
+    addresses = (ctypes.c_void_p(one.ctypes.data) for one in (x, a))
+    function = getattr(library, f"gossip_lead_{loop}")
+    function(ctypes.c_long(x.size), *addresses, *map(ctypes.c_float, factors))
+    return True
+
+
+@cache
+def _library() -> ctypes.CDLL | None:
+    return load(Path(__file__).with_suffix(".c"))

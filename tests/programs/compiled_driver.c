@@ -37,6 +37,9 @@ void gossip_select(const float *, uint8_t *, int, int, int, int, int);
 void gossip_scatter(float *, const uint8_t *, int, int, int, int, int, float);
 void gossip_clipped_sum(float *, const uint8_t *const *, int, int, int, int, int, int,
                         const float *, float);
+void gossip_lead_remove(long, float *, float *);
+void gossip_lead_add(long, float *, float *, float, float, float);
+void gossip_lead_swap(long, const float *, float *);
 double gossip_pump(int (*)(int, int, intptr_t, int *, void *), intptr_t, int, int, double, double);
 
 static float x[N], r[N], s[N], out[N], mirrors[128];
@@ -72,6 +75,17 @@ static void mix(void) {
     floats("finite", gossip_finite(N, x), x, N);
     gossip_mean(N, 3, (const float *[]){x, r, s}, out);
     floats("mean", 3, out, N);
+}
+
+static void lead(void) {
+    float ahead[N];
+    memcpy(out, x, sizeof out), memcpy(ahead, s, sizeof ahead);
+    gossip_lead_remove(N, out, ahead);
+    floats("lead_remove", 0, out, N);
+    gossip_lead_swap(N, r, ahead);
+    floats("lead_swap", 0, ahead, N);
+    gossip_lead_add(N, out, ahead, 2.7f, -0.3f, 1);
+    floats("lead_add", 0, out, N);
 }
 
 static void optimizers(void) {
@@ -151,6 +165,7 @@ int main(void) {
         }
         for (int i = 0; k == 4 && i < 6; i++) x[150 * i] = r[150 * i] = s[300 * i] = special[i];
         mix();
+        lead();
         optimizers();
         for (int bits = 4; bits <= 8; bits += 2) residues(bits, sizes[k]);
         for (int bits = 2; bits <= 8; bits++) blocks(bits);

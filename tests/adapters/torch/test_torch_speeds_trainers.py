@@ -65,6 +65,13 @@ def test_accelerate_divides_by_speed_and_resumes_within_an_epoch(tmp_path):
     assert sorted(row for one in runs for row in rows_of(one, range(12))) == ALL_ROWS
 
 
+def test_a_long_pass_on_the_cpu_is_timed_once(monkeypatch):
+    model, batches = torch.nn.Linear(3, 3), []
+    monkeypatch.setattr("gossip_hvd.torch.core.data.timing.SECONDS_ON_CPU", 0)
+    seconds_of_pass(model, lambda: batches.append(1), lambda _: model(torch.ones(3)))
+    assert len(batches) == 1
+
+
 def test_timing_a_pass_leaves_the_model_and_the_random_state_as_they_were():
     model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3), torch.nn.Dropout())
     before, random = {k: v.clone() for k, v in model.state_dict().items()}, torch.get_rng_state()

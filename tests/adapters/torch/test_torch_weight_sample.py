@@ -1,5 +1,7 @@
 """The sample by which edits are noticed has the present weights, wherever they lie in memory."""
 
+import tracemalloc
+
 import numpy as np
 import pytest
 import torch
@@ -35,3 +37,15 @@ def test_a_sample_follows_changes_in_place_and_new_storage(form, dtype):
         change()
         parts = [in_memory_order(t, form)[some] for t, some in zip(tensors, places, strict=True)]
         assert memory.sample(places).tobytes() == np.concatenate(parts).tobytes()
+
+
+def test_a_sample_copies_no_weights_that_are_not_aligned():
+    """Those that are mapped from a safetensors file may begin at any byte."""
+    tensor = torch.frombuffer(bytearray(1 + (4 << 20)), dtype=torch.float32, offset=1)
+    memory = TorchMemory(Layout.blocks([field_of("p", tensor)]), [tensor])
+    tracemalloc.start()
+    try:
+        memory.sample([places_in(tensor.numel())])
+        assert tracemalloc.get_traced_memory()[1] < tensor.nbytes / 10
+    finally:
+        tracemalloc.stop()

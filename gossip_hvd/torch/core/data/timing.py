@@ -11,6 +11,9 @@ import torch
 PASSES = 3
 """The fastest of so many passes counts; the first one allocates memory and chooses kernels."""
 
+SECONDS_ON_CPU = 1.0
+"""No further pass begins after this time on the CPU, where the first pass is hardly slower."""
+
 
 def seconds_of_pass(
     model: torch.nn.Module, make_batch: Callable[[], Any], loss_of: Callable[[Any], Any]
@@ -40,6 +43,8 @@ def seconds_of_pass(
                 if device.type not in ("cpu", "meta"):
                     getattr(torch, device.type).synchronize(*[device] * (device.type != "mps"))
             seconds.append(time.perf_counter() - start)
+            if devices == {torch.device("cpu")} and sum(seconds) > SECONDS_ON_CPU:
+                break
     return min(seconds)
 
 

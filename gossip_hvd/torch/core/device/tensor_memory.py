@@ -202,8 +202,9 @@ class TorchMemory(FieldMemory):
             found = self._sampled(places, [[i] for i in range(len(places))]).cpu().numpy()
             return found
         # The arrays are the weights themselves, and NumPy takes a tenth of PyTorch's time.
+        # ``take`` would copy an array that is not aligned, as those mapped from safetensors are.
         fields = zip(self.layout.fields, self.fields[WEIGHTS], places, strict=True)
-        parts = [data.view(dtype_of(field.dtype)).take(some) for field, data, some in fields]
+        parts = [data.view(dtype_of(field.dtype))[some] for field, data, some in fields]
         with np.errstate(over="ignore"):
             found = np.concatenate([part.astype(np.float32, copy=False) for part in parts])
         return found
