@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset, Wei
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.torch.accelerate import GossipAccelerator
-from gossip_hvd.torch.trainers.accelerate.older_class import tell_ranks
+from gossip_hvd.torch.trainers.accelerate.horovod_backend import tell_ranks
 
 warnings.simplefilter("ignore")
 accelerator = GossipAccelerator(

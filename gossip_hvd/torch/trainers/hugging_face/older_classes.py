@@ -24,11 +24,8 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.rendezvous import wait_for_all
 from gossip_hvd.settings import setting
-from gossip_hvd.torch.trainers.accelerate.older_class import (
-    GossipAccelerator,
-    in_two_turns,
-    job_in_states,
-)
+from gossip_hvd.torch.trainers.accelerate.horovod_backend import in_two_turns, job_in_states
+from gossip_hvd.torch.trainers.accelerate.older_class import GossipAccelerator
 from gossip_hvd.torch.trainers.hugging_face.resuming import OtherStepError
 from gossip_hvd.torch.trainers.hugging_face.run import TrainerRun
 from gossip_hvd.torch.trainers.hugging_face.trainer import GossipTrainer, Setup, extend
