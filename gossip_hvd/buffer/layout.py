@@ -1,4 +1,4 @@
-"""Gives every parameter an address, and cuts the address space into segments, shares and cells.
+"""Gives every parameter an address, and cuts the address space into segments, shares and chunks.
 
 The addresses are one range of bytes. It is not memory: ``memory`` finds a parameter's bytes. The
 range is cut in several ways, each a list of byte offsets:
@@ -6,10 +6,10 @@ range is cut in several ways, each a list of byte offsets:
 * *segments*: each has a peer of its own. They are the whole model, equal ranges, or its blocks.
 * *shares*: equal ranges, one for each rank of a node, so that every rank uses the network.
 * *grains*: each large field, and each run of small neighbours of one dtype.
-* *cells*: cut at all offsets of the above, and at a largest message size. A cell has one segment,
+* *chunks*: cut at all offsets of the above, and at a largest message size. A chunk has one segment,
   one dtype and, for every size of a node, one owner. It is one message and is mixed as a whole.
 
-So a cell of a large parameter lies in this parameter alone, and is sent and mixed in place.
+So a chunk of a large parameter lies in this parameter alone, and is sent and mixed in place.
 
 Published hierarchical gossip sends the whole model through one rank of each node. But the ranks of
 a node hold equal weights, so each can send a share: the mathematics is the same, and every core and
@@ -33,10 +33,10 @@ from itertools import pairwise
 from gossip_hvd.errors import ConfigError
 
 ALIGN = 64
-"""Fields, shares and cells start at multiples of this many bytes (a cache line)."""
+"""Fields, shares and chunks start at multiples of this many bytes (a cache line)."""
 
 LARGE = 1 << 16
-"""Bytes from which a field is a grain of its own: to copy less costs less than one more cell."""
+"""Bytes from which a field is a grain of its own: to copy less costs less than one more chunk."""
 
 LARGE_IF_ROUNDED = 1 << 20
 """The same for a rounded mean, which sends copies anyway."""
@@ -135,18 +135,18 @@ class Chunk:
 
 @dataclass(frozen=True)
 class ChunkGrid:
-    """The cells of one way to cut the buffer into units."""
+    """The chunks of one way to cut the buffer into units."""
 
-    cells: tuple[Chunk, ...]
+    chunks: tuple[Chunk, ...]
     units: tuple[str, ...]
 
     @cached_property
     def by_unit(self) -> tuple[tuple[Chunk, ...], ...]:
-        """The cells of each unit, in order."""
+        """The chunks of each unit, in order."""
         found: list[list[Chunk]] = [[] for _ in self.units]
-        for cell in self.cells:
-            found[cell.unit].append(cell)
-        return tuple(tuple(cells) for cells in found)
+        for chunk in self.chunks:
+            found[chunk.unit].append(chunk)
+        return tuple(tuple(chunks) for chunks in found)
 
 
 @dataclass(frozen=True)
@@ -236,11 +236,11 @@ class Layout:
         return ranks * max(each, 1)
 
     def segment_grid(self, node_sizes: Iterable[int], largest: int = LARGEST_MESSAGE) -> ChunkGrid:
-        """The cells of the segments.
+        """The chunks of the segments.
 
         Args:
             node_sizes: the numbers of ranks that nodes have in this job.
-            largest: bytes of the largest cell.
+            largest: bytes of the largest chunk.
         """
         return self._grid(self.segments, range(len(self.segments)), node_sizes, largest, LARGE)
 
@@ -268,21 +268,21 @@ class Layout:
         spans = [Span(a, b) for a, b in pairwise(even_cuts(self.nbytes, pieces * each))]
         grid = self._grid(spans, range(len(spans)), sizes, LARGEST_MESSAGE, large)
         # Alignment may make a stripe a little longer.
-        cut = self._cut(grid.cells, largest + ALIGN * (each > 1))
-        cells = (
+        cut = self._cut(grid.chunks, largest + ALIGN * (each > 1))
+        chunks = (
             Chunk(i, c.unit % parts, a, b, c.dtype, c.unit // each % parts if each > 1 else None)
             for i, (c, a, b) in enumerate(cut)
         )
-        return ChunkGrid(tuple(cells), tuple(f"part {j}" for j in range(parts)))
+        return ChunkGrid(tuple(chunks), tuple(f"part {j}" for j in range(parts)))
 
-    def _cut(self, cells: Iterable[Chunk], largest: int) -> Iterator[tuple[Chunk, int, int]]:
-        """Equal ranges of each cell that lies in one field; no codec's block is cut."""
-        for cell in cells:
-            cuts = cell.nbytes > largest and len(self.pieces(cell.start, cell.stop)) == 1
-            count = -(-cell.nbytes // largest) if cuts else 1
-            size = -(-cell.nbytes // (count * BLOCKS)) * BLOCKS
-            for start in range(cell.start, cell.stop, size):
-                yield cell, start, min(start + size, cell.stop)
+    def _cut(self, chunks: Iterable[Chunk], largest: int) -> Iterator[tuple[Chunk, int, int]]:
+        """Equal ranges of each chunk that lies in one field; no codec's block is cut."""
+        for chunk in chunks:
+            cuts = chunk.nbytes > largest and len(self.pieces(chunk.start, chunk.stop)) == 1
+            count = -(-chunk.nbytes // largest) if cuts else 1
+            size = -(-chunk.nbytes // (count * BLOCKS)) * BLOCKS
+            for start in range(chunk.start, chunk.stop, size):
+                yield chunk, start, min(start + size, chunk.stop)
 
     def _grid(
         self,
@@ -297,7 +297,7 @@ class Layout:
         cuts = {0, self.nbytes, *grain_starts}
         for ranks in set(node_sizes):
             cuts.update(even_cuts(self.nbytes, ranks))
-        cells: list[Chunk] = []
+        chunks: list[Chunk] = []
         inner = sorted(cuts)
         for span, unit in zip(spans, units, strict=True):
             own = {span.start, span.stop}
@@ -306,8 +306,8 @@ class Layout:
             for a, b in pairwise(edges):
                 dtype = grains[bisect_right(grain_starts, a) - 1][2]
                 for start in range(a, b, largest):
-                    cells.append(Chunk(len(cells), unit, start, min(b, start + largest), dtype))
-        return ChunkGrid(tuple(cells), tuple(span.name for span in spans))
+                    chunks.append(Chunk(len(chunks), unit, start, min(b, start + largest), dtype))
+        return ChunkGrid(tuple(chunks), tuple(span.name for span in spans))
 
 
 def even_cuts(nbytes: int, count: int) -> tuple[int, ...]:
@@ -318,9 +318,9 @@ def even_cuts(nbytes: int, count: int) -> tuple[int, ...]:
     return (*(i * nbytes // count // ALIGN * ALIGN for i in range(count)), nbytes)
 
 
-def owner(cell: Chunk, nbytes: int, ranks: int) -> int:
-    """The local rank, of ``ranks``, whose share holds ``cell`` of a buffer of ``nbytes``."""
-    return bisect_right(even_cuts(nbytes, ranks), cell.start, hi=ranks) - 1
+def owner(chunk: Chunk, nbytes: int, ranks: int) -> int:
+    """The local rank, of ``ranks``, whose share holds ``chunk`` of a buffer of ``nbytes``."""
+    return bisect_right(even_cuts(nbytes, ranks), chunk.start, hi=ranks) - 1
 
 
 def _offsets(fields: Sequence[Field]) -> tuple[tuple[int, ...], int]:

@@ -2,11 +2,12 @@
 
 A new node has begun with θ' of its own. It keeps its progress since: x ← θ + (x − θ'). No round is
 applied while a piece travels, so from then on this range of θ has the bits of the other nodes.
+Copying a range a second time changes nothing.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -37,6 +38,10 @@ class Piece:
         new: the nodes that receive.
         start: the first address.
         stop: the end.
+
+    Attributes:
+        stop: as given.
+        is_applied: whether ``apply`` has found the piece complete.
     """
 
     def __init__(
@@ -49,10 +54,12 @@ class Piece:
     ) -> None:
         ctx = self._ctx = control.ctx
         self._control, self._names, self.stop = control, arrays, stop
-        self._transfers: list[Transfer] = []
+        self.is_applied = False
+        self._between_nodes: list[Transfer] = []
+        self._in_node: list[Transfer] = []
         self._own: list[tuple[Chunk, Bytes, Bytes]] = []  # with its arrays, and the received ones
         self._weights: dict[Chunk, Bytes] = {}
-        for whole in ctx.grid("segments").cells if ctx.node in (0, *new) else ():
+        for whole in ctx.grid("segments").chunks if ctx.node in (0, *new) else ():
             a, b = max(start, whole.start), min(stop, whole.stop)
             if a >= b:
                 continue
@@ -64,14 +71,14 @@ class Piece:
                 self._weights[chunk] = np.empty(chunk.nbytes, np.uint8)
             if holder != ctx.rank:
                 if ctx.node:
-                    self._transfers.append(self._receive(holder, self._weights[chunk]))
+                    self._in_node.append(self._receive(holder, self._weights[chunk]))
                 continue
             mine = np.concatenate(self._arrays(chunk))
             if ctx.node:
                 self._own.append((chunk, mine, room := np.empty_like(mine)))
-                self._transfers.insert(0, self._receive(ctx.holder("segments", whole, 0), room))
+                self._between_nodes.append(self._receive(ctx.holder("segments", whole, 0), room))
             for node in () if ctx.node else new:
-                self._transfers.append(self._send(ctx.holder("segments", whole, node), mine))
+                self._between_nodes.append(self._send(ctx.holder("segments", whole, node), mine))
 
     def _send(self, rank: int, data: Bytes) -> Transfer:
         return rank, self._ctx.wire.send(rank, TAG, data)
@@ -84,13 +91,26 @@ class Piece:
         place = values.in_arrays(chunk.start, chunk.stop)
         return [values.arrays[name][place] for name in self._names]
 
-    def complete(self) -> Steps:
-        """Wait for the arrays, and share the new weights in the node; nothing is changed yet."""
-        ctx = self._ctx
-        arriving, rest = self._transfers[: len(self._own)], self._transfers[len(self._own) :]
-        yield from self._wait(arriving)
-        if self._own:
-            ctx.values.memory.load([WEIGHTS])
+    def wait(self, give_up: Callable[[], bool]) -> Steps:
+        """Wait until this rank's transfers between nodes are complete; nothing is changed yet."""
+        return self._wait_for(self._between_nodes, give_up)
+
+    def apply(self) -> Steps:
+        """Write the piece on all ranks of a new node, or on none; no new view may interrupt it."""
+        is_complete, votes = not self._between_nodes, self._ctx.shard_votes
+        if self._weights and votes:
+            votes.vote(objects=not is_complete)
+            while (outcome := votes.poll()) == "open":
+                yield Facts(self._waits, tuple(self._ctx.siblings))
+            is_complete = outcome == "agreed"
+        if is_complete and self._weights:
+            yield from self._share_and_write()
+        self.is_applied = is_complete
+
+    def _share_and_write(self) -> Steps:
+        """Move the weights with θ where this rank has it, and get the others from its siblings."""
+        ctx, memory = self._ctx, self._ctx.values.memory
+        memory.load([WEIGHTS])
         for chunk, before, received in self._own:
             now, kind = np.concatenate(self._arrays(chunk)), dtype_of(chunk.dtype)
             x, moved = ctx.values.of(WEIGHTS, chunk), self._weights[chunk].view(kind)
@@ -99,27 +119,26 @@ class Piece:
                 with np.errstate(invalid="ignore"):  # Equal infinities do not differ.
                     shifted = x + minus(theta, own, accumulator(kind))
                 moved[...] = np.where(theta == own, x, shifted)
+                for i, array in enumerate(self._arrays(chunk)):
+                    array[...] = received[i * chunk.nbytes :][: chunk.nbytes]
             else:  # The program has set other weights since, from which the method starts again.
-                moved[...], received[...] = x, now
-            rest += [self._send(rank, self._weights[chunk]) for rank in ctx.siblings]
-        yield from self._wait(rest)
+                moved[...] = x
+            self._in_node += [self._send(rank, self._weights[chunk]) for rank in ctx.siblings]
+        yield from self._wait_for(self._in_node, bool)
+        for chunk, weights in self._weights.items():
+            memory.write(WEIGHTS, chunk.start, chunk.stop, weights)
+        memory.save([WEIGHTS])
 
-    def _wait(self, transfers: list[Transfer]) -> Steps:
-        text = f"rank {self._ctx.rank} waits for the state that a new node gets"
+    def _wait_for(self, transfers: list[Transfer], give_up: Callable[[], bool]) -> Steps:
+        """Remove the transfers from the list as they complete."""
         while transfers:
             for i in sorted(self._ctx.wire.test([handle for _, handle in transfers]), reverse=True):
                 del transfers[i]
-            if transfers:
-                yield Facts(text, tuple(dict.fromkeys(rank for rank, _ in transfers)), travels=True)
+            if not transfers or give_up():
+                return
+            peers = tuple(dict.fromkeys(rank for rank, _ in transfers))
+            yield Facts(self._waits, peers, travels=True)
 
-    def apply(self) -> None:
-        """All ranks are done: write what this one has received."""
-        for chunk, _, received in self._own:
-            for i, array in enumerate(self._arrays(chunk)):
-                array[...] = received[i * chunk.nbytes :][: chunk.nbytes]
-        if self._weights:
-            memory = self._ctx.values.memory
-            memory.load([WEIGHTS])
-            for chunk, weights in self._weights.items():
-                memory.write(WEIGHTS, chunk.start, chunk.stop, weights)
-            memory.save([WEIGHTS])
+    @property
+    def _waits(self) -> str:
+        return f"rank {self._ctx.rank} waits for the state that a new node gets"

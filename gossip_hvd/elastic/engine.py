@@ -248,19 +248,30 @@ class ElasticNodes(FixedNodes):
         self._rounds_begun = max(self._rounds_begun, number + 1)
         if engine.method.when(number) == "step" or engine.alone or not self._control.synchronized:
             return
-        self._if_dropped.append(partial(self._set_gradients, self._copy_of_gradients().restore))
+        self._if_dropped.append(partial(self._change, GRADIENTS, self._copy_of(GRADIENTS).restore))
         if engine.method.needs.replicated or _averages_gradients(engine.plan(number)):
             self._repeat_if_dropped(number, engine.pending)
-            self._missing = Missing(lambda rank: {rank: engine.layout.nbytes}, self._take_gradients)
+            self._await_mean(partial(self._take_mean, GRADIENTS))
 
     def end_round(self, number: int) -> Steps:
         """Commit a mean of gradients, without waiting for other ranks."""
         if self._missing is None:
             self._close_transaction()
-            return
+        else:
+            yield from self._commit_mean(GRADIENTS)
+
+    # Means of a whole slot, which commit at once ------------------------------------------------
+
+    def _await_mean(self, take: Callable[[Mapping[int, Bytes]], None]) -> None:
+        """Let ``take`` get the mean from a survivor that commits it, if a node is lost."""
+        self._missing = Missing(lambda rank: {rank: self.engine.layout.nbytes}, take)
+
+    def _commit_mean(self, slot: str) -> Steps:
+        """Commit the mean that this rank has in a slot, and keep a copy for those that lack it."""
+        self._missing = None
         yield from self._transactions.wait_for_decision()
-        self._close_transaction()  # It frees the copy of this rank's own gradients.
-        result, nbytes = self._copy_of_gradients(), self.engine.layout.nbytes
+        self._close_transaction()  # It frees the copy of this rank's own values.
+        result, nbytes = self._copy_of(slot), self.engine.layout.nbytes
 
         @cache
         def on_host() -> Bytes:
@@ -270,28 +281,28 @@ class ElasticNodes(FixedNodes):
         self._transactions.keep(lambda rank: on_host())
         self._transactions.commit()
 
-    def _take_gradients(self, results: Mapping[int, Bytes]) -> None:
+    def _take_mean(self, slot: str, results: Mapping[int, Bytes]) -> None:
         """Commit with a survivor's mean; it is written once no flight receives into the slot."""
         (result,) = results.values()
 
         def write() -> None:
             for chunk in cut_grains(self.engine.layout):
                 data = result[chunk.start : chunk.stop]
-                self._control.values.memory.write(GRADIENTS, chunk.start, chunk.stop, data)
+                self._control.values.memory.write(slot, chunk.start, chunk.stop, data)
 
         self._close_transaction()
         self._transactions.keep(lambda rank: result)
         self._transactions.commit()
-        self._if_dropped.append(partial(self._set_gradients, write))
+        self._if_dropped.append(partial(self._change, slot, write))
 
-    def _copy_of_gradients(self) -> Snapshot:
-        self._control.values.memory.load([GRADIENTS])
-        return self._control.values.snapshot_in_place(GRADIENTS)
+    def _copy_of(self, slot: str) -> Snapshot:
+        self._control.values.memory.load([slot])
+        return self._control.values.snapshot_in_place(slot)
 
-    def _set_gradients(self, write: Callable[[], None]) -> None:
-        self._control.values.memory.load([GRADIENTS])
+    def _change(self, slot: str, write: Callable[[], None]) -> None:
+        self._control.values.memory.load([slot])
         write()
-        self._control.values.memory.save([GRADIENTS])
+        self._control.values.memory.save([slot])
 
     # Transactions ------------------------------------------------------------------------------
 

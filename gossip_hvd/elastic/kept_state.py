@@ -8,21 +8,27 @@ bits of the shared model θ.
                      fetch them from one that has applied the round. If none has, the round is
                      dropped, as are those that only some nodes had sent: its progress stays unsent.
     a dense round    An exact mean, such as DiLoCo's outer step, changes the weights while it
-                     travels. So each rank copies what it will change, and commits in two phases.
-                     After a loss all survivors keep it, or all put the copy back and repeat it.
+                     travels, so each rank copies what it will change. It commits as soon as it has
+                     the mean. After a loss, survivors that lack the mean fetch it from one that has
+                     committed. If none has, all put their copy back and repeat the round.
     a node joins     It trains at once, from the weights that it has fetched. Beside each round the
-                     oldest node sends it a piece of ``Method.surviving`` (``catch_up.py``), which
-                     commits in two phases. All wait for the rest at an exact mean.
+                     oldest node sends it a piece of ``Method.surviving`` (``catch_up.py``). A node
+                     sends a round only after it has taken all earlier pieces, so the commit of that
+                     round confirms them. After a loss, pieces that are not confirmed are sent
+                     again. All wait for the rest at an exact mean.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
-from itertools import chain
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
 
 from gossip_hvd.buffer.layout import ALIGN
+from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.elastic.catch_up import Piece
 from gossip_hvd.elastic.engine import ContextInView, ElasticNodes
 from gossip_hvd.elastic.service import Membership
@@ -51,6 +57,18 @@ class Progressing:
 
     facts: Callable[[], Facts]
     moved: Callable[[], int]
+
+
+class Copied(NamedTuple):
+    """How far new nodes have got the method's state.
+
+    Attributes:
+        holders: the ranks that have all of it.
+        nbytes: how much of it the others have.
+    """
+
+    holders: frozenset[int]
+    nbytes: int = 0
 
 
 class Undo:
@@ -83,10 +101,12 @@ class KeepingNodes(ElasticNodes):
         self, membership: Membership, context_in: ContextInView, lasting_wire: Wire
     ) -> None:
         super().__init__(membership, context_in, lasting_wire)
-        self._holders = frozenset() if membership.joining else self._view.ranks  # of the state
+        # All ranks that enter a view have the same ``_confirmed``, and go on from there.
+        self._confirmed = Copied(frozenset() if membership.joining else self._view.ranks)
+        self._copied = self._copied_before_round = self._confirmed
         self._awaited: Update | None = None
         self._piece: Piece | None = None
-        self._joined, self._copied, self._rounds_left = 0, 0, ROUNDS
+        self._joined, self._rounds_left = 0, ROUNDS
 
     def attach(self, engine: Engine, control: EngineControl) -> None:
         """No transaction can have been completed without this rank."""
@@ -110,9 +130,10 @@ class KeepingNodes(ElasticNodes):
         control.skip_to(self._view.start.rounds)
         self._awaited, self._piece, self._rounds_left = None, None, ROUNDS
         if self._joined != self._view.joined:
-            self._joined, self._copied = self._view.joined, 0
+            self._joined, self._confirmed = self._view.joined, Copied(self._confirmed.holders)
             # New ranks have no pending rounds. A view without them may be missed, and drops none.
             self.engine.continue_at(self.reductions, begun=control.method_has_begun)
+        self._copied = self._copied_before_round = self._confirmed
 
     # The points of a round ---------------------------------------------------------------------
 
@@ -127,7 +148,7 @@ class KeepingNodes(ElasticNodes):
         if self.catching_up and not skipped and self.engine.plan(number).blocking:
             yield from self._catch_up()
         yield from super().begin_round(number)
-        self._state_before_round = self.engine.state
+        self._state_before_round, self._copied_before_round = self.engine.state, self._copied
 
     def apply_update(self, update: Update, steps: Steps) -> Steps:
         """Apply a round on all survivors, or on none."""
@@ -136,14 +157,13 @@ class KeepingNodes(ElasticNodes):
             yield from self._commit_messages(update)
             yield from self._within_node(steps)
         elif update.plan.stages:
-            self._keep_undo_copy(update)
-            yield from self.transaction(chain(steps, self._replicate(update.plan)))
+            yield from self._apply_mean(update.plan, steps)
         else:
             yield from steps
 
     def end_round(self, number: int) -> Steps:
         """Let the next piece for new nodes travel during the step."""
-        if self.catching_up:
+        if self.catching_up and number >= self._view.start.rounds:
             ahead = range(1, self._rounds_left)
             means = (i for i in ahead if self.engine.plan(number + i).blocking)
             self._send_piece(next(means, self._rounds_left))
@@ -153,6 +173,9 @@ class KeepingNodes(ElasticNodes):
         """Afterwards all nodes have the same state."""
         yield from self._take_piece()
         yield from self._catch_up()
+        if self._copied != self._confirmed:  # No round may follow that would confirm it.
+            yield from self.transaction(())
+            self._confirmed = self._copied_before_round = self._copied
 
     def before_mean(self) -> None:
         """Copy all weights and arrays."""
@@ -173,32 +196,45 @@ class KeepingNodes(ElasticNodes):
         yield from update.wait_for_siblings()
         yield from self._transactions.wait_for_decision()
         self._transactions.commit()
+        self._confirmed = self._copied_before_round
 
     def _missing_result(self) -> Missing | None:
         update = self._awaited or self._control.delayed_update
         if update is None or update.arrived or not update.plan.sparse:
-            return None
+            return super()._missing_result()
         return Missing(update.sizes_from, update.supply)
 
     # Dense rounds ------------------------------------------------------------------------------
 
-    def _keep_undo_copy(self, update: Update) -> None:
-        engine, state = self.engine, self._state_before_round
-        if update.delayed:
-            state = engine.state
-            self._control.values.memory.load([WEIGHTS])
-        else:
-            self._repeat_if_dropped(update.plan.number, engine.pending + 1)
-        self._if_dropped.append(Undo(engine, self._control, update.plan, state).apply)
+    def _apply_mean(self, plan: Round, steps: Steps) -> Steps:
+        """Run an exact mean, which is never delayed, and commit it without waiting for others."""
+        engine, control, ctx = self.engine, self._control, self._control.ctx
+        self._repeat_if_dropped(plan.number, engine.pending + 1)
+        self._if_dropped.append(Undo(engine, control, plan, self._state_before_round).apply)
 
-    def _replicate(self, plan: Round) -> Steps:
+        def take(results: Mapping[int, Bytes]) -> None:
+            # The survivor has the mean of this rank's part too, so only copies are missing here.
+            self._take_mean(WEIGHTS, results)
+            self._confirmed = self._copied_before_round
+            engine.state = engine.method.finish(engine.state, plan, np.empty(0), {})
+            self._if_dropped += [partial(self._replicate, ctx, plan), forget_origin]
+
+        def forget_origin() -> None:
+            control.origin = 0.0
+
+        self._await_mean(take)
+        yield from steps
+        yield from self._commit_mean(WEIGHTS)
+        self._confirmed = self._copied_before_round
+        self._replicate(ctx, plan)
+
+    def _replicate(self, ctx: RankContext, plan: Round) -> None:
         """Let the method bring its arrays up to date where other nodes have computed the mean."""
-        ctx, last = self._control.ctx, plan.stages[-1]
+        last = plan.stages[-1]
         for transfer in last.receives if last.rule == "copy" else ():
             for chunk in ctx.chunks(last.grid, transfer.unit):
                 with ctx.values.opened(chunk) as slots:
                     self.engine.method.replicate(slots)
-        yield from ()
 
     # New nodes ---------------------------------------------------------------------------------
 
@@ -221,7 +257,8 @@ class KeepingNodes(ElasticNodes):
     @property
     def _new(self) -> list[int]:
         """The nodes that do not have all of the state yet; the oldest one has what there is."""
-        return [i for i, node in enumerate(self._view.nodes) if i and node[0] not in self._holders]
+        holders = self._copied.holders
+        return [i for i, node in enumerate(self._view.nodes) if i and node[0] not in holders]
 
     @property
     def catching_up(self) -> bool:
@@ -230,26 +267,27 @@ class KeepingNodes(ElasticNodes):
 
     def _send_piece(self, rounds: int) -> None:
         """Start the next piece, of a size with which all is sent in so many rounds."""
-        nbytes = self.engine.layout.nbytes
-        size = max(SMALLEST_PIECE, -(-(nbytes - self._copied) // rounds))
-        stop = min(nbytes, self._copied + -(-size // ALIGN) * ALIGN)
-        self._piece = Piece(
-            self._control, self.engine.method.surviving, self._new, self._copied, stop
-        )
+        nbytes, start = self.engine.layout.nbytes, self._copied.nbytes
+        size = max(SMALLEST_PIECE, -(-(nbytes - start) // rounds))
+        stop = min(nbytes, start + -(-size // ALIGN) * ALIGN)
+        self._piece = Piece(self._control, self.engine.method.surviving, self._new, start, stop)
         self._rounds_left = max(1, rounds - 1)
 
     def _take_piece(self) -> Steps:
         piece, self._piece = self._piece, None
-        if piece:
-            yield from self.transaction(piece.complete())
-            piece.apply()
-            self._copied = piece.stop
-            if piece.stop == self.engine.layout.nbytes:
-                self._holders = self._view.ranks
+        if piece is None:
+            return
+        # A rank that is behind must get on to its round, and the other end may have been lost.
+        yield from piece.wait(give_up=lambda: self._transactions.behind)
+        yield from self._within_node(piece.apply())
+        if piece.is_applied:
+            is_last = piece.stop == self.engine.layout.nbytes
+            self._copied = Copied(self._view.ranks if is_last else self._copied.holders, piece.stop)
 
     def _catch_up(self) -> Steps:
         """Send all that is left now; the stall timeout counts from the last piece."""
         while self.catching_up:
+            yield from self._transactions.wait_for_decision()  # A sibling may be in a new view.
             self._send_piece(min(self._rounds_left, AT_ONCE))
             for subject in self._take_piece():
-                yield Progressing(subject.facts, lambda: self._copied)
+                yield Progressing(subject.facts, lambda: self._copied.nbytes)

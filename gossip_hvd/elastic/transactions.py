@@ -8,10 +8,10 @@ There are two ways to make sure that the others can complete it:
     at once       A rank commits as soon as it has the result itself, and waits for nobody. It keeps
                   a copy until the heartbeats of all ranks say that they have committed too. If a
                   node dies before that, a survivor that is *behind* fetches the copy. This is how
-                  steps commit: sparse sums, and means of gradients.
+                  all steps commit: sparse sums, and means of gradients or of weights.
     two-phase     A rank commits when all ranks have said that they are complete. This costs a
-                  one-way trip and no copy of the result. It is for exact means of the weights, and
-                  for the state that a new node gets.
+                  one-way trip and no copy of the result. It is for calls between steps in which
+                  all ranks meet anyway, such as a merge.
 
 A rank is at most one result behind, since no round is complete without a message from every node.
 The membership's thread serves the copy, since the program may compute, or wait for the very rank

@@ -94,7 +94,7 @@ class Flight:
             self.stages[0].request(sorted(self.stages[0].waiting, reverse=True))
         self._copy: GradientCopy | None = None
         if memory is not None:
-            copied = ctx.grid(plan.stages[0].grid).cells if ctx.spread else self.unadmitted
+            copied = ctx.grid(plan.stages[0].grid).chunks if ctx.spread else self.unadmitted
             self._copy = GradientCopy(memory, ctx.values, copied)
         budget = SHARDED * ctx.layout.nbytes if ctx.sharded and rules.sends_prediction else math.inf
         self.ready = ReadyChunks(ctx.layout, self.unadmitted, source, budget) if source else None
@@ -330,11 +330,12 @@ class Flight:
         if not waiting:
             return Facts(f"{spec.where}: nothing outstanding", round=spec.plan.number)
         # Name a message that has a segment, if there is one: notes have none.
-        what, message = next((e for e in waiting if e[1].cell >= 0), waiting[0])
+        what, message = next((e for e in waiting if e[1].chunk_index >= 0), waiting[0])
         index = current.index if current else len(self.stages)
         stage = spec.plan.stages[min(index, len(self.stages) - 1)]
         grid = ctx.grid(stage.grid)
-        segment = grid.units[grid.cells[message.cell].unit] if message.cell >= 0 else "-"
+        chunk = message.chunk_index
+        segment = grid.units[grid.chunks[chunk].unit] if chunk >= 0 else "-"
         nbytes = sum(m.data.nbytes for _, m in waiting)
         return Facts(
             f"{spec.where}, stage {index} ({stage.rule}), segment {segment!r}: {VERBS[what]} rank "

@@ -155,7 +155,7 @@ class DeviceGather:
     def done(self) -> bool:
         """True once every chunk has been released, sent and received."""
         gathered = self._instead.done if self._instead else not (self._unsent or self._running)
-        return gathered and self._outcome in ("device", "host") and self._votes.exchange.done
+        return gathered and self._outcome in ("agreed", "objected") and self._votes.exchange.done
 
     def release(self, grid: str, slot: str, index: int) -> None:
         """Do nothing: the shard is sent as a whole."""
@@ -164,27 +164,27 @@ class DeviceGather:
         """Tell the siblings that this rank's shard is final."""
         if self._outcome is None:
             self._outcome, on_host = "open", self._ctx.values.deferred is not None
-            self._votes.vote(on_host=on_host)
+            self._votes.vote(objects=on_host)
             self._votes.finish = None if on_host else self._finish_broadcasts
 
     def poll(self) -> list[tuple[str, Chunk]]:
         """Poll the votes and the broadcasts; what arrives is in the model after its ``save``."""
         if self._outcome is not None:
             self._outcome = self._votes.poll()
-        if self._outcome == "host":
+        if self._outcome == "objected":
             self._votes.finish = None
             self._instead = self._instead or self._on_host()
             self._instead.release_all()
             return self._instead.poll()
-        if self._outcome == "device":
+        if self._outcome == "agreed":
             self._poll_broadcasts()
         return []
 
     def _finish_broadcasts(self) -> Iterator[Subject]:
         """Complete the broadcasts of a round that has been dropped, if the siblings begin them."""
         ctx = self._ctx
-        while (outcome := self._votes.poll()) in ("open", "device"):
-            if outcome == "device":
+        while (outcome := self._votes.poll()) in ("open", "agreed"):
+            if outcome == "agreed":
                 self._poll_broadcasts()
                 if not (self._unsent or self._running):
                     break

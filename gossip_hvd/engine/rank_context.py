@@ -128,7 +128,7 @@ class RankContext:
     def _owners_of(self, grid: ChunkGrid) -> dict[int, list[int]]:
         """By the size of a node, the place of the rank that carries each chunk."""
         return {
-            ranks: [owner(chunk, self.layout.nbytes, count) % ranks for chunk in grid.cells]
+            ranks: [owner(chunk, self.layout.nbytes, count) % ranks for chunk in grid.chunks]
             for ranks, count in self._ranges.items()
         }
 

@@ -1,4 +1,6 @@
-"""Lets the ranks of a node agree on whether they pass their shards by the node's collective.
+"""Lets the ranks of a node agree on whether they pass their shards to each other.
+
+They do so by the node's collective between GPUs, and when a new node gets the method's state.
 
 A collective that one rank has begun must be joined by all others. But when another node is lost,
 each rank drops its round at a different moment, and some never begin it. So a rank sends its
@@ -23,8 +25,8 @@ from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 
 TAG = tag_of("vote", 0, 0, 1)
 
-Outcome = Literal["open", "device", "host", "abandoned"]
-"""``"host"`` if all ranks have voted, and one of them has its values on the host."""
+Outcome = Literal["open", "agreed", "objected", "abandoned"]
+"""``"objected"`` if all ranks have voted, and one of them cannot take part in this way."""
 
 
 class ShardVotes:
@@ -48,15 +50,15 @@ class ShardVotes:
         self._view, self._count = number, 0
         self._send(number, 0, 0)
 
-    def vote(self, *, on_host: bool) -> None:
-        """Tell the siblings that this rank's shard is final, and where it is."""
+    def vote(self, *, objects: bool) -> None:
+        """Tell the siblings that this rank's shard is final, or that it objects."""
         self._count += 1
-        self._mine = self._view, self._count, on_host
+        self._mine = self._view, self._count, objects
         self._send(*self._mine)
 
     def poll(self) -> Outcome:
         """Return the outcome of this rank's last vote; later votes of siblings stay unread."""
-        *mine, on_host = self._mine
+        *mine, objects = self._mine
         for rank, latest in self._latest.items():
             if latest[:2] < mine and rank not in self._receiving:
                 self._receiving.add(rank)
@@ -67,7 +69,7 @@ class ShardVotes:
         votes = self._latest.values()
         if any(vote[:2] != mine for vote in votes):
             return "abandoned" if any(vote[:2] > mine for vote in votes) else "open"
-        return "host" if on_host or any(vote[2] for vote in votes) else "device"
+        return "objected" if objects or any(vote[2] for vote in votes) else "agreed"
 
     def _send(self, *numbers: int) -> None:
         for rank in self._latest:

@@ -339,6 +339,10 @@ class Sparse(Method):
         """θ is the model itself, and nothing is unsent."""
         slots[SHARED][...], slots[RESIDUAL][...] = slots[WEIGHTS], 0
 
+    def replicate(self, slots: Slots) -> None:
+        """An exact mean is the shared model, also where it has come from a survivor's copy."""
+        slots[SHARED][...], slots[RESIDUAL][...] = slots[WEIGHTS], 0
+
     def plan(self, state: State, number: int, me: int) -> Round:
         assert isinstance(state, SparseState)
         if state.apart or state.nodes == 1:

@@ -46,17 +46,17 @@ OUTGOING, INCOMING = ("send", "direct send", "reported send"), ("receive", "dire
 "request", which comes from a peer, and "own request"."""
 
 
-def tag_of(kind: str, flight: int, stage: int, cell: int = 0, slot: int = 0) -> int:
+def tag_of(kind: str, flight: int, stage: int, chunk: int = 0, slot: int = 0) -> int:
     """Return the tag of a message.
 
     It holds the kind, the chunk, the slot, and the flight and stage modulo a small number, so that
     messages of neighbouring flights and stages never match.
     """
     sequence = (flight * 2 + stage % 2) % SEQUENCES
-    return ((cell * SLOTS + slot) * len(KINDS) + KINDS[kind]) * SEQUENCES + sequence
+    return ((chunk * SLOTS + slot) * len(KINDS) + KINDS[kind]) * SEQUENCES + sequence
 
 
-def cell_of(tag: int) -> int:
+def chunk_index_of(tag: int) -> int:
     """Return the index of the chunk that a tag names."""
     return tag // (SLOTS * len(KINDS) * SEQUENCES)
 
@@ -280,7 +280,7 @@ class Exchange:
         self._link.note_request(self._clock(), congested=bool(congested))
         peer = request.peer
         named = [(peer, tag) for tag in tags[: len(tags) - tags.count(UNUSED)]]
-        self._record("request", self.flight, self.stage, cell_of(tags[0]), peer)
+        self._record("request", self.flight, self.stage, chunk_index_of(tags[0]), peer)
         if stop == REST:
             self._requests_expected[peer] -= len(named)
         self._post_request_receive(peer)
@@ -332,4 +332,6 @@ class Exchange:
 
     def _record_piece(self, what: str, piece: Piece) -> None:
         message = piece.message
-        self._record(what, self.flight, self.stage, message.cell, message.peer, piece.data.nbytes)
+        self._record(
+            what, self.flight, self.stage, message.chunk_index, message.peer, piece.data.nbytes
+        )

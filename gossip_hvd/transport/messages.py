@@ -40,7 +40,7 @@ class Message:
         peer: world rank at the other end.
         tag: the same at both ends, unique in the exchange for this pair of ranks.
         data: what is sent, or where it is received; 1-D bytes.
-        cell: index of its chunk, or -1.
+        chunk_index: index of its chunk, or -1.
         position: see ``QueueKey``.
         granted: bytes that its sender may send so far; -1 before the first.
         started: bytes of its pieces that have been given to the wire.
@@ -50,7 +50,7 @@ class Message:
     peer: int
     tag: int
     data: Bytes
-    cell: int = -1
+    chunk_index: int = -1
     position: int = field(default=0, init=False)
     granted: int = field(default=-1, init=False)
     started: int = field(default=0, init=False)
@@ -99,7 +99,7 @@ def fuse(parts: Sequence[Message]) -> Message:
     if len(parts) == 1:
         return first
     room = np.empty(sum(part.data.size for part in parts), np.uint8)
-    return FusedMessage(first.peer, first.tag, room, first.cell, content=parts)
+    return FusedMessage(first.peer, first.tag, room, first.chunk_index, content=parts)
 
 
 def fuse_small(messages: Iterable[Message], largest: int) -> list[Message]:

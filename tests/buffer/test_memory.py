@@ -76,7 +76,7 @@ def test_cells_of_large_fields_use_the_memory_of_their_tensor() -> None:
     """Otherwise their bytes would be copied before each send and after each receive."""
     layout = layout_of((5, LARGE // 4, 7, LARGE // 2, 3))
     memory = scattered(layout, (WEIGHTS,))
-    cells = layout.segment_grid([1, 2], 1 << 14).cells
+    cells = layout.segment_grid([1, 2], 1 << 14).chunks
     in_place = sum(c.nbytes for c in cells if memory.stretch(WEIGHTS, c.start, c.stop) is not None)
     assert in_place >= LARGE + 2 * LARGE
 

@@ -80,11 +80,11 @@ def test_cells_cover_the_buffer_exactly_once(
     layout: Layout, sizes: list[int], largest: int
 ) -> None:
     for grid in grids(layout, sizes, largest):
-        assert cover([(c.start, c.stop) for c in grid.cells], layout.nbytes)
-        assert all(c.nbytes > 0 for c in grid.cells)
-        assert [c.index for c in grid.cells] == list(range(len(grid.cells)))
+        assert cover([(c.start, c.stop) for c in grid.chunks], layout.nbytes)
+        assert all(c.nbytes > 0 for c in grid.chunks)
+        assert [c.index for c in grid.chunks] == list(range(len(grid.chunks)))
         assert sorted(c.index for cells in grid.by_unit for c in cells) == list(
-            range(len(grid.cells))
+            range(len(grid.chunks))
         )
 
 
@@ -93,7 +93,7 @@ def test_a_cell_has_one_dtype_one_unit_and_one_owner_in_every_node(
     layout: Layout, sizes: list[int], largest: int
 ) -> None:
     for grid in grids(layout, sizes, largest):
-        for cell in grid.cells:
+        for cell in grid.chunks:
             dtypes = {d for a, b, d in layout.grains if a < cell.stop and cell.start < b}
             assert dtypes == {cell.dtype}
             assert cell.start % ALIGN == 0
@@ -101,7 +101,7 @@ def test_a_cell_has_one_dtype_one_unit_and_one_owner_in_every_node(
             for ranks in sizes:
                 share = layout.share(ranks, owner(cell, layout.nbytes, ranks))
                 assert share.start <= cell.start < cell.stop <= share.stop
-    for cell in layout.segment_grid(sizes, largest).cells:
+    for cell in layout.segment_grid(sizes, largest).chunks:
         segment = layout.segments[cell.unit]
         assert segment.start <= cell.start < cell.stop <= segment.stop
         assert cell.nbytes <= largest
@@ -151,7 +151,7 @@ def test_a_block_of_several_dtypes_has_one_cell_for_each() -> None:
         ]
     )
     grid = layout.segment_grid([1])
-    assert [(c.unit, c.dtype, c.nbytes) for c in grid.cells] == [
+    assert [(c.unit, c.dtype, c.nbytes) for c in grid.chunks] == [
         (0, "bfloat16", 128),
         (0, "float32", 384),
         (1, "bfloat16", 128),
@@ -168,14 +168,14 @@ def test_equal_segments_ignore_the_ends_of_tensors() -> None:
 def test_a_large_segment_is_sent_in_chunks() -> None:
     layout = Layout.equal([field(1000)], 1)
     grid = layout.segment_grid([2], largest=640)
-    assert [c.nbytes for c in grid.cells] == [640, 640, 640, 64, 640, 640, 640, 128]
-    assert len(layout.segment_grid([2]).cells) == 2
+    assert [c.nbytes for c in grid.chunks] == [640, 640, 640, 64, 640, 640, 640, 128]
+    assert len(layout.segment_grid([2]).chunks) == 2
 
 
 def test_a_model_of_one_scalar() -> None:
     for layout in (Layout.blocks([field(1)]), Layout.equal([field(1)], 5)):
         assert len(layout.segments) == 1
-        (cell,) = layout.segment_grid([1, 2, 5]).cells
+        (cell,) = layout.segment_grid([1, 2, 5]).chunks
         assert cell == Chunk(0, 0, 0, ALIGN, "float32")
         owners = [owner(cell, layout.nbytes, ranks) for ranks in (1, 2, 5)]
         assert owners == [0, 1, 4]
@@ -186,7 +186,7 @@ def test_a_model_of_one_scalar() -> None:
 def test_an_empty_model_has_nothing_to_send(fields: list[Field]) -> None:
     for layout in (Layout.blocks(fields), Layout.equal(fields, 3)):
         assert layout.nbytes == 0
-        assert layout.segment_grid([1, 2]).cells == ()
+        assert layout.segment_grid([1, 2]).chunks == ()
         assert layout.part_grid(2, [1, 2]).by_unit == ((), ())
 
 

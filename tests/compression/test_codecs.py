@@ -212,7 +212,7 @@ def test_cutting_large_tensors_for_the_pipeline_changes_no_bit(name, dtype, monk
         monkeypatch.setattr("gossip_hvd.engine.rounds.interleaves", lambda _: False)  # same owners
         simulation = Simulation(Cluster.grouped(3, 1), method_of(name), layout, timing="backward")
         simulation.train(lambda node, _: rows[node], lambda arrays: None)
-        chunks = simulation.engines[0].ctx.grid("parts").cells
+        chunks = simulation.engines[0].ctx.grid("parts").chunks
         return len(chunks), simulation.nodes("gradients").tobytes()
 
     (few, whole), (many, cut) = mean(1 << 30), mean(150_000)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import traceback
 from collections import Counter, defaultdict
 
 import losses_training
@@ -11,7 +12,9 @@ from repeats import repeats
 from rows import ROWS
 
 from gossip_hvd.elastic import kept_state
+from gossip_hvd.elastic.catch_up import Piece
 from gossip_hvd.elastic.kept_state import KeepingNodes
+from gossip_hvd.elastic.transactions import Transactions
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.methods import DiLoCo, Sparse
@@ -91,13 +94,56 @@ def test_sparse_nodes_share_one_model_without_a_dense_mean(timing, ratio, monkey
 
     def counted(nodes):
         yield from take(nodes)
-        ends["beside rounds"] += 0 < nodes._copied < 512
+        ends["beside rounds"] += 0 < nodes._copied.nbytes < 512
 
     monkeypatch.setattr(RoundRunner, "_start", no_dense)
     monkeypatch.setattr(KeepingNodes, "_take_piece", counted)
     for seed in range(repeats(8)):
         losses_training.run("tried", timing, seed)
     assert ends["beside rounds"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", [Sparse(20, gain=1.0), DiLoCo(period=6)], ids=lambda m: m.name)
+def test_a_new_node_gets_the_state_without_a_commit_whenever_another_dies(method, monkeypatch):
+    """Its two ranks have equal weights after every step, and at the end all ranks have."""
+    use(monkeypatch, method)
+    monkeypatch.setattr(losses_training, "STEPS", 12)
+    commit, apply, applied = Transactions.commit_in_two_phases, Piece.apply, Counter()
+
+    def not_in_a_round(transactions):
+        callers = {frame.f_code for frame, _ in traceback.walk_stack(None)}
+        assert RoundRunner.run.__code__ not in callers
+        return commit(transactions)
+
+    def counted(piece):
+        yield from apply(piece)
+        applied[piece._ctx.rank] += piece.is_applied
+
+    class Job(losses_training.Training):
+        def commit(self, rank):
+            weights[self.node_of(rank), self.left[rank]].add(self.memories[rank][WEIGHTS].tobytes())
+            return super().commit(rank)
+
+    monkeypatch.setattr(Transactions, "commit_in_two_phases", not_in_a_round)
+    monkeypatch.setattr(Piece, "apply", counted)
+    for delay in range(repeats(20)):
+        weights, job = defaultdict(set), Job(3 * delay, Cluster.grouped(6, 2), "tried", "awc")
+        applied.clear()
+        new, _ = job.start_node()
+        while not applied[new]:
+            job.run_turn()
+            assert job.now < 9000, losses_training.state_of(job)
+        for _ in range(delay % 40):
+            job.run_turn()
+        for rank in job.node_of(2 * (delay % 2)):  # The node that sends the state, or another.
+            job.end(rank, False)
+        while not job.finished:
+            job.run_turn()
+            assert job.now < 9000, losses_training.state_of(job)
+        assert all(len(found) == 1 for (node, _), found in weights.items() if new in node)
+        assert len(job.living) == 6
+        assert len({job.memories[rank][WEIGHTS].tobytes() for rank in job.living}) == 1
 
 
 @pytest.mark.slow

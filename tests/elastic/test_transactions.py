@@ -100,6 +100,20 @@ def test_survivors_agree_after_every_step_whenever_a_node_dies(name, fetched):
     assert outcomes.keys() == {"fetched", "not fetched"}
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("sizes", [(1, 1, 1), (2, 1, 2)], ids=str)
+def test_survivors_take_the_same_outer_steps_whenever_a_node_dies_in_one(sizes, fetched):
+    """The second outer step gives the same weights only if θ and its momentum have agreed."""
+    make, outcomes = partial(TolerantJob, sizes, DiLoCo(period=2), "blocking", steps=4), set()
+    for tick in ticks_of_step(make(), 1):
+        for node, cut in product(in_turn(range(3), tick), (0, 1)):
+            fetched.clear()
+            job = killed_at(make(), tick, node, cut=cut).finish()
+            assert len({(job.weights[r][1], job.weights[r][3]) for r in job.alive}) == 1
+            outcomes.add(bool(fetched))
+    assert outcomes == {False, True}
+
+
 def until_one_is_behind(make, cut: int = 1):
     """Yield jobs in which a node has died such that a survivor must fetch a result."""
     for seed in range(8):
@@ -246,7 +260,7 @@ class ObservedJob(TolerantJob):
 
 @pytest.mark.parametrize("lost", [False, True])
 def test_waits_for_a_commit_or_a_lost_node_are_booked_with_their_peer(lost, monkeypatch):
-    """DiLoCo's outer step commits in two phases."""
+    """DiLoCo's outer step waits for all nodes, and the merge commits in two phases."""
     job = ObservedJob((1, 1, 1), DiLoCo(period=2), "blocking", steps=4, round_trip=0.2)
     monkeypatch.setattr("time.monotonic", job.network.clock)
     account = Account(job.engines[0].record)

@@ -831,7 +831,7 @@ def test_extra_memory_is_at_most_two_shares(
     sim.drain()
     for engine in sim.engines:
         ctx, share = engine.ctx, engine.ctx.shard[0].nbytes
-        cells = len(ctx.grid("segments").cells)
+        cells = len(ctx.grid("segments").chunks)
         for arena, shares in ((ctx.buffers[0].incoming, received), (ctx.buffers[0].outgoing, sent)):
             assert shares * share <= arena.nbytes <= shares * (share + cells * ALIGN)
 
@@ -844,7 +844,7 @@ def test_every_round_in_flight_has_its_own_memory(staleness: int) -> None:
         sim.step()
     sim.drain()
     for engine in sim.engines:
-        share, cells = engine.ctx.shard[0].nbytes, len(engine.ctx.grid("segments").cells)
+        share, cells = engine.ctx.shard[0].nbytes, len(engine.ctx.grid("segments").chunks)
         assert len(engine.ctx.buffers) == staleness + 1
         for lane in engine.ctx.buffers:
             for arena in (lane.incoming, lane.outgoing):
@@ -1220,4 +1220,4 @@ def test_a_context_has_its_node_its_index_and_its_chunks() -> None:
     for ranks in UNEVEN.nodes:
         carried = [contexts[r].chunks("segments", u) for r in ranks for u in range(len(CUTS))]
         indices = [cell.index for cells in carried for cell in cells]
-        assert sorted(indices) == list(range(len(contexts[0].grid("segments").cells)))
+        assert sorted(indices) == list(range(len(contexts[0].grid("segments").chunks)))

@@ -102,7 +102,7 @@ def test_skip_mixes_the_other_nodes_and_keeps_their_sum(
 ) -> None:
     sim = simulation(Gossip(topology), ranks=ranks, timing=timing, nan_policy="skip")
     others = [0, 1, 3]
-    cells = sim.engines[0].ctx.grid("segments").cells
+    cells = sim.engines[0].ctx.grid("segments").chunks
     cell = next(c for c in cells if c.start <= 4 * (HEAD + 5) < c.stop)
     affected = np.zeros(ELEMENTS, bool)
     affected[cell.start // 4 : cell.stop // 4] = True

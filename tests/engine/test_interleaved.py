@@ -57,19 +57,19 @@ def restored(sim, states):
 def test_every_stretch_of_backward_loads_all_nodes_alike(nodes, ranks):
     layout = Layout.blocks([Field(f"p{i}", "float32", 3_000_000, 4) for i in range(40)])
     stripe = layout.nbytes // 64
-    chunks = layout.part_grid(nodes, [ranks], largest=stripe, stripe=stripe).cells
+    chunks = layout.part_grid(nodes, [ranks], largest=stripe, stripe=stripe).chunks
     loads = Counter(dict.fromkeys(range(nodes), 0))
     for chunk in reversed(chunks):
         loads[chunk.unit] += chunk.nbytes
         assert max(loads.values()) - min(loads.values()) < 1.01 * stripe
     assert max(loads.values()) < 1.0001 * min(loads.values())
-    assert len(chunks) <= len(layout.part_grid(nodes, [ranks], largest=stripe).cells) + 24
+    assert len(chunks) <= len(layout.part_grid(nodes, [ranks], largest=stripe).chunks) + 24
 
 
 @pytest.mark.parametrize("timing", ["blocking", "backward"])
 def test_an_exact_mean_has_the_bits_of_the_release(timing):
     sim = simulation("allreduce", timing)
-    assert any(c.first not in (None, c.unit) for c in sim.engines[0].ctx.grid("parts").cells)
+    assert any(c.first not in (None, c.unit) for c in sim.engines[0].ctx.grid("parts").chunks)
     assert reduced(sim) == RELEASED["allreduce"]
 
 
@@ -100,7 +100,7 @@ def test_the_delayed_mean_is_interleaved_in_both_simulators_unless_its_state_is_
     states = [plain_state(engine) for engine in old.engines]
     restored(old, [{k: v for k, v in state.items() if k != "interleaved"} for state in states])
     for one, interleaved in ((sim, True), (old, False)):
-        chunks = one.engines[0].rounds.vectors.contexts["late"].grid("parts").cells
+        chunks = one.engines[0].rounds.vectors.contexts["late"].grid("parts").chunks
         assert (chunks[0].first is not None) == interleaved
     fast = VectorSimulation(CLUSTER, sim.engines[0].method, LAYOUT, timing="delayed")
     for _ in range(2):

@@ -131,7 +131,7 @@ def test_extra_memory_is_what_the_documents_say(wire: str, timing: str) -> None:
         sim.step()
     sim.drain()
     ctx = sim.engines[0].ctx
-    share, cells = ctx.shard[0].nbytes, len(ctx.grid("segments").cells)
+    share, cells = ctx.shard[0].nbytes, len(ctx.grid("segments").chunks)
     message = share * WIDTHS[wire].bits // 32 + 8 * rows_of(share // 4)
     received, sent = ctx.buffers[0].incoming.nbytes, ctx.buffers[0].outgoing.nbytes
     changes = share if timing == "awc" else 0

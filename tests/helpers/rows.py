@@ -122,7 +122,7 @@ def two_graphs(X: Any, **more: Any) -> Dense:
 
 
 def rounded_mean(X: Any, **more: Any) -> Dense:
-    cells = LAYOUT.part_grid(len(X), SIZES[len(X)]).cells
+    cells = LAYOUT.part_grid(len(X), SIZES[len(X)]).chunks
     owners = [cell.unit for cell in cells for _ in range(cell.nbytes // 8)]
     return reference_rounded.RoundedAllReduce(X, SEGMENT_OF, seed=SEED, owners=owners, **more)
 
@@ -131,7 +131,7 @@ def rotated_mean(X: Any, **more: Any) -> Dense:
     tensors = [(at, at + f.nbytes) for at, f in zip(LAYOUT.offsets, LAYOUT.fields, strict=True)]
     pieces = [
         (cell.unit, max(start, cell.start) // 8, min(stop, cell.stop) // 8)
-        for cell in LAYOUT.part_grid(len(X), SIZES[len(X)]).cells
+        for cell in LAYOUT.part_grid(len(X), SIZES[len(X)]).chunks
         for start, stop in tensors
         if start < cell.stop and cell.start < stop
     ]

@@ -30,7 +30,7 @@ from gossip_hvd.transport.exchange import (
     UNUSED,
     Exchange,
     Message,
-    cell_of,
+    chunk_index_of,
     tag_of,
 )
 from gossip_hvd.transport.flows import REST
@@ -614,8 +614,8 @@ def test_events_and_bytes_are_recorded() -> None:
             board.wire(me),
             5,
             1,
-            [Message(1 - me, 8, data(100 + me), cell=3)],
-            [Message(1 - me, 8, data(101 - me), cell=4)],
+            [Message(1 - me, 8, data(100 + me), chunk_index=3)],
+            [Message(1 - me, 8, data(101 - me), chunk_index=4)],
             record=records[me],
         )
         for me in range(2)
@@ -657,7 +657,7 @@ def test_messages_in_flight_at_the_same_time_have_different_tags() -> None:
     }
     assert len(tags) == len(KINDS) * SEQUENCES * 3 * SLOTS
     assert tag_of("data", 3, 1, 2, 1) == tag_of("data", 3 + SEQUENCES // 2, 1, 2, 1)
-    assert cell_of(tag_of("note", 7, 1, 1234, 3)) == 1234
+    assert chunk_index_of(tag_of("note", 7, 1, 1234, 3)) == 1234
     assert tag_of("gather", SEQUENCES, 1, 2**22, SLOTS - 1) < 2**31
 
 

@@ -59,20 +59,20 @@ class Mean:
         nodes, size = len(turn.states), turn.table.dtype.itemsize
         self.turn, self.plans = turn, [plan] * nodes
         names, layout = [stage.codec_name for stage in plan.stages], turn.table.layout
-        there, back = ({c: mean_codec(name, [c], layout) for c in grid.cells} for name in names)
+        there, back = ({c: mean_codec(name, [c], layout) for c in grid.chunks} for name in names)
         if plan.slots == (GRADIENTS,) and not names[0]:  # Only the order of the terms matters.
-            chunks = (c if c.first is None else replace(c, unit=c.first) for c in grid.cells)
-            grid = replace(grid, cells=tuple(chunks))
+            chunks = (c if c.first is None else replace(c, unit=c.first) for c in grid.chunks)
+            grid = replace(grid, chunks=tuple(chunks))
         self._plan, self._grid = plan, grid
         self._heard = dict(enumerate(turn.notes)) if turn.notes[0].size else {}
         self._owners = np.concatenate(
-            [np.full(cell.nbytes // size, cell.unit) for cell in grid.cells]
+            [np.full(cell.nbytes // size, cell.unit) for cell in grid.chunks]
         )
         for slot in plan.slots:
-            if whole := mean_codec(names[0], grid.cells, layout):
+            if whole := mean_codec(names[0], grid.chunks, layout):
                 self._round_others(slot, whole)
             if not self._sum_together(slot):
-                for cell in grid.cells:
+                for cell in grid.chunks:
                     self._sum_alone(slot, cell).scatter()
             for cell, codec in back.items():
                 if codec:
@@ -134,7 +134,7 @@ class Mean:
 
     def _is_right(self, slot: str, together: Rows) -> bool:
         """Compare the first cell, summed alone, with what a call for all has made of it."""
-        alone = self._sum_alone(slot, self._grid.cells[0])
+        alone = self._sum_alone(slot, self._grid.chunks[0])
         names, size = list(alone), min(alone[slot].size, together[slot].size)
         return self.turn.together.check(
             [alone[name][:size] for name in names], [together[name][:size] for name in names]
@@ -164,9 +164,9 @@ class Mean:
     def _but(self, node: int) -> Iterator[Chunk]:
         """The cells of all others; neighbours are one cell, with the unit of the first."""
         if not self.turn.together.works:
-            yield from (cell for cell in self._grid.cells if cell.unit != node)
+            yield from (cell for cell in self._grid.chunks if cell.unit != node)
             return
-        cells, end = self._grid.cells, 0
+        cells, end = self._grid.chunks, 0
         for own in (*self._grid.by_unit[node], None):
             stop = own.index if own else len(cells)
             if stop > end:

@@ -96,7 +96,7 @@ class VectorRounds:
         self._segments = layout.segment_grid(ranges)
         stripe = pipelined_chunk(layout) if interleaves(method) else None
         self._parts = layout.part_grid(nodes, ranges, stripe=stripe)
-        self._rounding = Rounding(wire_dtype, self._segments.cells, nodes, seed)
+        self._rounding = Rounding(wire_dtype, self._segments.chunks, nodes, seed)
         self.shares = cluster.shares
         self._together, self._ranks = Together(method), np.array(cluster.node_sizes)
         late = method.reduces_late(timing)
@@ -328,7 +328,7 @@ class VectorRounds:
         early = np.array([gossips_early(self.method, plan) for plan in plans])
         predictor.learn(early)
         if predictor.weights is not None and early.any():
-            for cell in self._segments.cells:  # What is not predicted is sent after the step.
+            for cell in self._segments.chunks:  # What is not predicted is sent after the step.
                 fields = [i for i, _, _ in self.table.layout.pieces(cell.start, cell.stop)]
                 accepted = predictor.accepted[:, fields].all(axis=1)
                 exact = ~(early & accepted), self.table.columns(cell)

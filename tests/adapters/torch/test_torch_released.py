@@ -51,7 +51,7 @@ def test_a_narrow_wire_goes_on_with_its_old_cells_also_after_the_next_save(me: R
     second.optimizer.gossip.load_state_dict(first.optimizer.gossip.state_dict())
     for gossip in (first.optimizer.gossip, second.optimizer.gossip):
         gossip.drain()
-        cells = gossip.engine.ctx.grid("segments").cells
+        cells = gossip.engine.ctx.grid("segments").chunks
         assert max(cell.nbytes for cell in cells) == gossip.options.chunk_bytes
 
 
