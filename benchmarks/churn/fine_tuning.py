@@ -4,7 +4,10 @@
 
 Each host is killed once and its command is run again. Then both are killed, and the first one's
 disk is wiped. Both must end with the same adapter, at a loss near those of undisturbed runs with
-other seeds. It needs root, nftables, TRL and PEFT, and takes about ten minutes.
+other seeds. A restart is a small part of a real job, but would be a fifth of this one. So the
+survivor runs at a tenth of its speed until the other host has joined.
+
+It needs root, nftables, TRL and PEFT, and takes about ten minutes.
 """
 
 from __future__ import annotations
@@ -19,8 +22,10 @@ import statistics
 import subprocess
 import sys
 import tempfile
+import threading
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from huggingface_hub import snapshot_download
@@ -57,6 +62,24 @@ class Host:
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
 
+    @contextmanager
+    def slowed(self) -> Iterator[None]:
+        """Within it, this host is stopped for nine tenths of every half second."""
+        has_ended = threading.Event()
+
+        def stop_and_continue() -> None:
+            while not has_ended.wait(0.05):
+                os.killpg(self._process.pid, signal.SIGSTOP)
+                time.sleep(0.45)
+                os.killpg(self._process.pid, signal.SIGCONT)
+
+        (thread := threading.Thread(target=stop_and_continue)).start()
+        try:
+            yield
+        finally:
+            has_ended.set()
+            thread.join()
+
     @property
     def text(self) -> str:
         return self._log.read_text(errors="replace")
@@ -87,7 +110,8 @@ def disturb(a: Host, b: Host, steps: int) -> None:
         step = other.wait_for(progress, step + 3)
         lost.kill()
         lost.start()
-        joined = lost.wait_for(r"has joined the running job at step (\d+)")
+        with other.slowed():
+            joined = lost.wait_for(r"has joined the running job at step (\d+)")
         print(f"{lost.folder.name} was killed at step {step}, and has joined at step {joined}.")
         step = joined
     step = b.wait_for(progress, step // 20 * 20 + 23)
@@ -122,14 +146,14 @@ def train(net: Internet, command: list[str], steps: int, *, disturbed: bool) -> 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--model", default="distilbert/distilgpt2")
-    parser.add_argument("--steps", type=int, default=70)
+    parser.add_argument("--steps", type=int, default=160)
     parser.add_argument("--seeds", type=int, default=3, help="of the undisturbed runs")
     args = parser.parse_args()
     exit_on_sigterm()
     # The hosts reach only each other, so the model is downloaded beforehand.
     model = snapshot_download(args.model, allow_patterns=MODEL_FILES)
     example = [sys.executable, f"{ROOT / 'examples/trl_sft.py'}", f"--model={model}"]
-    command = [*example, f"--steps={args.steps}", "--seed"]
+    command = [*example, "--batch=1", "--length=48", f"--steps={args.steps}", "--seed"]
     with Internet("nat", "gtrl") as net:
         loss = train(net, [*command, "0"], args.steps, disturbed=True)
         losses = [
