@@ -1,11 +1,11 @@
 """Measures the times in docs/results.md, except the headline's, and writes all tables and plots.
 
-    python -m benchmarks.figures                 # 85 minutes on two idle cores; root, 16 GB
+    python -m benchmarks.figures                 # about an hour on two idle cores; root, 16 GB
     python -m benchmarks.figures --only sites    # one part again
     python -m benchmarks.figures --only          # measures nothing; writes the pages from results/
 
-Runs of loss against steps do not depend on the link or the machine, and have their own commands:
-``benchmarks.to_loss --train`` and ``benchmarks.studies``.
+Runs of loss against steps do not depend on the link or the machine, and have their own command,
+``benchmarks.studies``.
 """
 
 from __future__ import annotations

@@ -13,7 +13,6 @@ NEAR = f"--paired 1 --seconds 1.2 --runners {FLOAT32} {FEWER_BITS}"
 FAR = f"--turns 1 --repeats 3 --steps 6 --baseline-steps 3 --runners {FLOAT32} {FEWER_BITS}"
 
 PARTS = {
-    "to-loss": "to_loss",
     "hosts": (
         f"{CURVE} --hosts 2 4 8 16 32 --megabytes 0.5 --rates 20@20 --compute 0.5 --turns 1 "
         "--repeats 3 --steps 6 --baseline-steps 2 --seconds 0 "
@@ -33,7 +32,6 @@ PARTS = {
         "curve.sites --megabytes 8.5 --rows 200@40/1+1 --compute 0.2 --steps 12 "
         "--runners ddp-4 backward attach"
     ),
-    "footprint": "footprint",
     "speeds": "speeds",
     "sharded": "sharded --only time",
     "tolerant": (

@@ -10,9 +10,6 @@ from benchmarks.curve.points import RUNNERS
 from benchmarks.curve.report import ms, ratio
 from benchmarks.figures.saved import settings
 from benchmarks.race.saving import load
-from benchmarks.to_loss import report
-from benchmarks.to_loss.learning import Runs
-from benchmarks.to_loss.situations import SITUATIONS
 from tools.tables import Tables, markdown
 
 STEPS = "steps-2", "steps-2-far", "steps-4", "steps-4-far"
@@ -25,11 +22,6 @@ def between(values: Iterable[float]) -> str:
     """The least and the largest."""
     ordered = sorted(values)
     return f"{ordered[0]:.2f} to {ordered[-1]:.2f}"
-
-
-def to_loss() -> str:
-    """Seconds to the same loss."""
-    return report.table({key: load(f"to-loss-{key}") for key in SITUATIONS}, Runs())
 
 
 def steps() -> str:
@@ -146,7 +138,7 @@ def torchrun() -> str:
 
 def further() -> str:
     """One row for each smaller question."""
-    footprint, speeds, churn = map(load, ("footprint", "speeds", "churn"))
+    footprint, speeds, churn = map(load, ("headline/footprint", "speeds", "churn"))
     sparse = {name: fmean(values) for name, values in footprint.items() if name != "about"}
     runs = load("sharded")["time"]
     hsdp, int8, default = (
@@ -154,7 +146,7 @@ def further() -> str:
     )
     (tolerant,) = settings("tolerant")
     rows = {
-        "What does version 1 of the sparse recipe add, with 100 MB on four hosts?": (
+        "What does the sparse recipe add, with 100 MB on four hosts?": (
             f"{sparse['ns a weight and step']:.1f} ns of processor time for each weight and step, "
             f"for {sparse['times fewer bytes']:.0f} times fewer bytes by the links' counters; with "
             f"1 GB, {sparse['shards of memory']:.1f} shards of memory"
@@ -183,6 +175,4 @@ def further() -> str:
     return markdown(["question", "answer"], rows.items())
 
 
-TABLES: Tables = {
-    one.__name__: one for one in (to_loss, steps, hosts, sites, plan, torchrun, further)
-}
+TABLES: Tables = {one.__name__: one for one in (steps, hosts, sites, plan, torchrun, further)}

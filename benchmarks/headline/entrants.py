@@ -6,21 +6,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from benchmarks.race.contenders import TORCHFT
-
-HOSTS = 2
-"""One for each core of the machine on which the figures were measured."""
-
-TRANSFER, ROUND_TRIP = 50, 20
-"""The slow link carries the model in float32 in 50 times a step's computation; milliseconds."""
+MEGABITS, ROUND_TRIP = 100, 50
+"""The link between the two hosts: Mbit/s in each direction, and milliseconds."""
 
 SEEDS, TUNING_SEED = (1, 2, 3), 0
-
-HIVEMIND = (
-    "hivemind==1.1.12",
-    *("base58", "configargparse", "msgpack", "netaddr", "prefetch_generator", "py-cid"),
-    *("py-multihash", "pydantic", "protobuf", "sortedcontainers", "uvloop", "varint", "idna"),
-)
 
 
 @dataclass(frozen=True)
@@ -28,30 +17,32 @@ class Entrant:
     """A way to train.
 
     Attributes:
-        title: for tables.
-        hosts: how many it uses.
+        title: for tables and pictures.
+        slowness: for each host, how many times as long it needs for any computation.
         limited: whether its link is the slow one.
-        exact: whether it learns as one machine does with the batches of all hosts.
-        needs: packages that are installed for it; the first without its dependencies.
     """
 
     title: str
-    hosts: int = HOSTS
+    slowness: tuple[int, ...] = (1, 1)
     limited: bool = True
-    exact: bool = False
-    needs: tuple[str, ...] = ()
 
 
-OURS, ALONE, UNLIMITED, FP16 = "sparse", "alone", "unlimited", "fp16"
+OURS, UNEQUAL, ALONE, LEAD, UNLIMITED = "run", "run-unequal", "alone", "lead", "unlimited"
+
+POWERSGD, DILOCO, AVERAGE = "powersgd", "diloco", "average"
+
+IN_HEADLINE = OURS, UNEQUAL, ALONE, LEAD, UNLIMITED, DILOCO, AVERAGE
+"""PowerSGD was far behind the other two rivals in tuning."""
 
 ENTRANTS = {
-    OURS: Entrant('`recipe="sparse"`'),
-    ALONE: Entrant("one machine alone", hosts=1, limited=False, exact=True),
-    UNLIMITED: Entrant("DDP, unlimited link", limited=False, exact=True),
-    "powersgd": Entrant("DDP with PowerSGD"),
-    "diloco": Entrant("DiLoCo by torchft", needs=TORCHFT),
-    "hivemind": Entrant("local SGD by hivemind", needs=HIVEMIND),
-    FP16: Entrant("DDP in fp16", exact=True),
+    OURS: Entrant("gossip_hvd run"),
+    UNEQUAL: Entrant("gossip_hvd run, one host at ⅓ speed", slowness=(1, 3)),
+    ALONE: Entrant("one machine", slowness=(1,), limited=False),
+    LEAD: Entrant("one machine with the lead", slowness=(1,), limited=False),
+    UNLIMITED: Entrant("DDP, unlimited link", limited=False),
+    POWERSGD: Entrant("DDP with PowerSGD"),
+    DILOCO: Entrant("Streaming DiLoCo"),
+    AVERAGE: Entrant("one average at the end"),
 }
 
 
@@ -60,22 +51,15 @@ class Setting:
     """The hyperparameters of a run.
 
     Attributes:
-        task: a key of ``TASKS``.
         entrant: a key of ``ENTRANTS``.
-        batch: samples of each host in a step.
+        batch: rows of each host in a step; ``run`` gives a slower host fewer.
         rate: the peak learning rate.
         steps: the planned length of the schedule.
-        options: of the entrant's function in ``libraries``.
+        options: of the entrant's function in ``baselines.py``, or flags of ``run``.
     """
 
-    task: str
     entrant: str
     batch: int
     rate: float
     steps: int
     options: Mapping[str, Any] = field(default_factory=dict)
-
-    @property
-    def period(self) -> int:
-        """The steps between two moments at which the entrant has one model."""
-        return int(self.options.get("period", 1))

@@ -1,204 +1,182 @@
-"""The headline's table, README's sentence, and the plot of speed-up against machines."""
+"""The headline's tables, README's sentence, and the picture of loss against seconds."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from benchmarks.headline import machines
 from benchmarks.headline.entrants import (
     ALONE,
+    AVERAGE,
+    DILOCO,
     ENTRANTS,
-    FP16,
-    HOSTS,
+    LEAD,
+    MEGABITS,
     OURS,
-    TRANSFER,
+    ROUND_TRIP,
+    UNEQUAL,
     UNLIMITED,
 )
-from benchmarks.headline.tasks import TASKS
-from benchmarks.headline.tuning import MARGIN
+from benchmarks.headline.whole_run import Run, seconds_to_one_model, transfer_seconds
 from benchmarks.race.saving import RESULTS, load
 from benchmarks.studies.pictures import COLOURS, MARKERS, picture
 from tools.tables import Tables, markdown
 
 STEM = "headline/runs"
 
+LIMITED = "DDP in fp16 on this link, extrapolated"
+
 Measured = Mapping[str, Any]
-"""What the command has measured for one task."""
+"""What the command has measured: the ``target``, and the ``entrants`` with their ``runs``."""
 
 
 class Result(NamedTuple):
-    """An entrant's seconds to the target with each seed.
+    """An entrant's way to the target with each seed.
 
     Attributes:
-        seconds: lower bounds where a run has ended above the target.
+        seconds: to one model at the target; a lower bound where a run has ended above it.
+        steps: the same in steps.
         reached: whether all runs have reached it.
-        extrapolated: whether no whole run was made.
     """
 
     seconds: list[float]
+    steps: list[float]
     reached: bool = True
-    extrapolated: bool = False
 
     @property
     def mean(self) -> float:
-        """Over the seeds."""
+        """The mean of the seconds."""
         return fmean(self.seconds)
 
     def __str__(self) -> str:
-        if self.extrapolated:
-            return f"*{self.mean:.0f}*"
         spread = f"{min(self.seconds):.0f} to {max(self.seconds):.0f}"
         spread = spread if len(self.seconds) > 1 else "one seed"
         return f"{'' if self.reached else 'over '}{self.mean:.0f} ({spread})"
 
 
-def results(task: Measured) -> dict[str, Result]:
-    """Return the result of each entrant that has run."""
-    found = {}
-    for name, entrant in task["entrants"].items():
-        if name == FP16:
-            seconds = entrant["steps"] / MARGIN * entrant["runs"][0]["step"]
-            found[name] = Result([seconds], extrapolated=True)
-        else:
-            ends = [run["checks"][-1] for run in entrant["runs"]]
-            reached = all(end["loss"] <= task["target"] for end in ends)
-            found[name] = Result([end["seconds"] for end in ends], reached)
+def crossing(run: Run, target: float) -> tuple[float, float]:
+    """Return seconds and step at which the loss passes the target, between the last two checks."""
+    before, last = run["checks"][-2:][0], run["checks"][-1]
+    falls = before["loss"] > target >= last["loss"]
+    back = (target - last["loss"]) / (before["loss"] - last["loss"]) if falls else 0.0
+    early, late = (seconds_to_one_model(run, check) for check in (before, last))
+    return late - back * (late - early), last["step"] - back * (last["step"] - before["step"])
+
+
+def results(measured: Measured) -> dict[str, Result]:
+    """Return the result of each entrant that has run, and DDP's estimate for the slow link."""
+    found, target = {}, measured["target"]
+    for name, entrant in measured["entrants"].items():
+        seconds, steps = zip(*(crossing(run, target) for run in entrant["runs"]), strict=True)
+        reached = all(run["checks"][-1]["loss"] <= target for run in entrant["runs"])
+        found[name] = Result([*seconds], [*steps], reached)
+    if exact := found.get(UNLIMITED):
+        runs = zip(measured["entrants"][UNLIMITED]["runs"], exact.steps, strict=True)
+        found[LIMITED] = exact._replace(
+            seconds=[run["start"] + steps * transfer_seconds(run) for run, steps in runs]
+        )
     return found
 
 
-def resolved_winner(found: Mapping[str, Result]) -> str | None:
-    """Return who is faster with every seed than all others with any; the unlimited link aside."""
-    rivals = {name: one for name, one in found.items() if name != UNLIMITED}
-    for name, one in rivals.items():
-        others = [min(other.seconds) for other in rivals.values() if other is not one]
-        if one.reached and others and max(one.seconds) < min(others):
-            return name
-    return None
+def better_machine(found: Mapping[str, Result]) -> Result | None:
+    """Return the faster of one machine with and without the lead."""
+    own = [found[name] for name in (ALONE, LEAD) if name in found]
+    return min(own, key=lambda one: one.mean, default=None)
 
 
-def table(tasks: Mapping[str, Measured]) -> str:
+def speedup(one: Result, over: Result) -> str:
+    """Return the ratio of the means, and the range of the ratios of equal seeds."""
+    ratios = [theirs / own for own, theirs in zip(one.seconds, over.seconds, strict=True)]
+    return f"{over.mean / one.mean:.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+
+
+def step_seconds(runs: Sequence[Run]) -> float:
+    """Return the mean seconds of a step, with all that happens on the clock between steps."""
+    ends = ((run["start"], run["checks"][-1]) for run in runs)
+    return fmean((end["seconds"] - start) / end["step"] for start, end in ends)
+
+
+def table(measured: Measured) -> str:
     """Return the seconds of all entrants, and their speed-up over one machine, in Markdown."""
-    head, columns = [""], []
-    for key, task in tasks.items():
-        found = results(task)
-        link = f"{task['kilobits'] / 1000:.1f} Mbit/s"
-        losses = f"loss {task['target']:g} (trigrams: {task['trigram']:.2f})"
-        head.append(f"{TASKS[key].title} to {losses}, {link}")
-        winner = resolved_winner(found)
-        columns.append({n: f"**{one}**" if n == winner else f"{one}" for n, one in found.items()})
-        if ALONE in found:
-            head.append("speed-up")
-            columns.append({n: f"{found[ALONE].mean / one.mean:.2f}" for n, one in found.items()})
-    rows = ([ENTRANTS[name].title, *(column[name] for column in columns)] for name in columns[0])
-    return markdown(head, rows)
+    found = results(measured)
+    alone, rows = better_machine(found), []
+    for name, one in found.items():
+        ratio = speedup(one, alone) if alone else ""
+        if (entrant := measured["entrants"].get(name)) is None:
+            rows.append([f"*{name}*", f"*{one}*", f"*{ratio}*" if ratio else "", "", "", "", ""])
+            continue
+        start, step = fmean(run["start"] for run in entrant["runs"]), step_seconds(entrant["runs"])
+        parts = f"{entrant['batch']}", f"{start:.0f}", f"{fmean(one.steps):.0f}", f"{step:.2f}"
+        rows.append([ENTRANTS[name].title, f"{one}", ratio, *parts])
+    head = f"seconds to loss {measured['target']:g}", "speed-up over the better one machine"
+    return markdown(("", *head, "batch", "start: s", "steps", "a step: s"), rows)
 
 
-def start_and_step(task: Measured, name: str) -> tuple[float, float]:
-    """Return an entrant's mean seconds before its first step, and those of each step."""
-    runs = task["entrants"][name]["runs"]
-    steps = [(run["checks"][-1], run["start"]) for run in runs]
-    step = fmean((end["seconds"] - start) / end["step"] for end, start in steps)
-    return fmean(run["start"] for run in runs), step
-
-
-def projected_seconds(key: str, task: Measured) -> dict[int, float]:
-    """Return, by machines, the measured start plus simulated steps × the step on two hosts."""
-    start, step = start_and_step(task, OURS)
-    simulated = json.loads(machines.FILE.read_text())[key]
-    ends = {int(count): run["checks"][-1] for count, run in simulated.items()}
-    reached = sorted(count for count, end in ends.items() if end["loss"] <= task["target"])
-    return {count: start + step * ends[count]["step"] for count in reached}
+def curve(runs: Sequence[Run], target: float) -> list[tuple[float, float, float]]:
+    """Return the means of seconds, loss and step of the checks that no run has ended with."""
+    common = zip(*(run["checks"][:-1] for run in runs), strict=False)
+    points = [
+        [(seconds_to_one_model(runs[0], one), one["loss"], one["step"]) for one in checks]
+        for checks in common
+    ]
+    ends = ((*crossing(run, target), max(target, run["checks"][-1]["loss"])) for run in runs)
+    points.append([(seconds, loss, step) for seconds, step, loss in ends])
+    columns = (zip(*point, strict=True) for point in points)
+    return [(fmean(seconds), fmean(losses), fmean(steps)) for seconds, losses, steps in columns]
 
 
 def plot() -> None:
-    """Draw the speed-up over one machine against the number of machines."""
-    tasks, counts = load(STEM)["tasks"], [1, *machines.COUNTS]
-    with picture(RESULTS / "headline" / "speed-up.png", (9, 3.4)) as axes:
-        for (key, task), colour, marker in zip(tasks.items(), COLOURS, MARKERS, strict=False):
-            found, title = results(task), TASKS[key].title
-            alone, projected = found[ALONE].mean, projected_seconds(key, task)
-            whole = [1, alone / found[OURS].mean]
-            axes.plot([1, HOSTS], whole, color=colour, marker=marker, label=f"{title}: whole runs")
-            axes.plot(
-                list(projected),
-                [alone / seconds for seconds in projected.values()],
-                ":",
-                color=colour,
-                marker=marker,
-                markerfacecolor="none",
-                label=f"{title}: simulated steps\n× measured step",
-            )
-        axes.set_xscale("log", base=2)
-        axes.set_xticks(counts, [f"{count}" for count in counts])
-        axes.set(xlabel="machines", ylabel="speed-up over one machine", ylim=(0, None))
-        axes.set_title(f'recipe="sparse", transfer = {TRANSFER} × compute')
-        axes.figure.legend(loc="outside right center", frameon=False, fontsize=11)
+    """Draw the test loss against the seconds since the start of the processes."""
+    measured = load(STEM)
+    entrants, target = measured["entrants"], measured["target"]
+    curves = {name: curve(one["runs"], target) for name, one in entrants.items()}
+    with picture(RESULTS / "headline" / "loss.png", (9.5, 4)) as axes:
+        for (name, points), colour, marker in zip(curves.items(), COLOURS, MARKERS, strict=True):
+            seconds, losses, _ = zip(*points, strict=True)
+            style = {"color": colour, "marker": marker, "linewidth": 3 if name == OURS else 1.3}
+            axes.plot(seconds, losses, label=ENTRANTS[name].title, **style)
+        run, (_, losses, steps) = (
+            entrants[UNLIMITED]["runs"][0],
+            zip(*curves[UNLIMITED], strict=True),
+        )
+        slow = [run["start"] + step * transfer_seconds(run) for step in steps]
+        axes.plot(slow, losses, ":", color="grey", label=LIMITED.replace(", ", ",\n"))
+        axes.axhline(target, color="grey", linewidth=0.8)
+        axes.set(xlabel="seconds from the start of the processes", ylabel="test loss")
+        axes.set_xlim(0, 1.08 * max(points[-1][0] for points in curves.values()))
+        axes.set_title(f"distilgpt2 on two hosts, {MEGABITS} Mbit/s and {ROUND_TRIP} ms")
+        axes.figure.legend(loc="outside right center", frameon=False, fontsize=10.5)
 
 
 def headline() -> str:
     """Return README's sentences."""
-    by_task = {TASKS[key].title: results(task) for key, task in load(STEM)["tasks"].items()}
-    found = by_task.values()
-    noisy = "".join(
-        f" ({title}: within noise)"
-        for title, one in by_task.items()
-        if not resolved_winner({name: one[name] for name in (OURS, ALONE)})
-    )
-
-    def both(figure: Any, digits: int = 0) -> str:
-        return " and ".join(f"{figure(one):.{digits}f}" for one in found)
-
+    measured = load(STEM)
+    found, weights = results(measured), measured["entrants"][OURS]["runs"][0]["weights"]
+    ours, alone = found[OURS].mean, better_machine(found)
+    assert alone is not None
     return (
-        f"On two simulated hosts, where sending the model takes {TRANSFER} times as long as "
-        'computing a step, `recipe="sparse"` trains a small transformer from scratch and '
-        f"fine-tunes a small BERT in **{both(lambda x: x[OURS].mean)} s** by the wall clock, from "
-        "the start of the processes to one model at the target loss. DDP needs "
-        f"{both(lambda x: x[UNLIMITED].mean)} s on an unlimited link, and on the slow one "
-        f"{both(lambda x: x['powersgd'].mean)} s with PowerSGD. The faster of DiLoCo and local SGD "
-        f"needs {both(lambda x: min(x['diloco'].mean, x['hivemind'].mean))} s. **Against one "
-        f"machine alone our speed-up is {both(lambda x: x[ALONE].mean / x[OURS].mean, 2)}**"
-        f"{noisy}; on models this small, even the unlimited link gives only "
-        f"{both(lambda x: x[ALONE].mean / x[UNLIMITED].mean, 2)}. "
-        "`make headline` [repeats this](docs/results.md#whole-runs-on-two-hosts).\n"
+        f"On two simulated hosts with a link of {MEGABITS} Mbit/s and {ROUND_TRIP} ms, "
+        f"`gossip_hvd run` fine-tunes all {weights / 1e6:.0f} million weights of distilgpt2 to a "
+        f"target loss in **{ours:.0f} s, {alone.mean / ours:.2f} times as fast as one machine**, "
+        f"where Streaming DiLoCo needs {found[DILOCO].mean:.0f} s, and DDP about "
+        f"{round(found[LIMITED].mean, -1):.0f} s on this link and {found[UNLIMITED].mean:.0f} s on "
+        f"an unlimited one. In a run this short, training apart and averaging once at the end "
+        f"takes {found[AVERAGE].mean:.0f} s, and with one host at a third of the speed we need "
+        f"{found[UNEQUAL].mean:.0f} s ([the table](docs/results.md#whole-runs-on-two-hosts)).\n"
     )
 
 
 def whole_runs() -> str:
-    """Return the table of Results, and what the plot's product gives on two hosts."""
-    tasks = load(STEM)["tasks"]
-
-    def both(figure: Any, digits: int = 0) -> str:
-        return " and ".join(f"{figure(*one):.{digits}f}" for one in tasks.items())
-
-    def over_unlimited(_: str, task: Measured) -> float:
-        return results(task)[OURS].mean / results(task)[UNLIMITED].mean
-
-    def step_alone(task: Measured) -> float:
-        alone, ours = (task["entrants"][name]["batch"] for name in (ALONE, OURS))
-        return float(start_and_step(task, ALONE)[1] * ours / alone)
-
-    def product(key: str, task: Measured) -> float:
-        return projected_seconds(key, task)[HOSTS] / results(task)[OURS].mean
-
-    def by_samples(_: str, task: Measured) -> float:
-        alone, ours = (
-            one["batch"] * fmean(run["checks"][-1]["step"] for run in one["runs"])
-            for one in (task["entrants"][ALONE], task["entrants"][OURS])
-        )
-        return float(alone / ours)
-
+    """Return the table of Results, and how the goals compare with it."""
+    measured = load(STEM)
+    found = results(measured)
+    alone = better_machine(found)
+    assert alone is not None
     return (
-        f"{table(tasks)}\nWe take {both(over_unlimited, 2)} times as long as the unlimited link. "
-        f"One machine alone computes {both(by_samples, 2)} times as many samples as each of our "
-        "hosts, which would be the speed-up without fixed costs. But our start takes "
-        f"{both(lambda _, task: start_and_step(task, OURS)[0])} s against its "
-        f"{both(lambda _, task: start_and_step(task, ALONE)[0])}, and our step "
-        f"{both(lambda _, task: 1e3 * start_and_step(task, OURS)[1])} ms against "
-        f"{both(lambda _, task: 1e3 * step_alone(task))} for the same samples. On two hosts the "
-        f"plot's product is {both(product, 2)} times the whole runs' seconds.\n"
+        f"{table(measured)}\nThe goals were 1.6 times the speed of the better one machine, and at "
+        f"most 1.1 times the seconds of the unlimited link. We reach "
+        f"{alone.mean / found[OURS].mean:.2f} and {found[OURS].mean / found[UNLIMITED].mean:.2f}.\n"
     )
 
 

@@ -70,7 +70,7 @@ def main() -> None:
     parser.add_argument("--link", default="100mbit,40ms", help="its rate and its round trip")
     parser.add_argument("--rank", type=int, default=16, help="of LoRA, on all linear layers")
     parser.add_argument("--batch", type=int, default=4, help="rows of each machine in a step")
-    parser.add_argument("--steps", type=int, default=40)
+    parser.add_argument("--steps", type=int, default=30)
     parser.add_argument("--seeds", type=int, default=3)
     given = parser.parse_args()
     exit_on_sigterm()

@@ -26,13 +26,19 @@ def diloco(
     stack: ExitStack,
     rank: int,
     size: int,
-    model: Any,
+    fragments: list[Any],
     inner: Any,
     period: int,
     outer_momentum: float,
     outer_rate: float = OUTER_RATE,
+    delay: int = 0,
+    local_part: float = 0.0,
 ) -> None:
-    """Let ``inner`` take outer steps until the stack is closed, which all hosts must do at once."""
+    """Let ``inner`` take outer steps until the stack is closed, which all hosts must do at once.
+
+    The fragments are modules, and each is exchanged once in a period. That overlaps with ``delay``
+    steps, after which the fragment keeps ``local_part`` of its own weights.
+    """
     host, bind = socket.gethostname(), f"[::]:{PORT}"
     lighthouse = None if rank else LighthouseServer(bind, size, heartbeat_timeout_ms=300_000)
     if lighthouse:
@@ -56,6 +62,10 @@ def diloco(
     )
     stack.callback(lambda keeps=store: manager.shutdown())
     nesterov = outer_momentum > 0
-    outer = torch.optim.SGD(model.parameters(), outer_rate, outer_momentum, nesterov=nesterov)
-    options = {"pin_memory": False, "use_bucketization": True}
-    stack.enter_context(DiLoCo(manager, [model], inner, outer, period, **options))
+    outer = [
+        torch.optim.SGD(one.parameters(), outer_rate, outer_momentum, nesterov=nesterov)
+        for one in fragments
+    ]
+    options: dict[str, Any] = {"pin_memory": False, "use_bucketization": True}
+    options |= {"fragment_sync_delay": delay, "fragment_update_alpha": local_part}
+    stack.enter_context(DiLoCo(manager, fragments, inner, outer, period, **options))

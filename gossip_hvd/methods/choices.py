@@ -32,7 +32,7 @@ These are means over the three tasks of the ``machines_*`` studies.
 """
 
 DELAYED_STEPS = {2: 1.0, 4: 1.1}
-"""The same for delayed gossip, on the one task of ``benchmarks.to_loss``."""
+"""The same for delayed gossip, on one task: a transformer of 1.7 million weights, with AdamW."""
 
 LAST_RESORT = (
     "Use larger batches, or recipe='sparse', which sends up to 1,000 times fewer bytes with "

@@ -1,121 +1,114 @@
-"""The headline comes from the saved whole runs, and its rules and its script do what they say."""
+"""The headline comes from the saved whole runs, and its rules and its program do what they say."""
 
 import json
-import math
 import subprocess
 import sys
 import time
-from dataclasses import asdict, replace
+from dataclasses import asdict
 
 import numpy as np
 import pytest
 
-from benchmarks.headline import machines, report
-from benchmarks.headline.entrants import ALONE, ENTRANTS, FP16, OURS, SEEDS, UNLIMITED, Setting
-from benchmarks.headline.report import Result, resolved_winner
-from benchmarks.headline.tasks import TASKS, batches, check_steps, rate_factor, trigram_loss
-from benchmarks.headline.tuning import Trial, chosen
+from benchmarks.headline import report
+from benchmarks.headline.entrants import (
+    ALONE,
+    AVERAGE,
+    IN_HEADLINE,
+    LEAD,
+    OURS,
+    SEEDS,
+    UNEQUAL,
+    UNLIMITED,
+    Setting,
+)
+from benchmarks.headline.task import TARGET, rate_factor
+from benchmarks.headline.tuning import LOSS_PER_DOUBLING, Trial, chosen
 from benchmarks.race.saving import ROOT, load
 from tools.tables import outdated
 
 
 def test_the_pages_show_the_saved_runs_of_one_clean_commit():
-    saved = load(report.STEM)
-
     assert not outdated(report.TABLES), "run: make results ARGS=--only"
     assert "<!-- table: headline -->" in (ROOT / "README.md").read_text()
     assert "<!-- table: whole_runs -->" in (ROOT / "docs" / "results.md").read_text()
-    assert len(saved["about"]["commit"]) == 12
-    assert saved["minutes"] < 60
+    for stem in (report.STEM, "headline/footprint"):
+        assert len(load(stem)["about"]["commit"]) == 12
 
 
-@pytest.mark.parametrize("key", TASKS)
-def test_the_saved_runs_have_the_tuned_settings_and_end_in_one_model_at_the_target(key):
-    task = load(report.STEM)["tasks"][key]
+def test_the_saved_runs_have_the_tuned_settings_and_end_in_one_model_at_the_target():
+    saved = load(report.STEM)
 
-    assert task["target"] == TASKS[key].target < task["trigram"] - 0.3
-    assert list(task["entrants"]) == list(ENTRANTS)
-    for name, entrant in task["entrants"].items():
-        assert {**entrant, "runs": None} == {**asdict(chosen(key, name)), "runs": None}
-    for name in (OURS, ALONE, UNLIMITED):
-        ends = [run["checks"][-1] for run in task["entrants"][name]["runs"]]
-        assert [(end["equal"], end["loss"] <= task["target"]) for end in ends] == [
-            (True, True)
-        ] * len(SEEDS)
-    simulated = json.loads(machines.FILE.read_text())[key]
-    assert {run["batch"] for run in simulated.values()} == {chosen(key, OURS).batch}
-    assert list(report.projected_seconds(key, task)) == list(machines.COUNTS)
+    assert (saved["target"], tuple(saved["entrants"])) == (TARGET, IN_HEADLINE)
+    for name, entrant in saved["entrants"].items():
+        assert {**entrant, "runs": None} == {**asdict(chosen(name)), "runs": None}
+        assert [run["weights"] >= 80e6 for run in entrant["runs"]] == [True] * len(SEEDS)
+    for name in (OURS, UNEQUAL, UNLIMITED):
+        runs = saved["entrants"][name]["runs"]
+        assert all(check["equal"] for run in runs for check in run["checks"])
+    assert all(report.results(saved)[name].reached for name in (OURS, ALONE, LEAD, UNLIMITED))
 
 
-def test_bold_needs_a_lead_with_every_seed():
-    found = {OURS: Result([10, 12]), ALONE: Result([13, 20]), UNLIMITED: Result([5, 6])}
-
-    assert resolved_winner(found) == OURS
-    assert resolved_winner(found | {ALONE: Result([11, 20])}) is None
-    assert resolved_winner(found | {OURS: Result([10, 12], reached=False)}) is None
-
-
-def test_a_cell_says_what_was_not_reached_repeated_or_run():
-    def runs(*ends):
-        return {"runs": [{"checks": [{"seconds": s, "loss": loss}]} for s, loss in ends]}
-
-    entrants = {OURS: runs((10, 1.0), (20, 1.1)), ALONE: runs((30, 0.9))}
-    entrants[FP16] = {"steps": 115, "runs": [{"step": 2.0}]}
-
-    found = report.results({"target": 1.0, "entrants": entrants})
-
-    assert [f"{one}" for one in found.values()] == ["over 15 (10 to 20)", "30 (one seed)", "*200*"]
+def run_of(*checks, equal=True):
+    """Return a run of a model that the link carries in 8 s; a check is step, seconds and loss."""
+    names = "step", "seconds", "loss"
+    found = [dict(zip(names, check, strict=True), equal=equal) for check in checks]
+    return {"start": 5, "weights": 50e6, "checks": found}
 
 
-def test_a_trial_above_the_target_plans_more_steps_in_whole_periods():
-    task, setting = TASKS["scratch"], Setting("scratch", "diloco", 16, 0.01, 500, {"period": 300})
-    loss = task.target + task.loss_per_doubling
+def test_seconds_are_interpolated_and_include_what_is_missing_for_one_model():
+    checks = (10, 50, 2.0), (20, 100, 1.3), (30, 140, 0.9)
+    runs = {UNLIMITED: [run_of(*checks)], AVERAGE: [run_of(*checks, equal=False)]}
+    runs[ALONE] = [run_of(*checks[:2]), run_of((10, 60, 0.5))]
 
-    assert Trial(replace(setting, options={}), loss, 0.5).seconds == 575
-    planned = Trial(setting, loss, 0.5).planned
-    assert (planned.steps, planned.period) == (1152, 288)
-    assert check_steps(planned.steps, planned.period) == [864, 1152, 1440, 1728, 2016, 2304]
+    found = report.results({"target": 1.0, "entrants": {k: {"runs": v} for k, v in runs.items()}})
+
+    assert {name: f"{one}" for name, one in found.items()} == {
+        UNLIMITED: "130 (one seed)",
+        AVERAGE: "138 (one seed)",
+        ALONE: "over 80 (60 to 100)",
+        report.LIMITED: "225 (one seed)",
+    }
+
+
+def test_a_trial_above_the_target_plans_more_steps():
+    trial = Trial(Setting(ALONE, 4, 0.01, 50), TARGET + LOSS_PER_DOUBLING, training=100, fixed=10)
+
+    assert (trial.seconds, trial.planned.steps) == (pytest.approx(210), 115)
 
 
 def test_the_rate_rises_falls_and_stays():
     assert [rate_factor(step, 100) for step in (0, 4, 50, 95, 150)] == [0.1, 0.5, 0.5, 0.1, 0.1]
 
 
-def test_an_epoch_repeats_no_sample():
-    epoch = np.concatenate([one for one, _ in zip(batches(10, 3, 0), range(3), strict=False)])
+def test_the_lead_is_the_replica_plus_a_multiple_of_its_last_step():
+    torch = pytest.importorskip("torch")
+    from benchmarks.headline.baselines import Parts, with_lead
 
-    assert len(set(epoch)) == 9
+    model = torch.nn.ParameterList([torch.zeros(1)])
+    optimizer = torch.optim.AdamW(model.parameters(), 1.0, (0.5, 0.999), weight_decay=0)
+    baseline = with_lead(Parts(0, 1, model, optimizer, None))
+    for _ in range(30):
+        model[0].grad = -torch.ones(1)
+        optimizer.step()
 
-
-def text_data(tokens):
-    pieces = np.reshape(tokens, (-1, 65))
-    train, test = pieces[8:], pieces[:8]
-    return {
-        "inputs": train[:, :-1],
-        "labels": train[:, 1:],
-        "test_inputs": test[:, :-1],
-        "test_labels": test[:, 1:],
-    }
-
-
-def test_a_table_of_trigrams_learns_what_two_tokens_tell_and_no_more():
-    random = np.random.default_rng(0).integers(4, size=65 * 500)
-    periodic = np.resize([0, 0, 1, 1], 65 * 500)
-
-    assert trigram_loss(TASKS["scratch"], text_data(random)) == pytest.approx(math.log(4), 0.01)
-    assert trigram_loss(TASKS["scratch"], text_data(periodic)) < 0.05
+    assert (baseline.weights()[0].item(), model[0].item()) == pytest.approx((30, 30.9), abs=1e-3)
 
 
 @pytest.mark.slow
-def test_the_script_ends_at_the_first_check_that_reaches_the_target(tmp_path):
-    np.savez(tmp_path / "data.npz", **text_data(np.resize([0, 0, 1, 1], 65 * 40)))
-    setting, began = Setting("scratch", ALONE, 4, 0.01, 40), time.monotonic()
-    script = [sys.executable, "-m", "benchmarks.headline.train", json.dumps(asdict(setting))]
-    script += ["--data", tmp_path / "data.npz", "--seed", "0", "--checks", "1", "30", "40"]
+def test_the_program_ends_at_the_first_check_that_reaches_the_target(tmp_path):
+    transformers = pytest.importorskip("transformers", "5.27")
+    config = transformers.GPT2Config(vocab_size=4, n_positions=16, n_embd=16, n_layer=1, n_head=1)
+    transformers.GPT2LMHeadModel(config).save_pretrained(tmp_path)
+    rows = np.resize([0, 1, 2, 3], (40, 16))
+    np.savez(tmp_path / "data.npz", train=rows, test=rows[:4])
+    setting, began = Setting(ALONE, 4, 0.02, 60), time.monotonic()
+    script = [sys.executable, "-m", "benchmarks.headline.fine_tune", json.dumps(asdict(setting))]
+    script += [f"--model={tmp_path}", f"--data={tmp_path / 'data.npz'}", "--seed=0", "--target=0.5"]
+    script += [f"--folder={tmp_path}", f"--began={began}", "--checks", "1", "50", "60"]
 
-    subprocess.run([*script, "--folder", tmp_path, "--began", f"{began}"], cwd=ROOT, check=True)
+    subprocess.run(script, cwd=ROOT, check=True)
 
     result = json.loads((tmp_path / "result.json").read_text())
     first, last = result["checks"]
-    assert first["loss"] > TASKS["scratch"].target >= last["loss"]
+    assert first["loss"] > 0.5 >= last["loss"]
     assert 0 < result["start"] < first["seconds"] < last["seconds"] < time.monotonic() - began

@@ -18,7 +18,7 @@ STEP_OVERHEAD = 0.02
 """Seconds that Python and waiting for the slower machine add to a step, whatever the model's size.
 
 The predictions of single steps leave them out, since they hardly change the order of the choices.
-This is about what the whole runs of ``benchmarks.headline`` show, with one core for each machine.
+This is about what whole runs of models under a million weights show, with one core for a machine.
 """
 
 

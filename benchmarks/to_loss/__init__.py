@@ -1,1 +1,0 @@
-"""Seconds to all-reduce's final loss: steps from whole simulated runs, times a measured step."""
