@@ -15,7 +15,6 @@ from benchmarks.headline.entrants import (
     MEGABITS,
     OURS,
     ROUND_TRIP,
-    UNEQUAL,
     UNLIMITED,
 )
 from benchmarks.headline.whole_run import Run, seconds_to_one_model, transfer_seconds
@@ -97,12 +96,19 @@ def step_seconds(runs: Sequence[Run]) -> float:
     return fmean((end["seconds"] - start) / end["step"] for start, end in ends)
 
 
+def throughput(measured: Measured) -> float:
+    """Return our rows a second on two equal hosts, as a multiple of one machine's."""
+    ours, alone = (measured["entrants"][name] for name in (OURS, ALONE))
+    speeds = [one["batch"] / step_seconds(one["runs"]) for one in (ours, alone)]
+    return float(2 * speeds[0] / speeds[1])
+
+
 def table(measured: Measured) -> str:
     """Return the seconds of all entrants, and their speed-up over one machine, in Markdown."""
     found = results(measured)
     alone, rows = better_machine(found), []
     for name, one in found.items():
-        ratio = speedup(one, alone) if alone else ""
+        ratio = "" if alone is None else "1" if one is alone else speedup(one, alone)
         if (entrant := measured["entrants"].get(name)) is None:
             rows.append([f"*{name}*", f"*{one}*", f"*{ratio}*" if ratio else "", "", "", "", ""])
             continue
@@ -158,12 +164,14 @@ def headline() -> str:
     return (
         f"On two simulated hosts with a link of {MEGABITS} Mbit/s and {ROUND_TRIP} ms, "
         f"`gossip_hvd run` fine-tunes all {weights / 1e6:.0f} million weights of distilgpt2 to a "
-        f"target loss in **{ours:.0f} s, {alone.mean / ours:.2f} times as fast as one machine**, "
-        f"where Streaming DiLoCo needs {found[DILOCO].mean:.0f} s, and DDP about "
-        f"{round(found[LIMITED].mean, -1):.0f} s on this link and {found[UNLIMITED].mean:.0f} s on "
-        f"an unlimited one. In a run this short, training apart and averaging once at the end "
-        f"takes {found[AVERAGE].mean:.0f} s, and with one host at a third of the speed we need "
-        f"{found[UNEQUAL].mean:.0f} s ([the table](docs/results.md#whole-runs-on-two-hosts)).\n"
+        f"target loss in **{ours:.0f} s, where DDP would need about "
+        f"{round(found[LIMITED].mean, -1):.0f} s**, and needs {found[UNLIMITED].mean:.0f} s on an "
+        f"unlimited link. **That is {alone.mean / ours:.2f} times the speed of one machine**: the "
+        f"two hosts compute {throughput(measured):.1f} times the samples in a second, but a run of "
+        f"{fmean(found[OURS].steps):.0f} steps gains little from the larger batch. Streaming "
+        f"DiLoCo takes {found[DILOCO].mean:.0f} s, and training apart with one average at the end "
+        f"{found[AVERAGE].mean:.0f} s. `make headline` "
+        "[repeats this](docs/results.md#whole-runs-on-two-hosts).\n"
     )
 
 
