@@ -1,7 +1,7 @@
 """Repeats the headline of README: whole runs on two simulated hosts, timed by the wall clock.
 
-    python -m benchmarks.headline                                  # about an hour; needs root
-    python -m benchmarks.headline --entrants run alone --seeds 1   # six minutes
+    python -m benchmarks.headline                                        # about an hour; needs root
+    python -m benchmarks.headline --entrants run alone lead --seeds 1    # six minutes
 
 With --save it writes its results, the tables of README and Results, and the picture.
 benchmarks/README.md has the method.

@@ -8,8 +8,6 @@ from typing import Any, NamedTuple
 
 from benchmarks.headline.entrants import (
     ALONE,
-    AVERAGE,
-    DILOCO,
     ENTRANTS,
     LEAD,
     MEGABITS,
@@ -140,7 +138,8 @@ def plot() -> None:
     with picture(RESULTS / "headline" / "loss.png", (9.5, 4)) as axes:
         for (name, points), colour, marker in zip(curves.items(), COLOURS, MARKERS, strict=True):
             seconds, losses, _ = zip(*points, strict=True)
-            style = {"color": colour, "marker": marker, "linewidth": 3 if name == OURS else 1.3}
+            style = {"color": colour, "marker": marker, "linewidth": 1.3}
+            style |= {"linewidth": 3, "zorder": 3} if name == OURS else {}
             axes.plot(seconds, losses, label=ENTRANTS[name].title, **style)
         run, (_, losses, steps) = (
             entrants[UNLIMITED]["runs"][0],
@@ -150,28 +149,23 @@ def plot() -> None:
         axes.plot(slow, losses, ":", color="grey", label=LIMITED.replace(", ", ",\n"))
         axes.axhline(target, color="grey", linewidth=0.8)
         axes.set(xlabel="seconds from the start of the processes", ylabel="test loss")
-        axes.set_xlim(0, 1.08 * max(points[-1][0] for points in curves.values()))
+        axes.set_xlim(0, None)
         axes.set_title(f"distilgpt2 on two hosts, {MEGABITS} Mbit/s and {ROUND_TRIP} ms")
         axes.figure.legend(loc="outside right center", frameon=False, fontsize=10.5)
 
 
 def headline() -> str:
-    """Return README's sentences."""
+    """Return README's result."""
     measured = load(STEM)
     found, weights = results(measured), measured["entrants"][OURS]["runs"][0]["weights"]
     ours, alone = found[OURS].mean, better_machine(found)
     assert alone is not None
     return (
-        f"On two simulated hosts with a link of {MEGABITS} Mbit/s and {ROUND_TRIP} ms, "
-        f"`gossip_hvd run` fine-tunes all {weights / 1e6:.0f} million weights of distilgpt2 to a "
-        f"target loss in **{ours:.0f} s, where DDP would need about "
-        f"{round(found[LIMITED].mean, -1):.0f} s**, and needs {found[UNLIMITED].mean:.0f} s on an "
-        f"unlimited link. **That is {alone.mean / ours:.2f} times the speed of one machine**: the "
-        f"two hosts compute {throughput(measured):.1f} times the samples in a second, but a run of "
-        f"{fmean(found[OURS].steps):.0f} steps gains little from the larger batch. Streaming "
-        f"DiLoCo takes {found[DILOCO].mean:.0f} s, and training apart with one average at the end "
-        f"{found[AVERAGE].mean:.0f} s. `make headline` "
-        "[repeats this](docs/results.md#whole-runs-on-two-hosts).\n"
+        f"On two simulated hosts of one CPU core, with {MEGABITS} Mbit/s and {ROUND_TRIP} ms "
+        f"between them, `gossip_hvd run` fine-tunes all {weights / 1e6:.0f} million weights of "
+        f"distilgpt2 to a target loss in **{ours:.0f} s, against {alone.mean:.0f} s for one "
+        f"machine alone and an estimated {round(found[LIMITED].mean, -1):.0f} s for DDP on that "
+        "link** ([all figures](docs/results.md#whole-runs-on-two-hosts)).\n"
     )
 
 
@@ -184,7 +178,9 @@ def whole_runs() -> str:
     return (
         f"{table(measured)}\nThe goals were 1.6 times the speed of the better one machine, and at "
         f"most 1.1 times the seconds of the unlimited link. We reach "
-        f"{alone.mean / found[OURS].mean:.2f} and {found[OURS].mean / found[UNLIMITED].mean:.2f}.\n"
+        f"{alone.mean / found[OURS].mean:.2f} and {found[OURS].mean / found[UNLIMITED].mean:.2f}. "
+        f"Our two hosts compute {throughput(measured):.1f} times as many samples in a second as "
+        "one machine.\n"
     )
 
 
