@@ -20,7 +20,6 @@ class Contender:
         program: module under ``benchmarks.race.programs``.
         arguments: arguments of the program.
         env: additional environment variables.
-        needs: a package to install first, as for pip, then what it needs beside PyTorch.
         survives: whether each host is a job of its own, so that the others continue if it is lost.
     """
 
@@ -28,5 +27,4 @@ class Contender:
     program: str
     arguments: tuple[str, ...] = ()
     env: dict[str, str] = field(default_factory=dict)
-    needs: tuple[str, ...] = ()
     survives: bool = False

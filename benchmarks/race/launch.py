@@ -121,7 +121,7 @@ def _environment(contender: Contender, bed: Testbed) -> dict[str, str]:
 
     own = Path(sys.executable).parent
     path = [str(own), os.environ.get("PATH", os.defpath)]
-    found = {
+    return {
         "PATH": os.pathsep.join(path),
         "OMP_NUM_THREADS": "1",
         "OMPI_MCA_mpi_yield_when_idle": "1",
@@ -132,6 +132,3 @@ def _environment(contender: Contender, bed: Testbed) -> dict[str, str]:
         "TF_CPP_MIN_LOG_LEVEL": "3",
         **contender.env,
     }
-    if contender.needs:
-        found["PYTHONPATH"] = str(install(*contender.needs))
-    return found

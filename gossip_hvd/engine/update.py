@@ -30,12 +30,11 @@ class Update:
 
     Attributes:
         plan: of the round.
-        delayed: whether it has travelled during a step.
     """
 
     def __init__(self, flight: Flight, progress: Progress) -> None:
         self._flight, self._progress, self._ctx = flight, progress, flight.spec.ctx
-        self.plan, self.delayed = flight.spec.plan, flight.spec.rules.ends_in_next_step
+        self.plan = flight.spec.plan
 
     @property
     def arrived(self) -> bool:

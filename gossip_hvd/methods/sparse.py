@@ -336,11 +336,10 @@ class Sparse(Method):
         return f"compression_ratio={state.ratio}"
 
     def begin(self, state: State, number: int, slots: Slots) -> None:
-        """θ is the model itself, and nothing is unsent."""
-        slots[SHARED][...], slots[RESIDUAL][...] = slots[WEIGHTS], 0
+        self.replicate(slots)
 
     def replicate(self, slots: Slots) -> None:
-        """An exact mean is the shared model, also where it has come from a survivor's copy."""
+        """θ is the model itself, and nothing is unsent: at the start, and after an exact mean."""
         slots[SHARED][...], slots[RESIDUAL][...] = slots[WEIGHTS], 0
 
     def plan(self, state: State, number: int, me: int) -> Round:

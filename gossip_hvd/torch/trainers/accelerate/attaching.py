@@ -60,7 +60,7 @@ def attach(accelerator: Accelerator, model: Any, optimizer: Any, **options: Any)
     follow_accumulation(accelerator)
     gossip._more_parts = partial(_parts_of, weakref.proxy(accelerator))
     file = f"gossip_round_{known[0] if known else 'plain'}.txt"
-    follow_checkpoints(accelerator, plain(optimizer), file)
+    _follow_checkpoints(accelerator, plain(optimizer), file)
     if session.current().own_job and "init_trackers" not in vars(accelerator):
         _JobTrackers(accelerator)
     return gossip
@@ -108,23 +108,16 @@ def _parts_of(accelerator: Any, named: dict[str, Any]) -> dict[str, Any]:
     return parts | ({"loss scaler": accelerator.scaler} if accelerator.scaler else {})
 
 
-def follow_checkpoints(accelerator: Any, optimizer: Any, file: str | None) -> None:
-    """Let ``save_state`` write the optimizer's round to this file, and ``load_state`` read it.
-
-    Without a file, ``load_state`` finishes the rounds in flight, and their numbers go on.
-    """
+def _follow_checkpoints(accelerator: Any, optimizer: Any, file: str) -> None:
+    """Let ``save_state`` write the optimizer's round to this file, and ``load_state`` read it."""
     alive = weakref.ref(optimizer)  # The hooks outlive ``free_memory``.
 
     def save(_: Any, __: Any, folder: str) -> None:
-        if file and (one := alive()) is not None and accelerator.is_local_main_process:
+        if (one := alive()) is not None and accelerator.is_local_main_process:
             Path(folder, file).write_text(f"{one.gossip.round}\n")
 
     def load(_: Any, folder: str) -> None:
-        if (one := alive()) is None or not is_distributed(one):
-            return
-        if file is None:
-            one.gossip.drain()
-        else:
+        if (one := alive()) is not None and is_distributed(one):
             path, model = Path(folder, file), one.gossip._model
             number = int(path.read_text()) if path.is_file() else 0  # Plain DDP writes none.
             # Other machines may have no checkpoint to load. They are compared when training begins.

@@ -1,7 +1,7 @@
 """``GossipAccelerator``, the class of earlier releases: its ``prepare`` also attaches gossip.
 
 Its programs expect an unwrapped model and Horovod's zeros for unused gradients. So an optimizer is
-made a ``DistributedOptimizer``, and then follows accumulation and checkpoints as after ``attach``.
+made a ``DistributedOptimizer``, and then follows accumulation as after ``attach``.
 """
 
 from __future__ import annotations
@@ -17,11 +17,7 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch.core.groups.torchrun import warn
 from gossip_hvd.torch.core.hooks.wrapped import is_distributed
-from gossip_hvd.torch.trainers.accelerate.attaching import (
-    follow_checkpoints,
-    plain,
-    without_exchange,
-)
+from gossip_hvd.torch.trainers.accelerate.attaching import plain, without_exchange
 from gossip_hvd.torch.trainers.accelerate.horovod_backend import HorovodAccelerator, job_in_states
 from gossip_hvd.torch.trainers.accelerate.unprepared import (
     UnpreparedOptimizers,
@@ -111,7 +107,6 @@ class GossipAccelerator(HorovodAccelerator):
                     if p.is_cpu:
                         p.data = p.data.to(self.device)
             self._attach(optimizer)
-            follow_checkpoints(self, plain(optimizer), file=None)
         return super().prepare_optimizer(optimizer, device_placement)
 
     def _attach(self, optimizer: torch.optim.Optimizer) -> None:
@@ -122,6 +117,13 @@ class GossipAccelerator(HorovodAccelerator):
             unused = bool(of_ddp and (of_ddp.find_unused_parameters or of_ddp.static_graph))
             options: dict[str, Any] = {"find_unused_parameters": unused, **self._gossip}
             hvd.DistributedOptimizer(optimizer, named if all_named else None, **options)
+
+    def load_state(self, *args: Any, **kwargs: Any) -> Any:
+        """Finish the rounds in flight, which would mix older weights into the loaded ones."""
+        for optimizer in map(plain, self._optimizers):
+            if is_distributed(optimizer):
+                optimizer.gossip.drain()
+        return super().load_state(*args, **kwargs)
 
     def backward(self, loss: torch.Tensor, **kwargs: Any) -> None:
         """Compute gradients, and average them unless they are being accumulated."""
