@@ -2,12 +2,13 @@
 
     python -m benchmarks.churn.fine_tuning
 
-Each host is killed once and its command is run again. Then both are killed, and the first one's
-disk is wiped. Both must end with the same adapter, at a loss near those of undisturbed runs with
-other seeds. A restart is a small part of a real job, but would be a fifth of this one. So the
-survivor runs at a tenth of its speed until the other host has joined.
+After a quarter of the steps the second host is killed and its command is run again, and after half
+of them the first one. After three quarters both are killed, and the first one's disk is wiped. Both
+must end with the same adapter, at a loss near those of undisturbed runs with other seeds. A restart
+is a small part of a real job, but would be a tenth of this one. So the survivor runs at a tenth of
+its speed until the other host has joined.
 
-It needs root, nftables, TRL and PEFT, and takes about ten minutes.
+It needs root, nftables, TRL and PEFT, and takes about 25 minutes.
 """
 
 from __future__ import annotations
@@ -37,6 +38,9 @@ from gossip_hvd.transport.sockets.secret import new_secret
 ROOT = Path(__file__).resolve().parents[2]
 LIMIT = 900.0
 """Seconds after which a host that has not got on counts as hung."""
+
+SAVE_STEPS = 20
+"""The steps between two checkpoints of the example."""
 
 MODEL_FILES = ["config.json", "model.safetensors", "tokenizer*.json", "vocab.json", "merges.txt"]
 
@@ -105,16 +109,19 @@ class Host:
 
 
 def disturb(a: Host, b: Host, steps: int) -> None:
-    progress, step = rf"(\d+)/{steps} \[", 5
-    for lost, other in ((b, a), (a, b)):
-        step = other.wait_for(progress, step + 3)
+    """Kill halfway between two checkpoints, when the hosts have unsent and unsaved updates."""
+    progress = rf"(\d+)/{steps} \["
+    kills = [
+        steps * quarter // 4 // SAVE_STEPS * SAVE_STEPS + SAVE_STEPS // 2 for quarter in (1, 2, 3)
+    ]
+    for lost, other, due in ((b, a, kills[0]), (a, b, kills[1])):
+        step = other.wait_for(progress, due)
         lost.kill()
         lost.start()
         with other.slowed():
             joined = lost.wait_for(r"has joined the running job at step (\d+)")
         print(f"{lost.folder.name} was killed at step {step}, and has joined at step {joined}.")
-        step = joined
-    step = b.wait_for(progress, step // 20 * 20 + 23)
+    step = b.wait_for(progress, kills[2])
     a.kill()
     b.kill()
     shutil.rmtree(a.folder)
@@ -146,7 +153,7 @@ def train(net: Internet, command: list[str], steps: int, *, disturbed: bool) -> 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--model", default="distilbert/distilgpt2")
-    parser.add_argument("--steps", type=int, default=160)
+    parser.add_argument("--steps", type=int, default=400)
     parser.add_argument("--seeds", type=int, default=3, help="of the undisturbed runs")
     args = parser.parse_args()
     exit_on_sigterm()
