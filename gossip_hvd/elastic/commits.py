@@ -225,7 +225,10 @@ class Joining(Commits):
                 raise ConfigError(
                     f"this node cannot join the running job, because they differ in {name}: this "
                     f"node has {here.get(name)}, and the job has {there.get(name)}. Start this "
-                    "node with the same program and settings as the others."
+                    "node with the same program and settings as the others. If it has them, the "
+                    "job has gone on to a later phase, such as a second training loop or more "
+                    "trained layers, which no node can join. Then let the job finish, or stop it "
+                    "and start all machines again from their checkpoints."
                 )
         for model, counters in zip(self._state.models(), facts["models"], strict=True):
             model.engine.membership.join_at(*counters)
@@ -234,7 +237,8 @@ class Joining(Commits):
 
     def _identity(self) -> dict[str, str]:
         """What must be equal on all nodes, by name."""
-        found = {**self._lasting.facts, "calls of state.sync()": str(self._lasting.sync_calls)}
+        found = dict(self._lasting.facts)
+        found["the number of training loops begun"] = str(self._lasting.sync_calls)
         found["the number of optimizers"] = str(len(models := self._state.models()))
         if self._is_sharded:
             node = next(node for node in self._lasting.membership.view.nodes if self._me in node)
@@ -242,5 +246,5 @@ class Joining(Commits):
         for i, model in enumerate(models):
             of = f" (optimizer {i + 1})" if i else ""
             found[f"method{of}"], found[f"options{of}"] = str(model.method), str(model.options)
-            found[f"a model of{of}"] = fingerprint(model.engine.layout)
+            found[f"the trained parameters{of}"] = fingerprint(model.engine.layout)
         return found

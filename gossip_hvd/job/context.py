@@ -96,6 +96,7 @@ class Session:
         emulated: the slow link that the models' rounds take, if the user asks for one.
         own_job: if machines meet by address, what this node's launcher has started: MPI's module
             or the sockets that replace it, and the communicator of these ranks.
+        has_broadcast_weights: whether the script has called ``broadcast_parameters``.
         error_at_the_end: what ``shutdown`` raises after it has ended the job.
         step_agreement: see ``job/step_agreement.py``; None until a training loop begins.
         checkpoint_joins: see ``checkpoint/joining.py``; None until it is needed.
@@ -129,6 +130,7 @@ class Session:
     status: Any = None
     emulated: EmulatedLink | None = None
     own_job: tuple[Any, Any] | None = None
+    has_broadcast_weights: bool = False
     error_at_the_end: Exception | None = None
     step_agreement: Any = None
     checkpoint_joins: Any = None

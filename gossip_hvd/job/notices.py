@@ -258,9 +258,9 @@ class Notices:
             remedy,
         )
 
-    def ends(self) -> None:
-        """At the end of the job, warn if its replicas were never averaged."""
-        if self._apart and not self._known and not self._said and self._rank == 0:
+    def ends(self, writer: int) -> None:
+        """At the end of the job, let this rank warn if the replicas were never averaged."""
+        if self._apart and not self._known and not self._said and self._rank == writer:
             log.warning(
                 "gossip_hvd: the replicas of %d nodes were never made one model, so what was "
                 "evaluated or saved may be one node's. Before you evaluate or save, on all ranks: "

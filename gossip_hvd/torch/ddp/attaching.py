@@ -103,7 +103,7 @@ def attach(
     chosen, engine, _ = choose(method, {**options}, partial(why_unpredicted, type(optimizer)))
     followers = [follower_of(one, overlaps=may_overlap(chosen, engine)) for one in wrappers]
     unused |= not followers or any(one.finds_unused for one in followers)
-    first = FirstWeights(optimizer)
+    first = FirstWeights(optimizer, len(wrappers))
     if current.own_job:
         unused = any(gather_values(current.world, unused, "attach"))  # Some may have no DDP.
         _begin_alike(whole, first, unused and chosen.needs.replicated)
@@ -154,6 +154,7 @@ class Attached(TorchGossip):
     """What ``attach`` returns: ``optimizer.gossip``, which also knows the model."""
 
     _has_warned = False
+    _first_weights: weakref.ref[FirstWeights] | None = None
     _more_parts: Callable[[dict[str, Any]], dict[str, Any]] = dict
     """Adds to the script's objects those that a library knows to belong to the loop."""
 
@@ -169,7 +170,7 @@ class Attached(TorchGossip):
             )
 
     def _check_start(self, first: FirstWeights) -> None:
-        model = weakref.proxy(self._model)
+        model, self._first_weights = weakref.proxy(self._model), weakref.ref(first)
         self._model.check_start = lambda: first.require_same_step(model.engine.number)
 
     def steps(self, stop: int, start: int = 0, **state: Any) -> Steps:
@@ -204,8 +205,12 @@ class Attached(TorchGossip):
 
         Only tensors whose hashes differ are sent. So after ``DistributedDataParallel(model,
         init_sync=False)``, a pretrained model that every machine has loaded does not travel.
+        Before training on machines that meet by address, the weights of one that is further win.
         """
-        broadcast_differing(self._module.state_dict(), root_rank)
+        if first := self._first_weights and self._first_weights():
+            first.broadcast(self._module, root_rank)
+        else:
+            broadcast_differing(self._module.state_dict(), root_rank)
 
     def average_parameters(self, *, buffers: Any = "auto", **options: Any) -> None:
         """Give all ranks the same model; arguments as for ``hvd.average_parameters``. All call."""

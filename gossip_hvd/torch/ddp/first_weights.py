@@ -4,13 +4,14 @@
 loaded a checkpoint before, on some machines only. So the weights come from the machine whose
 optimizer has taken the most steps. SGD without momentum shows none, and the step of a script is
 known only when its loop begins. Until then every machine therefore keeps the tensors that the
-broadcast has replaced.
+broadcast has replaced. So does the script's own ``gossip.broadcast_parameters``.
 """
 
 from __future__ import annotations
 
 import socket
 import weakref
+from collections import Counter
 
 import torch
 
@@ -19,6 +20,7 @@ from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.torch.core.groups.torchrun import warn
 from gossip_hvd.torch.core.model.broadcasting import broadcast_differing, digest_of, send_tensors
+from gossip_hvd.torch.core.model.loaded_weights import has_loaded, writes_of
 from gossip_hvd.torch.core.model.resuming import steps_of
 from gossip_hvd.torch.core.operations.tensors import overwrite
 
@@ -33,7 +35,7 @@ _waiting: weakref.WeakSet[FirstWeights] = weakref.WeakSet()
 
 
 def take_back_own_weights() -> None:
-    """Undo the broadcasts of ``attach`` on this rank, whose machine turns out to be furthest."""
+    """Undo the broadcasts before training on this rank, whose machine turns out to be furthest."""
     for one in _waiting:
         one.take_back()
 
@@ -42,31 +44,41 @@ class FirstWeights:
     """The start of one optimizer's training on machines that meet by address.
 
     Only its model's ``check_start`` refers to it, so what it keeps is freed when training begins.
+
+    Args:
+        optimizer: the one that is attached.
+        wrappers: the number of its model's ``DistributedDataParallel`` wrappers.
     """
 
-    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
-        self._optimizer = weakref.ref(optimizer)
+    def __init__(self, optimizer: torch.optim.Optimizer, wrappers: int) -> None:
+        self._optimizer, self._wrappers = weakref.ref(optimizer), wrappers
         self._replaced: list[tuple[torch.Tensor, torch.Tensor, int, str]] = []
+        self._writes_by_broadcasts: Counter[int] = Counter()  # by the index of a parameter
         _waiting.add(self)
 
-    def broadcast(self, model: torch.nn.Module) -> None:
-        """Give all ranks the weights of the first that is furthest; all ranks must call."""
+    def broadcast(self, model: torch.nn.Module, root_rank: int = 0) -> None:
+        """Give all ranks the root's weights, or those of one that is further; all must call."""
         steps = gather_values(session.current().world, self._steps, "attach")
-        broadcast_differing(model.state_dict(), steps.index(max(steps)), send=self._send_and_keep)
+        if root_rank in range(len(steps)) and steps[root_rank] < max(steps):
+            root_rank = steps.index(max(steps))
+        before = self._writes_by_script
+        broadcast_differing(model.state_dict(), root_rank, send=self._send_and_keep)
+        for i, (then, now) in enumerate(zip(before, self._writes_by_script, strict=True)):
+            self._writes_by_broadcasts[i] += now - then
 
     def _send_and_keep(self, tensors: list[torch.Tensor], root_rank: int) -> None:
         is_root = session.current().world.rank == root_rank
         before = [] if is_root else [tensor.detach().to("cpu", copy=True) for tensor in tensors]
         send_tensors(tensors, root_rank)
-        self._replaced = [
+        self._replaced += [
             (tensor, own, tensor._version, digest_of(tensor))
             for tensor, own in zip(tensors, before, strict=False)
         ]
 
     @torch.no_grad()
     def take_back(self) -> None:
-        """Undo the broadcast on this rank, except where the script has loaded weights since."""
-        for tensor, own, version, received in self._replaced:
+        """Undo the broadcasts on this rank, except where the script has loaded weights since."""
+        for tensor, own, version, received in reversed(self._replaced):
             if tensor._version == version and digest_of(tensor) == received:
                 overwrite(tensor, own.to(tensor.device))
         self._replaced = []
@@ -87,11 +99,39 @@ class FirstWeights:
                 f"and {other} begins at step {max(fewest, earliest)}. Nothing has "
                 f"been trained or saved yet. {ADVICE}"
             )
+        self._refuse_discarded_weights()
         if steps != fewest:
             warn(
                 f"the optimizer on {host} has taken {steps} steps, and that on {other} {fewest}. "
                 f"Unless a loss scaler has skipped some, one checkpoint is older. {ADVICE}"
             )
+
+    def _refuse_discarded_weights(self) -> None:
+        """Raise ConfigError on every rank if a broadcast has replaced weights that were loaded."""
+        current = session.current()
+        # DDP's constructor writes to the weights too, so only ranks that are set up alike compare.
+        set_up = [self._wrappers, len(current.node_ranks) > 1]
+        mine = socket.gethostname(), set_up, self._writes_by_script, self._has_lost_weights
+        every = gather_values(current.world, mine, "the first weights")
+        first_host, first_set_up, first_writes, _ = every[0]
+        for rank, (host, set_up, writes, has_lost) in enumerate(every):
+            if has_lost and set_up == first_set_up and has_loaded(writes, first_writes):
+                raise ConfigError(
+                    f"the machines begin with different weights: rank {rank} on {host} has loaded "
+                    f"some, and rank 0 on {first_host} has not. Nothing has been trained or saved "
+                    f"yet. {ADVICE}"
+                )
+
+    @property
+    def _has_lost_weights(self) -> bool:
+        return any(digest_of(own) != received for _, own, _, received in self._replaced)
+
+    @property
+    def _writes_by_script(self) -> list[int]:
+        """How often the script has changed each of the optimizer's parameters in place."""
+        groups = getattr(self._optimizer(), "param_groups", ())
+        writes = writes_of(parameter for group in groups for parameter in group["params"])
+        return [count - self._writes_by_broadcasts[i] for i, count in enumerate(writes)]
 
     @property
     def _steps(self) -> int:

@@ -25,7 +25,7 @@ from gossip_hvd.torch.core.model.saved import FORMAT
 from gossip_hvd.torch.horovod_api.functions import (
     broadcast_object,
     broadcast_optimizer_state,
-    broadcast_parameters,
+    broadcast_weights,
 )
 
 __all__ = [
@@ -44,7 +44,7 @@ class ModelStateHandler(horovods.ModelStateHandler):  # type: ignore[misc]
 
     def sync(self) -> None:
         """Load the weights of rank 0."""
-        broadcast_parameters(self.value.state_dict(), root_rank=0)
+        broadcast_weights(self.value.state_dict(), root_rank=0)
         self.save()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TypeVar
 
 import cloudpickle  # type: ignore[import-untyped]  # Horovod needs it too
@@ -10,7 +11,11 @@ import torch
 
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import Gatherer
-from gossip_hvd.torch.core.model.broadcasting import Tensors, broadcast_differing
+from gossip_hvd.torch.core.model.broadcasting import Tensors, broadcast_differing, named_tensors
+from gossip_hvd.torch.core.model.loaded_weights import (
+    refuse_to_discard_steps,
+    refuse_to_discard_weights,
+)
 from gossip_hvd.torch.core.operations.handles import begin, synchronize
 from gossip_hvd.torch.core.operations.optimizer_state import (
     broadcast_bytes,
@@ -97,13 +102,21 @@ def broadcast_parameters(params: Tensors, root_rank: int) -> None:
         root_rank: the world rank whose values are sent.
 
     Raises:
-        ConfigError: on every rank, if names, shapes or dtypes differ between ranks.
+        ConfigError: on every rank, if names, shapes or dtypes differ between ranks; or if machines
+            meet by address, and another one has loaded weights before training, but not the root.
         ValueError: if ``params`` is no such collection.
 
     Example:
         >>> model = torch.nn.Linear(3, 2)
         >>> hvd.broadcast_parameters(model.state_dict(), root_rank=0)
     """
+    params = [*params] if isinstance(params, Iterator) else params
+    refuse_to_discard_weights(_all_ranks(), (t for _, t in named_tensors(params)), root_rank)
+    broadcast_weights(params, root_rank)
+
+
+def broadcast_weights(params: Tensors, root_rank: int) -> None:
+    """Do what ``broadcast_parameters`` does, for a caller that knows the root to be furthest."""
 
     def send(tensors: list[torch.Tensor], root: int) -> None:
         broadcast_tensors(tensors, root, "broadcast_parameters", global_process_set)
@@ -125,13 +138,15 @@ def broadcast_optimizer_state(
 
     Raises:
         ConfigError: on every rank, for a value whose type could not be restored; the message names
-            its place in the state. See docs/checkpoints.md, "Values".
+            its place in the state. See docs/checkpoints.md, "Values". Also if machines meet by
+            address, and another one has resumed its optimizer before training, but not the root.
 
     Example:
         >>> model = torch.nn.Linear(3, 2)
         >>> optimizer = torch.optim.Adam(model.parameters())
         >>> hvd.broadcast_optimizer_state(optimizer, root_rank=0)
     """
+    refuse_to_discard_steps(_all_ranks(), optimizer, root_rank)
     broadcast_state(optimizer, root_rank, global_process_set, "broadcast_optimizer_state")
 
 

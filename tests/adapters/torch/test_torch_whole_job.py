@@ -86,6 +86,138 @@ def test_weights_that_one_machine_has_loaded_before_attach_survive_its_broadcast
     assert a.lines("ends") == b.lines("ends")
 
 
+BROADCAST_AFTER_LOADING = """
+gossip = ddp.attach(model, optimizer := torch.optim.Adam(model.parameters()), recipe="sparse")
+if name == "b":
+    model.load_state_dict({"weight": torch.full((1, 3), 7.0), "bias": torch.ones(1)})
+gossip.broadcast_parameters()
+gossip.broadcast_parameters()
+steps = gossip.steps(5, start=3 if name == "b" else 0)
+print("begins:", steps.start, model.weight.unique().tolist())
+for _ in steps:
+    step(optimizer)
+print("ends")
+"""
+
+
+def test_weights_of_the_furthest_machine_survive_the_scripts_own_broadcast(tmp_path):
+    with Machines(tmp_path) as machines:
+        started = [start(machines, name, BROADCAST_AFTER_LOADING) for name in "ab"]
+        for one in [one.ends() for one in started]:
+            assert one.lines("begins") == ["begins: 3 [7.0]"]
+            assert one.text.count("were never made one model") == 1
+
+
+ONLY_WEIGHTS = """
+def load():
+    if name in "LOADERS":
+        model.load_state_dict({"weight": torch.full((1, 3), 7.0), "bias": torch.ones(1)})
+
+optimizer = torch.optim.AdamW(model.parameters())
+START
+print("begins:", model.weight.unique().tolist())
+step(optimizer)
+print("trained")
+"""
+
+ATTACH = "gossip = ddp.attach(model, optimizer)"
+
+HOROVOD = """
+import gossip_hvd.torch as hvd
+hvd.init()
+load()
+hvd.broadcast_parameters(model.named_parameters(), root_rank=0)
+"""
+
+STARTS = {
+    "before attach": f"load(); {ATTACH}",
+    "before a broadcast": f"{ATTACH}; load(); gossip.broadcast_parameters()",
+    "horovod": HOROVOD,
+}
+
+
+def start_by(machines, how, loaders):
+    if "hvd" in how:
+        pytest.importorskip("horovod")
+    program = ONLY_WEIGHTS.replace("START", how).replace("LOADERS", loaders)
+    return [start(machines, name, program) for name in "ab"]
+
+
+@pytest.mark.parametrize("how", STARTS)
+def test_a_start_that_would_discard_loaded_weights_is_refused(tmp_path, how):
+    with Machines(tmp_path) as machines:
+        for one in start_by(machines, STARTS[how], "b"):
+            assert " has loaded" in one.ends(well=False).text
+            assert not one.lines("trained")
+
+
+@pytest.mark.parametrize("how", STARTS)
+def test_weights_that_only_the_first_machine_loads_reach_all(tmp_path, how):
+    with Machines(tmp_path) as machines:
+        for one in start_by(machines, STARTS[how], "a"):
+            assert one.ends().lines("begins") == ["begins: [7.0]"]
+
+
+NOTHING_IS_LOST = {
+    "equal weights": "if name == 'b': model.load_state_dict(model.state_dict())\n" + ATTACH,
+    "equal weights under horovod": HOROVOD.replace(
+        "load()", "if name == 'b': model.load_state_dict(model.state_dict())"
+    ),
+    "only one machine has DDP": f"""
+torch.manual_seed(ord(name))
+model.reset_parameters()
+if name == "b":
+    store = torch.distributed.HashStore()
+    torch.distributed.init_process_group("gloo", store=store, rank=0, world_size=1)
+    model = torch.nn.parallel.DistributedDataParallel(model)
+{ATTACH}
+model = getattr(model, "module", model)
+""",
+}
+
+
+@pytest.mark.parametrize("how", NOTHING_IS_LOST)
+def test_writes_to_the_weights_that_are_no_checkpoint_are_not_refused(tmp_path, how):
+    with Machines(tmp_path) as machines:
+        for one in start_by(machines, NOTHING_IS_LOST[how], ""):
+            assert one.ends().lines("trained")
+
+
+OPTIMIZER_OF_RANK_0 = """
+import gossip_hvd.torch as hvd, pytest
+hvd.init()
+for _ in range(3 if name == "b" else 0):
+    step(optimizer)
+with pytest.raises(ConfigError, match="would discard the training that"):
+    hvd.broadcast_optimizer_state(optimizer, root_rank=0)
+step(optimizer)
+hvd.broadcast_optimizer_state(optimizer, root_rank=0)
+"""
+
+
+def test_a_broadcast_of_an_optimizer_that_is_behind_is_refused_or_named(tmp_path):
+    with Machines(tmp_path) as machines:
+        a, _ = [one.ends() for one in start_by(machines, OPTIMIZER_OF_RANK_0, "")]
+    assert "has taken 4 steps, and is replaced by that of rank 0" in a.text
+
+
+UNEQUAL_BATCHES = """
+from accelerate import Accelerator
+from gossip_hvd.torch.accelerate import MachineSampler, attach
+accelerator, data = Accelerator(cpu=True), range(64)
+loader = torch.utils.data.DataLoader(data, 8 if name == "a" else 16, sampler=MachineSampler(data))
+model, optimizer, loader = accelerator.prepare(model, torch.optim.Adam(model.parameters()), loader)
+attach(accelerator, model, optimizer)
+"""
+
+
+def test_a_machine_sampler_with_unequal_batches_is_refused(tmp_path):
+    pytest.importorskip("accelerate")
+    with Machines(tmp_path) as machines:
+        for one in [start(machines, name, UNEQUAL_BATCHES) for name in "ab"]:
+            assert "ranks have [8, 16] samples in a step" in one.ends(well=False).text
+
+
 WITHOUT_STEPS = """
 optimizer = torch.optim.KIND
 for _ in range(3 if name == "b" else 0):

@@ -44,7 +44,7 @@ def broadcast_differing(
     current = session.current()
     ranks, send = ranks or current.world, send or send_tensors
     dtensors.reshard(dtensors.fsdp_modules())
-    tensors = _named_tensors(params)
+    tensors = named_tensors(params)
     dtensors.refuse_fsdp1(tensor for _, tensor in tensors)
     shards = {name: tensor for name, tensor in tensors if dtensors.is_dtensor(tensor)}
     facts = {
@@ -86,7 +86,7 @@ def send_tensors(tensors: list[torch.Tensor], root_rank: int) -> None:
         overwrite(tensor, restored(values, tensor))
 
 
-def _named_tensors(params: Tensors) -> list[tuple[str, torch.Tensor]]:
+def named_tensors(params: Tensors) -> list[tuple[str, torch.Tensor]]:
     """Names and tensors in an order that is the same on all ranks, without empty tensors."""
     if isinstance(params, Mapping):
         entries: list[Any] = sorted(params.items())

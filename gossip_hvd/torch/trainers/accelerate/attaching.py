@@ -20,6 +20,7 @@ from gossip_hvd.job.environment import several_ranks
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.hooks.wrapped import is_distributed
 from gossip_hvd.torch.core.step.events import trainings
+from gossip_hvd.torch.trainers.accelerate.data import require_equal_batches
 from gossip_hvd.torch.trainers.accelerate.schedule import RepeatedSchedule
 
 
@@ -43,7 +44,8 @@ def attach(accelerator: Accelerator, model: Any, optimizer: Any, **options: Any)
         The optimizer's gossip.
 
     Raises:
-        ConfigError: if Accelerate takes one of several ranks for the only process.
+        ConfigError: if Accelerate takes one of several ranks for the only process, or if
+            machines with a ``MachineSampler`` differ in their samples of a step.
 
     Example:
         >>> def start(accelerator, model, optimizer):  # on all ranks
@@ -57,6 +59,8 @@ def attach(accelerator: Accelerator, model: Any, optimizer: Any, **options: Any)
         )
     known = [i for i, one in enumerate(accelerator._optimizers) if one is optimizer]
     gossip = ddp.attach(model, plain(optimizer), **options)
+    if session.current().own_job:
+        require_equal_batches(accelerator)
     follow_accumulation(accelerator)
     gossip._more_parts = partial(_parts_of, weakref.proxy(accelerator))
     file = f"gossip_round_{known[0] if known else 'plain'}.txt"

@@ -64,6 +64,25 @@ class MachineSampler(Sampler[int]):
         return iter(table[:, self._ranks].reshape(-1).tolist())
 
 
+def require_equal_batches(accelerator: Any) -> None:
+    """Compare the samples of a step in the first prepared loader with a ``MachineSampler``.
+
+    Raises:
+        ConfigError: on every rank, if they differ: a machine would repeat its share of an epoch.
+    """
+    shards = (getattr(loader, "batch_sampler", None) for loader in accelerator._dataloaders)
+    batches: Iterator[Any] = (getattr(shard, "batch_sampler", shard) for shard in shards)
+    sizes = (b.batch_size for b in batches if isinstance(getattr(b, "sampler", 0), MachineSampler))
+    mine = next(sizes, 0) * accelerator.gradient_accumulation_steps
+    every = session.current().gather_for_job("the batches of MachineSampler", mine)
+    if len(set(every)) > 1:
+        raise ConfigError(
+            f"MachineSampler needs the same batch size and accumulation on all machines, but their "
+            f"ranks have {every} samples in a step. Give them the same, or write "
+            "prepare_divided(accelerator, DataLoader(data, batch_size, shuffle=True)) instead."
+        )
+
+
 def prepare_divided(
     accelerator: Any, loader: Any, *, seed: int = 0, speed: float | None = None
 ) -> Any:
