@@ -11,6 +11,9 @@ import torch
 PASSES = 3
 """The fastest of so many passes counts; the first one allocates memory and chooses kernels."""
 
+SHORT_PASSES, SHORT_SECONDS = 30, 0.2
+"""Short passes are repeated up to so often within this time, as an interruption spoils several."""
+
 SECONDS_ON_CPU = 1.0
 """No further pass begins after this time on the CPU, where the first pass is hardly slower."""
 
@@ -35,7 +38,7 @@ def seconds_of_pass(
     tensors |= {name: buffer.clone() for name, buffer in step.named_buffers()}
     devices = {p.device for p in model.parameters()}
     with torch.random.fork_rng([one for one in devices if one.type == "cuda"]), torch.enable_grad():
-        for _ in range(PASSES):
+        for _ in range(SHORT_PASSES):
             batch = make_batch()
             start = time.perf_counter()
             torch.func.functional_call(step, tensors, (batch,))
@@ -44,6 +47,8 @@ def seconds_of_pass(
                     getattr(torch, device.type).synchronize(*[device] * (device.type != "mps"))
             seconds.append(time.perf_counter() - start)
             if devices == {torch.device("cpu")} and sum(seconds) > SECONDS_ON_CPU:
+                break
+            if len(seconds) >= PASSES and sum(seconds) > SHORT_SECONDS:
                 break
     return min(seconds)
 
