@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from gossip_hvd.adapter.furthest import send_state
 from gossip_hvd.adapter.registry import running
+from gossip_hvd.adapter.replaced_weights import require_own_weights
 from gossip_hvd.checkpoint.serializer import StateSerializer
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.output import say
@@ -133,6 +134,8 @@ class JoiningState(_Base):  # type: ignore[misc]
         root = progress.index(max(progress))
         if not root:
             return
+        behind = [rank for rank, one in enumerate(progress) if one < progress[root]]
+        require_own_weights(ranks, root, behind)
         if ranks.rank == current.node_ranks[0]:
             furthest, first = (
                 ", ".join(f"{n} {v}" for n, v in every[r].items()) for r in (root, 0)
@@ -141,7 +144,6 @@ class JoiningState(_Base):  # type: ignore[misc]
                 f"gossip_hvd: machine {current.cluster.node_of(root)} is at {furthest}, and "
                 f"machine 0 at {first}. All go on with the state of the one that is further.\n"
             )
-        behind = [rank for rank, one in enumerate(progress) if one < progress[root]]
         send_state(ranks, current.cluster, self._serializer(), root, behind, is_sharded=False)
         self.save()  # Horovod broadcasts the saved values.
 

@@ -24,7 +24,8 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from gossip_hvd.adapter.furthest import Start, furthest_of, send_state
-from gossip_hvd.adapter.registry import run_all_pending, running
+from gossip_hvd.adapter.registry import everywhere, run_all_pending, running
+from gossip_hvd.adapter.replaced_weights import require_own_weights
 from gossip_hvd.checkpoint.format import Format
 from gossip_hvd.checkpoint.serializer import StateSerializer
 from gossip_hvd.errors import ConfigError
@@ -164,6 +165,7 @@ class TrainingLoop:
         if not behind:
             return
         state.require_whole()
+        require_own_weights(ranks, root, behind)
         _say_on_each_machine(
             f"{names[root]} has trained for {every[root].step} steps, and {names[behind[0]]} for "
             f"{every[behind[0]].step}. All machines go on with the model and the optimizer of "
@@ -173,7 +175,8 @@ class TrainingLoop:
         if ranks.rank not in behind:
             state.before_giving()
         send_state(ranks, current.cluster, self._serializer(), root, behind, state.is_sharded)
-        models = [adapter.model for adapter in running()]
+        # A model that the script has dropped may not have been collected on every rank yet.
+        models = [adapter.model for adapter in everywhere(ranks, "the start of training")]
         rounds = gather_values(ranks, [model.engine.number for model in models], "the round")
         for model, number in zip(models, rounds[root], strict=True):
             model.begin_at(number)

@@ -264,6 +264,7 @@ class Model:
         """The node has averaged its gradients: one more round is pending."""
         self._record.mark("reduced")
         forget_merges()
+        self.session.replaced_by = None
         if (check := self.check_start) is not None:
             self.check_start = None
             check()

@@ -97,6 +97,8 @@ class Session:
         own_job: if machines meet by address, what this node's launcher has started: MPI's module
             or the sockets that replace it, and the communicator of these ranks.
         has_broadcast_weights: whether the script has called ``broadcast_parameters``.
+        replaced_by: returns the rank whose weights this one holds since a broadcast, or None if it
+            has loaded others since; None without such a broadcast, and once training begins.
         error_at_the_end: what ``shutdown`` raises after it has ended the job.
         step_agreement: see ``job/step_agreement.py``; None until a training loop begins.
         checkpoint_joins: see ``checkpoint/joining.py``; None until it is needed.
@@ -131,6 +133,7 @@ class Session:
     emulated: EmulatedLink | None = None
     own_job: tuple[Any, Any] | None = None
     has_broadcast_weights: bool = False
+    replaced_by: Callable[[], int | None] | None = None
     error_at_the_end: Exception | None = None
     step_agreement: Any = None
     checkpoint_joins: Any = None

@@ -16,6 +16,7 @@ from gossip_hvd.adapter import same_variables as compared
 from gossip_hvd.adapter.checks.checks import drifted_in_one_node
 from gossip_hvd.adapter.local_parameters import warn_of_local
 from gossip_hvd.adapter.registry import Adapter, broadcasting, everywhere, running
+from gossip_hvd.adapter.replaced_weights import note_replaced
 from gossip_hvd.adapter.variables import backend_variable, trainings
 from gossip_hvd.adapter.variables_front import VariablesGossip, front_of
 from gossip_hvd.errors import ConfigError
@@ -65,16 +66,22 @@ def broadcast_with_state(
         return [one for training in trainings([adapter]) for one in training.among(chosen)]
 
     with broadcasting(world, "finish exchanges", root_rank, sent), current.steady():
-        hashes = [digest([np.asarray(_values(variable)).tobytes()]) for variable in variables]
+        differing = find_differing(world, [*map(_digest_of, variables)], "broadcast_variables")
         # One variable is sent in any case, so that a wrong root_rank is always an error.
         smallest = sorted(range(len(variables)), key=lambda i: np.prod(variables[i].shape))[:1]
-        for i in find_differing(world, hashes, "broadcast_variables") or smallest:
+        for i in differing or smallest:
             _broadcast(variables[i], root_rank, "broadcast_variables")
+    if differing:
+        note_replaced(root_rank, partial(_digest_of, variables[differing[0]]))
     _renew_constants(variables)
     for training in trainings(running()):
         training.made_equal(variables)
     current.notices.levels()
     wait_for_receivers(world, "broadcast_variables")
+
+
+def _digest_of(variable: Any) -> str:
+    return digest([np.asarray(_values(variable)).tobytes()])
 
 
 def _broadcast(variable: Any, root_rank: int, what: str) -> None:

@@ -4,9 +4,11 @@ import os
 import sys
 
 import numpy as np
+import pytest
 from which_keras import KERAS
 
 import gossip_hvd.keras as hvd
+from gossip_hvd.errors import ConfigError
 
 keras, machine = __import__(KERAS), int(sys.argv[1])
 points = np.random.RandomState(machine).randn(16, 4).astype("float32")
@@ -42,6 +44,12 @@ def say(text):
 fit(network("sgd"))  # The script has not called init yet.
 hvd.init()
 assert hvd.rank() == machine
+
+# The script's own broadcast discards the weights of the machine that has resumed.
+model = distributed()
+hvd.broadcast_variables(model.variables, 0)
+with pytest.raises(ConfigError, match="from rank 0 has discarded its weights"):
+    fit(model, hvd.callbacks.GossipCallback(), initial_epoch=3 * machine, epochs=4)
 
 # Only the second machine has resumed from its own disk, and a callback broadcasts from the first.
 model, seen = distributed(), []

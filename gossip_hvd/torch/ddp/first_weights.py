@@ -15,12 +15,13 @@ from collections import Counter
 
 import torch
 
+from gossip_hvd.adapter.replaced_weights import warn_of_replaced
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.torch.core.groups.torchrun import warn
 from gossip_hvd.torch.core.model.broadcasting import broadcast_differing, digest_of, send_tensors
-from gossip_hvd.torch.core.model.loaded_weights import has_loaded, writes_of
+from gossip_hvd.torch.core.model.loaded_weights import find_loaded, writes_of
 from gossip_hvd.torch.core.model.resuming import steps_of
 from gossip_hvd.torch.core.operations.tensors import overwrite
 
@@ -54,6 +55,8 @@ class FirstWeights:
         self._optimizer, self._wrappers = weakref.ref(optimizer), wrappers
         self._replaced: list[tuple[torch.Tensor, torch.Tensor, int, str]] = []
         self._writes_by_broadcasts: Counter[int] = Counter()  # by the index of a parameter
+        self._replacing_root: int | None = None
+        self._discarded = ""  # says whose loaded weights a broadcast has replaced
         _waiting.add(self)
 
     def broadcast(self, model: torch.nn.Module, root_rank: int = 0) -> None:
@@ -62,7 +65,9 @@ class FirstWeights:
         if root_rank in range(len(steps)) and steps[root_rank] < max(steps):
             root_rank = steps.index(max(steps))
         before = self._writes_by_script
-        broadcast_differing(model.state_dict(), root_rank, send=self._send_and_keep)
+        loaded = find_loaded(session.current().world, before, root_rank, self._wrappers)
+        if broadcast_differing(model.state_dict(), root_rank, send=self._send_and_keep):
+            self._replacing_root, self._discarded = root_rank, self._discarded or loaded
         for i, (then, now) in enumerate(zip(before, self._writes_by_script, strict=True)):
             self._writes_by_broadcasts[i] += now - then
 
@@ -99,32 +104,15 @@ class FirstWeights:
                 f"and {other} begins at step {max(fewest, earliest)}. Nothing has "
                 f"been trained or saved yet. {ADVICE}"
             )
-        self._refuse_discarded_weights()
+        if self._discarded:
+            raise ConfigError(f"{self._discarded} {ADVICE}")
+        if self._replacing_root is not None:
+            warn_of_replaced(self._replacing_root, ADVICE)
         if steps != fewest:
             warn(
                 f"the optimizer on {host} has taken {steps} steps, and that on {other} {fewest}. "
                 f"Unless a loss scaler has skipped some, one checkpoint is older. {ADVICE}"
             )
-
-    def _refuse_discarded_weights(self) -> None:
-        """Raise ConfigError on every rank if a broadcast has replaced weights that were loaded."""
-        current = session.current()
-        # DDP's constructor writes to the weights too, so only ranks that are set up alike compare.
-        set_up = [self._wrappers, len(current.node_ranks) > 1]
-        mine = socket.gethostname(), set_up, self._writes_by_script, self._has_lost_weights
-        every = gather_values(current.world, mine, "the first weights")
-        first_host, first_set_up, first_writes, _ = every[0]
-        for rank, (host, set_up, writes, has_lost) in enumerate(every):
-            if has_lost and set_up == first_set_up and has_loaded(writes, first_writes):
-                raise ConfigError(
-                    f"the machines begin with different weights: rank {rank} on {host} has loaded "
-                    f"some, and rank 0 on {first_host} has not. Nothing has been trained or saved "
-                    f"yet. {ADVICE}"
-                )
-
-    @property
-    def _has_lost_weights(self) -> bool:
-        return any(digest_of(own) != received for _, own, _, received in self._replaced)
 
     @property
     def _writes_by_script(self) -> list[int]:

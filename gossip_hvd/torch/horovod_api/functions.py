@@ -3,19 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import TypeVar
 
 import cloudpickle  # type: ignore[import-untyped]  # Horovod needs it too
 import numpy as np
 import torch
 
+from gossip_hvd.adapter.replaced_weights import ADVICE, note_replaced
+from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import Gatherer
-from gossip_hvd.torch.core.model.broadcasting import Tensors, broadcast_differing, named_tensors
-from gossip_hvd.torch.core.model.loaded_weights import (
-    refuse_to_discard_steps,
-    refuse_to_discard_weights,
+from gossip_hvd.torch.core.model.broadcasting import (
+    Tensors,
+    broadcast_differing,
+    digest_of,
+    named_tensors,
 )
+from gossip_hvd.torch.core.model.loaded_weights import (
+    find_loaded,
+    refuse_to_discard_steps,
+    writes_of,
+)
+from gossip_hvd.torch.core.operations import dtensors
 from gossip_hvd.torch.core.operations.handles import begin, synchronize
 from gossip_hvd.torch.core.operations.optimizer_state import (
     broadcast_bytes,
@@ -110,18 +120,25 @@ def broadcast_parameters(params: Tensors, root_rank: int) -> None:
         >>> model = torch.nn.Linear(3, 2)
         >>> hvd.broadcast_parameters(model.state_dict(), root_rank=0)
     """
+    dtensors.reshard(dtensors.fsdp_modules())  # An iterator would yield gathered weights.
     params = [*params] if isinstance(params, Iterator) else params
-    refuse_to_discard_weights(_all_ranks(), (t for _, t in named_tensors(params)), root_rank)
-    broadcast_weights(params, root_rank)
+    current, tensors = session.current(), [tensor for _, tensor in named_tensors(params)]
+    # Later counts would include what the first broadcast has written.
+    writes = [] if current.has_broadcast_weights else writes_of(tensors)
+    loaded, current.has_broadcast_weights = find_loaded(_all_ranks(), writes, root_rank), True
+    if differing := broadcast_weights(params, root_rank):
+        if loaded:
+            raise ConfigError(f"broadcast_parameters: {loaded} {ADVICE}")
+        note_replaced(root_rank, partial(digest_of, differing[0]))
 
 
-def broadcast_weights(params: Tensors, root_rank: int) -> None:
-    """Do what ``broadcast_parameters`` does, for a caller that knows the root to be furthest."""
+def broadcast_weights(params: Tensors, root_rank: int) -> list[torch.Tensor]:
+    """Broadcast from a root that is known to be furthest; returns the tensors that differed."""
 
     def send(tensors: list[torch.Tensor], root: int) -> None:
         broadcast_tensors(tensors, root, "broadcast_parameters", global_process_set)
 
-    broadcast_differing(params, root_rank, _all_ranks(), send)
+    return broadcast_differing(params, root_rank, _all_ranks(), send)
 
 
 def broadcast_optimizer_state(

@@ -122,6 +122,17 @@ print("trained")
 
 ATTACH = "gossip = ddp.attach(model, optimizer)"
 
+DDP_ON_B = f"""
+if name == "b":
+    store = torch.distributed.HashStore()
+    torch.distributed.init_process_group("gloo", store=store, rank=0, world_size=1)
+    model = torch.nn.parallel.DistributedDataParallel(model)
+{ATTACH}
+model = getattr(model, "module", model)
+"""
+
+OWN_SEED = "torch.manual_seed(ord(name)); model.reset_parameters()\n"
+
 HOROVOD = """
 import gossip_hvd.torch as hvd
 hvd.init()
@@ -132,6 +143,7 @@ hvd.broadcast_parameters(model.named_parameters(), root_rank=0)
 STARTS = {
     "before attach": f"load(); {ATTACH}",
     "before a broadcast": f"{ATTACH}; load(); gossip.broadcast_parameters()",
+    "only the second has DDP": f"load()\n{DDP_ON_B}",
     "horovod": HOROVOD,
 }
 
@@ -147,7 +159,7 @@ def start_by(machines, how, loaders):
 def test_a_start_that_would_discard_loaded_weights_is_refused(tmp_path, how):
     with Machines(tmp_path) as machines:
         for one in start_by(machines, STARTS[how], "b"):
-            assert " has loaded" in one.ends(well=False).text
+            assert "has loaded weights, and would lose them" in one.ends(well=False).text
             assert not one.lines("trained")
 
 
@@ -163,24 +175,43 @@ NOTHING_IS_LOST = {
     "equal weights under horovod": HOROVOD.replace(
         "load()", "if name == 'b': model.load_state_dict(model.state_dict())"
     ),
-    "only one machine has DDP": f"""
-torch.manual_seed(ord(name))
-model.reset_parameters()
-if name == "b":
-    store = torch.distributed.HashStore()
-    torch.distributed.init_process_group("gloo", store=store, rank=0, world_size=1)
-    model = torch.nn.parallel.DistributedDataParallel(model)
-{ATTACH}
-model = getattr(model, "module", model)
-""",
+    "only one machine has DDP": OWN_SEED + DDP_ON_B,
+    "the second is the root": f"{OWN_SEED}{ATTACH}; load(); gossip.broadcast_parameters(1)",
 }
 
 
 @pytest.mark.parametrize("how", NOTHING_IS_LOST)
 def test_writes_to_the_weights_that_are_no_checkpoint_are_not_refused(tmp_path, how):
     with Machines(tmp_path) as machines:
-        for one in start_by(machines, NOTHING_IS_LOST[how], ""):
+        for one in start_by(machines, NOTHING_IS_LOST[how], "b" * ("root" in how)):
             assert one.ends().lines("trained")
+
+
+@pytest.mark.parametrize("how", ["before attach", "horovod"])
+def test_a_machine_warns_if_it_cannot_tell_whether_its_replaced_weights_were_trained(tmp_path, how):
+    with Machines(tmp_path) as machines:
+        a, b = [one.ends() for one in start_by(machines, OWN_SEED + STARTS[how], "")]
+    assert [one.text.count("has got those of rank 0") for one in (a, b)] == [0, 1]
+
+
+ELASTIC = f"""{OWN_SEED}{HOROVOD}
+if name == "b" and AGAIN:
+    torch.nn.init.constant_(model.weight, 7.0), torch.nn.init.ones_(model.bias)
+optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
+hvd.elastic.TorchState(model, optimizer, epoch=2 * (name == "b")).sync()
+"""
+
+
+def test_the_furthest_machine_does_not_pass_on_weights_that_a_broadcast_has_given_it(tmp_path):
+    with Machines(tmp_path) as machines:
+        for one in start_by(machines, ELASTIC.replace("AGAIN", "False"), ""):
+            assert "from rank 0 has discarded its weights" in one.ends(well=False).text
+
+
+def test_the_furthest_machine_passes_on_what_it_has_loaded_after_a_broadcast(tmp_path):
+    with Machines(tmp_path) as machines:
+        for one in start_by(machines, ELASTIC.replace("AGAIN", "True"), ""):
+            assert one.ends().lines("begins") == ["begins: [7.0]"]
 
 
 OPTIMIZER_OF_RANK_0 = """
@@ -206,7 +237,9 @@ from accelerate import Accelerator
 from gossip_hvd.torch.accelerate import MachineSampler, attach
 accelerator, data = Accelerator(cpu=True), range(64)
 loader = torch.utils.data.DataLoader(data, 8 if name == "a" else 16, sampler=MachineSampler(data))
-model, optimizer, loader = accelerator.prepare(model, torch.optim.Adam(model.parameters()), loader)
+test = torch.utils.data.DataLoader(data, 32, sampler=MachineSampler(data, shuffle=False))
+adam = torch.optim.Adam(model.parameters())
+model, optimizer, *_ = accelerator.prepare(model, adam, test, loader)
 attach(accelerator, model, optimizer)
 """
 

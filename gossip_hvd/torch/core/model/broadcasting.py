@@ -28,7 +28,7 @@ CALL = "broadcast_parameters"
 
 def broadcast_differing(
     params: Tensors, root_rank: int, ranks: Gatherer | None = None, send: Send | None = None
-) -> None:
+) -> list[torch.Tensor]:
     """Overwrite tensors with those of one rank; all ranks must call.
 
     Args:
@@ -36,6 +36,9 @@ def broadcast_differing(
         root_rank: the world rank whose values are kept.
         ranks: compares names and hashes; by default the session's world.
         send: broadcasts the tensors that differ; by default through the session's world.
+
+    Returns:
+        The tensors that differed between the ranks, without sharded ones.
 
     Raises:
         ConfigError: on every rank, if names, shapes or dtypes differ between ranks.
@@ -69,6 +72,7 @@ def broadcast_differing(
             dtensors.require_node_meshes(CALL, tensors)
             dtensors.broadcast_shards(shards.values(), root_rank, CALL)
     current.notices.levels()
+    return differing
 
 
 def digest_of(tensor: torch.Tensor) -> str:

@@ -11,22 +11,15 @@ from __future__ import annotations
 import logging
 import operator
 import socket
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 import torch
 
-from gossip_hvd.adapter.registry import running
+from gossip_hvd.adapter.replaced_weights import ADVICE, has_trained
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.job.agreement import Gatherer, find_differing, gather_values
-from gossip_hvd.torch.core.model.broadcasting import CALL, digest_of
+from gossip_hvd.job.agreement import Gatherer, gather_values
 from gossip_hvd.torch.core.model.resuming import steps_of
-from gossip_hvd.torch.core.operations.dtensors import is_dtensor
-
-ADVICE = (
-    "Copy the newest checkpoint to all machines. Or resume by hvd.restore or by an elastic state, "
-    "without this broadcast; both go on from the machine that is furthest."
-)
 
 
 def writes_of(tensors: Iterable[torch.Tensor]) -> list[int]:
@@ -34,28 +27,27 @@ def writes_of(tensors: Iterable[torch.Tensor]) -> list[int]:
     return [0 if tensor.is_inference() else tensor._version for tensor in tensors]
 
 
-def has_loaded(writes: Sequence[int], others: Sequence[int]) -> bool:
-    """Return whether every tensor has been written more often than on another machine."""
-    return len(writes) == len(others) > 0 and all(map(operator.gt, writes, others))
+def find_loaded(ranks: Gatherer, writes: list[int], root: int, wrappers: int = 0) -> str:
+    """Return a sentence that names a rank which has loaded weights, unlike the root; or "".
 
+    All ranks must call, before a broadcast.
 
-def refuse_to_discard_weights(ranks: Gatherer, tensors: Iterable[torch.Tensor], root: int) -> None:
-    """Check a script's first broadcast of weights; all ranks must call.
-
-    Raises:
-        ConfigError: on every rank, if another rank has loaded weights, and the root has not.
+    Args:
+        ranks: all ranks.
+        writes: how often the script has changed each tensor on this rank.
+        root: the rank whose weights are kept.
+        wrappers: the model's ``DistributedDataParallel`` wrappers; each may have written once.
     """
-    current = session.current()
-    # Later counts would include what the first broadcast has written.
-    whole = [] if current.has_broadcast_weights else [t for t in tensors if not is_dtensor(t)]
-    current.has_broadcast_weights = True
-    every = _gather_before_training(ranks, writes_of(whole), root, CALL)
-    loaders = [name for name, writes in every if has_loaded(writes, every[root][1])]
-    if loaders and find_differing(ranks, [*map(digest_of, whole)], f"{CALL}.loaded"):
-        raise ConfigError(
-            f"{CALL} would discard the weights that {loaders[0]} has loaded, because "
-            f"{every[root][0]} has loaded none. {ADVICE}"
-        )
+    every = _gather_before_training(ranks, [wrappers, *writes], root, "broadcast_parameters")
+    for name, (their_wrappers, *theirs) in every:
+        roots_name, (roots_wrappers, *roots) = every[root]
+        explained = max(0, their_wrappers - roots_wrappers)
+        if len(theirs) == len(roots) > 0 and min(map(operator.sub, theirs, roots)) > explained:
+            return (
+                f"{name} has loaded weights, and would lose them to {roots_name}, which has "
+                "loaded none. Nothing has been trained or saved yet."
+            )
+    return ""
 
 
 def refuse_to_discard_steps(ranks: Gatherer, optimizer: torch.optim.Optimizer, root: int) -> None:
@@ -87,8 +79,7 @@ def _gather_before_training(
     """Return every rank's name and counts; nothing if there is no start to check."""
     if not session.current().own_job:
         return []
-    has_trained = any(adapter.model.engine.reductions for adapter in running())
-    every = gather_values(ranks, [has_trained, socket.gethostname(), counts], f"{call}.start")
+    every = gather_values(ranks, [has_trained(), socket.gethostname(), counts], f"{call}.start")
     if any(trained for trained, *_ in every) or root not in range(len(every)):
         return []
     return [(f"rank {rank} on {host}", theirs) for rank, (_, host, theirs) in enumerate(every)]

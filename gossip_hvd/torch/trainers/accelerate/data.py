@@ -65,15 +65,20 @@ class MachineSampler(Sampler[int]):
 
 
 def require_equal_batches(accelerator: Any) -> None:
-    """Compare the samples of a step in the first prepared loader with a ``MachineSampler``.
+    """Compare the samples of a step in the training loader, if that has a ``MachineSampler``.
+
+    Of several such loaders that are prepared, the first that shuffles is taken for it.
 
     Raises:
         ConfigError: on every rank, if they differ: a machine would repeat its share of an epoch.
     """
     shards = (getattr(loader, "batch_sampler", None) for loader in accelerator._dataloaders)
     batches: Iterator[Any] = (getattr(shard, "batch_sampler", shard) for shard in shards)
-    sizes = (b.batch_size for b in batches if isinstance(getattr(b, "sampler", 0), MachineSampler))
-    mine = next(sizes, 0) * accelerator.gradient_accumulation_steps
+    ours: list[Any] = [
+        b for b in batches if type(b) is BatchSampler and isinstance(b.sampler, MachineSampler)
+    ]
+    ours.sort(key=lambda one: not one.sampler._shuffle)
+    mine = ours[0].batch_size * accelerator.gradient_accumulation_steps if ours else 0
     every = session.current().gather_for_job("the batches of MachineSampler", mine)
     if len(set(every)) > 1:
         raise ConfigError(
