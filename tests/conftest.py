@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import os
 import re
 import uuid
+from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from importlib.util import find_spec
 from typing import Any
@@ -38,6 +40,9 @@ WHOLE = (
     "tests/project/test_wheel",
 )
 """The tests of such a file run in one worker, because they share results that take long to make."""
+
+OF_LAUNCHERS = ("OMPI_COMM_WORLD_SIZE", "OMPI_UNIVERSE_SIZE", "PMIX_NAMESPACE")
+"""Variables that Open MPI sets in its ranks, also in a process that has started it by itself."""
 
 JOB = re.compile(r"(\d+)x\w+-(?:node|world)(-tensorflow|-keras-torch)?(?:-sites-\S+)?\]$")
 """Matches the end of a test's id. Its groups, the ranks and the adapter, identify a launch."""
@@ -103,3 +108,21 @@ def _no_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in os.environ:
         if name.startswith("GOSSIP_HVD_"):
             monkeypatch.delenv(name)
+
+
+def _variables_of_launchers() -> set[str]:
+    """Return those that a subprocess inherits; ``os.environ`` lacks what C libraries have set."""
+    getenv = ctypes.CDLL(None).getenv
+    getenv.restype = ctypes.c_char_p
+    return {name for name in OF_LAUNCHERS if getenv(name.encode()) is not None}
+
+
+@pytest.fixture(autouse=True)
+def _no_launch_in_this_process() -> Iterator[None]:
+    """Fail the test that starts MPI in pytest's own process, or leaves a launcher's variables.
+
+    The subprocesses of all later tests in that worker would take themselves for ranks of a launch.
+    """
+    before = _variables_of_launchers()
+    yield
+    assert _variables_of_launchers() <= before, "start MPI only in a subprocess"

@@ -319,12 +319,16 @@ def test_a_machine_returns_to_a_sharded_job(lost_after, tmp_path):
 @pytest.mark.parametrize("name", ["DeepSpeedStrategy", "FSDPStrategy"])
 def test_deepspeed_and_fsdp1_are_refused_before_their_setup(name):
     pl = pytest.importorskip("lightning.pytorch")
+    from lightning.pytorch.plugins.environments import LightningEnvironment
+
     from gossip_hvd.errors import ConfigError
     from gossip_hvd.torch.lightning import GossipCallback
 
     # Both need GPUs, so a strategy of the same name stands for them.
     strategy = type(name, (pl.strategies.SingleDeviceStrategy,), {"setup_environment": None})()
     quiet = {"logger": False, "enable_checkpointing": False, "max_steps": 1}
+    # Without an environment, Lightning starts MPI to find out whether mpirun has launched it.
+    quiet["plugins"] = LightningEnvironment()
     trainer = pl.Trainer(accelerator="cpu", strategy=strategy, callbacks=GossipCallback(), **quiet)
     with pytest.raises(ConfigError, match=r"use FSDP2 instead: strategy=ModelParallelStrategy\("):
         trainer.fit(pl.LightningModule(), [[0]])
