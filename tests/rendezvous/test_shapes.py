@@ -53,8 +53,8 @@ def test_the_manuals_page_leads_from_two_containers_to_a_trained_model(tmp_path)
         script = "\n".join(["set -e", "cp ../train.py .", *commands])
         both = [machines.start(name, "sh", "-c", script) for name in "ba"]
         for name, one in zip("ba", both, strict=True):
-            (line,) = one.ends(limit=120).lines("accuracy")
-            assert float(line.split()[1]) > 0.9
+            (accuracy,) = re.findall(r"(?m)^accuracy ([\d.]+)$", one.ends(limit=120).text)
+            assert float(accuracy) > 0.9
             assert "A round trip takes" in one.text
             assert "A pair alone" not in one.text, "there are no other pairs"
             assert {"link.json", "model.pt", "run1"} < {*os.listdir(tmp_path / name)}
