@@ -46,6 +46,6 @@ def test_a_sample_copies_no_weights_that_are_not_aligned():
     tracemalloc.start()
     try:
         memory.sample([places_in(tensor.numel())])
-        assert tracemalloc.get_traced_memory()[1] < tensor.numel()
+        assert tracemalloc.get_traced_memory()[1] < tensor.numel() * tensor.element_size() / 10
     finally:
         tracemalloc.stop()
