@@ -279,5 +279,5 @@ def _require_same_plan(
 
 def _say_on_each_machine(text: str) -> None:
     current = session.current()
-    if current.world.rank == (current.node_ranks[0] if current.own_job else 0):
+    if current.world.rank == current.reporting_rank:
         say(f"gossip_hvd: {text}\n")

@@ -47,7 +47,7 @@ def note_replaced(root: int, digest: Callable[[], str]) -> None:
 def warn_of_replaced(root: int, advice: str) -> None:
     """Say on this machine that it has got the weights of a rank on another one."""
     current = session.current()
-    if current.world.rank == current.node_ranks[0] and root not in current.node_ranks:
+    if current.world.rank == current.reporting_rank and root not in current.node_ranks:
         logging.getLogger("gossip_hvd").warning(
             "gossip_hvd: the machines had different weights before training, so this one has got "
             "those of rank %d. That is right for a new run. But if this machine had loaded a newer "

@@ -264,7 +264,7 @@ class LastingSession(Session):
 
     def _warn_on_each_machine(self, text: str) -> None:
         """Machines that meet by address have a terminal each; ``launch`` has one for all."""
-        if self.world.rank == (self.node_ranks[0] if self.own_job else 0):
+        if self.world.rank == self.reporting_rank:
             output.warn(text)
 
     @contextmanager

@@ -152,6 +152,14 @@ class Session:
         return self.cluster.nodes[self.node]
 
     @property
+    def reporting_rank(self) -> int:
+        """The rank that prints and writes for this one: 0, or its machine's first if they meet.
+
+        Machines that meet by address have a terminal and a disk each; other jobs have one for all.
+        """
+        return self.node_ranks[0] if self.own_job else 0
+
+    @property
     def siblings(self) -> Part:
         """Small collectives of this node's ranks."""
         return self.world.part(self.node_comm, self.node_ranks)

@@ -272,7 +272,7 @@ def shutdown() -> None:
     if session is None:
         return
     atexit.unregister(_shutdown_at_exit)
-    session.notices.ends(session.node_ranks[0] if session.own_job else 0)
+    session.notices.ends(session.reporting_rank)
     # Another rank may still evaluate or save for long, so the limit is longer here. The closers
     # come first: they run this rank's due rounds, for which other ranks may wait.
     with session.patient():

@@ -177,7 +177,7 @@ def _without_local(variables: Sequence[Any]) -> list[Any]:
     """The variables that no rank trains by itself; all ranks must call."""
     current = session.current()
     mine = [
-        (i, digest([np.asarray(_values(v)).tobytes()]))
+        (i, _digest_of(v))
         for i, v in enumerate(variables)
         if hasattr(backend_variable(v), LOCAL) and getattr(v, "trainable", True)
     ]

@@ -66,8 +66,8 @@ def check_step(optimizer: Any, *args: Any, **kwargs: Any) -> None:
     with step_of(optimizer):
         for training in tapes:
             refuse_overwriting(optimizer, training)
-    speaker, size = current.node_ranks[0] if current.own_job else 0, session.number("size")
-    if variables and not tapes and size > 1 and current.world.rank == speaker:
+    size = session.number("size")
+    if variables and not tapes and size > 1 and current.world.rank == current.reporting_rank:
         log.warning(
             "gossip_hvd: the %s that trains %r is not distributed: unless the program averages its "
             "gradients itself, each of the %d ranks trains alone. Wrap the outermost optimizer in "

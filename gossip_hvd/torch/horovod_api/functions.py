@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from functools import partial
 from typing import TypeVar
 
@@ -121,12 +120,11 @@ def broadcast_parameters(params: Tensors, root_rank: int) -> None:
         >>> hvd.broadcast_parameters(model.state_dict(), root_rank=0)
     """
     dtensors.reshard(dtensors.fsdp_modules())  # An iterator would yield gathered weights.
-    params = [*params] if isinstance(params, Iterator) else params
-    current, tensors = session.current(), [tensor for _, tensor in named_tensors(params)]
+    current, named = session.current(), named_tensors(params)
     # Later counts would include what the first broadcast has written.
-    writes = [] if current.has_broadcast_weights else writes_of(tensors)
+    writes = [] if current.has_broadcast_weights else writes_of(tensor for _, tensor in named)
     loaded, current.has_broadcast_weights = find_loaded(_all_ranks(), writes, root_rank), True
-    if differing := broadcast_weights(params, root_rank):
+    if differing := broadcast_weights(named, root_rank):
         if loaded:
             raise ConfigError(f"broadcast_parameters: {loaded} {ADVICE}")
         note_replaced(root_rank, partial(digest_of, differing[0]))

@@ -65,7 +65,7 @@ def refuse_to_discard_steps(ranks: Gatherer, optimizer: torch.optim.Optimizer, r
             f"broadcast_optimizer_state would discard the training that {name} has resumed, "
             f"because {roots_name} begins anew. {ADVICE}"
         )
-    if most > steps and session.current().world.rank == session.current().node_ranks[0]:
+    if most > steps and session.current().world.rank == session.current().reporting_rank:
         logging.getLogger("gossip_hvd").warning(
             f"gossip_hvd: the optimizer of {name} has taken {most} steps, and is replaced by that "
             f"of {roots_name} with {steps}. Unless a loss scaler has skipped some, that checkpoint "

@@ -345,7 +345,7 @@ class Gossiping:
 
 def _writes_files() -> bool:
     current = session.current()
-    return current.world.rank == (current.node_ranks[0] if current.own_job else 0)
+    return current.world.rank == current.reporting_rank
 
 
 def _parameters(optimizer: Any) -> list[torch.Tensor]:
