@@ -20,9 +20,10 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.torch.core.groups.torchrun import warn
-from gossip_hvd.torch.core.model.broadcasting import broadcast_differing, digest_of, send_tensors
+from gossip_hvd.torch.core.model.broadcasting import broadcast_differing, send_tensors
 from gossip_hvd.torch.core.model.loaded_weights import find_loaded, writes_of
 from gossip_hvd.torch.core.model.resuming import steps_of
+from gossip_hvd.torch.core.operations.digests import digest_of
 from gossip_hvd.torch.core.operations.tensors import overwrite
 
 ADVICE = (

@@ -13,18 +13,14 @@ from gossip_hvd.adapter.replaced_weights import ADVICE, note_replaced
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import Gatherer
-from gossip_hvd.torch.core.model.broadcasting import (
-    Tensors,
-    broadcast_differing,
-    digest_of,
-    named_tensors,
-)
+from gossip_hvd.torch.core.model.broadcasting import Tensors, broadcast_differing, named_tensors
 from gossip_hvd.torch.core.model.loaded_weights import (
     find_loaded,
     refuse_to_discard_steps,
     writes_of,
 )
 from gossip_hvd.torch.core.operations import dtensors
+from gossip_hvd.torch.core.operations.digests import digest_of
 from gossip_hvd.torch.core.operations.handles import begin, synchronize
 from gossip_hvd.torch.core.operations.optimizer_state import (
     broadcast_bytes,

@@ -9,10 +9,14 @@ import torch
 from gossip_hvd.advice import either
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.job.agreement import digest, gather_values
+from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.torch.core.hooks import modules
-from gossip_hvd.torch.core.operations.dtensors import is_dtensor, local
+from gossip_hvd.torch.core.operations.digests import digest_of, pieces
+from gossip_hvd.torch.core.operations.dtensors import is_dtensor
 from gossip_hvd.torch.core.reduction.gradients import Names
+
+COUNTING_BYTES = 16
+"""Bytes for each element that are enough to count its ones; CUDA counts in 64-bit integers."""
 
 
 def untrained_beside(names: Names) -> dict[str, torch.Tensor]:
@@ -55,17 +59,20 @@ def _is_mask(name: str, tensor: torch.Tensor) -> bool:
         or is_dtensor(tensor)
     ):
         return False
-    ones = int((tensor == 1).count_nonzero())
-    return 0 < ones < tensor.numel() and ones == int((tensor != 0).count_nonzero())
+    if hasattr(tensor, "__tensor_flatten__"):  # quantized by torchao or Quanto
+        return False
+    ones = 0
+    for piece in pieces(tensor.detach(), COUNTING_BYTES):
+        if piece.is_floating_point() and piece.element_size() == 1:
+            piece = piece.half()  # FP8 has no comparisons on some devices.
+        found = int((piece == 1).count_nonzero())
+        if found != int((piece != 0).count_nonzero()):
+            return False  # The first piece of a weight matrix ends here.
+        ones += found
+    return 0 < ones < tensor.numel()
 
 
 def digests_of_ranks(tensors: Mapping[str, torch.Tensor]) -> list[dict[str, str]]:
     """Every rank's hashes of its tensors, by name; all must call."""
     mine = {name: digest_of(tensor) for name, tensor in tensors.items()}
     return gather_values(session.current().world, mine, "average_parameters")
-
-
-def digest_of(tensor: torch.Tensor) -> str:
-    """A hash of this rank's values."""
-    values = local(tensor).detach().cpu().resolve_conj().contiguous()
-    return digest([values.as_strided((values.numel(),), (1,)).view(torch.uint8).numpy().data])

@@ -13,8 +13,9 @@ import torch
 
 from gossip_hvd.adapter.registry import Adapter, broadcasting
 from gossip_hvd.job import session
-from gossip_hvd.job.agreement import Gatherer, digest, find_differing, require_agreement
+from gossip_hvd.job.agreement import Gatherer, find_differing, require_agreement
 from gossip_hvd.torch.core.operations import dtensors
+from gossip_hvd.torch.core.operations.digests import digest_of
 from gossip_hvd.torch.core.operations.tensors import array_of, overwrite, restored, staged
 from gossip_hvd.torch.core.step.events import Training
 
@@ -73,11 +74,6 @@ def broadcast_differing(
             dtensors.broadcast_shards(shards.values(), root_rank, CALL)
     current.notices.levels()
     return differing
-
-
-def digest_of(tensor: torch.Tensor) -> str:
-    """Return a hash of a tensor's bits."""
-    return digest([array_of(staged(tensor)).view("uint8").data])
 
 
 @torch.no_grad()

@@ -9,9 +9,9 @@ import torch
 
 from gossip_hvd.adapter import buffers as rule
 from gossip_hvd.job import session
-from gossip_hvd.torch.core.checks.masks import digest_of
 from gossip_hvd.torch.core.model.broadcasting import broadcast_differing
 from gossip_hvd.torch.core.operations import dtensors
+from gossip_hvd.torch.core.operations.digests import digest_of
 from gossip_hvd.torch.core.operations.tensors import (
     SUPPORTED,
     array_of,

@@ -1,0 +1,113 @@
+"""``digest_of``: the hash by which ranks compare tensors without sending them.
+
+A tensor passes through the host in pieces. One that has not changed, such as a frozen base model,
+is hashed once. PyTorch's count of in-place writes misses those through ``.data``, so a checksum
+that is computed on the tensor's own device must be unchanged too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import torch
+
+from gossip_hvd.buffer.pieces import pieces_of
+from gossip_hvd.job.agreement import digest
+from gossip_hvd.torch.core.operations import dtensors
+
+REMEMBERED_FROM = 1 << 16
+"""The bytes from which a checksum costs less than a hash."""
+
+MOST_REMEMBERED = 1 << 16
+
+ROW = 1021
+"""The 32-bit words in a row of the checksum; odd, so that changed signs do not cancel."""
+
+_remembered: dict[object, tuple[object, str]] = {}
+"""By a tensor's place in memory: its count of writes with its checksum, and its hash."""
+
+
+def digest_of(tensor: torch.Tensor) -> str:
+    """Return a hash of a tensor's bits, which is the same on every device.
+
+    It accepts every dtype and layout, and quantized tensors. Of a sharded tensor it hashes this
+    rank's shard. A tensor on the device ``meta`` has no values, so all such have one hash.
+    """
+    hashes = [_dense_digest(part) for part in dense_parts(tensor)]
+    return hashes[0] if len(hashes) == 1 else digest(one.encode() for one in hashes)
+
+
+def dense_parts(tensor: torch.Tensor) -> list[torch.Tensor]:
+    """Return the ordinary tensors that hold a tensor's values; none if it is on ``meta``."""
+    tensor = dtensors.local(tensor)
+    if tensor.is_meta:
+        return []
+    if hasattr(tensor, "__tensor_flatten__"):  # PyTorch's protocol, as of torchao and Quanto
+        names, _ = tensor.__tensor_flatten__()
+        return [part for name in names for part in dense_parts(getattr(tensor, name))]
+    tensor = tensor.detach()
+    if tensor.is_quantized:
+        if tensor.qscheme() == torch.per_tensor_affine:
+            scale = [tensor.q_scale(), tensor.q_zero_point()]
+            return [tensor, torch.tensor(scale, dtype=torch.float64, device="cpu")]
+        return [tensor, tensor.q_per_channel_scales(), tensor.q_per_channel_zero_points()]
+    if tensor.layout != torch.strided:
+        sparse = tensor.to_sparse().coalesce()
+        return [sparse.indices(), sparse.values()]
+    return [tensor]
+
+
+def pieces(tensor: torch.Tensor, itemsize: int = 0) -> Iterator[torch.Tensor]:
+    """Yield views of a dense tensor that are small enough to be copied, in the order of its values.
+
+    Args:
+        tensor: on any device.
+        itemsize: the bytes that the work needs for one element, if more than the element has.
+    """
+    for index in pieces_of(tensor.shape, max(itemsize, tensor.element_size())):
+        yield tensor[index] if index else tensor
+
+
+def bytes_of(piece: torch.Tensor) -> torch.Tensor:
+    """Return the bits of a dense tensor as flat bytes on its device; a view if that is possible."""
+    if piece.is_quantized:
+        piece = piece.int_repr()
+    piece = piece.resolve_conj().resolve_neg().contiguous()
+    return piece.as_strided((piece.numel(),), (1,)).view(torch.uint8)
+
+
+def _dense_digest(tensor: torch.Tensor) -> str:
+    if tensor.numel() * tensor.element_size() < REMEMBERED_FROM:
+        return _hash(tensor)
+    place = (tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride())
+    writes = 0 if tensor.is_inference() else tensor._version
+    state = (writes, digest(_checksums(tensor)))
+    known_state, known_hash = _remembered.get(place, (None, ""))
+    if known_state == state:
+        return known_hash
+    if len(_remembered) >= MOST_REMEMBERED:
+        _remembered.clear()
+    found = _hash(tensor)
+    _remembered[place] = (state, found)
+    return found
+
+
+def _hash(tensor: torch.Tensor) -> str:
+    return digest(_on_host(bytes_of(piece)) for piece in pieces(tensor) if piece.numel())
+
+
+def _checksums(tensor: torch.Tensor) -> Iterator[memoryview]:
+    """Yield the sums of the words of each piece by rows and by columns, and its other bytes."""
+    for piece in pieces(tensor):
+        data = bytes_of(piece)
+        start = -int(data.storage_offset()) % 4
+        stop = start + max(0, data.numel() - start) // (4 * ROW) * (4 * ROW)
+        found = [data[:start], data[stop:]]
+        if stop > start:
+            words = data[start:stop].view(torch.int32).view(-1, ROW)
+            found += [words.sum(dim, dtype=torch.int32).view(torch.uint8) for dim in (0, 1)]
+        yield _on_host(torch.cat(found))
+
+
+def _on_host(data: torch.Tensor) -> memoryview:
+    return data.cpu().numpy().data
