@@ -184,6 +184,22 @@ def in_words(time: float) -> str:
     return f"{figure(time * 1e3, 3)} ms" if time >= 1e-3 else f"{figure(time * 1e6, 3)} µs"
 
 
+def duration(seconds: float) -> str:
+    """A time that a person waits, in whole units.
+
+    Example:
+        >>> from gossip_hvd.quantities import duration
+        >>> duration(42.4), duration(232), duration(9000)
+        ('42 s', '3 min 52 s', '2 h 30 min')
+    """
+    whole = round(seconds)
+    if whole < 120:
+        return f"{whole} s"
+    if whole < 3600:
+        return f"{whole // 60} min {whole % 60} s"
+    return f"{whole // 3600} h {whole % 3600 // 60} min"
+
+
 def amount(nbytes: float) -> str:
     """Bytes in words, with two or three digits.
 

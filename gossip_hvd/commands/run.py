@@ -39,7 +39,7 @@ FLAGS_FOR_VARIABLES = ("meet", "machines", "listen", "announce", "speed")
 
 FLAGS_FOR_OPTIONS = ("recipe", "method", "timing", "wire_dtype", "bits", "compression_ratio")
 
-OF_ATTACH = ("segments", "weight_copies", "find_unused_parameters")
+OF_ATTACH = ("segments", "weight_copies", "find_unused_parameters", "same_batch")
 """The options that only ``attach`` can check, since it knows the model."""
 
 COMPARED = (
@@ -74,6 +74,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="start although the machines have different versions of this package",
     )
     add = parser.add_argument_group("the training").add_argument
+    add(
+        "--same-batch",
+        action="store_true",
+        help="The job is the training that one machine would do, and the machines divide the rows "
+        "of each step.",
+    )
     add(
         "--recipe",
         choices=RECIPES,
@@ -160,6 +166,8 @@ def _program(given: argparse.Namespace) -> list[str]:
 def _typed_options(given: argparse.Namespace) -> dict[str, Any]:
     """Return the options of ``attach`` that the command line names."""
     options = {name: v for name in FLAGS_FOR_OPTIONS if (v := getattr(given, name)) is not None}
+    if given.same_batch:
+        options["same_batch"] = True
     for text in given.option:
         name, equals, value = text.partition("=")
         if not equals:
@@ -225,6 +233,8 @@ def _command_for_others(given: argparse.Namespace, program: list[str]) -> str:
     """Return this command without the flags that describe this machine."""
     words = ["--meet", os.environ[f"{PREFIX}MEET"]]
     words += ["--machines", f"{setting('MACHINES')}"] * is_set("MACHINES")
+    if given.same_batch:
+        words.append("--same-batch")
     for name in (*FLAGS_FOR_OPTIONS, "option", "ignore_version", "restart", "data"):
         value = getattr(given, name)
         if value and (name, value) != ("data", "auto"):

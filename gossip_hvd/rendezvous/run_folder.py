@@ -29,6 +29,9 @@ TASK = "task.json"
 STATUS = "status.json"
 """Written by the machine's first rank from the moment that it trains; see ``adapter/status.py``."""
 
+TRANSFER = "transfer.json"
+"""The progress of a long transfer while one lasts; see ``job/screen.py``."""
+
 STOP = "stop.json"
 """Exists once a stop has been requested on any machine."""
 

@@ -104,10 +104,10 @@ def test_a_further_machine_without_a_terminal_is_told_how_to_give_the_secret(tmp
 def test_the_first_machine_makes_a_secret_and_the_second_asks_for_it(tmp_path):
     with RunMachines(tmp_path) as machines:
         address = machines.settings["MEET"]
-        words = "--meet", address, "--recipe", "accurate"
+        words = "--meet", address, "--same-batch", "--recipe", "accurate"
         a = machines.run("a", *words, *STARTS, SECRET="", MEET="")
         a.wait_for("waiting for 1 more of 2 machines")
-        assert f"gossip_hvd run --meet {address} --recipe accurate -- " in a.text
+        assert f"gossip_hvd run --meet {address} --same-batch --recipe accurate -- " in a.text
         (saved,) = (tmp_path / "a" / "config" / "gossip_hvd" / "secrets").iterdir()
         made = saved.read_text().strip()
         assert stat.S_IMODE(saved.stat().st_mode) == 0o600

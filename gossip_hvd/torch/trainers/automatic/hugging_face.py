@@ -10,10 +10,10 @@ import transformers
 
 from gossip_hvd.adapter.speeds import ByDefault
 from gossip_hvd.failures.output import warn
-from gossip_hvd.job import session
 from gossip_hvd.job.unattached import stop_program
 from gossip_hvd.minimum_versions import release
-from gossip_hvd.torch.trainers.automatic.training import Training, announce, task, tell_samples
+from gossip_hvd.torch.trainers.automatic.hugging_face_screen import shown_on_screen
+from gossip_hvd.torch.trainers.automatic.training import Training, task
 from gossip_hvd.torch.trainers.hugging_face.resuming import complete_checkpoints
 from gossip_hvd.torch.trainers.hugging_face.trainer import Setup, extend
 
@@ -83,26 +83,8 @@ class _UnderRun(_Trainer):  # type: ignore[misc]
         training = Training(self.args.output_dir, dict(_settings_of(self)))
         asked = training.checkpoint_to_resume(complete_checkpoints, resume_from_checkpoint)
         training.mark_unfinished([self.args.output_dir])
-        name = f"{type(self).__name__} on transformers {transformers.__version__}"
-        announce(name, self._find_setup().options, self.model.parameters())
-        self.callback_handler.callbacks.insert(0, status := _StatusLogger())
-        try:
+        with shown_on_screen(self, self._find_setup().options):
             return super().train(asked, *args, **kwargs)
-        finally:
-            self.remove_callback(status)
-
-
-class _StatusLogger(transformers.TrainerCallback):  # type: ignore[misc]
-    """Adds the job's status to the logs, before the callbacks that record them."""
-
-    def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
-        tell_samples(args.train_batch_size * args.gradient_accumulation_steps)
-
-    def on_log(self, args: Any, state: Any, control: Any, logs: dict[str, Any], **_: Any) -> None:
-        if "loss" in logs and (status := session.current().status) is not None:
-            logs |= (values := status.news())
-            for entry in state.log_history[-1:]:
-                entry |= values
 
 
 @cache

@@ -6,7 +6,6 @@ other resumes after a restart, says what the job trains, and logs the job's stat
 
 from __future__ import annotations
 
-import math
 import zipfile
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -16,11 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from gossip_hvd.adapter.speeds import ByDefault
-from gossip_hvd.failures.output import say
-from gossip_hvd.job import session
-from gossip_hvd.torch import ddp
 from gossip_hvd.torch.trainers.automatic import training
-from gossip_hvd.torch.trainers.lightning import Attaching
+from gossip_hvd.torch.trainers.automatic.lightning_screen import ScreenHooks
 from gossip_hvd.torch.trainers.lightning.checkpoints import savers_of
 from gossip_hvd.torch.trainers.lightning.patches import class_names
 
@@ -51,7 +47,7 @@ def _callback_class(package: str) -> type:
     return type("GossipRun", (_UnderRun, import_module(package).Callback), {"package": package})
 
 
-class _UnderRun:
+class _UnderRun(ScreenHooks):
     """The hooks of the second callback."""
 
     package: str
@@ -87,32 +83,6 @@ class _UnderRun:
         folders = [one.dirpath for one in savers_of(trainer) if one.dirpath]
         this.mark_unfinished(folders or [trainer.default_root_dir])
         load(path, *more, **how)
-
-    def on_train_start(self, trainer: Any, module: Any) -> None:
-        """Say what has been attached, and what the job trains."""
-        gossip = next(one for one in trainer.callbacks if isinstance(one, Attaching))
-        version = import_module(self.package).__version__
-        name = f"{type(module).__name__} on Lightning {version}"
-        training.announce(name, gossip._options, module.parameters())
-        batch_size = getattr(trainer.train_dataloader, "batch_size", None)
-        training.tell_samples(batch_size and batch_size * trainer.accumulate_grad_batches)
-        if training.is_first_local_rank():
-            samples, steps = (
-                gossip.state_dict().get("step size"),
-                trainer.estimated_stepping_batches,
-            )
-            batch = f"{samples} samples" if samples else "the batches of the data loaders"
-            remain = "the number of steps is open"
-            if 0 <= steps < math.inf:
-                remain = f"{steps - trainer.global_step} of {steps} steps remain"
-            say(f"gossip_hvd: A step has {batch} on {ddp.size()} ranks, and {remain}.\n")
-
-    def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
-        """Give the job's status to the loggers, in a step that the trainer logs."""
-        status = session.current().status
-        if status and trainer._logger_connector.should_update_logs and (values := status.news()):
-            for logger in trainer.loggers:
-                logger.log_metrics(values, step=trainer.fit_loop.epoch_loop._batches_that_stepped)
 
 
 def _full_checkpoints(folder: Path) -> Iterator[Path]:

@@ -16,9 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip_hvd.failures.output import say
-from gossip_hvd.job import session
 from gossip_hvd.job.unattached import stop_program
-from gossip_hvd.quantities import amount
 from gossip_hvd.rendezvous.run_folder import TASK, UNFINISHED, current_run, read_json, write_json
 
 MARKER = "gossip_hvd_unfinished.json"
@@ -35,23 +33,6 @@ def task() -> dict[str, Any]:
 def is_first_local_rank() -> bool:
     """Return whether this process speaks and writes for its machine."""
     return os.environ.get("LOCAL_RANK", "0") in ("0", "-1")
-
-
-def announce(trainer: str, options: Mapping[str, Any], parameters: Iterable[Any]) -> None:
-    """Say on this machine what ``run`` has attached to, and how many weights it trains."""
-    chosen = ", ".join(f"{name}={value!r}" for name, value in options.items())
-    count = sum(one.numel() for one in parameters if one.requires_grad)
-    if is_first_local_rank():
-        say(
-            f"gossip_hvd: attached to {trainer}, with {chosen or 'the default method'}. It trains "
-            f"{count:,} weights ({amount(4 * count)} in float32).\n"
-        )
-
-
-def tell_samples(samples: int | None) -> None:
-    """Let the job's status know how many samples this rank has in a step."""
-    if (status := session.current().status) is not None:
-        status.samples = samples
 
 
 def next_number() -> int:

@@ -1,0 +1,128 @@
+"""What a machine's terminal shows when a training starts, and while a large transfer lasts.
+
+Under ``run`` a training starts with three lines: which machines are there, what is trained with
+which batch, and what this library adds. The code that knows a fact hands over a sentence, and
+``torch/trainers/automatic/announcing.py`` decides when each line is complete.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Literal
+
+from gossip_hvd.failures.output import say
+from gossip_hvd.job import session
+from gossip_hvd.quantities import amount, duration
+from gossip_hvd.rendezvous.run_folder import TRANSFER, current_run
+
+Line = Literal["batch", "memory"]
+"""The second and the third of the lines at the start."""
+
+QUIET_SECONDS = 3.0
+"""A transfer that ends within this time is never shown."""
+
+PRINT_INTERVAL = 20.0
+"""Seconds between two lines about one transfer."""
+
+WRITE_INTERVAL = 1.0
+"""Seconds between two updates of what ``gossip_hvd status`` shows of a transfer."""
+
+_held: dict[Line, list[str]] = {}
+
+
+def say_on_each_machine(text: str) -> None:
+    """Print a line on one rank of every machine that has a terminal of its own."""
+    if session.is_initialized():
+        current = session.current()
+        speaks = current.world.rank == current.reporting_rank
+    else:
+        speaks = os.environ.get("LOCAL_RANK", "0") in ("0", "-1")
+    if speaks:
+        say(f"gossip_hvd: {text}\n")
+
+
+def tell_at_start(line: Line, sentence: str) -> None:
+    """Add a sentence to a line at the start, or print it now if that line is not being collected.
+
+    Any rank may call this; one rank of each machine prints.
+    """
+    if line in _held:
+        _held[line].append(sentence)
+    else:
+        say_on_each_machine(sentence)
+
+
+def collect_start_lines() -> None:
+    """Keep the sentences of ``tell_at_start`` until ``show_start_line`` prints them."""
+    _held["batch"] = []
+    _held["memory"] = []
+
+
+def show_start_line(line: Line, opening: str) -> None:
+    """Print an opening sentence and the collected ones, unless this line was shown already."""
+    if line in _held:
+        say_on_each_machine(" ".join([opening, *_held.pop(line)]))
+
+
+@dataclass
+class _Transfer:
+    """The clock readings of one transfer, and the bytes that were done at the first."""
+
+    began: float
+    first_bytes: int
+    next_print: float
+    next_write: float
+    was_shown: bool = False
+
+
+_transfers: dict[str, _Transfer] = {}
+
+
+def report_transfer(what: str, done: int, total: int) -> None:
+    """Show the bytes and the time left of a long transfer, in the terminal and in ``status``.
+
+    Call it on one rank of each machine that sends or waits: first with ``done=0``, then as often
+    as is convenient, and last with ``done=total``. It does not communicate, and most calls only
+    read the clock.
+
+    Args:
+        what: names the transfer, such as "receiving the model and the optimizer".
+        done: the bytes that have been transferred.
+        total: all its bytes.
+    """
+    now = time.monotonic()
+    if done == 0 or what not in _transfers:
+        _transfers[what] = _Transfer(now, done, now + QUIET_SECONDS, now + QUIET_SECONDS)
+    transfer = _transfers[what]
+    if done >= total:
+        del _transfers[what]
+        if transfer.was_shown:
+            _write_transfer(None)
+            say(f"gossip_hvd: {what}: {amount(total)} in {duration(now - transfer.began)}.\n")
+        return
+    if now < transfer.next_write:
+        return
+    seconds_left = None
+    if done > transfer.first_bytes:
+        seconds_left = (total - done) * (now - transfer.began) / (done - transfer.first_bytes)
+    transfer.next_write = now + WRITE_INTERVAL
+    _write_transfer({"what": what, "bytes": done, "total": total, "seconds_left": seconds_left})
+    if now >= transfer.next_print:
+        transfer.next_print = now + PRINT_INTERVAL
+        transfer.was_shown = True
+        say(f"gossip_hvd: {describe_transfer(what, done, total, seconds_left)}\n")
+
+
+def describe_transfer(what: str, done: int, total: int, seconds_left: float | None) -> str:
+    """Say how far a transfer is."""
+    left = "" if seconds_left is None else f", {duration(seconds_left)} left"
+    return f"{what}: {amount(done)} of {amount(total)}{left}."
+
+
+def _write_transfer(progress: dict[str, object] | None) -> None:
+    if folder := current_run():
+        with suppress(OSError):  # A full disk must not end the training.
+            folder.write(TRANSFER, progress and progress | {"time": time.time()})

@@ -1,0 +1,35 @@
+"""Says what a trainer under ``run`` trains and what is added to it; see ``job/screen.py``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from gossip_hvd.job import screen, session
+
+
+def announce_training(trainer: str, parameters: Iterable[Any]) -> None:
+    """Print the line about the model and the batch; call it when the first step begins."""
+    count = sum(one.numel() for one in parameters if one.requires_grad)
+    screen.show_start_line("batch", f"{trainer} trains {count:,} weights.")
+
+
+def announce_additions(options: Mapping[str, Any]) -> None:
+    """Print the line about the method and its memory; call it when the first step has ended."""
+    others = {name: value for name, value in options.items() if name != "same_batch"}
+    if "recipe" in others:
+        added = f"the {others.pop('recipe')} recipe"
+    elif isinstance(others.get("method"), str):
+        added = f"the method {others.pop('method')}"
+    else:
+        added = "gossip between the machines"
+    if others:
+        added += f" with {', '.join(f'{name}={value!r}' for name, value in others.items())}"
+    screen.show_start_line("memory", f"run adds {added}.")
+
+
+def tell_samples(samples: int | None) -> None:
+    """Let the job's status know this rank's samples in a step, unless it has been told already."""
+    status = session.current().status
+    if status is not None and status.samples is None:
+        status.samples = samples

@@ -1,0 +1,50 @@
+"""The hooks that print the start of a Lightning ``fit`` under ``run``, and log the job's status."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from gossip_hvd.job import screen, session
+from gossip_hvd.torch.trainers.automatic import announcing
+from gossip_hvd.torch.trainers.lightning import Attaching
+
+
+class ScreenHooks:
+    """A base class of the callback that ``run`` adds."""
+
+    _has_begun = False
+
+    def on_fit_start(self, trainer: Any, module: Any) -> None:
+        """Collect what other code says about this training."""
+        self._has_begun = False
+        screen.collect_start_lines()
+
+    def on_train_batch_start(self, trainer: Any, module: Any, *_: Any) -> None:
+        """Before the first batch, say what the job trains."""
+        if self._has_begun:
+            return
+        self._has_begun = True
+        batch_size = getattr(trainer.train_dataloader, "batch_size", None)
+        announcing.tell_samples(batch_size and batch_size * trainer.accumulate_grad_batches)
+        samples = _gossip_of(trainer).state_dict().get("step size")
+        batch = f"{samples} samples" if samples else "the batches of the data loaders"
+        steps = trainer.estimated_stepping_batches
+        remain = "the number of steps is open"
+        if 0 <= steps < math.inf:
+            remain = f"{steps - trainer.global_step} of {steps} steps remain"
+        screen.tell_at_start("batch", f"A step has {batch}, and {remain}.")
+        announcing.announce_training(type(module).__name__, module.parameters())
+
+    def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
+        """Give the job's status to the loggers, in a step that the trainer logs."""
+        if not trainer.fit_loop._should_accumulate():
+            announcing.announce_additions(_gossip_of(trainer)._options)
+        status = session.current().status
+        if status and trainer._logger_connector.should_update_logs and (values := status.news()):
+            for logger in trainer.loggers:
+                logger.log_metrics(values, step=trainer.fit_loop.epoch_loop._batches_that_stepped)
+
+
+def _gossip_of(trainer: Any) -> Any:
+    return next(one for one in trainer.callbacks if isinstance(one, Attaching))
