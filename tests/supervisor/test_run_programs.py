@@ -31,6 +31,6 @@ def test_two_hosts_divide_the_rows_survive_a_kill_and_reach_the_loss_of_ddp(
     print(found._replace(output=""))
     assert not found.faults, found
     assert found.rows[0] == BATCH * STEPS
-    assert "with recipe='sparse'" in found.output
-    assert f"A step has {2 * BATCH} samples on 2 ranks, and {STEPS} of {STEPS}" in found.output
+    assert "run adds the sparse recipe" in found.output
+    assert f"A step has {2 * BATCH} samples" in found.output
     assert not [*tmp_path.rglob(MARKER)], "the training is finished"
