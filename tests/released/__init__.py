@@ -19,7 +19,10 @@ from pathlib import Path
 
 HERE = Path(__file__).parent
 
-RELEASES = ("fc6f948", "893e9b9", "4a0bcfa", "844b916", "0f77ad4", "a6fd7a7", "391b905", "c062a3c")
+RELEASES = (
+    *("fc6f948", "893e9b9", "4a0bcfa", "844b916", "0f77ad4", "a6fd7a7", "391b905", "c062a3c"),
+    "f06b502",
+)
 """The oldest first."""
 
 
