@@ -1,4 +1,4 @@
-"""``plan``: what a step will cost with every method, before a job runs."""
+"""``plan``: whether several machines pay and what to type, before a job runs."""
 
 from __future__ import annotations
 
@@ -6,19 +6,18 @@ import argparse
 import dataclasses
 import math
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
 from gossip_hvd.adapter.options import WIRE_DTYPES, EngineOptions
-from gossip_hvd.analysis.costs import Advice, Job, Measured, Prediction, Speeds, Study, recommend
+from gossip_hvd.analysis.costs import Job, Measured, Prediction, Speeds, Study
 from gossip_hvd.analysis.costs.advice import METHODS as BASELINES
 from gossip_hvd.analysis.costs.advice import passed_over
 from gossip_hvd.analysis.costs.job import NODES, RANKS, SAMPLE
-from gossip_hvd.analysis.costs.one_machine import OneMachine
-from gossip_hvd.analysis.costs.sites import in_sites
 from gossip_hvd.analysis.costs.trainable import count_weights, read_shapes
-from gossip_hvd.analysis.costs.unequal_machines import UnequalMachines
+from gossip_hvd.analysis.costs.unequal_machines import LARGEST_BATCH, UnequalMachines
+from gossip_hvd.analysis.costs.verdict import Situation
 from gossip_hvd.analysis.costs.wires import BITS
 from gossip_hvd.commands import peers, sites
 from gossip_hvd.commands.arguments import (
@@ -29,11 +28,12 @@ from gossip_hvd.commands.arguments import (
     require_at_most,
     whole,
 )
+from gossip_hvd.commands.plan_verdict import Verdict
 from gossip_hvd.commands.tables import console, show
 from gossip_hvd.engine.collector import collector_paused
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, Method, Sparse, method_of
-from gossip_hvd.methods.choices import NODE_LOSS, Choice
+from gossip_hvd.methods.choices import NODE_LOSS
 from gossip_hvd.methods.plan import plain_name
 from gossip_hvd.quantities import (
     bits_per_second,
@@ -48,10 +48,10 @@ from gossip_hvd.serialization.json_values import as_json
 from gossip_hvd.settings import refuse_unknown
 
 NAME = "plan"
-HELP = "predict what a step costs with every method, recommend one, and compare with one machine"
+HELP = "say whether several machines are faster than one, and what to type"
 EXAMPLE = (
-    "python -m gossip_hvd plan --nodes 64 --local 8 --model-mb 350 --bandwidth 25gbit "
-    "--latency 30us --compute-ms 120"
+    "gossip_hvd plan --machines 2 --model-mb 500 --compute-ms 2000 --bandwidth 100mbit "
+    "--round-trip 40ms"
 )
 MB = 1e6
 
@@ -61,11 +61,12 @@ PAIRS = 2_000_000
 EXACT_OVERHEAD = 0.3
 """Exact gradients may do if they make a step at most so much longer than its computation."""
 
-ROWS = 10
-"""Of the table, without ``--all``."""
+PCIE = "12GB/s"
+"""Between a GPU and its host, unless the user says otherwise: PCIe 3.0 with 16 lanes."""
 
 OF_LINKS = ("bandwidth", "latency", "round_trip", "pcie", "measured", "sites", "uplink")
 OF_COSTS = (
+    "machines",
     "model_mb",
     "weights",
     "lora_rank",
@@ -76,6 +77,7 @@ OF_COSTS = (
     "speeds",
     "batch_size",
     "framework",
+    "device",
     "equal_gradients",
     "node_loss",
     *OF_LINKS,
@@ -87,27 +89,30 @@ OF_PEERS = ("method", "nodes", "rounds", "segments", "seed")
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's arguments."""
     add = parser.add_argument
-    add("--nodes", type=whole(most=NODES), help=f"machines (default 4, at most {NODES})")
-    add("--local", type=whole(most=RANKS), help="ranks of each machine (default 1)")
-    add("--model-mb", type=megabytes, help="megabytes of weights, in float32 (required)")
+    count = parser.add_mutually_exclusive_group().add_argument
+    count("--machines", type=whole(most=NODES), help="how many train together (default 4)")
+    count("--nodes", type=whole(most=NODES), help="the same as --machines")
+    add("--local", type=whole(most=RANKS), help="GPUs or processes of each machine (default 1)")
+    add("--device", choices=("gpu", "cpu"), type=str.lower, help="what trains (default gpu)")
+    add("--model-mb", type=megabytes, help="4 for each million trained weights (required)")
     add("--weights", metavar="MODEL", help="count them instead: safetensors, or a name on the hub")
     add("--lora-rank", type=whole(), metavar="R", help="with --weights: only LoRA is trained")
     add("--lora-targets", metavar="A,B", help="such as q_proj,v_proj (default: all linear layers)")
-    add("--compute-ms", type=milliseconds, help="a step without other machines (required)")
+    add("--compute-ms", type=milliseconds, help="an optimizer step on one machine (required)")
     add(
         "--speeds",
         type=_machine_speeds,
         metavar="A,B",
         help="of each machine, if they differ, such as 1,1/3; --compute-ms is the fastest one's",
     )
-    add("--batch-size", type=whole(most=1 << 16), help="with --speeds: a rank's samples in a step")
+    add("--batch-size", type=whole(most=LARGEST_BATCH), help="with --speeds: a GPU's in a step")
     add("--bandwidth", help="of a machine's link, such as 25gbit (default 10gbit)")
     add("--sites", type=sites.site_sizes, help=f"{sites.HELP}; needs --uplink")
     add("--uplink", help="the bandwidth that the machines of a site share, such as 200mbit")
     delay = parser.add_mutually_exclusive_group().add_argument
     delay("--latency", help="one way between two machines or sites, such as 30us (default 50us)")
     delay("--round-trip", help="twice the latency, as ping prints it, such as 50ms")
-    add("--pcie", help="between a rank's GPU and its host, such as 25GB/s (default: no GPUs)")
+    add("--pcie", help=f"the bandwidth between a GPU and its host (default {PCIE})")
     add(
         "--segments",
         type=whole(most=SEGMENTS),
@@ -128,9 +133,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     flag = partial(add, action="store_const", const=True)
     flag("--equal-gradients", help="the script needs the same gradient on all nodes")
     flag("--node-loss", help="training must go on if nodes are lost")
-    add("--method", metavar="A,B", help="some methods only, such as crossover,gossip_pga")
+    add("--method", metavar="A,B", help="add a table of these, such as crossover,gossip_pga")
     add("--json", action="store_true", help="print every combination as JSON")
-    add("--all", action="store_true", help=f"print all rows, not only {ROWS}")
+    add("--all", action="store_true", help="add a table of every method and timing")
     earlier = parser.add_argument_group("deprecated: without a model, plan does what `peers` does")
     earlier.add_argument("--rounds", type=whole(), help="see peers")
     earlier.add_argument("--seed", type=int, help="see peers")
@@ -146,54 +151,53 @@ def _machine_speeds(text: str) -> tuple[float, ...]:
 
 
 def run(given: argparse.Namespace) -> int:
-    """Print the predictions and a recommendation."""
+    """Print the verdict, and on request the predictions of all methods."""
     refuse_unknown()
     if not (given.json or given.all) and all(getattr(given, name) is None for name in OF_COSTS):
         return _as_peers(given)
-    unequal, trainable = _unequal_machines(given), _trainable_weights(given)
-    job, speeds = _asked(given)
-    names = sorted(METHODS) if given.method is None else given.method.replace(" ", "").split(",")
-    named = [Sparse() if name == Sparse.name else name for name in names]
-    methods = {method.name: method for method in map(method_of, named)}
-    backward = given.framework != "keras"
+    given.nodes = given.machines or given.nodes
+    unequal = _unequal_machines(given)
+    trainable = _trainable_weights(given)
+    situation = _situation(given, unequal)
+    verdict = Verdict(situation, _defaults(given), trainable, bool(given.node_loss))
+    methods = _methods(given.method)
     with collector_paused():  # Plans are many small objects.
-        # The column "late" has a default, but nobody should pay accuracy for assumed stragglers.
-        stated = job if given.late is not None else dataclasses.replace(job, late=(0.0, 0.0))
-        equal = bool(given.equal_gradients)
-        advice = recommend(stated, speeds, equal_gradients=equal, backward=backward)
-        name, method = _recommended(advice)
-        if not given.json:
-            methods |= {one: method_of(one) for one in BASELINES} | {name: method}
-        found = [
-            dataclasses.replace(one, method=label)
-            for label, shown in methods.items()
-            for one in _predictions(shown, job, speeds, backward=backward)
-        ]
-    if given.node_loss:
-        launch = f" To go on without lost nodes, start the job with `{NODE_LOSS.text}`."
-        advice = dataclasses.replace(advice, reason=advice.reason + launch)
-    alone = _one_machine(job, advice, given.compute_ms / 1e3)
-    if alone and unequal:
-        alone = dataclasses.replace(alone, worth=unequal.divided.achieved)
-    exact = trainable and _exact_gradients(trainable, job, speeds, backward=backward)
-    if given.json:
-        plain = _plain(job, speeds, found, advice, alone)
-        plain |= {"exact_gradients": exact} if exact else {}
-        print(as_json(plain | {"speeds": unequal and unequal.plain()}, indent=2))
-    else:
-        found.sort(key=lambda one: one.method)
-        key = (name, advice.choice.timing, advice.choice.wire_dtype)
-        row = next(one for one in found if (one.method, one.timing, one.wire_dtype) == key)
-        advice = dataclasses.replace(advice, choice=row)
-        _print(job, speeds, found, advice, whole_table=given.all or given.method is not None)
-        if exact:
-            console().print(f"\n{exact['reason']}", style="bold")
-        if unequal is not None:
-            console().print(f"\n{unequal.verdict}", style="bold")
-        if alone is not None:
-            console().print(f"\n{alone.verdict}", style="bold")
-            console().print(alone.assumption)
+        if given.json:
+            print(as_json(_plain(verdict, methods, _with_stragglers(situation, given)), indent=2))
+            return 0
+        verdict.print()
+        if given.all or given.method is not None:
+            _print_table(situation, methods, _with_stragglers(situation, given))
     return 0
+
+
+def _methods(names: str | None) -> dict[str, Method]:
+    """The methods of --method, by name; by default all."""
+    listed = sorted(METHODS) if names is None else names.replace(" ", "").split(",")
+    named = [Sparse() if name == Sparse.name else name for name in listed]
+    return {method.name: method for method in map(method_of, named)}
+
+
+def _with_stragglers(situation: Situation, given: argparse.Namespace) -> Job:
+    """The job of the column "late". It has a default, for which nobody should pay accuracy."""
+    if given.late is not None:
+        return situation.job
+    late = dataclasses.replace(situation.flat, late=(0.05, situation.flat.compute))
+    return dataclasses.replace(situation, flat=late).job
+
+
+def _defaults(given: argparse.Namespace) -> list[str]:
+    """The options that decide the verdict and were left out, each with the value taken."""
+    if given.measured is not None:
+        return []
+    found = []
+    if given.nodes is None and not given.sites:
+        found.append("--machines (4)")
+    if given.bandwidth is None:
+        found.append("--bandwidth (10gbit)")
+    if given.latency is None and given.round_trip is None:
+        found.append("--round-trip (0.1ms)")
+    return found
 
 
 def _as_peers(given: argparse.Namespace) -> int:
@@ -263,7 +267,7 @@ def _exact_gradients(weights: int, job: Job, speeds: Speeds, *, backward: bool) 
     return {"trainable_weights": weights, "seconds": step, "may_do": may_do, "reason": reason}
 
 
-def _asked(given: argparse.Namespace) -> tuple[Job, Speeds]:
+def _situation(given: argparse.Namespace, unequal: UnequalMachines | None) -> Situation:
     """The job and the cluster; an argument beats what was measured."""
     if given.model_mb is None or given.compute_ms is None:
         raise ConfigError(f"plan: expected --model-mb and --compute-ms, as in: {EXAMPLE}")
@@ -272,18 +276,34 @@ def _asked(given: argparse.Namespace) -> tuple[Job, Speeds]:
     measured = None if given.measured is None else Measured.read(given.measured)
     known = measured or Measured(4, 1, Speeds.of_link(10e9))
     sizes = _sites(given, known)
-    nodes, ranks = sum(sizes) or given.nodes or known.nodes, given.local or known.ranks
+    nodes = sum(sizes) or given.nodes or known.nodes
+    ranks = given.local or known.ranks
     speeds = _speeds(given, known.speeds, with_sites=bool(sizes))
-    compute = given.compute_ms / 1e3
-    late = chance_and_time(given.late) if given.late is not None else (0.05, compute)
-    nbytes, segments = round(given.model_mb * MB), given.segments or 16
+    segments = given.segments or 16
     require_at_most(nodes * segments, PAIRS, "nodes × segments", "Give fewer --segments.")
-    largest = EngineOptions().largest
-    pcie = None if given.pcie is None else bits_per_second(given.pcie) / 8
-    job = Job.of(nodes, ranks, nbytes, compute, segments, late=late, largest=largest, pcie=pcie)
+    job = Job.of(
+        nodes,
+        ranks,
+        round(given.model_mb * MB),
+        given.compute_ms / 1e3,
+        segments,
+        late=(0.0, 0.0) if given.late is None else chance_and_time(given.late),
+        largest=EngineOptions().largest,
+        pcie=_pcie(given),
+    )
     if sizes:
         require_at_most(ranks * max(sizes), RANKS, "ranks in a site", "Give smaller --sites.")
-    return in_sites(job, sizes, speeds) if sizes else job, speeds
+    keras = given.framework == "keras"
+    return Situation(job, speeds, sizes, keras, bool(given.equal_gradients), unequal)
+
+
+def _pcie(given: argparse.Namespace) -> float | None:
+    """Bytes a second between a GPU and its host; None without GPUs."""
+    if given.device != "cpu":
+        return bits_per_second(PCIE if given.pcie is None else given.pcie) / 8
+    if given.pcie is not None:
+        raise ConfigError("plan: --pcie is expected only with GPUs, not with --device cpu.")
+    return None
 
 
 def _sites(given: argparse.Namespace, known: Measured) -> tuple[int, ...]:
@@ -326,45 +346,38 @@ def _predictions(method: Method, job: Job, speeds: Speeds, *, backward: bool) ->
     return [study.predict(speeds, timing, wire) for timing in timings for wire in WIRE_DTYPES]
 
 
-def _chosen_row(advice: Advice) -> Choice:
-    return next(row for row, step in advice.rows if step is advice.choice)
+def _all_predictions(
+    situation: Situation, methods: Mapping[str, Method], job: Job
+) -> list[Prediction]:
+    """Every timing and wire dtype of these methods, each under its name in ``methods``."""
+    return [
+        dataclasses.replace(one, method=name)
+        for name, method in methods.items()
+        for one in _predictions(method, job, situation.speeds, backward=not situation.keras)
+    ]
 
 
-def _one_machine(job: Job, advice: Advice, compute: float) -> OneMachine | None:
-    """The recommended run against one machine; with sites ``job.compute`` is not one machine's."""
-    machines, steps = sum(job.sites) or job.nodes, _chosen_row(advice).steps_on(job.nodes)
-    return OneMachine(machines, compute, advice.choice.late, steps) if machines > 1 else None
+def _plain(verdict: Verdict, methods: Mapping[str, Method], job: Job) -> dict[str, Any]:
+    """Everything as values for JSON, in bytes and seconds; infinite rounds mean never.
 
-
-def _recommended(advice: Advice) -> tuple[str, Method]:
-    """The recommended method and its name; with options of its own it has that of its row."""
-    row = _chosen_row(advice)
-    method = row.method
-    plain = method.name in METHODS and method == method_of(method.name)
-    return method.name if plain else row.name, method
-
-
-def _plain(
-    job: Job, speeds: Speeds, found: Sequence[Prediction], advice: Advice, alone: OneMachine | None
-) -> dict[str, Any]:
-    """Everything as values for JSON, in bytes and seconds; infinite rounds mean never."""
-    return {
-        "cluster": Measured(sum(job.sites) or job.nodes, job.local, speeds, job.sites).plain(),
+    All but "verdict" is about a job in which each machine keeps its batch.
+    """
+    situation = verdict.situation
+    advice = situation.advice
+    reason = advice.reason
+    if verdict.node_loss:
+        reason += f" To go on without lost nodes, start the job with `{NODE_LOSS.text}`."
+    found = _all_predictions(situation, methods, job)
+    plain = {
+        "verdict": verdict.plain(),
+        "cluster": Measured(situation.flat.nodes, job.local, situation.speeds, job.sites).plain(),
         "model_bytes": job.layout.nbytes,
         "compute": job.compute,
         "late": job.late,
         "pcie": job.pcie,
         "predictions": [dataclasses.asdict(one) for one in found],
-        "advice": {"arguments": advice.arguments, "reason": advice.reason},
-        "one_machine": alone
-        and {
-            "is_faster": alone.is_faster,
-            "speedup": alone.speedup,
-            "best_speedup": alone.best_speedup,
-            "steps_alone": alone.steps_alone,
-            "steps": alone.steps,
-            "reason": f"{alone.verdict} {alone.assumption}",
-        },
+        "advice": {"arguments": advice.arguments, "reason": reason},
+        "one_machine": None,
         "choices": [
             {
                 "arguments": row.text,
@@ -375,25 +388,42 @@ def _plain(
             }
             for row, one in advice.rows
         ],
+        "speeds": situation.unequal and situation.unequal.plain(),
     }
+    if situation.flat.nodes > 1:
+        plain["one_machine"] = situation.one_machine(advice.row, advice.choice).plain()
+    if verdict.trainable:
+        plain["exact_gradients"] = _exact_gradients(
+            verdict.trainable, job, situation.speeds, backward=not situation.keras
+        )
+    return plain
 
 
-def _print(
-    job: Job, speeds: Speeds, found: Sequence[Prediction], advice: Advice, *, whole_table: bool
-) -> None:
-    """A row for each method and timing, on the recommended wire; the shortest step first."""
-    (chance, delay), choice = job.late, advice.choice
-    ranked = sorted(
+def _print_table(situation: Situation, methods: Mapping[str, Method], job: Job) -> None:
+    """A row for each method and timing, on the best choice's wire; the shortest step first."""
+    speeds = situation.speeds
+    advice = situation.advice
+    method = advice.row.method
+    has_no_options = method.name in METHODS and method == method_of(method.name)
+    name = method.name if has_no_options else advice.row.name
+    baselines = {one: method_of(one) for one in BASELINES}
+    found = _all_predictions(situation, {**methods, **baselines, name: method}, job)
+    found.sort(key=lambda one: one.method)
+    key = (name, advice.choice.timing, advice.choice.wire_dtype)
+    choice = next(one for one in found if (one.method, one.timing, one.wire_dtype) == key)
+    chance, delay = job.late
+    shown = sorted(
         (one for one in found if one.wire_dtype == choice.wire_dtype),
         key=lambda one: (float(_ms(one.late)), one is not choice),
     )
-    shown = ranked if whole_table else _first(ranked, choice)
     others = [wire for wire in (None, *_narrower()) if wire != choice.wire_dtype]
     late = {(one.method, one.timing, one.wire_dtype): one.late for one in found}
     rows = [
         [*_cells(one, choice), *(_ms(late[one.method, one.timing, wire]) for wire in others)]
         for one in shown
     ]
+    out = console()
+    out.print("\nThe table is for a script in which each machine keeps its batch.")
     show(
         f"{_cluster(job)} {figure(speeds.bandwidth / 1e6)} MB/s and {in_words(speeds.latency)} "
         f"one way; {figure(job.layout.nbytes / MB)} MB of weights, {_ms(job.compute)} ms of "
@@ -405,28 +435,20 @@ def _print(
             f"late: a step if each node is late by {in_words(delay)} in {chance:.3g} of its steps; "
             "rows are sorted by it. "
             "gap: 1 minus the factor by which a round shrinks the distance between nodes. halved "
-            "after: so many rounds. MB and messages: what a node sends in a step. memory: of a "
-            "rank. The last columns are the same as late, with other values on the wire."
+            "after: so many rounds. MB and messages: what a node sends in a step. host MB: the "
+            "host memory that a rank needs in addition. The last columns are the same as late, "
+            "with other values on the wire."
         ),
     )
-    out = console()
     if speeds.site is not None:
         out.print(
             "Each site is one node, and its uplink carries the MB of the table. Inside a site: "
             f"{figure(speeds.site.bandwidth / 1e6)} MB/s and {in_words(speeds.site.latency)}; the "
             "computation includes the wait for its average of gradients."
         )
-    if job.pcie is not None:
-        out.print(
-            f"With copies from and to GPUs at {job.pcie / 1e9:.3g} GB/s, which were counted, not "
-            "measured. Memory is that of the host, pinned in powers of two."
-        )
     if len(job.layout.segments) > SAMPLE and job.nodes > 2:
         out.print(f"A node waits for the peers of {SAMPLE} segments here; with more, for longer.")
-    if len(shown) < len(ranked):
-        out.print(f"--all shows {counted(len(ranked) - len(shown), 'more row')}.")
-    out.print(f"\nRecommended: {advice.arguments} (the row with *)", style="bold")
-    out.print(advice.reason)
+    out.print(f"\nThe best choice for such a script: {advice.arguments} (the row with *).")
     times = [f"{row.text}: {_ms(one.late)}" for row, one in advice.rows]
     out.print(f"The choices for this job, in ms: {'; '.join(times)}.")
     for reason, names in passed_over(choice, shown[: shown.index(choice)]).items():
@@ -441,13 +463,6 @@ def _cluster(job: Job) -> str:
     return f"{job.nodes} sites of {sizes} machines with {ranks} each, uplinks of"
 
 
-def _first(ranked: Sequence[Prediction], choice: Prediction) -> list[Prediction]:
-    """The first rows; the choice and all-reduce, with which it is compared, are among them."""
-    exact = next(one for one in ranked if one.method == BASELINES[0])
-    kept = sorted(ranked, key=lambda one: one is not choice and one is not exact)[:ROWS]
-    return [one for one in ranked if one in kept]
-
-
 COLUMNS = (
     "method",
     "timing",
@@ -456,7 +471,7 @@ COLUMNS = (
     "step\nms",
     "waits\nms",
     "late\nms",
-    "memory\nMB",
+    "host\nMB",
     "gap",
     "halved\nafter",
 )

@@ -105,7 +105,7 @@ def test_plan_recommends_the_row_of_the_situation(
     (row,) = (one for one in CHOICES if one.name == name)
     asked = (
         f"plan --model-mb 100 --local 4 --compute-ms 1000 --bandwidth {850 / transfer:.0f}mbit "
-        f"--method none --node-loss {more}"
+        f"--method none --node-loss --device cpu {more}"
     ).split()
     assert main([*asked, "--json"]) == 0
     advice = json.loads(capsys.readouterr().out)["advice"]
@@ -113,7 +113,7 @@ def test_plan_recommends_the_row_of_the_situation(
     assert row.accuracy in advice["reason"]
     assert NODE_LOSS.text in advice["reason"]
     assert main(asked) == 0
-    table, _, rest = " ".join(capsys.readouterr().out.split()).partition("Recommended: ")
+    table, _, rest = " ".join(capsys.readouterr().out.split()).partition("such a script: ")
     assert rest.startswith(row.text)
     assert table.count("*") == 1
     assert ("backward" in table) == ("keras" not in more)
@@ -185,8 +185,8 @@ def test_the_assumed_multiples_of_steps_are_the_measured_ones() -> None:
 def test_plan_compares_the_whole_run_with_one_machine(
     more, machines, steps_alone, steps, stay, capsys
 ) -> None:
-    asked = f"plan --model-mb 10 --compute-ms 200 --segments 2 --method none {more}".split()
-    assert main([*asked, "--json"]) == 0
+    asked = f"plan --model-mb 10 --compute-ms 200 --segments 2 --device cpu {more}".split()
+    assert main([*asked, "--method", "none", "--json"]) == 0
     plain = json.loads(capsys.readouterr().out)
     (chosen,) = (c for c in plain["choices"] if c["arguments"] == plain["advice"]["arguments"])
     alone, run = plain["one_machine"], steps * (chosen["seconds"] + STEP_OVERHEAD)
@@ -196,8 +196,8 @@ def test_plan_compares_the_whole_run_with_one_machine(
     assert ("with 16 machines, the most that were tried" in alone["reason"]) == (machines > 16)
     assert main(asked) == 0
     text = " ".join(capsys.readouterr().out.split())
-    assert text.endswith(alone["reason"])
-    assert ("Stay on one machine" in text) == stay
+    assert text.startswith(plain["verdict"]["reason"])
+    assert ("Stay on one machine" in text) == ("Stay on one machine" in alone["reason"]) == stay
 
 
 def test_plan_does_not_compare_one_machine_with_itself(capsys) -> None:
@@ -288,8 +288,9 @@ def test_plan_takes_the_machines_speeds(more, equal, divided, words, capsys) -> 
     assert [speeds["equal_batches"], speeds["divided_batches"]] == pytest.approx([equal, divided])
     assert speeds["is_slower_than_alone"] == (equal < 1)
     assert alone["is_faster"] == (divided < 1)
+    assert words in speeds["reason"]
     assert main(asked) == 0
-    assert words in " ".join(capsys.readouterr().out.split())
+    assert capsys.readouterr().out.startswith("Stay on one" if divided < 1 else "Use these")
 
 
 @pytest.mark.parametrize("more", ["--speeds 1,0.5 --nodes 3", "--batch-size 8"])

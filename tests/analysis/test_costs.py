@@ -298,28 +298,28 @@ def test_plan_prints_a_table_and_a_reason(
     output = capsys.readouterr().out
     assert ["gossip_pga", "delayed"] in [line.split()[:2] for line in output.splitlines()]
     assert "…" not in output, "a number was shortened"
-    assert "Recommended: method='allreduce'" in output
+    assert "such a script: method='allreduce'" in " ".join(output.split())
     assert "64 nodes of 8 ranks," in output
     assert "\x1b" not in output, "output to a pipe has colours"
 
 
 @pytest.mark.slow
-def test_plan_shows_the_ten_shortest_steps_and_explains_those_above_its_choice(
+def test_plan_sorts_all_steps_and_explains_those_above_its_choice(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "1000")
 
     def table(*more: str) -> tuple[list[list[str]], str]:
-        assert main(["plan", "--model-mb", "35", "--compute-ms", "20", *more]) == 0
-        rows, _, reasons = capsys.readouterr().out.partition("Recommended")
+        assert main(["plan", "--model-mb", "35", "--compute-ms", "20", "--device=cpu", *more]) == 0
+        rows, _, reasons = capsys.readouterr().out.partition("The best choice")
         cells = [line.replace(" *", "*").split() for line in rows.splitlines()]
         return [row for row in cells if row[1:] and row[1].rstrip("*") in TIMINGS], reasons
 
-    (rows, reasons), (every, _) = table(), table("--all")
-    assert len(rows) == 10 < len(every)
-    assert rows[:8] == every[:8]
-    assert all((row[2] == "0") == (row[3] == "0") for row in every)  # no bytes without messages
-    assert every == sorted(every, key=lambda row: float(row[6]))
+    assert table()[0] == [], "the table is shown on request"
+    rows, reasons = table("--all")
+    assert len(rows) > 10
+    assert all((row[2] == "0") == (row[3] == "0") for row in rows)  # no bytes without messages
+    assert rows == sorted(rows, key=lambda row: float(row[6]))
     assert "allreduce" in [row[0] for row in rows]
     (chosen,) = [i for i, row in enumerate(rows) if "*" in row[1]]
     assert f"method={rows[chosen][0]!r} (the row with *)" in reasons
@@ -334,7 +334,9 @@ def test_plan_prints_json_and_reads_a_measured_cluster(
     cluster = Measured(6, 2, Speeds(1e8, 1e-3))
     file.write_text(json.dumps({"cluster": cluster.plain()}))
     assert Measured.read(file) == cluster
-    assert main([*PLAN, "--measured", str(file), "--latency", "30us", "--json"]) == 0
+    assert (
+        main([*PLAN, "--measured", str(file), "--latency", "30us", "--json", "--device=cpu"]) == 0
+    )
     output = json.loads(capsys.readouterr().out)
     assert output["cluster"] == Measured(6, 2, Speeds(1e8, 3e-5)).plain()
     study = Study(GossipPGA(), Job.of(6, 2, 350_000_000, 0.12, largest=1 << 22))

@@ -132,7 +132,7 @@ def test_bench_measures_between_and_inside_declared_sites(tmp_path: Path) -> Non
 
 def printed_commands(text: str) -> list[list[str]]:
     """Return the arguments of every command of this package that a text shows."""
-    found = re.findall(r"python -m gossip_hvd (.*)", text)
+    found = re.findall(r"(?m)(?:python -m |^)gossip_hvd (.*)", text)
     return [shlex.split(line, comments=True) for line in found]
 
 
@@ -156,4 +156,4 @@ def test_the_link_check_of_two_machines_and_every_command_that_it_prints(
         plans.append(command)
     for command in plans:
         assert main(command) == 0, command
-        assert "Recommended: " in capsys.readouterr().out
+        assert capsys.readouterr().out.startswith(("Use these 2 machines", "Stay on one machine"))

@@ -27,6 +27,8 @@ MORE = TOLERANCE - 1
 METHODS = ("allreduce", "crossover")
 """The methods among which ``advise`` chooses: the exact mean, and the default of this library."""
 
+HIGHER_RATIO = "A compression_ratio of up to 1,000 sends fewer bytes, and needs more steps."
+
 
 @dataclass(frozen=True)
 class Advice:
@@ -51,6 +53,11 @@ class Advice:
     reason: str
     rows: tuple[tuple[Choice, Prediction], ...] = ()
 
+    @property
+    def row(self) -> Choice:
+        """The chosen row of the table of choices; only ``recommend`` gives ``rows``."""
+        return next(row for row, step in self.rows if step is self.choice)
+
 
 def recommend(
     job: Job, speeds: Speeds, *, equal_gradients: bool = False, backward: bool = True
@@ -72,11 +79,17 @@ def recommend(
         >>> recommend(job, Speeds.of_link(200e6), equal_gradients=True).arguments
         "recipe='accurate'"
     """
-    rows = []
-    for row in suitable(job.nodes, equal_gradients=equal_gradients):
+    rows = suitable(job.nodes, equal_gradients=equal_gradients)
+    return best_of(rows, job, speeds, backward=backward)
+
+
+def best_of(rows: Sequence[Choice], job: Job, speeds: Speeds, *, backward: bool) -> Advice:
+    """Predict a step for each of these rows of the table of choices, and choose one."""
+    predicted = []
+    for row in rows:
         timing = row.timing if backward else of_method(row.timing)
-        rows.append((row, Study(row.method, job).predict(speeds, timing, row.wire_dtype)))
-    return among(rows, job.nodes)
+        predicted.append((row, Study(row.method, job).predict(speeds, timing, row.wire_dtype)))
+    return among(predicted, job.nodes)
 
 
 def among(rows: Sequence[tuple[Choice, Prediction]], nodes: int) -> Advice:
@@ -91,7 +104,8 @@ def among(rows: Sequence[tuple[Choice, Prediction]], nodes: int) -> Advice:
         found.append(f"With {first.text} it takes {in_words(before.late)}, {ratio} times that.")
     found.append(f"Cost in accuracy: {chosen.accuracy}.")
     if _waits_long(choice):
-        found.append(f"Even so a step waits long. {LAST_RESORT}")
+        remedy = HIGHER_RATIO if chosen.name == "sparse" else LAST_RESORT
+        found.append(f"Even so a step waits long. {remedy}")
     return Advice(choice, chosen.text, " ".join(found), tuple(rows))
 
 

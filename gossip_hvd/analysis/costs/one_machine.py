@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any
 
 from gossip_hvd.methods.choices import multiple_on
 from gossip_hvd.quantities import figure
@@ -93,3 +94,14 @@ class OneMachine:
             f"as one. A step is charged {1e3 * STEP_OVERHEAD:.0f} ms of fixed costs; starting and "
             "merging are not counted."
         )
+
+    def plain(self) -> dict[str, Any]:
+        """Return values for JSON."""
+        return {
+            "is_faster": self.is_faster,
+            "speedup": self.speedup,
+            "best_speedup": self.best_speedup,
+            "steps_alone": self.steps_alone,
+            "steps": self.steps,
+            "reason": f"{self.verdict} {self.assumption}",
+        }

@@ -117,7 +117,9 @@ def merge_seconds(load: Load, job: Job, speeds: Speeds) -> float:
     It mixes C cells, sends each to its L − 1 siblings, and receives as many from each of them.
     """
     cells, siblings = load.cells / job.ranks, job.ranks - 1
-    selecting = load.sparse * load.touched / job.itemsize / job.ranks / SELECTING
+    selecting = 0.0
+    if load.sparse and job.pcie is None:  # A GPU selects by itself.
+        selecting = load.touched / job.itemsize / job.ranks / SELECTING
     return cells * (1 + 2 * siblings) * speeds.message + load.touched / speeds.mixing + selecting
 
 

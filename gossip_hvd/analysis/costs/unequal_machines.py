@@ -7,12 +7,17 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
+import numpy as np
+
 from gossip_hvd.job.machine_speeds import Imbalance
 from gossip_hvd.job.shares import Batching, balanced
 from gossip_hvd.quantities import figure
 
 NAMED = 8
 """The most machines whose settings the verdict lists."""
+
+LARGEST_BATCH = 1 << 16
+"""The most samples that are divided one by one."""
 
 
 @dataclass(frozen=True)
@@ -40,19 +45,54 @@ class UnequalMachines:
         ranks = balanced([Batching(self.batch_size)] * len(self.speeds), self.speeds)
         return Imbalance([rank.samples for rank in ranks], self.speeds)
 
+    def longest_part(self) -> float | None:
+        """Return the time of a divided step, as a part of the fastest machine's whole step.
+
+        Returns:
+            None if the batch has fewer samples than there are machines.
+        """
+        top = max(self.speeds)
+        if self.batch_size is None:
+            return top / sum(self.speeds)
+        if self.batch_size < len(self.speeds):
+            return None
+        speeds = np.array(self.speeds)
+        samples = np.ones(len(speeds))
+        for _ in range(self.batch_size - len(speeds)):
+            samples[np.argmin((samples + 1) / speeds)] += 1
+        return float(np.max(samples / speeds)) * top / self.batch_size
+
+    def with_batch_times(self, factor: int) -> UnequalMachines:
+        """Return the same machines with a larger batch; a very large one is divided at will."""
+        if self.batch_size is None or factor * self.batch_size > LARGEST_BATCH:
+            return UnequalMachines(self.speeds)
+        return UnequalMachines(self.speeds, factor * self.batch_size)
+
+    def without_slowest(self) -> UnequalMachines:
+        """Return the other machines."""
+        others = list(self.speeds)
+        others.remove(min(others))
+        return UnequalMachines(others, self.batch_size)
+
+    @property
+    def settings(self) -> str:
+        """What to type, so that the slower machines get smaller batches."""
+        top = max(self.speeds)
+        slower = [
+            f"machine {number} with GOSSIP_HVD_SPEED={figure(speed / top, 2)}"
+            for number, speed in enumerate(self.speeds)
+            if speed < top
+        ]
+        more = ", and so on" if len(slower) > NAMED else ""
+        return f"Start {', '.join(slower[:NAMED])}{more}."
+
     @property
     def verdict(self) -> str:
         """Both jobs against the fastest machine alone, and what to type."""
-        names, top = [f"machine {i}" for i in range(len(self.speeds))], max(self.speeds)
+        names = [f"machine {i}" for i in range(len(self.speeds))]
+        remedy = self.settings
         if self.divided.is_slower_than_alone:
             remedy = f"Train without {names[self.divided.slowest]}, or with larger batches."
-        else:
-            slower = [
-                f"{name} with GOSSIP_HVD_SPEED={figure(speed / top, 2)}"
-                for name, speed in zip(names, self.speeds, strict=True)
-                if speed < top
-            ]
-            remedy = f"Start {', '.join(slower[:NAMED])}{', and so on' * (len(slower) > NAMED)}."
         return (
             f"With equal batches {self.equal.verdict(names)} With batches divided by speed "
             f"{self.divided.verdict(names)} {remedy}"

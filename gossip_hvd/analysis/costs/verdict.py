@@ -1,0 +1,162 @@
+"""Decides whether several machines pay, and how to start them.
+
+A job can mean two things. With the *same batch*, the machines divide the rows of one machine's
+step, so a step computes for a shorter time. Otherwise each machine keeps its batch, and the job
+needs fewer steps (``one_machine.py``). ``run`` offers both, with the sparse recipe by default. The
+same batch and that default are proposed unless something else is clearly faster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+from gossip_hvd.analysis.costs.advice import Advice, best_of
+from gossip_hvd.analysis.costs.job import Job
+from gossip_hvd.analysis.costs.one_machine import STEP_OVERHEAD, OneMachine
+from gossip_hvd.analysis.costs.prediction import Prediction
+from gossip_hvd.analysis.costs.sites import in_sites
+from gossip_hvd.analysis.costs.speeds import Speeds
+from gossip_hvd.analysis.costs.unequal_machines import UnequalMachines
+from gossip_hvd.methods.choices import FEW, TOLERANCE, Choice, suitable
+
+PAYS = 1.1
+"""From this speedup on, several machines are advised; the prediction is no more exact."""
+
+DEFAULT_OF_RUN = "sparse"
+"""The row of the table of choices that ``run`` takes if it is given no option."""
+
+FACTORS = (2, 4, 10, 30, 100)
+"""By these a link is made faster, or a step longer, to find out what would pay."""
+
+
+@dataclass(frozen=True)
+class Proposal:
+    """One way to train on all machines.
+
+    Attributes:
+        row: of the table of choices.
+        step: its prediction.
+        same_batch: whether the machines divide one machine's batch; else each keeps its own.
+        speedup: the seconds of one machine's run, divided by those of this run to the same loss.
+    """
+
+    row: Choice
+    step: Prediction
+    same_batch: bool
+    speedup: float
+
+    @property
+    def pays(self) -> bool:
+        """Whether it is clearly faster than one machine."""
+        return self.speedup >= PAYS
+
+
+@dataclass(frozen=True)
+class Situation:
+    """What a user has: machines, their links, and a training that runs on one of them.
+
+    Attributes:
+        flat: the job with a node for each machine; it computes as long as the fastest one alone.
+        speeds: of the links.
+        sites: the machines of each site; empty without sites.
+        keras: whether the program is one on Keras; else it is on PyTorch.
+        equal_gradients: whether all machines must step with the same gradient.
+        unequal: the machines' speeds; None if all are equally fast.
+        rows: those of the table of choices that are compared; by default all that suit the job.
+    """
+
+    flat: Job
+    speeds: Speeds
+    sites: tuple[int, ...] = ()
+    keras: bool = False
+    equal_gradients: bool = False
+    unequal: UnequalMachines | None = None
+    rows: tuple[Choice, ...] = ()
+
+    @cached_property
+    def job(self) -> Job:
+        """The job in which each machine keeps its batch; its nodes may be sites."""
+        return in_sites(self.flat, self.sites, self.speeds) if self.sites else self.flat
+
+    @property
+    def suits_run(self) -> bool:
+        """Whether ``run`` is the way to start it; else it is a script that a launcher starts."""
+        return not self.keras and not self.sites and self.flat.nodes <= FEW
+
+    @cached_property
+    def advice(self) -> Advice:
+        """The choice for a script in which each machine keeps its batch."""
+        return self._recommend(self.job)
+
+    @cached_property
+    def for_script(self) -> Proposal:
+        """That choice, compared with one machine."""
+        return self._keeping_batches(self.advice.row, self.advice.choice)
+
+    @cached_property
+    def proposals(self) -> list[Proposal]:
+        """Every row of the table of choices, with the same batch if that is possible."""
+        kept = [self._keeping_batches(row, step) for row, step in self.advice.rows]
+        part = self._longest_part()
+        if part is None:
+            return kept
+        divided = self._recommend(replace(self.flat, compute=part * self.flat.compute))
+        return [self._dividing_batch(row, step) for row, step in divided.rows] + kept
+
+    @cached_property
+    def best(self) -> Proposal:
+        """The first proposal, in the order of preference, that is about as fast as the fastest."""
+        if not self.suits_run:
+            return self.for_script
+        ordered = sorted(
+            self.proposals, key=lambda one: (not one.same_batch, one.row.name != DEFAULT_OF_RUN)
+        )
+        fastest = max(one.speedup for one in ordered)
+        return next(one for one in ordered if one.speedup * TOLERANCE >= fastest)
+
+    def one_machine(self, row: Choice, step: Prediction) -> OneMachine:
+        """Compare one machine with a run of this row in which each machine keeps its batch."""
+        worth = self.unequal.divided.achieved if self.unequal else None
+        steps = row.steps_on(self.job.nodes)
+        return OneMachine(self.flat.nodes, self.flat.compute, step.late, steps, worth)
+
+    def with_faster_links(self) -> Iterator[Situation]:
+        """Yield the situation with more and more bandwidth, for the row that is best now."""
+        for factor in FACTORS:
+            faster = replace(self.speeds, bandwidth=factor * self.speeds.bandwidth)
+            yield replace(self, speeds=faster, rows=(self.best.row,))
+
+    def with_longer_steps(self) -> Iterator[Situation]:
+        """Yield the situation with larger and larger batches, for the row that is best now."""
+        for factor in FACTORS:
+            longer = replace(self.flat, compute=factor * self.flat.compute)
+            unequal = self.unequal and self.unequal.with_batch_times(factor)
+            yield replace(self, flat=longer, unequal=unequal, rows=(self.best.row,))
+
+    def without_slowest(self) -> Situation | None:
+        """Return the same situation without its slowest machine; None if that leaves no job."""
+        if self.unequal is None or self.sites or self.flat.nodes <= 2:
+            return None
+        fewer = self.flat.among(self.flat.nodes - 1)
+        others = self.unequal.without_slowest()
+        return replace(self, flat=fewer, unequal=others, rows=(self.best.row,))
+
+    def _recommend(self, job: Job) -> Advice:
+        rows = self.rows or suitable(job.nodes, equal_gradients=self.equal_gradients)
+        return best_of(rows, job, self.speeds, backward=not self.keras)
+
+    def _longest_part(self) -> float | None:
+        """The part of one machine's computation that a divided step takes; None if it cannot be."""
+        if not self.suits_run:
+            return None
+        return self.unequal.longest_part() if self.unequal else 1 / self.flat.nodes
+
+    def _keeping_batches(self, row: Choice, step: Prediction) -> Proposal:
+        speedup = self.one_machine(row, step).speedup
+        return Proposal(row, step, same_batch=False, speedup=speedup)
+
+    def _dividing_batch(self, row: Choice, step: Prediction) -> Proposal:
+        seconds = row.steps_on(self.flat.nodes) * (step.late + STEP_OVERHEAD)
+        return Proposal(row, step, same_batch=True, speedup=self.flat.compute / seconds)
