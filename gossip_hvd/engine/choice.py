@@ -36,6 +36,16 @@ SPLITTING, TIMELY = 5e7, 0.15
 BRIEF = 0.015
 """Seconds of an exchange that fewer bits do not shorten: its messages cost more than its bytes."""
 
+LINK_SHARE, HIDDEN = 0.5, 0.9
+"""The parts of a step that a sparse round may fill: with its bytes, which leaves the rest of the
+link to others, and with its bytes and its latency."""
+
+EXPOSED = 0.1
+"""The part of a step for which bytes are worth waiting where the latency leaves them no room."""
+
+PROBING, PROBE_SECONDS, PROBE_ROUNDS = 1 / 60, 10.0, 10
+"""The part of the time that probes may cost, and the fewest seconds and rounds between two."""
+
 
 class Choice(NamedTuple):
     """The options ``timing`` and ``wire_dtype``."""
@@ -114,6 +124,41 @@ class Times(NamedTuple):
             )
         seconds = pipelined(self.compute, seconds, latency)
         return self.compute + self.part * max(0.0, seconds - self.compute)
+
+
+class LinkProbe(NamedTuple):
+    """The seconds of a delayed round that all ranks have begun together.
+
+    Attributes:
+        compute: between two rounds.
+        work: in which a rank selects and merges, while the step waits.
+        transfer: that the bytes take, without the latency.
+        latency: of all stages.
+
+    Example:
+        >>> from gossip_hvd.engine.choice import LinkProbe
+        >>> LinkProbe(compute=0.2, work=0.01, transfer=0.4, latency=0.025).load
+        4.0
+    """
+
+    compute: float
+    work: float
+    transfer: float
+    latency: float
+
+    @property
+    def load(self) -> float:
+        """The time of the bytes, over the time that they may take."""
+        hidden = min(LINK_SHARE * self.compute, HIDDEN * self.compute - self.latency)
+        room = max(hidden, EXPOSED * max(self.compute, self.latency), BRIEF)
+        return max(0.0, self.transfer) / room
+
+    @property
+    def rounds_to_next(self) -> int:
+        """Rounds until the next probe, which costs its own exchange and two votes."""
+        exchange = self.transfer + self.latency
+        seconds = max(PROBE_SECONDS, (min(exchange, self.compute) + 4 * self.latency) / PROBING)
+        return max(PROBE_ROUNDS, round(seconds / max(self.compute + self.work, exchange, 1e-4)))
 
 
 def possible(asked: Choice, timings: Sequence[str]) -> list[Choice]:

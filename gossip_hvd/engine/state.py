@@ -31,7 +31,7 @@ from gossip_hvd.engine.checking import (
     require_same,
     take,
 )
-from gossip_hvd.engine.choice import Choice
+from gossip_hvd.engine.choice import AUTO, Choice
 from gossip_hvd.engine.chunks import SentSnapshot
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.rank_context import RankContext
@@ -231,7 +231,7 @@ def checked(plain: Any, engine: Engine) -> Saved:
     if engine.tuner:  # Check it against a copy of the engine that has the saved choice.
         engine = engine.with_choice(engine.tuner.saved_in(plain))
     ctx, method = engine.ctx, engine.method
-    plain = _with_sparse_version(plain, engine)
+    plain = _with_sparse_defaults(_with_sparse_version(plain, engine), engine)
     nodes = [list(ranks) for ranks in ctx.cluster.nodes]
     expected = {
         "method": method.name,
@@ -287,6 +287,19 @@ def _with_sparse_version(plain: Mapping[str, Any], engine: Engine) -> Mapping[st
         "state": {**plain["state"], "version": 1},
         "replicas": lead,
     }
+
+
+def _with_sparse_defaults(plain: Mapping[str, Any], engine: Engine) -> Mapping[str, Any]:
+    """Accept a state that was saved with a fixed ratio under ``"auto"``; the run keeps that ratio.
+
+    ``run`` had a fixed ratio by default until release 0.5.0.
+    """
+    method, options = engine.method, plain.get("options")
+    if not (isinstance(method, Sparse) and isinstance(options, Mapping)):
+        return plain
+    if method.compression_ratio == AUTO:
+        options = {**options, "compression_ratio": AUTO}
+    return {**plain, "options": options}
 
 
 def _own(plain: Mapping[str, Any], rank: int) -> bool:

@@ -1,26 +1,41 @@
-"""Auto-tuning for ``timing="auto"`` and ``wire_dtype="auto"``: measure, then all ranks choose."""
+"""Auto-tuning: ranks time some rounds, and all make the same choice.
+
+``timing="auto"`` and ``wire_dtype="auto"`` choose once; ``compression_ratio="auto"`` goes on.
+"""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections import deque
+from collections.abc import Callable, Generator, Mapping
 from statistics import median
 from typing import Any
 
 from gossip_hvd.compression.modulo import WIDTHS
-from gossip_hvd.engine.choice import AUTO, Choice, Times, choose, possible
+from gossip_hvd.engine.choice import AUTO, BRIEF, Choice, LinkProbe, Times, choose, possible
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import RoundRunner
+from gossip_hvd.engine.update import Update
 from gossip_hvd.engine.vote import largest_everywhere
 from gossip_hvd.errors import CheckpointError
-from gossip_hvd.methods.contract import Method
+from gossip_hvd.failures.waits import Subject
+from gossip_hvd.methods.contract import Method, State
 from gossip_hvd.methods.plan import DELAYED, of_method, plain_name
 
 TRIAL = 8
 """Rounds before the choice; twice as many each time that none of them has mixed."""
 
-HIDDEN = 0.8
-"""The part of a step's computation that a delayed round may fill."""
+TIMED_STEPS = 3
+"""Steps before a probe of the link, whose median counts; only these wait for the GPU."""
+
+OVERLOADED, CONFIRMING = 1.1, 3
+"""A method sends less after so many probes in a row have found a higher ``LinkProbe.load``."""
+
+PATIENCE, MOST_PATIENCE = 2, 32
+"""It sends more after so many probes in a row have found room: at first, and at most."""
+
+FEW_BYTES = 4096
+"""A round with fewer bytes is a few packets, and even fewer would not shorten it."""
 
 
 class AutoTuner:
@@ -141,49 +156,118 @@ class AutoTuner:
 
 
 class MethodTuner(AutoTuner):
-    """Times rounds for a method that ``tunes`` an option of its own, and keeps it in its state."""
+    """Lets a method that ``tunes`` its bytes follow the link, for as long as the job runs.
+
+    Now and then a round is a *probe*: all ranks begin it together, and wait for its messages at
+    once. Without that barrier a slow machine would look like a slow link. Before the next round
+    they vote on the times, so all make the same decision. A probe changes no value.
+
+    The method sends less after ``CONFIRMING`` probes in a row have found the link overloaded. It
+    sends more after some probes have all found room, and each overload doubles their number, so a
+    link that lets short bursts pass does not make it change back and forth.
+    """
 
     def use(self, rounds: RoundRunner, chosen: Choice | None) -> None:
-        """Begin a trial."""
-        self._ended = self._clock()
-        self._times: list[tuple[float, float]] = []
+        """Forget the link, and probe it soon."""
+        self._rounds_to_probe = TIMED_STEPS + 1
+        self._round_ended: float | None = None
+        self._steps: deque[float] = deque(maxlen=TIMED_STEPS)
+        self._loads: list[float] = []  # of the probes since the last change
+        self._probed: LinkProbe | None = None  # this rank's times, until it has voted
+        self._patience = PATIENCE
 
     def saved_in(self, plain: Mapping[str, Any]) -> Choice | None:
         """Timing and wire are given."""
         return None
 
     def timed(self, rounds: RoundRunner, number: int, round_: Steps) -> Steps:
-        """Run a round; during a trial, wait for its messages at once."""
-        method, ctx = rounds.method, rounds.ctx
-        compute = self._clock() - self._ended
-        yield from round_
-        if not method.tunes(rounds.state):
+        """Run a round, which may be a probe; time the steps just before a probe."""
+        self._rounds_to_probe -= 1
+        tunes = rounds.method.tunes(rounds.state) and len(rounds.ctx.cluster.nodes) > 1
+        if self._rounds_to_probe > TIMED_STEPS or not tunes:
+            yield from round_
             return
-        begin = self._clock()
-        for flight in rounds.flying:
-            rounds.progress.release(flight)
-            while not (flight.poll() or flight.arrived):
-                yield flight
-        latency = ctx.asking.link.round_trip / 2 if ctx.asking.link.credit else 0.0
-        latency *= len(rounds.plan(number).stages)
-        if rounds.flying:
-            self._times.append((HIDDEN * compute - latency, self._clock() - begin - latency))
-        yield from rounds.apply_all()
-        if len(self._times) == TRIAL // 2:
-            yield from self._choose(rounds, number)
-        self._ended = self._clock()
+        if self._round_ended is not None:
+            self._steps.append(self._now(rounds) - self._round_ended)
+        merging = 0.0
+        if self._rounds_to_probe <= 0:
+            yield from _wait_for_messages(rounds)
+            begin = self._clock()
+            yield from rounds.apply_all()
+            merging = self._now(rounds) - begin
+            yield from self._vote(rounds, number)
+        yield from self._probe(rounds, round_, merging) if self._rounds_to_probe <= 0 else round_
+        times_next_step = self._rounds_to_probe <= TIMED_STEPS
+        self._round_ended = self._now(rounds) if times_next_step else None
 
-    def _choose(self, rounds: RoundRunner, number: int) -> Steps:
-        """All nodes wait for every link, and the one that computes longest for nothing else."""
-        method, ctx = rounds.method, rounds.ctx
-        room, transfer = map(median, zip(*self._times, strict=True))
-        vote = largest_everywhere(ctx, rounds.sequence, (room, -transfer), "tune")
-        room, least = yield from rounds.membership.transaction(vote)
-        rounds.state, self._times = method.tuned(rounds.state, -least / max(room, 1e-6)), []
-        if not method.tunes(rounds.state):
-            self._say(
-                f"{AUTO} has chosen {method.chosen(rounds.state)} from round {number + 1} on."
-            )
+    def _now(self, rounds: RoundRunner) -> float:
+        if (device := rounds.ctx.values.device) is not None:
+            device.synchronize()
+        return self._clock()
+
+    def _probe(self, rounds: RoundRunner, round_: Steps, merging: float) -> Steps:
+        """Run a round that follows a vote, and keep its times unless it is an exact mean."""
+        ctx = rounds.ctx
+        begin, received = self._clock(), ctx.record.bytes_received
+        yield from round_
+        if not rounds.flying:
+            return
+        posted = self._now(rounds)
+        yield from _wait_for_messages(rounds)
+        one_way = ctx.asking.link.round_trip / 2 if ctx.asking.link.credit else 0.0
+        stages = len(rounds.flying[0].spec.plan.stages)
+        # The first node leaves a vote one way before the others, so its bytes come early in a pair.
+        head_start = 1 if ctx.node == 0 else -1 if stages == 1 else 0
+        transfer = self._clock() - posted - (stages + head_start) * one_way
+        if ctx.record.bytes_received - received < FEW_BYTES:
+            transfer = 0.0
+        work = merging + posted - begin
+        self._probed = LinkProbe(median(self._steps), work, transfer, stages * one_way)
+
+    def _vote(self, rounds: RoundRunner, number: int) -> Steps:
+        """Wait for all ranks, and follow the largest times of the last round if it was a probe.
+
+        Only a change needs a transaction: no round can commit without a rank that is still here.
+        """
+        mine, self._probed = self._probed, None
+        times = mine or LinkProbe(0.0, 0.0, 0.0, 0.0)
+        largest = yield from largest_everywhere(rounds.ctx, rounds.sequence, times, "time the link")
+        if mine is None:
+            return
+        method, before, probe = rounds.method, rounds.state, LinkProbe(*largest)
+        if (state := self._followed(method, before, probe)) == before:
+            return
+        yield from rounds.membership.transaction(_nothing())
+        rounds.state, self._loads, self._rounds_to_probe = state, [], 1
+        self._say(
+            f"{AUTO} has chosen {method.chosen(state)} from round {number} on: a step computes "
+            f"for {probe.compute:.3g} s, and at {method.chosen(before)} its bytes took "
+            f"{max(0.0, probe.transfer):.3g} s."
+        )
+
+    def _followed(self, method: Method, state: State, probe: LinkProbe) -> State:
+        """Return the state that the probes so far call for, and choose the next probe's round."""
+        self._loads = [*self._loads[-MOST_PATIENCE:], probe.load]
+        work = probe.work / max(probe.compute, BRIEF)
+        if probe.load > OVERLOADED and method.tuned(state, probe.load, work) != state:
+            load = min(self._loads[-CONFIRMING:])
+            if len(self._loads) < CONFIRMING or load <= OVERLOADED:
+                return state  # This round is the next probe.
+            self._patience = min(2 * self._patience, MOST_PATIENCE)
+            return method.tuned(state, load, work)
+        self._rounds_to_probe = probe.rounds_to_next
+        load = max(self._loads[-self._patience :])
+        has_room = len(self._loads) >= self._patience and load < 1
+        return method.tuned(state, load, work) if has_room else state
+
+
+def _wait_for_messages(rounds: RoundRunner) -> Steps:
+    for flight in rounds.flying:
+        yield from Update(flight, rounds.progress).wait_for_messages()
+
+
+def _nothing() -> Generator[Subject, None, None]:
+    yield from ()
 
 
 def _bits_of(method: Method, rounds: RoundRunner) -> int:

@@ -492,11 +492,17 @@ class Method:
         return state
 
     def tunes(self, state: State) -> bool:
-        """Whether the engine is to time some rounds, which then block, and call ``tuned``."""
+        """Whether the engine is to time a round now and then, and call ``tuned``."""
         return False
 
-    def tuned(self, state: State, load: float) -> State:
-        """The next state, if a round's bytes take ``load`` times the time that a step can hide."""
+    def tuned(self, state: State, load: float, work: float = 0.0) -> State:
+        """The state that fits the times of a round, which are equal on all nodes.
+
+        Args:
+            state: in which the round was timed.
+            load: the time of its bytes, over the time that they may take.
+            work: the time of its arithmetic, over that of a step's computation.
+        """
         return state
 
     def chosen(self, state: State) -> str:

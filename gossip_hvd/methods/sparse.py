@@ -77,6 +77,16 @@ NEEDS_WITH_LEAD = replace(NEEDS, replicas=(LEAD,), lead=LEAD)
 MILDEST, USUAL, STRONGEST = 20, 250, 1000
 """Values of ``compression_ratio``."""
 
+RATIOS = (50, 80, 125, 180, USUAL, 350, 500, 700, STRONGEST)
+"""Those that ``"auto"`` takes; at the first, two nodes learn about as fast as with all-reduce."""
+
+SPARE, LARGEST_RISE = 0.9, 2.5
+"""The load that a new ratio may be predicted to have, and by how much one change may raise the
+bytes: a link may let a few bytes pass in a burst, faster than it carries many."""
+
+WORTH_OF_BYTES = 0.07
+"""Which part of the steps is saved by e times as many bytes: a tenth from a ratio of 250 to 50."""
+
 ADAM = re.compile(r"(Fused|Paged)?AdamW?(\d+bit)?")
 """The names of optimizers whose step is Adam's."""
 
@@ -139,7 +149,7 @@ class SparseState(State):
 
     Attributes:
         ratio: how many times fewer bytes it sends.
-        trials: how often the link is still to be measured, for ``"auto"``.
+        trials: above 0 if the ratio follows the link. Stored states have this name for it.
         apart: whether the nodes have begun with different θ.
         version: of the rule that this run follows; a resumed run keeps the one that it has had.
         share, mean_share: r_i of this node, and w / n, as the last round's ``Context`` had them.
@@ -159,7 +169,7 @@ class Sparse(Method):
 
     Attributes:
         compression_ratio: how many times fewer bytes than a float32 all-reduce, from 20 to 1,000.
-            With ``"auto"`` it is the lowest that the link hides behind a step.
+            With ``"auto"`` it follows the link, as the lowest whose bytes take half of a step.
         gain: g; None for 1.65 √n (1.9 for two nodes) with Adam, AdamW and SGD, and ∛n with other
             optimizers. Below a ratio of 200 less progress decays unsent, and g is lower.
         kept: κ, the part of the unsent progress that stays in the replica.
@@ -313,7 +323,7 @@ class Sparse(Method):
 
     def start(self, nodes: int, segments: int, seed: int) -> State:
         if isinstance(self.compression_ratio, str):
-            return SparseState(nodes, segments, seed, USUAL, trials=2, version=self.version)
+            return SparseState(nodes, segments, seed, USUAL, trials=1, version=self.version)
         return SparseState(nodes, segments, seed, self.compression_ratio, version=self.version)
 
     def regrouped(self, state: State, nodes: int) -> State:
@@ -325,11 +335,20 @@ class Sparse(Method):
         assert isinstance(state, SparseState)
         return state.trials > 0
 
-    def tuned(self, state: State, load: float) -> State:
-        """The second trial corrects the first, whose few bytes may have passed in a burst."""
+    def tuned(self, state: State, load: float, work: float = 0.0) -> State:
+        """The mildest ratio whose bytes fit, and whose further arithmetic pays."""
         assert isinstance(state, SparseState)
-        ratio = math.ceil(min(STRONGEST, max(MILDEST, state.ratio * load)))
-        return replace(state, ratio=ratio, trials=state.trials - 1)
+        turns, _ = self.budget(state.ratio, state.nodes)
+
+        def suits(ratio: float) -> bool:
+            fewer_bytes = ratio / state.ratio
+            if load / fewer_bytes > (1 if ratio == state.ratio else SPARE):
+                return False
+            more_work = work * (turns / self.budget(ratio, state.nodes)[0] - 1)
+            pays = more_work <= -WORTH_OF_BYTES * math.log(fewer_bytes)
+            return fewer_bytes >= 1 or (pays and fewer_bytes >= 1 / LARGEST_RISE)
+
+        return replace(state, ratio=min(filter(suits, (*RATIOS, state.ratio)), default=STRONGEST))
 
     def chosen(self, state: State) -> str:
         assert isinstance(state, SparseState)

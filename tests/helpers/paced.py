@@ -20,6 +20,6 @@ def paced(compute: float, step: float):
 
     clock = SimpleNamespace(monotonic=lambda: now.time)
     if (reports := session.current().reports) is not None:
-        reports._said -= {"slow machine", "unused speed"}  # Each is said once in a job.
+        reports._said -= {"slow machine", "slow link", "unused speed"}  # Each is said once.
     with mock.patch.multiple(slow_machines, time=clock, seconds_waited=lambda: now.waited):
         yield pass_step

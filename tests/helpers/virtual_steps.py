@@ -8,6 +8,8 @@ from typing import Any
 
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.layout import Field, Layout
+from gossip_hvd.engine.choice import Choice
+from gossip_hvd.engine.tuner import MethodTuner
 from gossip_hvd.methods import method_of
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.simulate import Simulation
@@ -53,6 +55,7 @@ class TimedJob:
         jitter: the part by which each rank's computation varies.
         warm_up, steps: how many steps are not timed, and how many are.
         options: of ``Simulation``.
+        poll_interval: seconds.
         traffic: makes each ``Traffic`` of a rank.
     """
 
@@ -66,17 +69,18 @@ class TimedJob:
     compute: float = 0.1
     straggler: float = 0.0
     jitter: float = 0.0
-    method: str = "crossover"
+    method: Any = "crossover"
     timing: str = "backward"
     warm_up: int = 3
     steps: int = 4
     options: dict[str, Any] = field(default_factory=dict)
+    poll_interval: float = POLL_INTERVAL
     traffic: Any = field(default_factory=lambda: EngineOptions().traffic)
 
     @property
     def bound(self) -> float:
         """The seconds of a step that no scheduler can beat."""
-        copies = 2 * (self.nodes - 1) / self.nodes if "allreduce" in self.method else 1
+        copies = 2 * (self.nodes - 1) / self.nodes if "allreduce" in f"{self.method}" else 1
         transfer, trip = copies * self.nbytes / self.bandwidth, self.round_trip / 2
         late = self.straggler / 2
         if self.timing == "delayed":
@@ -88,24 +92,33 @@ class TimedJob:
 
     def step_seconds(self, seed: int = 0, watch=lambda board: None) -> float:
         """Return the mean step after the warm-up; ``watch`` is called after every poll."""
+        ends = self.step_ends(seed, watch)
+        return sum(one[-1] - one[self.warm_up - 1] for one in ends) / len(ends) / self.steps
+
+    def step_ends(self, seed: int = 0, watch=lambda board: None, say=print) -> list[list[float]]:
+        """Return when each step of each rank has ended; ``say`` is told what a tuner chooses."""
         size, values = self.nodes * self.ranks, self.nbytes // 4 // self.tensors
         cluster = Cluster.grouped(size, self.ranks)
         if self.sites:
             cluster = Cluster.grouped(size, 1).in_sites(cluster.nodes)
         fields = [Field(f"p{i}", "float32", values, 4, f"b{i}") for i in range(self.tensors)]
         options = {"seed": seed, "slots": (GRADIENTS,), "timing": self.timing, **self.options}
-        simulation = Simulation(cluster, method_of(self.method), Layout.blocks(fields), **options)
+        method = method_of(self.method)
+        simulation = Simulation(cluster, method, Layout.blocks(fields), **options)
         network = VirtualNetwork(cluster.nodes, self.bandwidth, self.round_trip)
         board = Switchboard(size, slowest=0, network=network)
+        for engine in simulation.engines if method.tunes(simulation.engines[0].state) else ():
+            engine.tuner = MethodTuner(method, Choice("awc", None), say, network.clock)
+            engine.tuner.use(engine.rounds, None)
         draw, ends = random.Random(seed), [[] for _ in range(size)]
         running = [self._train(one, board, draw, ends[one.ctx.rank]) for one in simulation.engines]
         while running:
             draw.shuffle(running)
             running = [one for one in running if next(one, "over") != "over"]
-            network.advance(POLL_INTERVAL)
+            network.advance(self.poll_interval)
             watch(board)
             assert network.now < 20 * (self.warm_up + self.steps) * self.bound, "it has stalled"
-        return sum(one[-1] - one[self.warm_up - 1] for one in ends) / size / self.steps
+        return ends
 
     def _train(self, engine, board, draw, ends):
         """Run one rank; yields after each poll, and notes when each step has ended."""

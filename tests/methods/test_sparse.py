@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import itertools
 import tracemalloc
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -15,9 +14,7 @@ from gossip_hvd.adapter.options import choose
 from gossip_hvd.analysis.simulation.optimizers import SGD
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.mixing import Array, dtype_of
-from gossip_hvd.engine.choice import Choice
 from gossip_hvd.engine.state import checked, plain_state, set_state
-from gossip_hvd.engine.tuner import MethodTuner
 from gossip_hvd.errors import ConfigError, NotFiniteError
 from gossip_hvd.methods import Pull, Schedule, Sparse
 from gossip_hvd.methods.contract import Context
@@ -384,26 +381,30 @@ def test_the_vectorised_simulation_has_the_same_bits(sites: Any, timing: str) ->
     assert np.array_equal(*found)
 
 
-@pytest.mark.parametrize(("slow", "ratio"), [(0.01, 20), (0.4, 125), (50, 1000)])
-def test_auto_takes_the_lowest_ratio_that_a_step_hides(slow: float, ratio: int) -> None:
-    """At a ratio of 250 the transfer takes ``slow`` times the computation."""
-    run, said = simulation((1, 2, 1), "auto"), []
+@pytest.mark.parametrize(
+    ("ratio", "load", "work", "chosen"),
+    [
+        (250, 0.01, 0.0, 125),  # The bytes rise step by step,
+        (125, 0.01, 0.0, 50),
+        (50, 0.01, 0.0, 50),
+        (250, 0.01, 0.08, 180),  # and only as far as the arithmetic of fewer turns pays.
+        (250, 0.95, 0.0, 250),
+        (250, 1.5, 0.0, 500),
+        (250, 50, 0.0, 1000),
+    ],
+)
+def test_auto_takes_the_mildest_ratio_that_fits_and_pays(ratio, load, work, chosen) -> None:
+    method = Sparse(ratio)
+    assert method.tuned(method.start(2, 1, 0), load, work).ratio == chosen
 
-    def clock(engine: Any) -> Iterator[float]:
-        now = 0.0
-        while True:
-            for seconds in (1, 0, slow * 250 / engine.state.ratio, 0):
-                yield (now := now + seconds)
 
-    for engine in run.engines:
-        ticks = itertools.chain([0.0], clock(engine))
-        engine.tuner = MethodTuner(engine.method, Choice("awc", None), said.append, ticks.__next__)
-        engine.tuner.use(engine.rounds, None)
-    train(run, range(12))
-    (chosen,) = {engine.state.ratio for engine in run.engines}
-    assert chosen == pytest.approx(ratio, abs=1)
-    assert set(said) == {f"auto has chosen compression_ratio={chosen} from round 8 on."}
-    assert shared(run).any()
+def test_a_run_with_a_fixed_ratio_keeps_it_when_it_resumes_under_auto() -> None:
+    fixed, resumed = simulation((1, 1), 100), simulation((1, 1), "auto")
+    train(fixed, range(3))
+    for old, new in zip(fixed.engines, resumed.engines, strict=True):
+        state = checked(plain_state(old), new).state
+        assert state.ratio == 100
+        assert not new.method.tunes(state)
 
 
 @pytest.mark.parametrize("value", [np.nan, -np.inf, 1e20])

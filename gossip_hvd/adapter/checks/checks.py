@@ -74,9 +74,15 @@ class Checks:
         if method.needs.exchanges and not current.stays_alone:
             send = partial(self._reports.send, [0], number, "speed")
             warn = self._reports.warn if self._on else lambda topic, text: None
-            self._speeds = SlowMachines(current, lambda content: send(**content), warn)
+            self._speeds = SlowMachines(
+                current, lambda content: send(**content), warn, self._bytes_sent, method
+            )
         model.warn = self.warn
         self._reports.listen(number, self)
+
+    def _bytes_sent(self) -> int:
+        model = self._model()
+        return model.engine.record.bytes_sent if model else 0
 
     def __enter__(self) -> None:
         """Begin to read."""

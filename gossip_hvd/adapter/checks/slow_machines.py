@@ -1,11 +1,14 @@
 """Measures each machine's speed, and warns if the job is slower than its fastest machine alone.
 
+The cause is a slow machine, for which the others wait, or else the link, for which all wait.
+
 Every rank times a few steps at the end of each window, without its waits for other ranks, and
 sends the result to rank 0. Nobody waits for that message. Only the timed steps wait for the GPU.
 """
 
 from __future__ import annotations
 
+import math
 import socket
 import statistics
 import time
@@ -15,10 +18,12 @@ from typing import Any, NamedTuple
 from gossip_hvd.advice import either
 from gossip_hvd.failures.waits import seconds_waited
 from gossip_hvd.job.context import Session
-from gossip_hvd.job.machine_speeds import Imbalance, MachineSpeed
+from gossip_hvd.job.machine_speeds import SLOWER, Imbalance, MachineSpeed
 from gossip_hvd.job.sample_weight import LOADER
 from gossip_hvd.job.shares import LEAST
-from gossip_hvd.quantities import figure
+from gossip_hvd.methods.contract import Method
+from gossip_hvd.methods.sparse import STRONGEST
+from gossip_hvd.quantities import amount, figure
 from gossip_hvd.settings import setting
 
 FIRST_WINDOWS, LATER_WINDOW = (8.0, 8.0, 8.0), 30.0
@@ -30,6 +35,9 @@ TIMED_STEPS, TIMED_SECONDS = 9, 2.0
 SHORTEST_STEP, MOST_WAITING = 0.02, 0.5
 """A machine is no cause if it computes for fewer seconds, or waits for more of its own time:
 then fixed costs or the link limit the job."""
+
+SHORTEST_WAIT = 0.1
+"""The link is no cause if the slowest machine waits for fewer seconds in a step."""
 
 
 class Reading(NamedTuple):
@@ -75,6 +83,16 @@ class StepTimer:
         return result
 
 
+def _advice_on_bytes(method: Method) -> str:
+    """Return a sentence on how a job with this method could send less, with a space before it."""
+    ratio = method.options().get("compression_ratio")
+    if ratio is None:
+        return " Or send far fewer bytes, with recipe='sparse'."
+    if ratio in ("auto", STRONGEST):
+        return ""
+    return f" Or let compression_ratio='auto' follow the link, up to {STRONGEST}."
+
+
 class SlowMachines:
     """One model's measurement of speeds on this rank; rank 0 keeps ``Session.speeds`` up to date.
 
@@ -82,6 +100,8 @@ class SlowMachines:
         current: the running session.
         send: sends a measurement to rank 0, which passes it to ``hear``.
         warn: takes a topic and a text.
+        bytes_sent: returns what this rank has sent to other machines so far.
+        method: the model's.
     """
 
     def __init__(
@@ -89,7 +109,12 @@ class SlowMachines:
         current: Session,
         send: Callable[[dict[str, Any]], None],
         warn: Callable[[str, str], None],
+        bytes_sent: Callable[[], int],
+        method: Method,
     ) -> None:
+        self._bytes_sent, self._fewer_bytes = bytes_sent, _advice_on_bytes(method)
+        self._window_began = 0, 0  # the reductions and the bytes until then
+        self._link_is_suspect = False
         self._session, self._send, self._warn = current, send, warn
         self._timer, self._reductions = StepTimer(), 0
         self._heard: dict[int, dict[str, Any]] = {}  # by data rank, since the last verdict
@@ -112,6 +137,9 @@ class SlowMachines:
             self._session.step_times = measured
             rank = self._session.data_shard[0]
             about = {"rank": rank, "host": socket.gethostname(), "measured": measured}
+            steps, nbytes = self._window_began
+            self._window_began = reductions, self._bytes_sent()
+            about["bytes"] = (self._bytes_sent() - nbytes) / max(1, reductions - steps)
             self._send(about | {"samples": weight.shares[rank] if weight.shares else None})
 
     def hear(self, message: dict[str, Any]) -> None:
@@ -122,6 +150,7 @@ class SlowMachines:
             return
         nodes = sorted(weight.nodes, key=min)
         current.speeds = [self._speed_of(node) for node in nodes]
+        nbytes = max(sum(self._heard[rank]["bytes"] for rank in node) for node in nodes)
         self._heard.clear()
         is_known = all(one.samples is not None for one in current.speeds)
         shares = [max(1, one.samples or 0) if is_known else one.ranks for one in current.speeds]
@@ -135,6 +164,29 @@ class SlowMachines:
             names = [f"machine {i} ({one.host})" for i, one in enumerate(current.speeds)]
             if remedy := self._remedy(imbalance, names):
                 self._warn("slow machine", f"{imbalance.verdict(names)} {remedy}")
+        self._judge_link(imbalance, nbytes)
+
+    def _judge_link(self, imbalance: Imbalance, nbytes: float) -> None:
+        """Warn if the job is slower than one machine because even its slowest one waits."""
+        slowest = self._session.speeds[imbalance.slowest]
+        longer = 1 / max(1e-6, 1 - slowest.waiting)
+        step, achieved = longer * slowest.compute_seconds, imbalance.achieved / longer
+        waits = slowest.waiting * step >= SHORTEST_WAIT
+        is_cause = waits and (slowest.waiting > MOST_WAITING or not imbalance.is_slower_than_alone)
+        was_suspect = self._link_is_suspect
+        self._link_is_suspect = is_cause and achieved < SLOWER
+        if not (was_suspect and self._link_is_suspect):
+            return
+        megabits = 8e-6 * nbytes / slowest.compute_seconds
+        self._warn(
+            "slow link",
+            "the link makes the job slower than its fastest machine alone: it computes "
+            f"{figure(achieved, 2)} times the samples a second of that machine. A step computes "
+            f"for {figure(slowest.compute_seconds, 2)} s, but takes {figure(step, 2)} s, and sends "
+            f"{amount(nbytes)}. Accumulate the gradients of {math.ceil(longer)} times as many "
+            f"batches in a step, or use a link with at least {figure(megabits, 2)} Mbit/s in each "
+            f"direction and a latency well below the time of a step.{self._fewer_bytes}",
+        )
 
     def _speed_of(self, node: Sequence[int]) -> MachineSpeed:
         shares = [self._heard[rank]["samples"] for rank in node]
@@ -147,7 +199,8 @@ class SlowMachines:
         """What to type; empty while a loader that follows speeds can still shrink the share."""
         weight, machines = self._session.sample_weight, self._session.speeds
         slowest, cause = machines[imbalance.slowest], names[imbalance.slowest]
-        if slowest.samples is not None and slowest.samples <= LEAST * slowest.ranks:
+        is_smallest = slowest.samples is not None and slowest.samples <= LEAST * slowest.ranks
+        if is_smallest or getattr(weight, "same_batch", False):  # Then shares follow the speeds.
             return (
                 f"Its batch cannot become smaller, so train without {cause}, or give the other "
                 "machines more samples in a step, by larger batches or by accumulation."
@@ -166,6 +219,8 @@ class SlowMachines:
         gain = f"With batches by speed it would be {figure(imbalance.possible, 2)} times."
         if slowest.samples is None:
             gain += " (This assumes that all ranks have the same batch size.)"
+        if getattr(weight, "offers_same_batch", False):
+            gain += " With --same-batch (same_batch=True) the machines' shares follow their speeds."
         if self._uses_keras:
             return f"{gain} {self._how_to_divide()}; {cause} needs {relative[imbalance.slowest]}."
         if weight.user == LOADER:

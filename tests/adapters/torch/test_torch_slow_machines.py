@@ -54,10 +54,20 @@ def test_a_slow_machine_is_named_with_what_to_type(me: Rank) -> None:
 
 
 @on_ranks([Job(2)])
-def test_nothing_is_said_if_the_job_gains_or_the_link_is_the_cause(me: Rank) -> None:
+def test_a_slow_link_is_named_with_what_would_pay(me: Rank) -> None:
+    slower = "the link makes the job slower than its fastest machine alone: it computes 0.36 times"
+    remedies = "of 6 times as many batches", "Mbit/s", "compression_ratio='auto'"
+    with warned(me, slower, "computes for 0.2 s, but takes 1.1 s", *remedies):
+        train_for_a_minute(me, [0.2, 0.2], 1.1, recipe="sparse")
+    with warned(me, "the link makes", "of 3 times as many", "recipe='sparse'"):
+        train_for_a_minute(me, [0.5, 2], 5)
+
+
+@on_ranks([Job(2)])
+def test_nothing_is_said_if_the_job_gains(me: Rank) -> None:
     with warned(me):
         train_for_a_minute(me, [4, 6], 6)
-        train_for_a_minute(me, [0.5, 2], 6)
+        train_for_a_minute(me, [4, 4], 6)
         with mock.patch.dict(os.environ, {"GOSSIP_HVD_SPEED": "0.25" if me.rank else ""}):
             optimizer = train_for_a_minute(me, [6, 6], 6, 8, recipe="sparse")
     state = optimizer.gossip._model.engine.state

@@ -99,7 +99,7 @@ def test_a_resume_is_exact(me: Rank) -> None:
 def test_all_ranks_choose_one_ratio_and_may_ask_for_the_exact_mean(me: Rank) -> None:
     run = Run(me, compression_ratio="auto").train(range(10))
     state = run.optimizer.gossip.state_dict(drain=True)["state"]
-    assert me.gather(state) == [{**state, "trials": 0}] * me.size
+    assert me.gather(state) == [state] * me.size
     mean = torch.stack(me.gather(run.weights())).mean(0)
     run.optimizer.gossip.average_parameters(exact=True)
     torch.testing.assert_close(run.weights(), mean)
