@@ -252,8 +252,9 @@ def _is_ddp(module: Module) -> bool:
 
 
 def _unwrapped(module: Any) -> Module:
-    """The model without DDP and ``torch.compile``, so that its names are those of a plain one."""
-    while _is_ddp(module) or "_orig_mod" in module._modules:
-        module = module.module if _is_ddp(module) else module._orig_mod
+    """The model without its wrappers, so that its names are those of a plain one."""
+    parallel = (DistributedDataParallel, torch.nn.DataParallel)
+    while isinstance(module, parallel) or "_orig_mod" in module._modules:
+        module = module.module if isinstance(module, parallel) else module._orig_mod
     inner: Module = module
     return inner

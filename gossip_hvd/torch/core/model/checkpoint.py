@@ -14,7 +14,7 @@ import logging
 import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -275,6 +275,7 @@ def _mean(found: Found, models: Mapping[str, Any], optimizers: Mapping[str, Any]
     try:
         gossip = files.plain(["gossip"])
         masses = _masses(gossip)
+        models = {n: _as_saved(m, partial(files.has_key, ["model", n])) for n, m in models.items()}
         local = {name: _local(files, name, model) for name, model in models.items()}
         tensors = {p for its in local.values() for p in its.values()}
         state = {
@@ -392,10 +393,22 @@ def _load(state: Any, models: Mapping[str, Model], optimizers: Mapping[str, Opti
             # The caller may be in inference mode; the optimizer will use its state outside of it.
             mode = torch.inference_mode(torch.is_inference_mode_enabled() and what == "model")
             try:
+                saved = state[what][name]
+                if what == "model":
+                    target = _as_saved(target, saved.__contains__)
                 with mode:
-                    load_shards(target, state[what][name])
+                    load_shards(target, saved)
             except (RuntimeError, ValueError, KeyError, TypeError, AttributeError) as error:
                 raise CheckpointError(f"the saved {what} does not fit: {error}") from None
+
+
+def _as_saved(model: Any, is_saved: Callable[[str], bool]) -> Any:
+    """The model with the names of a checkpoint, which may have those of ``DataParallel``."""
+    plain = model.module if isinstance(model, torch.nn.DataParallel) else model
+    first = next(iter(state_of(plain)), "")
+    if is_saved(first):
+        return plain
+    return torch.nn.ModuleDict({"module": plain}) if is_saved(f"module.{first}") else model
 
 
 def _by_name(given: Any) -> dict[str, Any]:

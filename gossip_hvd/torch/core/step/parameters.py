@@ -23,7 +23,7 @@ from gossip_hvd.engine.backward import why_it_blocks
 from gossip_hvd.engine.choice import AUTO
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.deadlock import RETRAINING
-from gossip_hvd.job.agreement import require_agreement
+from gossip_hvd.job.agreement import gather_values, require_agreement
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods.plan import BACKWARD
 from gossip_hvd.torch.core.device import cuda
@@ -253,13 +253,42 @@ def compared(named: Sequence[Named], segments: Segments) -> dict[str, object]:
     facts: dict[str, object] = {
         "segments": segments if not callable(segments) else "a function",
         "the number of parameters": len(named),
-        "the devices of parameters": _devices(p for _, p in named),
     }
     for name, p in named:
         kind = " sharded (DTensor)" * dtensors.is_dtensor(p)
         facts[f"parameter {name!r}"] = f"{tuple(p.shape)} {p.dtype} grad={p.requires_grad}{kind}"
     # What is matched by place (an optimizer's state, bundles, the address space) needs it.
     return facts | {f"the name of parameter {i}": name for i, (name, _) in enumerate(named)}
+
+
+def require_same_placement(
+    current: Session, parameters: Iterable[torch.Tensor], *, world: bool
+) -> None:
+    """Compare how parameters are spread over devices; all ranks must call.
+
+    Gradients are averaged device by device, so only ranks that average together must be alike.
+
+    Args:
+        current: the running session.
+        parameters: of this rank.
+        world: whether all ranks average together, and not those of each node.
+
+    Raises:
+        ConfigError: on every rank; names two ranks that differ.
+    """
+    if not world and max(current.cluster.node_sizes) == 1:
+        return
+    mine = _devices(parameters)
+    every = current.with_same_ranks(lambda ranks: gather_values(ranks, mine, "the ranks' devices"))
+    for first, *others in (range(len(every)),) if world else current.cluster.nodes:
+        for rank in others:
+            if every[rank] != every[first]:
+                raise ConfigError(
+                    f"{name_of('DistributedOptimizer')}: rank {rank} and rank {first} average "
+                    f"their gradients, and differ in the devices of parameters: rank {rank} has "
+                    f"{every[rank]}, rank {first} has {every[first]}. Give them the same "
+                    "device_map, or one device each."
+                )
 
 
 def _devices(parameters: Iterable[torch.Tensor]) -> str:

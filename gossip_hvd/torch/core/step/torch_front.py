@@ -31,7 +31,11 @@ from gossip_hvd.torch.core.operations.dtensors import is_dtensor, refuse_fsdp1
 from gossip_hvd.torch.core.reduction.gradients import Named
 from gossip_hvd.torch.core.reduction.reducers import ReductionOptions
 from gossip_hvd.torch.core.step.events import Training
-from gossip_hvd.torch.core.step.parameters import compared, require_own_cards
+from gossip_hvd.torch.core.step.parameters import (
+    compared,
+    require_own_cards,
+    require_same_placement,
+)
 from gossip_hvd.torch.core.step.prediction import Predictions
 from gossip_hvd.torch.core.step.sharding import require_shardable
 from gossip_hvd.torch.core.step.weight_copies import WeightCopies
@@ -103,6 +107,7 @@ class TorchGossip(Trained):
         self._model.sharded = any(is_dtensor(p) for _, p in named)
         if self._model.sharded:
             require_shardable(self._model, reduction.op, copies.keys)
+        require_same_placement(current, (p for _, p in named), world=self._model.delegated)
         require_own_cards(current, (p for _, p in named), world=self._model.delegated)
         # From now on its reductions and steps are followed.
         self._training = Training(self._model, wrapped, named, reduction, segments, copies)

@@ -12,12 +12,14 @@ from functools import cache
 from typing import Any, Literal, TypeVar, cast, get_args
 
 import transformers
+from accelerate.utils.memory import should_reduce_batch_size
 
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.job import session
 from gossip_hvd.job.environment import several_ranks
 from gossip_hvd.settings import setting
 from gossip_hvd.torch import ddp
+from gossip_hvd.torch.core.groups.torchrun import warn
 from gossip_hvd.torch.trainers.hugging_face.data import TrainingData
 from gossip_hvd.torch.trainers.hugging_face.resuming import (
     OtherStepError,
@@ -31,6 +33,11 @@ T = TypeVar("T")
 Data = Literal["auto", "shared", "own"]
 
 FSDP2 = 'fsdp=True with fsdp_config={"version": 2}'
+
+FIXED_BATCH = (
+    "auto_find_batch_size cannot lower the batch size, because the machines divide the data by it "
+    "before training"
+)
 
 OF_INIT = ("node_size", "sites", "on_node_loss")
 """The options of ``attach`` that it passes on to ``ddp.init``."""
@@ -138,6 +145,8 @@ class GossipTrainer(_Trainer):  # type: ignore[misc]
         if (setup := self._find_setup()) is not None:
             self._start_job(setup)
             self._meet_machines()
+            if self._gossip_data is not None and self.args.auto_find_batch_size:
+                warn(f"{FIXED_BATCH}. If this batch does not fit, training ends with an error.")
             resume_from_checkpoint = usable_checkpoint(resume_from_checkpoint, self.args.output_dir)
         return super().train(resume_from_checkpoint, *args, **kwargs)
 
@@ -154,6 +163,10 @@ class GossipTrainer(_Trainer):  # type: ignore[misc]
             with position_of(self) as folder:
                 kwargs["resume_from_checkpoint"] = folder
                 return super()._inner_training_loop(*args, **kwargs)
+        except RuntimeError as error:
+            if self._gossip_data is not None:
+                _refuse_smaller_batch(self.args, error)
+            raise
         finally:
             run.close()
 
@@ -187,6 +200,16 @@ class GossipTrainer(_Trainer):  # type: ignore[misc]
             own(*args, **kwargs)
         else:
             self._gossip_run.log_decide_and_act(lambda: own(*args, **kwargs))
+
+
+def _refuse_smaller_batch(args: Any, error: RuntimeError) -> None:
+    """Raise ConfigError if the trainer would answer this error by starting with a smaller batch."""
+    if args.auto_find_batch_size and should_reduce_batch_size(error):
+        raise ConfigError(
+            f"a batch of {args.per_device_train_batch_size} samples does not fit into this "
+            f"machine's memory, and {FIXED_BATCH}. Lower per_device_train_batch_size on this "
+            "machine; the machines may differ in it."
+        ) from error
 
 
 def _require_supported(trainer: Any) -> None:
