@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from gossip_hvd.buffer.pieces import PIECE
 from gossip_hvd.checkpoint.serializer import StateSerializer, in_common
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.agreement import Gatherer, gather_values
+from gossip_hvd.job.context import StateStream
+from gossip_hvd.job.screen import report_transfer_once
 from gossip_hvd.topology.nodes import Cluster
 
 WHAT = "the state of the furthest machine"
-
-PIECE = 1 << 25
-"""Bytes of a state that travel in one operation."""
 
 
 class Start(NamedTuple):
@@ -68,26 +67,28 @@ def send_state(
         receivers = [r for r in behind if not is_sharded or machines.node_rank(r) == place]
         receives = ranks.rank in receivers
         held = ranks.allgather(serializer.inventory() if receives else b"", WHAT)
-        data = b""
+        stream = None
         if ranks.rank == sender and receivers:
-            data, _ = serializer.serialize({}, None, in_common(held[r] for r in receivers))
-        data, failure = _broadcast(ranks, data, sender, keeps=receives), ""
-        try:
-            if receives:
-                serializer.load(data)
-        except ConfigError as error:
-            failure = f"{error}"
+            stream = serializer.stream({}, None, in_common(held[r] for r in receivers))
+        failure = ""
+        for message in _broadcast(ranks, stream, sender):
+            try:
+                if receives and not failure:
+                    serializer.load(message)
+            except ConfigError as error:
+                failure = f"{error}"
         serializer.free()
         if failures := [*filter(None, gather_values(ranks, failure, WHAT))]:
             raise ConfigError(failures[0])
 
 
-def _broadcast(ranks: Gatherer, data: bytes, root: int, *, keeps: bool) -> bytes:
-    """Return the root's bytes if this rank ``keeps`` them; gathering survives a lost node."""
-    pieces = []
-    for start in itertools.count(0, PIECE):
-        piece = ranks.allgather(data[start : start + PIECE], WHAT)[root]
-        pieces.append(piece if keeps else b"")
-        if len(piece) < PIECE:
-            break
-    return b"".join(pieces)
+def _broadcast(ranks: Gatherer, stream: StateStream | None, root: int) -> Iterator[bytes]:
+    """Yield the messages of the root's stream on all ranks; gathering survives a lost node."""
+    total = gather_values(ranks, stream.total if stream else 0, WHAT)[root]
+    done = 0
+    report_transfer_once(f"copying {WHAT}", done, total)
+    while message := ranks.allgather(stream.read(PIECE) if stream else b"", WHAT)[root]:
+        done = min(done + len(message), total - 1)  # The messages' headers are not counted.
+        report_transfer_once(f"copying {WHAT}", done, total)
+        yield message
+    report_transfer_once(f"copying {WHAT}", total, total)

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from gossip_hvd.checkpoint.content import Content, Tensor
+from gossip_hvd.checkpoint.tensors import TensorKind
+from gossip_hvd.job.agreement import digest_of_array
 from gossip_hvd.serialization.state_tree import Changed, flatten
 from gossip_hvd.serialization.value_types import COMMON, Kinds
 
@@ -26,6 +28,26 @@ class Format:
     to_saved: Callable[[Any, str], Tensor]
     from_saved: Callable[[Tensor], Any]
     kinds: Kinds = COMMON
+
+    def kind_of(self, tensor: Any, name: str) -> TensorKind:
+        """Return a tensor's dtype and shape. This and the next methods serve NumPy's arrays.
+
+        Raises:
+            CheckpointError: for a tensor that cannot be sent.
+        """
+        return self.to_saved(tensor, name).kind
+
+    def has_values(self, tensor: Any) -> bool:
+        """Whether the tensor's values are in memory, and not offloaded."""
+        return True
+
+    def digest_of(self, tensor: Any) -> str:
+        """Return a hash of a tensor's values."""
+        return digest_of_array(tensor)
+
+    def group_of(self, name: str) -> str:
+        """Return one text for the places of all tensors that must be read in the same step."""
+        return name
 
     def content(self, state: Any, where: str = "", changed: Changed | None = None) -> Content:
         """Convert nested state to a tree and its tensors.

@@ -1,7 +1,7 @@
 """Lets new nodes join a running job when the program commits.
 
-A new node asks the oldest node for the program's state. The oldest node sends a copy at its next
-commit, and continues to train. When the new node has received the copy, all ranks wait at the same
+A new node asks the oldest node for the program's state. The oldest node streams it from its next
+commit on, and continues to train. When the new node has received it, all ranks wait at the same
 commit (see ``elastic/joining.py``). There the oldest node sends the state again, without its
 large tensors: this updates counters, schedules and the optimizer's step. Then the new node joins,
 and all nodes take the exact mean of the weights, in which those of the new node do not count. Under
@@ -13,6 +13,7 @@ the hashes of the tensors that it has. Those that are equal, such as a frozen mo
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -20,12 +21,14 @@ from typing import Any
 import numpy as np
 
 from gossip_hvd.checkpoint.serializer import in_common
-from gossip_hvd.elastic.job import LastingJob
+from gossip_hvd.elastic.job import STATES, LastingJob
+from gossip_hvd.elastic.state_sender import StateSender
 from gossip_hvd.engine.progress import Steps, drive
 from gossip_hvd.engine.state import fingerprint
 from gossip_hvd.errors import ConfigError, NoJobError
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.job.context import Commits, ProgramState
+from gossip_hvd.job.screen import report_transfer_once
 
 
 @dataclass(frozen=True)
@@ -58,6 +61,9 @@ class Joining(Commits):
         self._large: dict[int, object] = {}
         self._sent_at: dict[int, int] = {}
         self._held: dict[int, bytes] = {}  # by new rank, the hashes of the tensors that it has
+        self._senders: dict[int, StateSender] = {}
+        self._new_ranks: frozenset[int] = frozenset()
+        self._last_commit = time.monotonic()
         self._view = self._lasting.membership.view
 
     def commit(self, horovods: Callable[[], None]) -> None:
@@ -120,12 +126,15 @@ class Joining(Commits):
             yield self._waits("at a commit until its operations are complete")
         membership.commit()
         self._answer_requests()
+        self._advance_senders()
         while membership.must_wait():
             # If the rank that a new node has asked is lost, the new node now asks this one.
             self._answer_requests()
             self._send_updates(membership.halt.waits_at)
+            self._advance_senders()
             self._poll_models()
             yield self._waits("at a commit until a new node has joined")
+        self._last_commit = time.monotonic()
 
     def _poll_models(self) -> None:
         """Move the exchanges in flight: others may need them to get here, and maybe no thread does.
@@ -136,12 +145,14 @@ class Joining(Commits):
             model.engine.poll()
 
     def _answer_requests(self) -> None:
-        """Send the complete state to the new ranks that have asked for it."""
+        """Begin to send the complete state to the new ranks that have asked for it."""
         members = self._lasting.membership.view.ranks
         while (message := self._lasting.states.receive()) is not None:
             sender, data = message
             if sender not in members:
                 self._held[sender] = data
+                interval = time.monotonic() - self._last_commit
+                self._senders[sender] = StateSender(self._lasting.links, sender, interval)
                 self._send_state(sender, None, 0)
 
     def _send_updates(self, commit: int) -> None:
@@ -155,9 +166,23 @@ class Joining(Commits):
 
     def _send_state(self, rank: int, known: object, commit: int) -> None:
         facts = {"commit": commit, **self._facts()}
-        data, self._large[rank] = self._serializer.serialize(facts, known, self._held[rank])
+        stream = self._serializer.stream(facts, known, self._held[rank])
+        self._large[rank] = stream.large
         self._sent_at[rank] = commit
-        self._lasting.states.send(rank, data)
+        self._senders[rank].add(stream)
+
+    def _advance_senders(self) -> None:
+        """Queue more of each state, and forget the ranks that have joined or are lost."""
+        if not self._senders:
+            return
+        new_ranks = self._lasting.membership.new_ranks
+        gone = (self._new_ranks - new_ranks) | self._lasting.links.ended(STATES)
+        self._new_ranks = new_ranks
+        for rank, sender in list(self._senders.items()):
+            sender.advance()
+            if rank in gone:
+                del self._senders[rank]
+                self._large.pop(rank, None)
 
     def _facts(self) -> dict[str, Any]:
         parts = [model.engine.membership for model in self._state.models()]
@@ -200,11 +225,14 @@ class Joining(Commits):
                 lasting.states.send(oldest, held)
                 asked = oldest
             while (message := lasting.states.receive()) is not None:
-                _, data = message
+                sender, data = message
+                if first and sender != asked:  # A late message of a rank that was lost.
+                    continue
                 for sibling in siblings if first else ():
                     lasting.states.send(sibling, data)
-                commit = self._take_over(self._serializer.load(data))
-                has_state = True
+                if (facts := self._load(data)) is not None:
+                    commit = self._take_over(facts)
+                    has_state = True
             # Ready to be voted in, once connected and loaded.
             membership.prepare(others.number if connected and has_state else -1, commit)
             yield self._waits(
@@ -212,6 +240,12 @@ class Joining(Commits):
                 "state.commit() or state.check_host_updates()?"
             )
         membership.must_wait()
+
+    def _load(self, message: bytes) -> dict[str, Any] | None:
+        serializer = self._serializer
+        facts = serializer.load(message)
+        report_transfer_once("receiving the training state", serializer.done, serializer.total)
+        return facts
 
     def _take_over(self, facts: dict[str, Any]) -> int:
         """Take over the counters of the others; returns the commit at which they were sent.

@@ -8,6 +8,9 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
+from numpy.typing import NDArray
+
+from gossip_hvd.buffer.pieces import pieces_of
 from gossip_hvd.errors import CheckpointError, ConfigError
 
 BENEATH = ("mpi4py", "numpy")
@@ -29,6 +32,13 @@ def digest(pieces: Iterable[bytes | memoryview]) -> str:
     for piece in pieces:
         whole.update(piece)
     return whole.hexdigest()[:32]
+
+
+def digest_of_array(array: NDArray[Any]) -> str:
+    """The hash of an array's bits, in the order of its elements; only pieces of it are copied."""
+    return digest(
+        array[(*index, ...)].tobytes() for index in pieces_of(array.shape, array.itemsize)
+    )
 
 
 def gather_values(ranks: Gatherer, mine: object, what: str) -> list[Any]:

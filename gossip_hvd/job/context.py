@@ -424,29 +424,53 @@ class Session:
             self.reports.close()
 
 
+class StateStream(Protocol):
+    """The messages of one state, which are read from the program's tensors one after the other.
+
+    Attributes:
+        large: a description of the state's large tensors.
+        total: the bytes of all messages.
+        done: those that have been read.
+    """
+
+    large: object
+    total: int
+    done: int
+
+    @property
+    def may_pause(self) -> bool:
+        """Whether the program may change its state before the next message is read."""
+
+    def read(self, size: int) -> bytes:
+        """Return the next message, of about this size; after the last one, an empty one."""
+
+
 class Serializer(Protocol):
-    """Converts the program's state to bytes, and loads it from bytes; one for each framework."""
+    """Converts the program's state to messages, and loads it from them; one for each framework.
+
+    Attributes:
+        total: the bytes of the tensors of the state that ``load`` receives.
+        done: those that have arrived.
+    """
+
+    total: int
+    done: int
 
     def inventory(self) -> bytes:
-        """Return hashes of this rank's large tensors, for ``serialize`` on another rank."""
+        """Return hashes of this rank's large tensors, for ``stream`` on another rank."""
 
-    def serialize(
-        self, facts: Mapping[str, Any], known: object, held: bytes = b""
-    ) -> tuple[bytes, object]:
-        """Convert this rank's state to bytes.
+    def stream(self, facts: Mapping[str, Any], known: object, held: bytes = b"") -> StateStream:
+        """Begin to convert this rank's state; all but its large tensors are read now.
 
         Args:
             facts: sent together with the state.
-            known: the description of the large tensors that the receiver already has, or None. If
-                the state still has the same description, its large tensors are left out.
+            known: the ``large`` of the stream that the receiver has got before, or None. If the
+                state still has the same description, its large tensors are left out.
             held: the receiver's ``inventory``. Tensors that are equal there are left out too.
-
-        Returns:
-            The bytes, and a description of the state's large tensors.
         """
 
-    def load(self, data: bytes) -> dict[str, Any]:
-        """Load a state into the program; returns the facts that were sent with it."""
+    def load(self, message: bytes) -> dict[str, Any] | None:
+        """Take a message; after a state's last one, load it and return the facts that it has."""
 
     def free(self) -> None:
         """Free the large tensors that ``load`` keeps for the next state."""

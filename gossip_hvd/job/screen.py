@@ -116,6 +116,13 @@ def report_transfer(what: str, done: int, total: int) -> None:
         say(f"gossip_hvd: {describe_transfer(what, done, total, seconds_left)}\n")
 
 
+def report_transfer_once(what: str, done: int, total: int) -> None:
+    """Call ``report_transfer`` on one rank of each machine; any rank may call this."""
+    current = session.current()
+    if current.world.rank == current.reporting_rank:
+        report_transfer(what, done, total)
+
+
 def describe_transfer(what: str, done: int, total: int, seconds_left: float | None) -> str:
     """Say how far a transfer is."""
     left = "" if seconds_left is None else f", {duration(seconds_left)} left"

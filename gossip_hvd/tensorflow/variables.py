@@ -21,7 +21,7 @@ from gossip_hvd.adapter.variables import backend_variable, trainings
 from gossip_hvd.adapter.variables_front import VariablesGossip, front_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.job.agreement import digest, find_differing, gather_values
+from gossip_hvd.job.agreement import digest_of_array, find_differing, gather_values
 from gossip_hvd.job.means import mean_over
 from gossip_hvd.tensorflow.buffers import buffers_among
 
@@ -81,7 +81,7 @@ def broadcast_with_state(
 
 
 def _digest_of(variable: Any) -> str:
-    return digest([np.asarray(_values(variable)).tobytes()])
+    return digest_of_array(np.asarray(_values(variable)))
 
 
 def _broadcast(variable: Any, root_rank: int, what: str) -> None:
@@ -148,7 +148,7 @@ def _merge_buffers(variables: Sequence[Any], layers: Mapping[int, int], *, by_no
         values = np.asarray(_values(variables[i]))
         if values.dtype.kind not in "OSU":
             kind = f"{values.shape} {values.dtype}"
-            mine[f"{i}"] = rule.Buffer(f"{layer}", kind, digest([values.tobytes()]))
+            mine[f"{i}"] = rule.Buffer(f"{layer}", kind, digest_of_array(values))
     differing, unlike = (
         [variables[int(i)] for i in s] for s in rule.differences(current, call, mine)
     )

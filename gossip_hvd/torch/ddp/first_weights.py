@@ -9,13 +9,19 @@ broadcast has replaced. So does the script's own ``gossip.broadcast_parameters``
 
 from __future__ import annotations
 
+import io
+import shutil
 import socket
+import tempfile
 import weakref
 from collections import Counter
+from contextlib import suppress
+from typing import IO
 
 import torch
 
 from gossip_hvd.adapter.replaced_weights import warn_of_replaced
+from gossip_hvd.buffer.pieces import PIECE
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
@@ -24,7 +30,7 @@ from gossip_hvd.torch.core.model.broadcasting import broadcast_differing, send_t
 from gossip_hvd.torch.core.model.loaded_weights import find_loaded, writes_of
 from gossip_hvd.torch.core.model.resuming import steps_of
 from gossip_hvd.torch.core.operations.digests import digest_of
-from gossip_hvd.torch.core.operations.tensors import overwrite
+from gossip_hvd.torch.core.operations.pieces import bytes_of, pieces, size_of, write_bytes
 
 ADVICE = (
     "Tell gossip_hvd where your loop begins, by `for step in gossip.steps(steps, start=…)`; then "
@@ -42,6 +48,42 @@ def take_back_own_weights() -> None:
         one.take_back()
 
 
+class _KeptValues:
+    """The values that tensors had before a broadcast; large ones wait in a temporary file."""
+
+    def __init__(self, tensors: list[torch.Tensor]) -> None:
+        self._tensors = tensors
+        self._received: list[tuple[int, str]] = []
+        self._file = _room_for(sum(map(size_of, tensors)))
+        weakref.finalize(self, self._file.close)
+        for tensor in tensors:
+            for piece in pieces(tensor):
+                self._file.write(bytes_of(piece).cpu().numpy().data)
+
+    def note_received(self) -> None:
+        self._received = [(tensor._version, digest_of(tensor)) for tensor in self._tensors]
+
+    @torch.no_grad()
+    def write_back(self) -> None:
+        """Restore the tensors that still have what the broadcast has given them."""
+        start = 0
+        for tensor, received in zip(self._tensors, self._received, strict=True):
+            self._file.seek(start)
+            start += size_of(tensor)
+            if (tensor._version, digest_of(tensor)) == received:
+                for piece in pieces(tensor):
+                    data = bytearray(self._file.read(size_of(piece)))
+                    write_bytes(piece, torch.frombuffer(data, dtype=torch.uint8))
+
+
+def _room_for(nbytes: int) -> IO[bytes]:
+    """Return a temporary file, or one in memory if it is small or the disk lacks the room."""
+    with suppress(OSError):
+        if PIECE < nbytes < shutil.disk_usage(tempfile.gettempdir()).free // 2:
+            return tempfile.TemporaryFile()
+    return io.BytesIO()
+
+
 class FirstWeights:
     """The start of one optimizer's training on machines that meet by address.
 
@@ -54,7 +96,7 @@ class FirstWeights:
 
     def __init__(self, optimizer: torch.optim.Optimizer, wrappers: int) -> None:
         self._optimizer, self._wrappers = weakref.ref(optimizer), wrappers
-        self._replaced: list[tuple[torch.Tensor, torch.Tensor, int, str]] = []
+        self._replaced: list[_KeptValues] = []
         self._writes_by_broadcasts: Counter[int] = Counter()  # by the index of a parameter
         self._replacing_root: int | None = None
         self._discarded = ""  # says whose loaded weights a broadcast has replaced
@@ -74,20 +116,16 @@ class FirstWeights:
 
     def _send_and_keep(self, tensors: list[torch.Tensor], root_rank: int) -> None:
         is_root = session.current().world.rank == root_rank
-        before = [] if is_root else [tensor.detach().to("cpu", copy=True) for tensor in tensors]
+        kept = None if is_root else _KeptValues(tensors)
         send_tensors(tensors, root_rank)
-        self._replaced += [
-            (tensor, own, tensor._version, digest_of(tensor))
-            for tensor, own in zip(tensors, before, strict=False)
-        ]
+        if kept is not None:
+            kept.note_received()
+            self._replaced.append(kept)
 
-    @torch.no_grad()
     def take_back(self) -> None:
         """Undo the broadcasts on this rank, except where the script has loaded weights since."""
-        for tensor, own, version, received in reversed(self._replaced):
-            if tensor._version == version and digest_of(tensor) == received:
-                overwrite(tensor, own.to(tensor.device))
-        self._replaced = []
+        while self._replaced:
+            self._replaced.pop().write_back()
 
     def require_same_step(self, round_number: int) -> None:
         """Compare the machines in the first step of a loop that has not said where it begins.

@@ -23,7 +23,6 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.collectives import counting
 from gossip_hvd.collectives.operations import Pacing
 from gossip_hvd.job import session
-from gossip_hvd.torch.core.operations import optimizer_state as broadcasts
 from gossip_hvd.torch.horovod_api import functions
 
 MANY = [Job(1), Job(1, "world"), Job(2), *BOTH_SCOPES, *UNEVEN[:2]]
@@ -469,7 +468,7 @@ def test_more_than_mpi_counts_is_sent_in_pieces_or_refused(me: Rank) -> None:
     optimizer = torch.optim.SGD([weight], lr=0.1, momentum=0.9)
     optimizer.state[weight]["momentum_buffer"] = expected + me.rank
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(broadcasts, "LARGEST", 1024)
+        patch.setattr("gossip_hvd.buffer.pieces.PIECE", 1024)
         patch.setattr(counting, "MOST", 2047)
         hvd.broadcast_parameters([weight], 0)
         hvd.broadcast_optimizer_state(optimizer, 0)

@@ -11,8 +11,8 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.torch.core.hooks import modules
-from gossip_hvd.torch.core.operations.digests import digest_of, pieces
-from gossip_hvd.torch.core.operations.dtensors import is_dtensor
+from gossip_hvd.torch.core.operations.digests import digest_of
+from gossip_hvd.torch.core.operations.pieces import is_wrapper, pieces
 from gossip_hvd.torch.core.reduction.gradients import Names
 
 COUNTING_BYTES = 16
@@ -56,10 +56,8 @@ def _is_mask(name: str, tensor: torch.Tensor) -> bool:
         tensor.layout != torch.strided
         or tensor.is_quantized
         or tensor.is_meta
-        or is_dtensor(tensor)
+        or is_wrapper(tensor)
     ):
-        return False
-    if hasattr(tensor, "__tensor_flatten__"):  # quantized by torchao or Quanto
         return False
     ones = 0
     for piece in pieces(tensor.detach(), COUNTING_BYTES):

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import torch
 
+from gossip_hvd.buffer.pieces import PIECE
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor
@@ -52,17 +53,23 @@ class ParameterRows(NamedTuple):
 
     def restore(self) -> None:
         """Give them length 1 again."""
-        unit = torch.nn.functional.normalize(host_float64(self._matrix()), dim=self.dim)
-        overwrite(self.parameter.detach(), unit.reshape(self.parameter.shape))
+        for block in self._blocks():
+            unit = torch.nn.functional.normalize(host_float64(block).flatten(1), dim=self.dim)
+            overwrite(block, unit.reshape(block.shape))
 
-    def _matrix(self) -> torch.Tensor:
-        return self.parameter.detach().flatten(1)
+    def _blocks(self) -> tuple[torch.Tensor, ...]:
+        """Views with whole rows, or whole columns, that are small enough to be copied."""
+        tensor = self.parameter.detach()
+        along = 1 - self.dim
+        bytes_of_one = 8 * tensor.numel() // tensor.shape[along]
+        return tuple(torch.split(tensor, max(1, PIECE // bytes_of_one), along))
 
     def _errors(self, count: int | None = None) -> torch.Tensor:
         """Of the first so many lengths, in units of the rounding."""
-        rows = (self._matrix() if self.dim else self._matrix().t())[:count]
-        lengths: torch.Tensor = torch.linalg.vector_norm(rows.float(), dim=1)
-        return (lengths - 1) / max(ROUNDING, torch.finfo(rows.dtype).eps)
+        matrices = (block.flatten(1) for block in self._blocks()[:count])
+        rows = ((matrix if self.dim else matrix.t())[:count] for matrix in matrices)
+        lengths = torch.cat([torch.linalg.vector_norm(some.float(), dim=1) for some in rows])
+        return (lengths - 1) / max(ROUNDING, torch.finfo(self.parameter.dtype).eps)
 
 
 class UnitRows:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Container, Iterator
 from itertools import accumulate
 from typing import Literal
@@ -21,8 +21,12 @@ from gossip_hvd.job.means import start_mean
 from gossip_hvd.torch.core.checks.local_parameters import local_among
 from gossip_hvd.torch.core.checks.masks import digests_of_ranks, require_equal_masks
 from gossip_hvd.torch.core.model.buffers import to_average, to_merge
+from gossip_hvd.torch.core.model.quantized import is_quantized
 from gossip_hvd.torch.core.operations import dtensors
+from gossip_hvd.torch.core.operations.digests import compare_tensors
+from gossip_hvd.torch.core.operations.pieces import pieces
 from gossip_hvd.torch.core.operations.precision import host_float64
+from gossip_hvd.torch.core.operations.shards import average_shards
 from gossip_hvd.torch.core.operations.tensors import array_of, overwrite
 from gossip_hvd.torch.core.step.events import trainings
 from gossip_hvd.transport.uplinks import Uplinks
@@ -92,7 +96,7 @@ def average_parameters(
     warn_of_local(current, "average_parameters", local)
     if drifted_in_one_node(current, (one.checks for one in trainers), "average_parameters"):
         exchanged = set()
-    left_alone = set[str]().union(*local)
+    left_alone = set[str]().union(*local, (n for n, p in named.items() if is_quantized(p)))
     rest = {n: p for n, p in named.items() if p not in exchanged and n not in left_alone}
     if check_masks:
         require_equal_masks({**rest, **dict(model.named_buffers())}, {p.shape for p in parameters})
@@ -112,7 +116,7 @@ def average_parameters(
     floats = {n: t for n, t in rest.items() if t.is_floating_point() or t.is_complex()}
     if shards := [(n, floats.pop(n)) for n in [*floats] if dtensors.is_dtensor(floats[n])]:
         dtensors.require_node_meshes("average_parameters", named.items())
-        dtensors.average_shards((tensor for _, tensor in shards), "average_parameters")
+        average_shards((tensor for _, tensor in shards), "average_parameters")
     moved = _average(_different([*floats.values()]), weight, untrained)
     if (far := [untrained[t] for t in moved]) and current.reports is not None:
         current.reports.warn(
@@ -125,8 +129,8 @@ def average_parameters(
 
 def _different(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
     """Those whose bits are not the same on all ranks; all must call."""
-    every = digests_of_ranks({str(i): tensor for i, tensor in enumerate(tensors)})
-    found = [t for i, t in enumerate(tensors) if len({one.get(str(i)) for one in every}) > 1]
+    compared = compare_tensors(session.current().world, tensors, "average_parameters")
+    found = [tensors[i] for i in compared.differing]
     if len(found) < len(tensors) and session.current().world.rank == 0:
         log.info(
             "gossip_hvd: average_parameters: %d tensors that are not gossiped are equal on all "
@@ -144,16 +148,18 @@ def _average(
 
     Returns those of ``watched`` that have moved far.
     """
-    moved, uplinks = [], session.current().world.uplinks
-    means = _across_sites(tensors, uplinks) if uplinks else _summed(tensors, weight)
-    for tensor, mean in means:
-        target = _real(tensor)
-        if tensor in watched:
+    whole_of = {piece: tensor for tensor in tensors for piece in pieces(_real(tensor), itemsize=8)}
+    uplinks = session.current().world.uplinks
+    means = _across_sites([*whole_of], uplinks) if uplinks else _summed([*whole_of], weight)
+    # By tensor: how far it has moved, squared, less the square of what counts as far.
+    excess: defaultdict[torch.Tensor, float] = defaultdict(float)
+    for piece, mean in means:
+        if whole_of[piece] in watched:
             wide = host_float64(mean)
-            if (host_float64(target) - wide).norm() > FAR * wide.norm():
-                moved.append(tensor)
-        overwrite(target, mean.to(target.dtype))
-    return moved
+            moved = (host_float64(piece) - wide).norm()
+            excess[whole_of[piece]] += float(moved**2 - (FAR * wide.norm()) ** 2)
+        overwrite(piece, mean.to(piece.dtype))
+    return [tensor for tensor, amount in excess.items() if amount > 0]
 
 
 def _real(tensor: torch.Tensor) -> torch.Tensor:
@@ -164,7 +170,7 @@ def _summed(tensors: list[torch.Tensor], weight: float) -> Means:
     under_way: deque[tuple[torch.Tensor, Callable[[], Array]]] = deque()
     values, operations = 0, session.current().operations
     for i, tensor in enumerate(tensors, 1):
-        wide = host_float64(_real(tensor))
+        wide = host_float64(tensor)
         under_way.append((tensor, start_mean(operations, wide.numpy(), weight)))
         values += wide.numel()
         while under_way and (values > AT_ONCE or i == len(tensors)):
@@ -177,12 +183,12 @@ def _across_sites(tensors: list[torch.Tensor], uplinks: Uplinks) -> Means:
     """Means over ranks that cross the uplinks in their own dtype, not in double precision."""
     batches: dict[tuple[torch.dtype, int], list[torch.Tensor]] = {}
     for tensor, end in zip(tensors, accumulate(t.numel() for t in tensors), strict=True):
-        batches.setdefault((_real(tensor).dtype, end // AT_ONCE), []).append(tensor)
+        batches.setdefault((tensor.dtype, end // AT_ONCE), []).append(tensor)
     for batch in batches.values():
-        work = torch.cat([_real(tensor).cpu().reshape(-1) for tensor in batch])
+        work = torch.cat([tensor.cpu().reshape(-1) for tensor in batch])
         if work.element_size() < 2:  # NumPy has no floats of 8 bits.
             work = work.half()
         uplinks.mean(array_of(work), "average_parameters")
-        means = torch.split(work, [_real(tensor).numel() for tensor in batch])
+        means = torch.split(work, [tensor.numel() for tensor in batch])
         for tensor, mean in zip(batch, means, strict=True):
-            yield tensor, mean.view(_real(tensor).shape)
+            yield tensor, mean.view(tensor.shape)

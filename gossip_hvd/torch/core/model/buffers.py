@@ -8,16 +8,15 @@ from functools import partial
 import torch
 
 from gossip_hvd.adapter import buffers as rule
+from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.job import session
 from gossip_hvd.torch.core.model.broadcasting import broadcast_differing
 from gossip_hvd.torch.core.operations import dtensors
 from gossip_hvd.torch.core.operations.digests import digest_of
+from gossip_hvd.torch.core.operations.pieces import broadcast_in_pieces
+from gossip_hvd.torch.core.operations.shards import broadcast_shards
 from gossip_hvd.torch.core.operations.tensors import (
     SUPPORTED,
-    array_of,
-    overwrite,
-    restored,
-    staged,
 )
 
 CALL = "average_parameters"
@@ -57,21 +56,21 @@ def to_merge(model: torch.nn.Module, *, copying: bool) -> Tensors:
     if plain:
         _copy_from_rank_0([*plain.values()])
     if shards:
-        dtensors.broadcast_shards(shards, 0, CALL)
+        broadcast_shards(shards, 0, CALL)
     floats = [name for name, tensor in plain.items() if tensor.is_floating_point()]
     rule.warn_of_copied(session.current(), "the merge", floats, f"call {CALL} with buffers=True")
     return {name: tensor for name, tensor in found.items() if name not in others}
 
 
-@torch.no_grad()
 def _copy_from_rank_0(tensors: list[torch.Tensor]) -> None:
-    copies = [staged(tensor).clone() for tensor in tensors]
-    arrays, shapes = [*map(array_of, copies)], [copy.shape for copy in copies]
     current = session.current()
     submit = partial(current.operations.submit, "broadcast", f"torch.{CALL}.buffers")
-    current.from_rank_0(lambda: submit(arrays, shapes, arrays, root=0).wait())
-    for tensor, copy in zip(tensors, copies, strict=True):
-        overwrite(tensor.data, restored(copy, tensor))
+
+    def broadcast(data: Bytes) -> None:
+        submit([data], [data.shape], [data], root=0).wait()
+
+    uncounted = [tensor.data for tensor in tensors]  # A pending backward pass may still need them.
+    current.from_rank_0(lambda: broadcast_in_pieces(uncounted, broadcast, "copying the buffers"))
 
 
 def broadcast_model(model: torch.nn.Module, root_rank: int = 0) -> None:

@@ -10,9 +10,11 @@ import torch
 from gossip_hvd.adapter.loop import LoopState
 from gossip_hvd.adapter.registry import running
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.torch.core.model import quantized
 from gossip_hvd.torch.core.model.broadcasting import broadcast_differing
 from gossip_hvd.torch.core.model.saved import FORMAT
 from gossip_hvd.torch.core.operations import dtensors
+from gossip_hvd.torch.core.operations.digests import digest_of
 from gossip_hvd.torch.core.step.events import trainings
 
 MARKS = ("_wrapped_by_lr_sched", "_with_counter")
@@ -41,12 +43,7 @@ class TorchLoopState(LoopState):
     def collect(self) -> Any:
         """Return the state of every part; of a sharded one, this rank's shards."""
         dtensors.reshard(dtensors.fsdp_modules())
-        return {
-            name: dtensors.as_shards(dict(dtensors.state_of(part)))
-            if isinstance(part, torch.nn.Module | torch.optim.Optimizer)
-            else part.state_dict()
-            for name, part in self.parts.items()
-        }
+        return {name: state_to_send(part) for name, part in self.parts.items()}
 
     def load(self, values: Any) -> None:
         """Load every part; raises ConfigError if one does not fit."""
@@ -75,13 +72,30 @@ class TorchLoopState(LoopState):
             )
 
 
+def state_to_send(part: Any) -> Any:
+    """Return a ``state_dict`` with this rank's shards, and fingerprints of quantized weights."""
+    if isinstance(part, torch.nn.Module):
+        return dtensors.as_shards(dict(quantized.with_fingerprints(dtensors.state_of(part))))
+    if isinstance(part, torch.optim.Optimizer):
+        return dtensors.as_shards(dict(dtensors.state_of(part)))
+    return part.state_dict()
+
+
 def load_part(part: Any, state: Any) -> None:
     """Load a state, but not the frozen tensors of a model that has them already.
 
     Quantized layers refuse their own ``state_dict``, and need not be loaded either.
+
+    Raises:
+        ValueError: if the state has other quantized weights.
     """
     if isinstance(part, torch.nn.Module) and not dtensors.has_shards(state):
-        own = dtensors.state_of(part, keep_vars=True)
+        own = quantized.with_fingerprints(dtensors.state_of(part, keep_vars=True))
+        state = quantized.with_fingerprints(state)
+        for name, value in own.items():
+            both = quantized.is_fingerprint(value) and quantized.is_fingerprint(state.get(name))
+            if both and not quantized.is_same_weight(value, state[name]):
+                raise ValueError(f"its quantized weight {name!r} has other values.")
         same = {name for name, value in own.items() if _is_frozen_copy(value, state.get(name))}
         if same and own.keys() == state.keys():
             part.load_state_dict({n: v for n, v in state.items() if n not in same}, strict=False)
@@ -93,10 +107,14 @@ def load_part(part: Any, state: Any) -> None:
 
 
 def _is_frozen_copy(own: Any, other: Any) -> bool:
+    if quantized.is_fingerprint(own):
+        return quantized.is_fingerprint(other)
     if not (isinstance(own, torch.Tensor) and isinstance(other, torch.Tensor)):
         return False
-    alike = own.dtype == other.dtype and not (own.requires_grad or dtensors.is_dtensor(own))
-    return alike and torch.equal(own.cpu(), other)
+    if own.requires_grad or dtensors.is_dtensor(own):
+        return False
+    alike = own.dtype == other.dtype and own.shape == other.shape
+    return alike and (own.is_meta or digest_of(own) == digest_of(other))
 
 
 def steps_of(optimizer: torch.optim.Optimizer) -> int:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import torch
 
 from gossip_hvd.checkpoint.content import Tensor
@@ -9,6 +11,8 @@ from gossip_hvd.checkpoint.format import Format
 from gossip_hvd.checkpoint.tensors import TensorKind
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.torch.core.operations import compat
+from gossip_hvd.torch.core.operations.digests import digest_of
+from gossip_hvd.torch.core.operations.pieces import bytes_of
 from gossip_hvd.torch.core.operations.values import KINDS, TENSORS, on_the_host
 
 KNOWN = {
@@ -49,7 +53,7 @@ def to_saved(tensor: torch.Tensor, name: str) -> Tensor:
     plain = on_the_host(tensor, name)
     if tensor.dtype not in NAMES:
         raise CheckpointError(f"{name} is a {tensor.type()}, which cannot be saved.")
-    data = plain.reshape(-1).view(torch.uint8).numpy()
+    data = bytes_of(plain).numpy()
     return Tensor(TensorKind(NAMES[tensor.dtype], tuple(tensor.shape)), data)
 
 
@@ -72,5 +76,25 @@ def from_saved(tensor: Tensor) -> torch.Tensor:
     return torch.from_numpy(tensor.data).view(dtype).reshape(tensor.kind.shape)
 
 
-FORMAT = Format(TENSORS, to_saved, from_saved, KINDS)
+class _TorchFormat(Format):
+    """Describes and hashes tensors without copying them to the host."""
+
+    def kind_of(self, tensor: torch.Tensor, name: str) -> TensorKind:
+        if tensor.layout != torch.strided or tensor.dtype not in NAMES:
+            return super().kind_of(tensor, name)  # It raises the error.
+        return TensorKind(NAMES[tensor.dtype], tuple(tensor.shape))
+
+    def has_values(self, tensor: torch.Tensor) -> bool:
+        return not tensor.is_meta
+
+    def digest_of(self, tensor: torch.Tensor) -> str:
+        return digest_of(tensor)
+
+    def group_of(self, name: str) -> str:
+        """An optimizer's state of one parameter is a group: Adam divides its two moments."""
+        found = re.match(r".+/state/\d+/", name)
+        return found.group() if found else name
+
+
+FORMAT = _TorchFormat(TENSORS, to_saved, from_saved, KINDS)
 """How PyTorch's tensors and other values are saved."""

@@ -7,13 +7,14 @@ that is computed on the tensor's own device must be unchanged too.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 import torch
 
-from gossip_hvd.buffer.pieces import pieces_of
-from gossip_hvd.job.agreement import digest
+from gossip_hvd.job.agreement import Gatherer, digest, gather_if_different
 from gossip_hvd.torch.core.operations import dtensors
+from gossip_hvd.torch.core.operations.pieces import bytes_of, is_wrapper, pieces, size_of
 
 REMEMBERED_FROM = 1 << 16
 """The bytes from which a checksum costs less than a hash."""
@@ -27,6 +28,18 @@ _remembered: dict[object, tuple[object, str]] = {}
 """By a tensor's place in memory: its count of writes with its checksum, and its hash."""
 
 
+class Comparison(NamedTuple):
+    """Positions in a list of tensors; they are the same on all ranks.
+
+    Attributes:
+        differing: of those whose bits differ between ranks.
+        offloaded: of those that cannot be compared, because some rank has them on ``meta``.
+    """
+
+    differing: list[int]
+    offloaded: list[int]
+
+
 def digest_of(tensor: torch.Tensor) -> str:
     """Return a hash of a tensor's bits, which is the same on every device.
 
@@ -37,13 +50,26 @@ def digest_of(tensor: torch.Tensor) -> str:
     return hashes[0] if len(hashes) == 1 else digest(one.encode() for one in hashes)
 
 
+def compare_tensors(ranks: Gatherer, tensors: Sequence[torch.Tensor], what: str) -> Comparison:
+    """Find out which of these tensors have other bits on some rank; all ranks must call."""
+    mine = [None if tensor.is_meta else digest_of(tensor) for tensor in tensors]
+    every = gather_if_different(ranks, mine, f"hashes of {what}") or [mine]
+    found = Comparison([], [])
+    for i, hashes in enumerate(zip(*every, strict=True)):
+        if None in hashes:
+            found.offloaded.append(i)
+        elif len(set(hashes)) > 1:
+            found.differing.append(i)
+    return found
+
+
 def dense_parts(tensor: torch.Tensor) -> list[torch.Tensor]:
     """Return the ordinary tensors that hold a tensor's values; none if it is on ``meta``."""
     tensor = dtensors.local(tensor)
     if tensor.is_meta:
         return []
-    if hasattr(tensor, "__tensor_flatten__"):  # PyTorch's protocol, as of torchao and Quanto
-        names, _ = tensor.__tensor_flatten__()
+    if is_wrapper(tensor):
+        names, _ = tensor.__tensor_flatten__()  # type: ignore[attr-defined]
         return [part for name in names for part in dense_parts(getattr(tensor, name))]
     tensor = tensor.detach()
     if tensor.is_quantized:
@@ -57,27 +83,8 @@ def dense_parts(tensor: torch.Tensor) -> list[torch.Tensor]:
     return [tensor]
 
 
-def pieces(tensor: torch.Tensor, itemsize: int = 0) -> Iterator[torch.Tensor]:
-    """Yield views of a dense tensor that are small enough to be copied, in the order of its values.
-
-    Args:
-        tensor: on any device.
-        itemsize: the bytes that the work needs for one element, if more than the element has.
-    """
-    for index in pieces_of(tensor.shape, max(itemsize, tensor.element_size())):
-        yield tensor[index] if index else tensor
-
-
-def bytes_of(piece: torch.Tensor) -> torch.Tensor:
-    """Return the bits of a dense tensor as flat bytes on its device; a view if that is possible."""
-    if piece.is_quantized:
-        piece = piece.int_repr()
-    piece = piece.resolve_conj().resolve_neg().contiguous()
-    return piece.as_strided((piece.numel(),), (1,)).view(torch.uint8)
-
-
 def _dense_digest(tensor: torch.Tensor) -> str:
-    if tensor.numel() * tensor.element_size() < REMEMBERED_FROM:
+    if size_of(tensor) < REMEMBERED_FROM:
         return _hash(tensor)
     place = (tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride())
     writes = 0 if tensor.is_inference() else tensor._version

@@ -19,9 +19,6 @@ from gossip_hvd.advice import name_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import digest, gather_values, require_agreement
-from gossip_hvd.job.means import mean_over
-from gossip_hvd.torch.core.operations.precision import host_float64
-from gossip_hvd.torch.core.operations.tensors import array_of
 
 MODULE = "torch.distributed.tensor"
 
@@ -150,38 +147,6 @@ def root_node(root_rank: int, what: str) -> int:
     if root_rank not in range(current.world.size):
         raise ConfigError(f"{what}: root_rank={root_rank}: expected 0 to {current.world.size - 1}.")
     return current.cluster.flat.node_of(root_rank)
-
-
-@torch.no_grad()
-def broadcast_shards(tensors: Iterable[torch.Tensor], root_rank: int, what: str) -> None:
-    """Overwrite each rank's shards with those of its counterpart in the root's node."""
-    root = root_node(root_rank, what)
-    with session.current().counterparts() as ranks:
-        for shard in map(local, tensors):
-            if shard.numel():
-                host = shard.to("cpu").contiguous()
-                data = host.view(-1).view(torch.uint8).numpy()
-                if len(set(ranks.allgather(digest([data.data]).encode(), what))) > 1:
-                    ranks.broadcast(data, root, what)
-                    shard.copy_(host)
-
-
-@torch.no_grad()
-def average_shards(tensors: Iterable[torch.Tensor], what: str) -> None:
-    """Replace each rank's shards by their mean over nodes, summed in double precision."""
-    with session.current().counterparts() as ranks:
-        for shard in map(local, tensors):
-            target = torch.view_as_real(shard) if shard.is_complex() else shard
-            work = host_float64(target).contiguous()
-            if len(set(ranks.allgather(digest([work.numpy().tobytes()]).encode(), what))) == 1:
-                continue
-            if ranks.uplinks:
-                ranks.uplinks.mean(array_of(work := work.to(target.dtype)), what)
-                target.copy_(work)
-            else:
-                target.copy_(
-                    torch.from_numpy(mean_over(ranks, work.numpy(), what)).to(target.dtype)
-                )
 
 
 # Saved state -------------------------------------------------------------------------------------

@@ -8,13 +8,15 @@ from typing import Any
 import numpy as np
 import torch
 
-from gossip_hvd.collectives.group import LARGEST
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.serialization.state_tree import flatten, unflatten
 from gossip_hvd.torch.core.operations import dtensors
 from gossip_hvd.torch.core.operations.handles import begin, synchronize
+from gossip_hvd.torch.core.operations.pieces import batches_to_transfer, pieces
 from gossip_hvd.torch.core.operations.process_sets import horovod_set
+from gossip_hvd.torch.core.operations.shards import broadcast_shards
+from gossip_hvd.torch.core.operations.tensors import SUPPORTED
 from gossip_hvd.torch.core.operations.values import KINDS, TENSORS, on_the_host
 
 
@@ -64,7 +66,7 @@ def _broadcast(
     # As bytes, so that every dtype can be sent.
     views = [tensor.reshape(-1).view(torch.uint8) for tensor in tensors if tensor.numel()]
     if sharded:
-        dtensors.broadcast_shards(views, root_rank, name)
+        broadcast_shards(views, root_rank, name)
     else:
         broadcast_tensors(views, root_rank, f"{name}.tensors", process_set)
     if not is_root:
@@ -90,7 +92,7 @@ def broadcast_bytes(data: bytes, root_rank: int, name: str, process_set: Any) ->
     synchronize(begin("broadcast", [length], f"{name}.sz", process_set, **how))
     content = torch.zeros(int(length), dtype=torch.uint8, device="cpu")
     content[: len(data)] = torch.from_numpy(np.frombuffer(bytearray(data), np.uint8))
-    for piece in _pieces(content):
+    for piece in pieces(content):
         synchronize(begin("broadcast", [piece], f"{name}.t", process_set, **how))
     return content.numpy().tobytes()
 
@@ -98,25 +100,18 @@ def broadcast_bytes(data: bytes, root_rank: int, name: str, process_set: Any) ->
 def broadcast_tensors(
     tensors: list[torch.Tensor], root_rank: int, name: str, process_set: Any
 ) -> None:
-    """Overwrite many tensors with those of the root, all at the same time."""
+    """Overwrite many dense tensors with those of the root, a batch of pieces at a time."""
     how: dict[str, Any] = {"inplace": True, "root": root_rank}
-    if horovod_set(process_set) is None:
-        if tensors:
-            synchronize(begin("broadcast", tensors, name, process_set, grouped=True, **how))
-        return
-    # Horovod has no grouped broadcast: start all, then wait.
-    pieces = [piece for tensor in tensors for piece in _pieces(tensor)]
-    handles = [
-        begin("broadcast", [piece], f"{name}.{i}", process_set, **how)
-        for i, piece in enumerate(pieces)
-    ]
-    for handle in handles:
-        synchronize(handle)
-
-
-def _pieces(tensor: torch.Tensor) -> list[torch.Tensor]:
-    """Views of a tensor, each small enough for one call of MPI."""
-    if tensor.numel() * tensor.element_size() <= LARGEST:
-        return [tensor]
-    halves = tensor.detach().squeeze().chunk(2)
-    return [piece for half in halves for piece in _pieces(half)]
+    for batch in batches_to_transfer(tensors, f"copying the tensors of rank {root_rank}"):
+        # Horovod knows no FP8.
+        batch = [one if one.dtype in SUPPORTED else one.view(torch.uint8) for one in batch]
+        if horovod_set(process_set) is None:
+            synchronize(begin("broadcast", batch, name, process_set, grouped=True, **how))
+            continue
+        # Horovod has no grouped broadcast: start all, then wait.
+        handles = [
+            begin("broadcast", [piece], f"{name}.{i}", process_set, **how)
+            for i, piece in enumerate(batch)
+        ]
+        for handle in handles:
+            synchronize(handle)
