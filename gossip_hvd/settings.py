@@ -114,6 +114,7 @@ def _name_of(known: Collection[str], **others: str) -> Callable[[str], str]:
 SCOPES = ("node", "world")
 LOSSES = ("abort", "continue")
 SWITCH = ("on", "off")
+OFFLOADS = ("auto", "always")
 LEVELS = ("debug", "info", "warning", "error")
 
 VARIABLES: dict[str, Variable] = {
@@ -166,6 +167,14 @@ VARIABLES: dict[str, Variable] = {
         " or ".join(SWITCH),
         "whether ranks compare their weights, steps and hyperparameters, and warn",
         SWITCH,
+    ),
+    "OFFLOAD": Variable(
+        _name_of(OFFLOADS, **{"1": "always", "on": "always", "true": "always"}),
+        "auto",
+        " or ".join(OFFLOADS),
+        "whether the method's arrays stay in host memory also when the GPU has room for them",
+        OFFLOADS,
+        is_shared=False,
     ),
     "OBSERVE": Variable(
         _folder, None, "a directory", "where ranks write what they spend their time on"

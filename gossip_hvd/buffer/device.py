@@ -133,8 +133,16 @@ class Device(ABC):
         """Add a complete ``difference`` to x, and compute the peak of x."""
 
     @abstractmethod
+    def spare_bytes(self, held: int) -> int:
+        """Return how much of the GPU's memory the library may keep from one step to the next.
+
+        Args:
+            held: the most that it has kept since the last call; the result includes that.
+        """
+
+    @abstractmethod
     def upload(self, values: Bytes) -> Any:
-        """Return a copy of an array as a tensor on the GPU, when it is complete."""
+        """Return a complete copy of an array as a tensor on the GPU; None if it does not fit."""
 
     @abstractmethod
     def download(self, uploaded: Any, out: Bytes) -> None:
@@ -221,11 +229,17 @@ def chunk_batches(chunks: Iterable[Chunk], times: int = 1) -> Iterator[list[Chun
         yield sorted(batch, key=lambda chunk: chunk.start)
 
 
+def cut(start: int, stop: int, dtype: str) -> Iterator[Chunk]:
+    """Yield a range of addresses in chunks that fit into a batch."""
+    most = BATCH * dtype_of(dtype).itemsize
+    for first in range(start, stop, most):
+        yield Chunk(-1, -1, first, min(first + most, stop), dtype)
+
+
 def cut_grains(layout: Layout) -> Iterator[Chunk]:
     """Yield the whole address space in chunks that fit into a batch."""
-    for start, stop, dtype in layout.grains:
-        for first in range(start, stop, most := BATCH * dtype_of(dtype).itemsize):
-            yield Chunk(-1, -1, first, min(first + most, stop), dtype)
+    for grain in layout.grains:
+        yield from cut(*grain)
 
 
 def joined(chunks: Iterable[Chunk]) -> list[Chunk]:

@@ -140,6 +140,7 @@ class Engine:
         self._changes.before_step()
         for action in self.scheduler.actions("before_step"):
             self._apply_action(action)
+        self.ctx.values.place_arrays()
         if not closure:
             self.before_update()
 

@@ -73,6 +73,7 @@ class Merge:
         rounds.ctx.values.memory.save([self._slot])
         self._changes.made_equal(or_back=True)
         self._changes.lead.end_merge()
+        rounds.ctx.values.offload_arrays()  # An evaluation may follow, whose peak is not known.
 
     @property
     def _method(self) -> Method:
@@ -107,9 +108,10 @@ class Merge:
     def _take_shared_model(self) -> Steps:
         """Copy this rank's shard of the shared model into the weights, and gather the others."""
         rounds, ctx = self._rounds, self._rounds.ctx
+        shared = ctx.values.arrays[rounds.method.needs.shared]
         for chunk in ctx.values.shard_chunks():
-            with ctx.values.opened(chunk, [WEIGHTS]) as slots:
-                slots[WEIGHTS][...] = slots[rounds.method.needs.shared]
+            part = shared[ctx.values.in_arrays(chunk.start, chunk.stop)]
+            ctx.values.memory.write(WEIGHTS, chunk.start, chunk.stop, part)
         rounds.sequence += 1
         every = tuple(Transfer(ctx.node, segment) for segment in range(len(ctx.layout.segments)))
         gather = gather_for(ctx, Round(rounds.number, (Stage(every, ()),)), rounds.sequence)

@@ -12,11 +12,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from gossip_hvd.buffer.device import WIDE, Device, Event, chunk_batches, cut_grains, joined
+from gossip_hvd.buffer.device import WIDE, Device, Event, chunk_batches, cut, cut_grains, joined
 from gossip_hvd.buffer.layout import Chunk, Layout, Span
 from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.buffer.mixing import Array, accumulator, cache_blocks, dtype_of
 from gossip_hvd.engine.deferred import Deferred
+from gossip_hvd.engine.method_arrays import MethodArrays
 from gossip_hvd.methods.contract import RATE, Arrival, Context, Method, Slots, State
 from gossip_hvd.methods.plan import WEIGHTS, Stage
 
@@ -47,28 +48,6 @@ class Snapshot(NamedTuple):
     read: Callable[[Bytes], None]
 
 
-class MethodArrays:
-    """Arrays of a method, by name, which move between host and GPU to where they are used."""
-
-    def __init__(self, device: Device | None) -> None:
-        self._device = device
-        self._arrays: dict[str, Bytes] = {}
-        self._uploaded: dict[str, Any] = {}
-
-    def on_host(self) -> dict[str, Bytes]:
-        """Return them as arrays."""
-        while self._device is not None and self._uploaded:
-            name, uploaded = self._uploaded.popitem()
-            self._device.download(uploaded, self._arrays[name])
-        return self._arrays
-
-    def on_device(self) -> dict[str, Any]:
-        """Return them as tensors of bytes."""
-        if self._device is not None and not self._uploaded:
-            self._uploaded = {name: self._device.upload(m) for name, m in self._arrays.items()}
-        return self._uploaded
-
-
 class Values:
     """All values of one model on one rank.
 
@@ -85,20 +64,23 @@ class Values:
     def __init__(self, memory: Memory, layout: Layout, shard: Sequence[Span]) -> None:
         self.memory, self._layout, self._shard = memory, layout, shard
         self._starts = [span.start for span in shard]
-        *self._places, self._nbytes = accumulate((span.nbytes for span in shard), initial=0)
+        *self._places, nbytes = accumulate((span.nbytes for span in shard), initial=0)
         own = memory.under if isinstance(memory, Deferred) else memory
         self.device = own if isinstance(own, Device) else None
-        self._arrays, self._replicas = MethodArrays(self.device), MethodArrays(self.device)
+        self._arrays = MethodArrays(nbytes, self.device)
+        self._replicas = MethodArrays(layout.nbytes, self.device)
+        self._steps = 0
+        self._bytes_placed = 0  # on the GPU, before the last step
         self.rates: float | Sequence[float] | None = None
 
     @property
     def arrays(self) -> dict[str, Bytes]:
-        """The method's own, this rank's ranges only, end to end; ``compute`` may move them away."""
+        """The method's own, this rank's ranges only, end to end; do not keep them beyond a step."""
         return self._arrays.on_host()
 
     @property
     def replicas(self) -> dict[str, Bytes]:
-        """The method's arrays that are whole on every rank; ``compute_whole`` may move them."""
+        """The method's arrays that are whole on every rank; do not keep them beyond a step."""
         return self._replicas.on_host()
 
     def learn(self, rates: float | Sequence[float]) -> None:
@@ -109,9 +91,31 @@ class Values:
     def allocate(self, method: Method) -> None:
         """Make the method's own arrays, unless they exist."""
         for name in method.arrays:
-            self.arrays.setdefault(name, np.zeros(self._nbytes, np.uint8))
+            self._arrays.add(name)
         for name in method.replicas:
-            self.replicas.setdefault(name, np.zeros(self._layout.nbytes, np.uint8))
+            self._replicas.add(name)
+
+    def place_arrays(self) -> None:
+        """Move the method's arrays to the GPU or back, as its memory allows; before every step.
+
+        The replicas have priority: a step passes over all of them, but over a part of the others.
+        """
+        self._steps += 1
+        if self.device is not None and (self._arrays or self._replicas):
+            room = self._replicas.place(self._spare_bytes())
+            self._arrays.place(room)
+            self._bytes_placed = self._arrays.bytes_on_device + self._replicas.bytes_on_device
+
+    def offload_arrays(self) -> None:
+        """Leave all of the GPU to the program until its next step has ended."""
+        self._arrays.on_host()
+        self._replicas.on_host()
+
+    def _spare_bytes(self) -> int:
+        """See ``Device.spare_bytes``. The first backward pass has no state of the optimizer yet."""
+        if self.device is None or self._steps < 2:
+            return 0
+        return self.device.spare_bytes(self._bytes_placed)
 
     @property
     def deferred(self) -> Deferred | None:
@@ -176,17 +180,15 @@ class Values:
         writes: bool,
         with_arrays: bool = True,
     ) -> Event:
-        """Let the GPU run ``work`` on a batch of a slot and of the arrays, which then stay there.
+        """Let the GPU run ``work`` on a batch of a slot and of the method's arrays.
 
         While rounds change a copy of the slot on the host, only that copy's chunks travel.
         """
         device = self.device
         assert device is not None
         chunks = joined(chunks)
-        arrays = {
-            name: [array[self.in_arrays(chunk.start, chunk.stop)] for chunk in chunks]
-            for name, array in (self._arrays.on_device().items() if with_arrays else ())
-        }
+        places = [self.in_arrays(chunk.start, chunk.stop) for chunk in chunks if with_arrays]
+        arrays = self._arrays.parts(places) if with_arrays else {}
         copy = [self.memory.stretch(slot, chunk.start, chunk.stop) for chunk in chunks]
         inputs = {slot: None if copy[0] is None else copy, **arrays}
         return device.call(chunks, inputs, work, writes=writes)
@@ -210,8 +212,9 @@ class Values:
         return Snapshot(restore, read)
 
     def snapshot_in_place(self, slot: str) -> Snapshot:
-        """Copy all of a loaded slot; a GPU keeps the copy of its values, so that nothing waits."""
-        if (device := self.device) is None:
+        """Copy all of a loaded slot; a GPU with room keeps the copy, so that nothing waits."""
+        device = self.device
+        if device is None or self._spare_bytes() < self._bytes_placed + self._layout.nbytes:
             return self.snapshot(slot, cut_grains(self._layout))
         compute = partial(self.compute, slot, with_arrays=False)
         batches = map(joined, chunk_batches(cut_grains(self._layout)))
@@ -231,13 +234,12 @@ class Values:
     def compute_whole(self, work: Callable[[Slots], None]) -> None:
         """Let ``work`` change all weights and replicas in place, one flat piece at a time.
 
-        The pieces are batches on a GPU, where the replicas then stay; otherwise they fit the cache.
+        The pieces are batches on a GPU; otherwise they fit the cache.
         """
         self.memory.load([WEIGHTS])
         if isinstance(self.memory, Device):
-            replicas = self._replicas.on_device()
             for batch in map(joined, chunk_batches(cut_grains(self._layout), WIDE)):
-                parts = {k: [m[c.start : c.stop] for c in batch] for k, m in replicas.items()}
+                parts = self._replicas.parts([slice(chunk.start, chunk.stop) for chunk in batch])
                 self.memory.call(batch, {WEIGHTS: None, **parts}, work, writes=True)
         else:
             with self.whole([WEIGHTS]) as grains, np.errstate(invalid="ignore"):
@@ -260,12 +262,12 @@ class Values:
             self._scatter(part, writes)
 
     def shard_chunks(self) -> Iterator[Chunk]:
-        """This rank's shard, grain by grain."""
+        """This rank's shard, in chunks that lie in one grain and fit into a batch."""
         for span in self._shard:
             for start, stop, dtype in self._layout.grains:
                 a, b = max(start, span.start), min(stop, span.stop)
                 if a < b:
-                    yield Chunk(-1, -1, a, b, dtype)
+                    yield from cut(a, b, dtype)
 
     def in_arrays(self, start: int, stop: int) -> slice:
         """Where ``arrays`` have these addresses, which lie in one range of this rank's shard."""
@@ -288,8 +290,8 @@ class Values:
     def checksum(self) -> float:
         """Of all weights, which are loaded; never 0."""
         found = 0
-        for start, stop, dtype in self._layout.grains:
-            weights = self.of(WEIGHTS, Chunk(-1, -1, start, stop, dtype))
+        for chunk in cut_grains(self._layout):
+            weights = self.of(WEIGHTS, chunk)
             found = zlib.crc32(weights.view(np.uint8).data, found)
         return 1.0 + found
 

@@ -18,6 +18,7 @@ import torch
 from gossip_hvd.buffer.device import Event
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.device.device_memory import DeviceMemory
+from gpu.allocator import GpuMemory
 
 
 class LazyStream:
@@ -90,7 +91,9 @@ class LazyStream:
 
 
 class LazyStreams:
-    """See ``cuda.Streams``."""
+    """See ``cuda.Streams``. The GPU is large and empty, unless ``memory`` counts its tensors."""
+
+    memory = GpuMemory()
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
@@ -126,6 +129,15 @@ class LazyStreams:
 
     def pinned(self, nbytes: int) -> torch.Tensor:
         return torch.full((nbytes,), 0xFF, dtype=torch.uint8, device="cpu")  # NaN in every dtype
+
+    def capacity(self) -> int:
+        return self.memory.limit
+
+    def allocated(self) -> int:
+        return self.memory.live
+
+    def peak(self) -> int:
+        return self.memory.peak
 
 
 @contextmanager

@@ -138,7 +138,7 @@ def test_sparse_sums_have_the_bits_of_the_cpu(dtype: torch.dtype) -> None:
 def test_only_sparse_messages_reach_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
     with a_card() as device:
         nodes = Nodes(device, Sparse(100), "awc", node_size=1)
-    nodes.train(1)
+    nodes.train(2)  # The arrays move to the GPU in the second step.
     for name in ("read", "write", "fetch", "upload", "download"):
         monkeypatch.setattr(DeviceMemory, name, None)
     with device_runs("encode", "summed", of=DeviceTopK):
@@ -270,7 +270,7 @@ def test_scratch_memory_is_bounded_by_a_batch(
     monkeypatch.setitem(globals(), "SIZES", (3, 1 << 19, 5))
     with a_card() as device:
         nodes = Nodes(device, method, timing, node_size=1, largest=1 << 13, **how)
-    nodes.train(1)
+    nodes.train(2)
     streams, allocations = nodes.sim.engines[0].ctx.values.device.streams, Allocations()
     queue = streams.here
 

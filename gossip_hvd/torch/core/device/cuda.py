@@ -67,6 +67,23 @@ class Streams:
         with torch.cuda.device(self.device):
             return torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=True)
 
+    def capacity(self) -> int:
+        """Return the bytes that this process has on the GPU or can still get."""
+        free, total = torch.cuda.mem_get_info(self.device)
+        capacity: int = free + torch.cuda.memory_reserved(self.device)
+        if hasattr(torch.cuda, "get_per_process_memory_fraction"):  # since PyTorch 2.6
+            allowed = total * torch.cuda.get_per_process_memory_fraction(self.device)
+            capacity = min(capacity, int(allowed))
+        return capacity
+
+    def allocated(self) -> int:
+        """Return the bytes of all tensors on the GPU."""
+        return torch.cuda.memory_allocated(self.device)
+
+    def peak(self) -> int:
+        """Return the largest ``allocated`` since the program has last reset that statistic."""
+        return torch.cuda.max_memory_allocated(self.device)
+
     def _queue(self, stream: torch.cuda.Stream, work: Callable[[], Any]) -> Event:
         # A new thread begins on GPU 0, and should leave no context there.
         with torch.cuda.device(self.device), torch.cuda.stream(stream):

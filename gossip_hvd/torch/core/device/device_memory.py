@@ -25,12 +25,16 @@ from gossip_hvd.buffer.mixing import Array, dtype_of, name_of
 from gossip_hvd.compression.sparse import TopK
 from gossip_hvd.engine.device_stage import runs_on_device
 from gossip_hvd.methods import Method
+from gossip_hvd.settings import setting
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.device.cuda import Streams
 from gossip_hvd.torch.core.device.tensor_memory import History, Part, TorchMemory, flat, whole
 from gossip_hvd.torch.core.device.top_k import DeviceTopK
 from gossip_hvd.torch.core.operations import compat
 from gossip_hvd.torch.core.operations.backend import horovod
+
+RESERVE = 10**9
+"""Bytes of a GPU that stay free beyond the program's peak, for the scratch memory of a batch."""
 
 
 class NodeGroup(NamedTuple):
@@ -109,6 +113,8 @@ class DeviceMemory(TorchMemory, Device):
         self.can_broadcast = node is not None
         self._unsaved: list[Event] = []
         self._reduced_versions: list[int] | None = None
+        self._last_peak = 0
+        self._peak_of_program = 0
         self._pinned: weakref.WeakValueDictionary[int, Bytes] = weakref.WeakValueDictionary()
         super().__init__(*model)
 
@@ -125,8 +131,11 @@ class DeviceMemory(TorchMemory, Device):
     def write(self, slot: str, start: int, stop: int, values: Bytes) -> None:
         """Copy to the GPU, and wait."""
         for chunk, part in _cut(start, stop, values):
-            self.store(slot, [chunk], [part])
-            self._unsaved.pop().wait()
+            self._queue(partial(self._write, self._slot(slot, [chunk]), part)).wait()
+
+    def _write(self, target: Scattered, values: Bytes) -> None:
+        # PyTorch warns of a tensor that shares the memory of a read-only array.
+        target.unpack(self._upload([values], may_block=values.flags.writeable))
 
     def save(self, slots: Iterable[str]) -> None:
         """Wait until all is merged, and tell autograd."""
@@ -206,10 +215,30 @@ class DeviceMemory(TorchMemory, Device):
         """See ``Device.add``."""
         return self._update(slot, chunks, lambda x: x.add_(self.streams.share(change)))
 
+    def spare_bytes(self, held: int) -> int:
+        """See ``Device.spare_bytes``: half of what the program's peak and ``RESERVE`` leave free.
+
+        The other half lets the peak grow, as it does with longer sequences.
+        """
+        if setting("OFFLOAD") == "always":
+            return 0
+        peak = self.streams.peak()
+        if peak != self._last_peak:  # An older one may include arrays that have left since.
+            self._last_peak = peak
+            self._peak_of_program = max(self._peak_of_program, peak - held)
+        return max(0, (self.streams.capacity() - self._peak_of_program - RESERVE) // 2)
+
     def upload(self, values: Bytes) -> Any:
         """See ``Device.upload``."""
+
+        def copy() -> torch.Tensor | None:
+            try:
+                return torch.from_numpy(values).to(self._device, copy=True)
+            except torch.cuda.OutOfMemoryError:  # The free memory may be fragmented.
+                return None
+
         with torch.inference_mode(False):
-            return self._queue(lambda: torch.from_numpy(values).to(self._device, copy=True)).wait()
+            return self._queue(copy).wait()
 
     def download(self, uploaded: torch.Tensor, out: Bytes) -> None:
         """See ``Device.download``."""
@@ -241,7 +270,7 @@ class DeviceMemory(TorchMemory, Device):
 
         def packed() -> Any:
             slots = in_place | {name: scattered.pack() for name, scattered in on_device.items()}
-            slots |= {name: self._upload(parts) for name, parts in on_host.items()}
+            slots |= {name: self._upload(parts, may_block=True) for name, parts in on_host.items()}
             result = work(slots)
             for name in on_device if writes else ():
                 on_device[name].unpack(slots[name])
@@ -336,12 +365,15 @@ class DeviceMemory(TorchMemory, Device):
             del term, equal  # before the next ones are allocated
         return torch.as_tensor(total, device=own.device)
 
-    def _upload(self, arrays: Sequence[Array]) -> torch.Tensor:
-        """Start to copy arrays of one dtype to the GPU, end to end."""
+    def _upload(self, arrays: Sequence[Array], *, may_block: bool = False) -> torch.Tensor:
+        """Start to copy arrays of one dtype to the GPU, end to end.
+
+        A copy from pageable memory may wait for the stream. So unless the caller ``may_block``,
+        such arrays are first copied to pinned memory.
+        """
         nbytes = sum(array.nbytes for array in arrays)
         found = torch.empty(nbytes, dtype=torch.uint8, device=self._device)
-        if any(id(array.base) not in self._pinned for array in arrays):
-            # A copy from pageable memory may wait for the stream.
+        if not may_block and any(id(array.base) not in self._pinned for array in arrays):
             staging = self.pinned(nbytes)
             np.concatenate([array.view(np.uint8) for array in arrays], out=staging)
         else:
