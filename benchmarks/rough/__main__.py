@@ -39,11 +39,13 @@ def measure(rows: Sequence[Row], asked: argparse.Namespace) -> Iterator[tuple[Ro
         for hosts in places:
             hosts.answers()  # All have imported PyTorch.
         for comparison in comparisons:
-            # A process has only one peak of memory.
-            repeats = 1 if comparison[0].figure == "memory" else asked.repeats
+            # A process has only one peak of memory, and a link halves once.
+            repeats = 1 if comparison[0].figure in ("memory", "waiting") else asked.repeats
             jobs = side_by_side(comparison)
             for hosts, job in zip(places, jobs, strict=True):
                 hosts.start(job, repeats, asked.compute, asked.steps)
+            for hosts, job in reversed([*zip(places, jobs, strict=True)]):  # A reference is slower.
+                hosts.end_warm_up(job)
             reference, *others = (
                 [
                     report.figure_of(comparison[0], job, machines, asked.compute)

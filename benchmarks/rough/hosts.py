@@ -25,7 +25,7 @@ class Hosts:
 
     def __init__(self, bed: Testbed, machines: list[subprocess.Popen[str]], log: IO[str]) -> None:
         self._first, self._machines, self._log = bed.address(bed.hosts[0]), machines, log
-        self._runs = 0
+        self._bed, self._runs = bed, 0
 
     def start(self, job: Job, repeats: int, compute: float, steps: int | None) -> None:
         """Start a job; ``steps``, if given, replaces its number of timed steps."""
@@ -36,20 +36,29 @@ class Hosts:
             "GOSSIP_HVD_SECRET": new_secret(),
             "GOSSIP_HVD_ON_NODE_LOSS": "continue" if job.tolerant else "abort",
         }
+        options = dict(OPTIONS[job.option])
+        if job.compression_ratio:
+            options["compression_ratio"] = job.compression_ratio
         for host, (machine, speed) in enumerate(zip(self._machines, job.speeds, strict=True)):
             order = {
                 "variables": common | {"GOSSIP_HVD_SPEED": f"{speed}"}
                 if job.declares_speeds
                 else common,
-                "options": dict(OPTIONS[job.option]),
+                "options": options,
                 "steps": steps or job.steps,
                 "host": host,
                 "speed": speed,
                 "repeats": repeats,
                 "compute": compute,
-                **{name: getattr(job, name) for name in ("spread", "layers", "width")},
+                **{name: getattr(job, name) for name in ("spread", "layers", "width", "warm_up")},
             }
             print(json.dumps(order), file=machine.stdin, flush=True)
+
+    def end_warm_up(self, job: Job) -> None:
+        """Wait for the end of a job's warm-up, and give its link the rate for the timed steps."""
+        self.answers()
+        for host in self._bed.hosts if job.later_rate else ():
+            self._bed.rate(host, job.later_rate)
 
     def answers(self) -> list[Any]:
         """Wait for the next answer of each machine.

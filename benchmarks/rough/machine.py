@@ -1,7 +1,8 @@
 """The program of one host: it imports PyTorch once, and trains in a child process for each order.
 
-An order is a line of JSON on the standard input. The answer, a line on the standard output, is what
-``train`` has measured, or ``null`` if it has failed. All other output goes to the standard error.
+An order is a line of JSON on the standard input. It has two answers, each a line on the standard
+output: ``"warm"`` after the warm-up, and what ``train`` has measured. A failure is answered by
+``null``. All other output goes to the standard error.
 """
 
 from __future__ import annotations
@@ -17,17 +18,16 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import torch
 
+from gossip_hvd.engine.progress import seconds_of_arithmetic
+from gossip_hvd.failures.waits import seconds_waited
 from gossip_hvd.torch import ddp
 
 BATCH = 48
 """Samples of a machine of speed 1."""
-
-WARM_UP = 3
-"""Steps that are not timed."""
 
 LIMIT = 240
 """Seconds after which a run is ended."""
@@ -49,8 +49,8 @@ def step(
     optimizer.step()
 
 
-def train(order: dict[str, Any]) -> list[dict[str, float]]:
-    """Train and merge; for each repeat return a step's seconds and batches, and the peak memory."""
+def train(order: dict[str, Any], answers: IO[str]) -> list[dict[str, float]]:
+    """Train and merge; return the figures of each repeat, such as a step's seconds."""
     os.environ.update(order["variables"])
     torch.manual_seed(0)
     width, steps = order["width"], order["steps"]
@@ -63,23 +63,29 @@ def train(order: dict[str, Any]) -> list[dict[str, float]]:
     gossip = ddp.attach(model, optimizer, **order["options"])
     torch.manual_seed(1 + order["host"])
     draw = random.Random(order["host"])  # Both jobs of a row get the same uneven steps.
-    count = WARM_UP + order["repeats"] * steps
+    warm_up = order["warm_up"]
+    count = warm_up + order["repeats"] * steps
     batches = ddp.DistributedSampler(range(BATCH * ddp.size() * (count + 1))).batches(BATCH)
-    ends, sizes = [], []
+    ends, sizes, waited = [], [], []
     for batch in itertools.islice(batches, count):
         seconds = order["compute"] * len(batch) / BATCH / order["speed"]
         step(model, optimizer, width, seconds * draw.lognormvariate(0, order["spread"]))
         ends.append(time.monotonic())
         sizes.append(len(batch) / BATCH)
+        waited.append(seconds_waited() - seconds_of_arithmetic())
+        if len(ends) == warm_up:
+            print('"warm"', file=answers)
     gossip.average_parameters()
     memory = (megabytes("VmHWM") - before) / (4 * width**2 * order["layers"] / 1e6)
     return [
         {
             "step": (ends[first + steps - 1] - ends[first - 1]) / steps,
             "batches": sum(sizes[first : first + steps]) / steps,
+            "waiting": (waited[first + steps - 1] - waited[first - 1])
+            / (ends[first + steps - 1] - ends[first - 1]),
             "memory": memory,
         }
-        for first in range(WARM_UP, count, steps)
+        for first in range(warm_up, count, steps)
     ]
 
 
@@ -97,7 +103,7 @@ def main() -> None:
                 signal.alarm(LIMIT)
                 # It runs after the job's shutdown, and saves the seconds of Python's own.
                 atexit.register(os._exit, 0)
-                answer.write(json.dumps(train(json.loads(line))))
+                answer.write(json.dumps(train(json.loads(line), answers)))
                 answer.flush()
                 return
             os.waitpid(child, 0)

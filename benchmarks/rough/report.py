@@ -17,6 +17,7 @@ FIGURES = {
     "step": "{:.2f} s a step",
     "throughput": "{:.0%} of the summed speeds",
     "memory": "a peak of {:.1f} times the model",
+    "waiting": "{:.1%} of the time waiting",
 }
 """How each kind of figure is written."""
 

@@ -29,7 +29,9 @@ class Job:
         spread: σ of the lognormal factor by which each step of each machine varies.
         declares_speeds: whether each machine has its speed in ``GOSSIP_HVD_SPEED``.
         layers, width: the model has so many square matrices of this width.
-        steps: how many are timed in each repeat.
+        warm_up, steps: how many are not timed, and how many are timed in each repeat.
+        compression_ratio: of the sparse recipe; None for its default.
+        later_rate: of the link after the warm-up; None if it stays.
     """
 
     option: str
@@ -40,7 +42,10 @@ class Job:
     declares_speeds: bool = False
     layers: int = 4
     width: int = 256
+    warm_up: int = 3
     steps: int = 6
+    compression_ratio: str | None = None
+    later_rate: str | None = None
 
 
 @dataclass(frozen=True)
@@ -57,7 +62,7 @@ class Row:
 
     group: str
     situation: str
-    figure: Literal["step", "throughput", "memory"]
+    figure: Literal["step", "throughput", "memory", "waiting"]
     job: Job
     reference: Job
     labels: tuple[str, str]
@@ -95,6 +100,19 @@ def _packet_loss() -> Iterator[Row]:
             yield Row("loss", situation, "step", replace(clean, link=lossy), clean, labels)
 
 
+def _thin_links() -> Iterator[Row]:
+    """BERT needs 110 Mbit/s at a ratio of 250, and has 55; this model needs 2.56, and has half."""
+    thin = Job("sparse", (1, 1), link(20, rate="1280kbit"), layers=10, width=1000, steps=100)
+    thin = replace(thin, warm_up=20)
+    halving = replace(thin, link=link(20, rate="2560kbit"), later_rate="1280kbit")
+    labels = "with `compression_ratio='auto'`", "with 250"
+    for group, situation, job in (
+        ("thin", "2 machines, half of the bandwidth that a ratio of 250 needs", thin),
+        ("halving", "2 machines, the 100 steps after the bandwidth has halved to that", halving),
+    ):
+        yield Row(group, situation, "waiting", replace(job, compression_ratio="auto"), job, labels)
+
+
 def all_rows() -> list[Row]:
     """Return the rows in the order of the table."""
     far, uneven = "3 machines, round trip of 200 ms", "4 machines, steps that vary by 40 %"
@@ -113,6 +131,7 @@ def all_rows() -> list[Row]:
         _unequal(("1", "1/3")),
         _unequal(("1", "1/2", "1/2", "1/4")),
         *_packet_loss(),
+        *_thin_links(),
         _cost_of_tolerance("memory", "2 machines, 160 MB of weights, a merge", "memory", large),
     ]
 

@@ -154,11 +154,16 @@ class LinkProbe(NamedTuple):
         return max(0.0, self.transfer) / room
 
     @property
+    def step(self) -> float:
+        """The seconds of a step whose round is delayed."""
+        return max(self.compute + self.work, self.transfer + self.latency)
+
+    @property
     def rounds_to_next(self) -> int:
         """Rounds until the next probe, which costs its own exchange and two votes."""
         exchange = self.transfer + self.latency
         seconds = max(PROBE_SECONDS, (min(exchange, self.compute) + 4 * self.latency) / PROBING)
-        return max(PROBE_ROUNDS, round(seconds / max(self.compute + self.work, exchange, 1e-4)))
+        return max(PROBE_ROUNDS, round(seconds / max(self.step, 1e-4)))
 
 
 def possible(asked: Choice, timings: Sequence[str]) -> list[Choice]:

@@ -230,6 +230,8 @@ class Engine:
         if self.samples_of is not None:
             samples = (self.ctx.sharded or self.ctx.cluster).node_samples(self.samples_of)
             context = context.with_samples(samples, self.ctx.node)
+        if self.rounds.slowed:
+            context = replace(context, slowed=True)
         return replace(context, origin=self.rounds.origin) if self.rounds.origin else context
 
     # Between two steps -------------------------------------------------------------------------

@@ -68,7 +68,7 @@ class RoundRunner:
         early: the flight that has started during backward, until it is due; else None.
         vectors: what the method averages in place of the gradients; None if it has no ``Reducer``.
         unpruned: whether this step has yet to clear the method's arrays where weights are zero.
-        origin: see ``Context``.
+        origin, slowed: see ``Context``.
         origin_in_flight: the origin that the last round has sent, until its notes have arrived.
     """
 
@@ -105,6 +105,7 @@ class RoundRunner:
         ]
         self.ctx, self.flying, self.early, self.sequence, self.unpruned = ctx, [], None, 0, False
         self.origin = self.origin_in_flight = 0.0
+        self.slowed = False
         self._unreported: set[int] = set()  # the flights whose notes the method has yet to get
         self.state = method.start(len(ctx.cluster.nodes), len(ctx.layout.segments), self._seed)
         self.vectors = Vectors.of(ctx, method, self.timing, self.staleness)

@@ -5,18 +5,21 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Mapping
+from itertools import pairwise
 from statistics import median
 from typing import Any
 
 from gossip_hvd.compression.modulo import WIDTHS
 from gossip_hvd.engine.choice import AUTO, BRIEF, Choice, LinkProbe, Times, choose, possible
+from gossip_hvd.engine.flight import Flight
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.engine.update import Update
-from gossip_hvd.engine.vote import largest_everywhere
+from gossip_hvd.engine.vote import anywhere_in_node, largest_everywhere
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.failures.waits import Subject
 from gossip_hvd.methods.contract import Method, State
@@ -33,6 +36,12 @@ OVERLOADED, CONFIRMING = 1.1, 3
 
 PATIENCE, MOST_PATIENCE = 2, 32
 """It sends more after so many probes in a row have found room: at first, and at most."""
+
+SLOWED = 1.2
+"""Steps that take so many times as long as the last probe predicts call for the next one."""
+
+LOAD_AFTER_OVERLOAD = 0.55
+"""Once the link has been overloaded, no lower load is believed, so bytes rise in small steps."""
 
 FEW_BYTES = 4096
 """A round with fewer bytes is a few packets, and even fewer would not shorten it."""
@@ -165,6 +174,9 @@ class MethodTuner(AutoTuner):
     The method sends less after ``CONFIRMING`` probes in a row have found the link overloaded. It
     sends more after some probes have all found room, and each overload doubles their number, so a
     link that lets short bursts pass does not make it change back and forth.
+
+    Between two probes a node whose steps have become slow says so in its note of a round. All hear
+    that without a further message, and probe at once.
     """
 
     def use(self, rounds: RoundRunner, chosen: Choice | None) -> None:
@@ -175,6 +187,10 @@ class MethodTuner(AutoTuner):
         self._loads: list[float] = []  # of the probes since the last change
         self._probed: LinkProbe | None = None  # this rank's times, until it has voted
         self._patience = PATIENCE
+        self._starts: deque[float] = deque(maxlen=TIMED_STEPS + 1)  # of rounds since a probe
+        self._usual_step = math.inf
+        self._last_round: Flight | None = None
+        self._alarmed = rounds.slowed = False
 
     def saved_in(self, plain: Mapping[str, Any]) -> Choice | None:
         """Timing and wire are given."""
@@ -183,22 +199,35 @@ class MethodTuner(AutoTuner):
     def timed(self, rounds: RoundRunner, number: int, round_: Steps) -> Steps:
         """Run a round, which may be a probe; time the steps just before a probe."""
         self._rounds_to_probe -= 1
-        tunes = rounds.method.tunes(rounds.state) and len(rounds.ctx.cluster.nodes) > 1
-        if self._rounds_to_probe > TIMED_STEPS or not tunes:
+        if not rounds.method.tunes(rounds.state) or len(rounds.ctx.cluster.nodes) == 1:
             yield from round_
             return
         if self._round_ended is not None:
             self._steps.append(self._now(rounds) - self._round_ended)
+        yield from self._watch_steps(rounds)
         merging = 0.0
         if self._rounds_to_probe <= 0:
-            yield from _wait_for_messages(rounds)
             begin = self._clock()
             yield from rounds.apply_all()
             merging = self._now(rounds) - begin
             yield from self._vote(rounds, number)
         yield from self._probe(rounds, round_, merging) if self._rounds_to_probe <= 0 else round_
+        self._last_round = rounds.flying[-1] if rounds.flying else None
         times_next_step = self._rounds_to_probe <= TIMED_STEPS
         self._round_ended = self._now(rounds) if times_next_step else None
+
+    def _watch_steps(self, rounds: RoundRunner) -> Steps:
+        """Let this round's note say whether steps have slowed; probe if a note of the last did."""
+        self._starts.append(self._clock())
+        steps = [end - start for start, end in pairwise(self._starts)]
+        slowed = len(steps) == TIMED_STEPS and median(steps) > SLOWED * self._usual_step + BRIEF
+        if slowed:  # If the link is not the cause, this speed raises no further alarm.
+            self._usual_step = median(steps)
+        rounds.slowed = yield from anywhere_in_node(rounds.ctx, rounds.sequence, slowed)
+        yield from _wait_for_messages(rounds)
+        last = self._last_round
+        if last and any(note[-1] for note in (last.spec.note, *last.notes.values())):
+            self._alarmed, self._rounds_to_probe = True, 0
 
     def _now(self, rounds: RoundRunner) -> float:
         if (device := rounds.ctx.values.device) is not None:
@@ -230,6 +259,7 @@ class MethodTuner(AutoTuner):
         Only a change needs a transaction: no round can commit without a rank that is still here.
         """
         mine, self._probed = self._probed, None
+        self._starts.clear()
         times = mine or LinkProbe(0.0, 0.0, 0.0, 0.0)
         largest = yield from largest_everywhere(rounds.ctx, rounds.sequence, times, "time the link")
         if mine is None:
@@ -249,14 +279,20 @@ class MethodTuner(AutoTuner):
         """Return the state that the probes so far call for, and choose the next probe's round."""
         self._loads = [*self._loads[-MOST_PATIENCE:], probe.load]
         work = probe.work / max(probe.compute, BRIEF)
+        explains_alarm = self._alarmed and probe.step > probe.compute + probe.work
+        self._usual_step = max(probe.step, self._usual_step) if self._alarmed else probe.step
+        self._alarmed = False
         if probe.load > OVERLOADED and method.tuned(state, probe.load, work) != state:
-            load = min(self._loads[-CONFIRMING:])
-            if len(self._loads) < CONFIRMING or load <= OVERLOADED:
+            needed = 1 if explains_alarm else CONFIRMING
+            load = min(self._loads[-needed:])
+            if len(self._loads) < needed or load <= OVERLOADED:
                 return state  # This round is the next probe.
             self._patience = min(2 * self._patience, MOST_PATIENCE)
             return method.tuned(state, load, work)
         self._rounds_to_probe = probe.rounds_to_next
         load = max(self._loads[-self._patience :])
+        if self._patience > PATIENCE:
+            load = max(load, LOAD_AFTER_OVERLOAD)
         has_room = len(self._loads) >= self._patience and load < 1
         return method.tuned(state, load, work) if has_room else state
 

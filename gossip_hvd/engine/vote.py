@@ -68,6 +68,15 @@ def unanimous_in_node(
     return [not one for one in objections]
 
 
+def anywhere_in_node(ctx: RankContext, sequence: int, yes: bool) -> Generator[Subject, None, bool]:
+    """Whether any rank of the node says yes, whichever shards of the model it holds."""
+    answer = np.array([yes])
+    if others := [rank for rank in ctx.nodes[ctx.node] if rank != ctx.rank]:
+        vote = Agreement(ctx, sequence, "say whether steps have slowed", in_node=True)
+        yield from vote.largest(answer, tag_of("vote", sequence, 0, 1), others, others)
+    return bool(answer[0])
+
+
 def intact_everywhere(flight: Flight) -> Generator[Subject, None, bool]:
     """Whether all ranks still have the gradients that they have copied; the flight goes on.
 

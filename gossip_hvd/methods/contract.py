@@ -128,6 +128,8 @@ class Context:
             called since the last round; otherwise 0.
         share: this node's samples in a step, over those of the node that has the most.
         mean_share: the mean of that over all nodes. Both are 1 unless the samples are known.
+        slowed: whether this node's steps have become slow. While a method ``tunes``, this is the
+            last number of its ``note``, which all nodes must hear.
     """
 
     rate: float | None = None
@@ -136,6 +138,7 @@ class Context:
     origin: float = 0.0
     share: float = 1.0
     mean_share: float = 1.0
+    slowed: bool = False
 
     def with_samples(self, samples: Sequence[float], node: int) -> Context:
         """This context on one of some nodes that have these samples in a step."""

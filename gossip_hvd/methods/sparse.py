@@ -406,8 +406,8 @@ class Sparse(Method):
         x[...] = d
 
     def note(self, state: State, number: int, context: Context) -> Sequence[float]:
-        """With which weights this node has begun since the last round, if it has."""
-        return (context.origin,)
+        """With which weights this node has begun since the last round, and ``Context.slowed``."""
+        return (context.origin, context.slowed) if self.tunes(state) else (context.origin,)
 
     def finish(
         self, state: State, done: Round, own_note: Array, notes: Mapping[int, Array]

@@ -68,7 +68,7 @@ def waiting(ends, since, compute=COMPUTE):
         ({"bandwidth": 2.3 * AT_250}, []),
         ({"bandwidth": 0.5 * AT_250}, [1000]),
         ({"bandwidth": 0.4 * AT_250}, [1000]),
-        ({"bandwidth": 1.3 * AT_250, "ranks": 2}, [500]),
+        ({"bandwidth": 1.3 * AT_250, "ranks": 2, "poll_interval": 2e-3}, [500]),
         ({"bandwidth": 1.3 * AT_250, "round_trip": 1e-4}, [500]),
         ({"bandwidth": 2 * AT_250, "nodes": 3}, [500]),
     ],
@@ -98,6 +98,16 @@ def test_steps_hardly_wait_in_the_minute_after_the_bandwidth_has_halved():
     assert waiting(ends, 2) < 0.05
 
 
+@pytest.mark.parametrize(("nodes", "ranks"), [(2, 2), (3, 1)])
+def test_slow_steps_call_for_a_probe_at_once(nodes, ranks):
+    def watch(board):
+        board.network.bandwidth = AT_250 * (100 if board.network.now < 2 else 0.6)
+
+    chosen, ends = follow(replace(JOB, nodes=nodes, ranks=ranks, steps=25), watch)
+    assert chosen == [1000]
+    assert waiting(ends, ends[16]) < 0.05
+
+
 def test_a_link_that_lets_bursts_pass_changes_the_ratio_ever_more_rarely(frequent_probes):
     said = []
 
@@ -107,5 +117,5 @@ def test_a_link_that_lets_bursts_pass_changes_the_ratio_ever_more_rarely(frequen
     replace(JOB, steps=55).step_ends(watch=watch, say=said.append)
     changes = [re.search(r"=(\d+) from round (\d+)", text).groups() for text in said[::2]]
     ratios, rounds = np.array(changes, int).T
-    assert list(ratios[:3]) == [125, 250, 125]
+    assert list(ratios[:3]) == [125, 250, 180]
     assert rounds[2] - rounds[1] > 2 * rounds[0]

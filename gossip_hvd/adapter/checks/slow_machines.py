@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from gossip_hvd.advice import either
+from gossip_hvd.engine.progress import seconds_of_arithmetic
 from gossip_hvd.failures.waits import seconds_waited
 from gossip_hvd.job.context import Session
 from gossip_hvd.job.machine_speeds import SLOWER, Imbalance, MachineSpeed
@@ -45,6 +46,14 @@ class Reading(NamedTuple):
 
     time: float
     waited: float
+
+
+class Totals(NamedTuple):
+    """A rank's reductions, the bytes that it has sent, and its seconds of encoding and mixing."""
+
+    reductions: int
+    nbytes: int
+    arithmetic: float
 
 
 class StepTimer:
@@ -113,7 +122,7 @@ class SlowMachines:
         method: Method,
     ) -> None:
         self._bytes_sent, self._fewer_bytes = bytes_sent, _advice_on_bytes(method)
-        self._window_began = 0, 0  # the reductions and the bytes until then
+        self._window_began = Totals(0, 0, seconds_of_arithmetic())
         self._link_is_suspect = False
         self._session, self._send, self._warn = current, send, warn
         self._timer, self._reductions = StepTimer(), 0
@@ -137,9 +146,11 @@ class SlowMachines:
             self._session.step_times = measured
             rank = self._session.data_shard[0]
             about = {"rank": rank, "host": socket.gethostname(), "measured": measured}
-            steps, nbytes = self._window_began
-            self._window_began = reductions, self._bytes_sent()
-            about["bytes"] = (self._bytes_sent() - nbytes) / max(1, reductions - steps)
+            now = Totals(reductions, self._bytes_sent(), seconds_of_arithmetic())
+            steps = max(1, now.reductions - self._window_began.reductions)
+            about["bytes"] = (now.nbytes - self._window_began.nbytes) / steps
+            about["arithmetic"] = (now.arithmetic - self._window_began.arithmetic) / steps
+            self._window_began = now
             self._send(about | {"samples": weight.shares[rank] if weight.shares else None})
 
     def hear(self, message: dict[str, Any]) -> None:
@@ -151,6 +162,7 @@ class SlowMachines:
         nodes = sorted(weight.nodes, key=min)
         current.speeds = [self._speed_of(node) for node in nodes]
         nbytes = max(sum(self._heard[rank]["bytes"] for rank in node) for node in nodes)
+        arithmetic = max(message["arithmetic"] for message in self._heard.values())
         self._heard.clear()
         is_known = all(one.samples is not None for one in current.speeds)
         shares = [max(1, one.samples or 0) if is_known else one.ranks for one in current.speeds]
@@ -164,14 +176,20 @@ class SlowMachines:
             names = [f"machine {i} ({one.host})" for i, one in enumerate(current.speeds)]
             if remedy := self._remedy(imbalance, names):
                 self._warn("slow machine", f"{imbalance.verdict(names)} {remedy}")
-        self._judge_link(imbalance, nbytes)
+        self._judge_link(imbalance, nbytes, arithmetic)
 
-    def _judge_link(self, imbalance: Imbalance, nbytes: float) -> None:
-        """Warn if the job is slower than one machine because even its slowest one waits."""
+    def _judge_link(self, imbalance: Imbalance, nbytes: float, arithmetic: float) -> None:
+        """Warn if the job is slower than one machine because even its slowest one waits.
+
+        Args:
+            imbalance: of the machines' computation.
+            nbytes: the most that a machine sends in a step.
+            arithmetic: the most seconds of a step's waits in which a rank encodes and mixes.
+        """
         slowest = self._session.speeds[imbalance.slowest]
         longer = 1 / max(1e-6, 1 - slowest.waiting)
         step, achieved = longer * slowest.compute_seconds, imbalance.achieved / longer
-        waits = slowest.waiting * step >= SHORTEST_WAIT
+        waits = slowest.waiting * step - arithmetic >= max(SHORTEST_WAIT, arithmetic)
         is_cause = waits and (slowest.waiting > MOST_WAITING or not imbalance.is_slower_than_alone)
         was_suspect = self._link_is_suspect
         self._link_is_suspect = is_cause and achieved < SLOWER
