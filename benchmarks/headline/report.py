@@ -170,15 +170,12 @@ def headline() -> str:
 
 
 def whole_runs() -> str:
-    """Return the table of Results, and how the goals compare with it."""
+    """Return the table of Results, and our run against the unlimited link."""
     measured = load(STEM)
     found = results(measured)
-    alone = better_machine(found)
-    assert alone is not None
     return (
-        f"{table(measured)}\nThe goals were 1.6 times the speed of the better one machine, and at "
-        f"most 1.1 times the seconds of the unlimited link. We reach "
-        f"{alone.mean / found[OURS].mean:.2f} and {found[OURS].mean / found[UNLIMITED].mean:.2f}. "
+        f"{table(measured)}\nOur run takes {found[OURS].mean / found[UNLIMITED].mean:.2f} times "
+        "the seconds of DDP on the unlimited link. "
         f"Our two hosts compute {throughput(measured):.1f} times as many samples in a second as "
         "one machine.\n"
     )

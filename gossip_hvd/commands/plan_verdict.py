@@ -12,6 +12,7 @@ from gossip_hvd.analysis.costs.speeds import PAYLOAD
 from gossip_hvd.analysis.costs.verdict import DEFAULT_OF_RUN, FACTORS, Situation
 from gossip_hvd.commands.tables import console
 from gossip_hvd.methods.choices import NODE_LOSS, TOLERANCE, Choice
+from gossip_hvd.methods.sparse import USUAL
 from gossip_hvd.quantities import amount, counted, figure, in_words
 
 LABEL, WIDTH = 10, 100
@@ -166,7 +167,12 @@ class Verdict:
 
     def _accuracy(self) -> str:
         situation, best = self.situation, self.situation.best
-        text = f"Cost of {best.row.text}: {best.row.accuracy}."
+        name = best.row.text
+        text = ""
+        if ratio := best.row.arguments.get("compression_ratio"):
+            name = f"a ratio of {USUAL}"
+            text = f"run takes the sparse recipe, on this link at a compression ratio of {ratio}. "
+        text += f"Cost of {name}: {best.row.accuracy}."
         steps = best.row.steps_on(situation.job.nodes)
         if steps > 1:
             text += f" The verdict counts {steps:.3g} times the steps."

@@ -32,7 +32,11 @@ These are means over the three tasks of the ``machines_*`` studies.
 """
 
 DELAYED_STEPS = {2: 1.0, 4: 1.1}
-"""The same for delayed gossip, on one task: a transformer of 1.7 million weights, with AdamW."""
+"""The same for delayed gossip. Two nodes were not measured, and nothing is counted for them.
+
+On four, its higher loss in the study ``text`` is converted into steps, by the loss that further
+steps gain for the same model in ``machines_text``.
+"""
 
 LAST_RESORT = (
     "Use larger batches, or recipe='sparse', which sends up to 1,000 times fewer bytes with "

@@ -26,6 +26,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, GossipPGA, RoundedAllReduce, Schedule, Sparse, method_of
 from gossip_hvd.methods.choices import (
     CHOICES,
+    DELAYED_STEPS,
     NODE_LOSS,
     SPARSE_STEPS,
     Choice,
@@ -170,6 +171,28 @@ def test_the_assumed_multiples_of_steps_are_the_measured_ones() -> None:
         alone = [study.speed_up(found, sparse_scaling.ALLREDUCE, nodes) for study, found in studies]
         assert steps == pytest.approx(mean(sparse), abs=0.006)
         assert STEPS_ALONE[nodes] == pytest.approx(mean(alone), abs=0.06)
+
+
+def test_the_steps_of_delayed_gossip_follow_from_its_loss_on_text() -> None:
+    text, scaling = load("studies/text"), load("studies/machines_text")
+
+    def loss_with(words: str) -> float:
+        keys = [key for key in text if f"{words} --rate 0.016 --seed " in key]
+        losses = [text[key]["merged_loss"][-1] for key in keys if int(key.split()[-1]) < 10]
+        assert len(losses) == 10
+        return fmean(losses)
+
+    behind = loss_with("--timing awc --wire-dtype int8") - loss_with("--method allreduce")
+    study, rule = sparse_scaling.SCALING_TEXT, sparse_scaling.SPARSE
+    gain = study._mean(scaling, rule, 4) - study._mean(scaling, rule, 4, 1.2)
+    assert DELAYED_STEPS[4] == round(1.2 ** (behind / gain), 1)
+
+
+def test_the_overhead_of_a_step_is_what_a_hidden_link_leaves() -> None:
+    rows = load("steps-4")["rows"]
+    hidden = [row for row in rows if row["runner"] == "awc-8" and row["point"][0] != 50]
+    overhead = fmean(row["step"] - row["point"][1] for row in hidden)
+    assert round(overhead, 2) == STEP_OVERHEAD
 
 
 @pytest.mark.parametrize(

@@ -86,6 +86,14 @@ def test_run_makes_the_predicted_method_of_the_flags(row):
     assert (method_of(method), chosen.wire_dtype) == (row.method, row.wire_dtype)
 
 
+@pytest.mark.parametrize(("link", "ratio"), [("1gbit", 50), ("40mbit", 250), ("8mbit", 1000)])
+def test_the_ratio_follows_the_link_as_under_run(link, ratio, plan):
+    """500 MB at a ratio of 250 are 2 MB, which take 0.43 s of a step of 1 s at 40 Mbit/s."""
+    text = flowing(plan(f"{HOME} --bandwidth {link}"))
+    assert "--same-batch -- YOUR COMMAND" in text
+    assert f"at a compression ratio of {ratio}." in text
+
+
 def test_a_hidden_link_divides_the_step(plan):
     verdict = json.loads(plan(f"{HOME} --json --method none"))["verdict"]
     assert verdict["speedup"] == pytest.approx(2 / (1 + STEP_OVERHEAD), rel=0.1)

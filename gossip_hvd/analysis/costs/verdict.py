@@ -2,12 +2,14 @@
 
 A job can mean two things. With the *same batch*, the machines divide the rows of one machine's
 step, so a step computes for a shorter time. Otherwise each machine keeps its batch, and the job
-needs fewer steps (``one_machine.py``). ``run`` offers both, with the sparse recipe by default. The
-same batch and that default are proposed unless something else is clearly faster.
+needs fewer steps (``one_machine.py``). ``run`` offers both, by default with the sparse recipe at a
+ratio that follows the link. The same batch and that default are proposed unless something else is
+clearly faster.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -15,11 +17,13 @@ from functools import cached_property
 from gossip_hvd.analysis.costs.advice import Advice, best_of
 from gossip_hvd.analysis.costs.job import Job
 from gossip_hvd.analysis.costs.one_machine import STEP_OVERHEAD, OneMachine
-from gossip_hvd.analysis.costs.prediction import Prediction
+from gossip_hvd.analysis.costs.prediction import Prediction, Study
 from gossip_hvd.analysis.costs.sites import in_sites
 from gossip_hvd.analysis.costs.speeds import Speeds
 from gossip_hvd.analysis.costs.unequal_machines import UnequalMachines
+from gossip_hvd.engine.choice import BRIEF, LinkProbe
 from gossip_hvd.methods.choices import FEW, TOLERANCE, Choice, suitable
+from gossip_hvd.methods.sparse import RATIOS, USUAL, WORTH_OF_BYTES, Sparse, SparseState
 
 PAYS = 1.1
 """From this speedup on, several machines are advised; the prediction is no more exact."""
@@ -64,7 +68,7 @@ class Situation:
         keras: whether the program is one on Keras; else it is on PyTorch.
         equal_gradients: whether all machines must step with the same gradient.
         unequal: the machines' speeds; None if all are equally fast.
-        rows: those of the table of choices that are compared; by default all that suit the job.
+        only: the name of the one row of the table of choices to consider; by default all count.
     """
 
     flat: Job
@@ -73,7 +77,7 @@ class Situation:
     keras: bool = False
     equal_gradients: bool = False
     unequal: UnequalMachines | None = None
-    rows: tuple[Choice, ...] = ()
+    only: str | None = None
 
     @cached_property
     def job(self) -> Job:
@@ -98,12 +102,16 @@ class Situation:
     @cached_property
     def proposals(self) -> list[Proposal]:
         """Every row of the table of choices, with the same batch if that is possible."""
-        kept = [self._keeping_batches(row, step) for row, step in self.advice.rows]
-        part = self._longest_part()
+        if not self.suits_run:
+            return [self._keeping_batches(row, step) for row, step in self.advice.rows]
+        rows = self._under_run(self.advice, self.flat)
+        kept = [self._keeping_batches(row, step) for row, step in rows]
+        part = self.unequal.longest_part() if self.unequal else 1 / self.flat.nodes
         if part is None:
             return kept
-        divided = self._recommend(replace(self.flat, compute=part * self.flat.compute))
-        return [self._dividing_batch(row, step) for row, step in divided.rows] + kept
+        shorter = replace(self.flat, compute=part * self.flat.compute)
+        rows = self._under_run(self._recommend(shorter), shorter)
+        return [self._dividing_batch(row, step) for row, step in rows] + kept
 
     @cached_property
     def best(self) -> Proposal:
@@ -126,14 +134,14 @@ class Situation:
         """Yield the situation with more and more bandwidth, for the row that is best now."""
         for factor in FACTORS:
             faster = replace(self.speeds, bandwidth=factor * self.speeds.bandwidth)
-            yield replace(self, speeds=faster, rows=(self.best.row,))
+            yield replace(self, speeds=faster, only=self.best.row.name)
 
     def with_longer_steps(self) -> Iterator[Situation]:
         """Yield the situation with larger and larger batches, for the row that is best now."""
         for factor in FACTORS:
             longer = replace(self.flat, compute=factor * self.flat.compute)
             unequal = self.unequal and self.unequal.with_batch_times(factor)
-            yield replace(self, flat=longer, unequal=unequal, rows=(self.best.row,))
+            yield replace(self, flat=longer, unequal=unequal, only=self.best.row.name)
 
     def without_slowest(self) -> Situation | None:
         """Return the same situation without its slowest machine; None if that leaves no job."""
@@ -141,17 +149,27 @@ class Situation:
             return None
         fewer = self.flat.among(self.flat.nodes - 1)
         others = self.unequal.without_slowest()
-        return replace(self, flat=fewer, unequal=others, rows=(self.best.row,))
+        return replace(self, flat=fewer, unequal=others, only=self.best.row.name)
 
     def _recommend(self, job: Job) -> Advice:
-        rows = self.rows or suitable(job.nodes, equal_gradients=self.equal_gradients)
+        rows = suitable(job.nodes, equal_gradients=self.equal_gradients)
+        rows = [row for row in rows if self.only in (None, row.name)]
         return best_of(rows, job, self.speeds, backward=not self.keras)
 
-    def _longest_part(self) -> float | None:
-        """The part of one machine's computation that a divided step takes; None if it cannot be."""
-        if not self.suits_run:
-            return None
-        return self.unequal.longest_part() if self.unequal else 1 / self.flat.nodes
+    def _under_run(self, advice: Advice, job: Job) -> Iterator[tuple[Choice, Prediction]]:
+        """Yield the rows of an advice, the sparse recipe's with the ratio that ``run`` takes."""
+        for row, step in advice.rows:
+            if row.name != DEFAULT_OF_RUN:
+                yield row, step
+                continue
+            ratio = _followed_ratio(job, self.speeds)
+            more_steps = max(1.0, (ratio / USUAL) ** WORTH_OF_BYTES)
+            followed = replace(
+                row,
+                arguments={**row.arguments, "compression_ratio": ratio},
+                steps={nodes: more_steps * steps for nodes, steps in row.steps.items()},
+            )
+            yield followed, Study(followed.method, job).predict(self.speeds, row.timing)
 
     def _keeping_batches(self, row: Choice, step: Prediction) -> Proposal:
         speedup = self.one_machine(row, step).speedup
@@ -160,3 +178,22 @@ class Situation:
     def _dividing_batch(self, row: Choice, step: Prediction) -> Proposal:
         seconds = row.steps_on(self.flat.nodes) * (step.late + STEP_OVERHEAD)
         return Proposal(row, step, same_batch=True, speedup=self.flat.compute / seconds)
+
+
+def _followed_ratio(job: Job, speeds: Speeds) -> int:
+    """Return the ratio at which the sparse recipe settles if it follows the link."""
+    stages = 1 if job.nodes == 2 else 2
+    no_link = replace(speeds, bandwidth=math.inf, latency=0.0)
+    ratio = USUAL
+    for _ in RATIOS:
+        method = Sparse(compression_ratio=ratio)
+        step = Study(method, job).predict(no_link, "delayed")
+        transfer = step.sent / speeds.bandwidth
+        probe = LinkProbe(job.compute, step.waiting, transfer, stages * speeds.latency)
+        state = method.start(job.nodes, 1, 0)
+        tuned = method.tuned(state, probe.load, probe.work / max(probe.compute, BRIEF))
+        assert isinstance(tuned, SparseState)
+        if tuned.ratio == ratio:
+            break
+        ratio = int(tuned.ratio)
+    return ratio
