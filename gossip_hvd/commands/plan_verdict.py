@@ -192,7 +192,12 @@ class Verdict:
         host = f"Each process needs {amount(self.situation.best.step.memory)} more host memory"
         if self.situation.flat.pcie is None:
             return f"{host}."
-        return f"{host}. GPU memory is not counted; run says what it adds before the first step."
+        if self.situation.keras or not self.situation.best.row.method.needs.shared:
+            return f"{host}. GPU memory is not counted; see docs/pytorch.md#gpus."
+        return (
+            f"{host}, and under 1 GB of GPU memory. The host's part moves to a GPU that has room; "
+            "otherwise it crosses PCIe in each step, which is not counted."
+        )
 
     def _under_horovod(self) -> str:
         """What to give to a script that ``run`` does not start."""
