@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from torch.utils.data import TensorDataset
 
 from gossip_hvd.torch.core.data.fingerprint import fingerprint_of, is_same_data
 
@@ -25,6 +26,17 @@ def test_data_with_random_augmentation_is_told_apart_by_its_labels():
     first, same, other = (fingerprint_of(Augmented(x)) for x in ([0, 1, 2], [0, 1, 2], [5, 1, 7]))
     assert is_same_data([first, same])
     assert not is_same_data([first, other])
+
+
+def test_dictionaries_of_data_sets_are_compared_by_their_names_and_rows():
+    def named(**parts):
+        return fingerprint_of({name: TensorDataset(torch.tensor(x)) for name, x in parts.items()})
+
+    first = named(a=[1, 2], b=[3])
+    assert first["length"] == 3
+    assert is_same_data([first, named(b=[3], a=[1, 2])])
+    for other in (named(a=[1, 2], b=[4]), named(a=[1], b=[2, 3]), named(a=[1, 2], c=[3])):
+        assert not is_same_data([first, other])
 
 
 def test_data_that_has_other_keys_than_numbers_is_known_by_its_length():

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import IterableDataset
+from torch.utils.data import Dataset, IterableDataset
 
 from gossip_hvd.job.agreement import digest
 
@@ -20,7 +20,14 @@ def fingerprint_of(dataset: Any) -> Fingerprint:
     ``"samples"`` covers all their values, and ``"labels"`` only single integers and texts. Each is
     None if it is unknown. A hash is unknown if reading the samples twice gives other values, as
     with random augmentation, which usually leaves the labels alone.
+
+    A dictionary of data sets has their total length, and the fingerprint of each in ``"parts"``.
     """
+    if _is_dictionary_of_data_sets(dataset):
+        parts = {f"{name}": fingerprint_of(part) for name, part in dataset.items()}
+        lengths = [part["length"] for part in parts.values()]
+        total = None if None in lengths else sum(lengths)
+        return {"length": total, "samples": None, "parts": parts}
     try:
         length = len(dataset)
     except (TypeError, NotImplementedError):
@@ -42,10 +49,22 @@ def fingerprint_of(dataset: Any) -> Fingerprint:
 
 def is_same_data(fingerprints: Sequence[Fingerprint]) -> bool:
     """Return whether nothing in the fingerprints shows that the data sets differ."""
+    parts = [one.get("parts", {}) for one in fingerprints]
+    if any(one.keys() != parts[0].keys() for one in parts):
+        return False
+    if not all(is_same_data([one[name] for one in parts]) for name in parts[0]):
+        return False
     hashes = ({one.get(name) for one in fingerprints} for name in ("samples", "labels"))
     return len({one["length"] for one in fingerprints}) == 1 and all(
         len(found) == 1 or None in found for found in hashes
     )
+
+
+def _is_dictionary_of_data_sets(value: Any) -> bool:
+    """Hugging Face's data sets have columns; a dictionary of samples is one data set itself."""
+    if not (isinstance(value, Mapping) and value):
+        return False
+    return all(isinstance(one, Dataset) or hasattr(one, "column_names") for one in value.values())
 
 
 def _labels_of(samples: list[Any]) -> Iterator[bytes]:
