@@ -26,12 +26,13 @@ from typing import Any
 from gossip_hvd.adapter.furthest import Start, furthest_of, send_state
 from gossip_hvd.adapter.registry import everywhere, run_all_pending, running
 from gossip_hvd.adapter.replaced_weights import require_own_weights
+from gossip_hvd.adapter.trainer_settings import describe_differences
 from gossip_hvd.checkpoint.format import Format
 from gossip_hvd.checkpoint.serializer import StateSerializer
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.failures.output import say
+from gossip_hvd.failures.output import say, warn
 from gossip_hvd.job import session, stopping
-from gossip_hvd.job.agreement import Gatherer, gather_values
+from gossip_hvd.job.agreement import Gatherer, gather_if_different, gather_values
 from gossip_hvd.job.context import Commits, ProgramState, Session
 from gossip_hvd.job.step_agreement import StepAgreement
 
@@ -56,6 +57,10 @@ class LoopState:
     def has_trained(self) -> bool:
         """Whether the optimizer has a state; this decides between machines at the same step."""
         return False
+
+    def settings(self) -> dict[str, str]:
+        """Return the trainer's settings; those that differ between machines are named."""
+        return {}
 
     def collect(self) -> Any:
         """Return the models, optimizers, schedules and counters, as values of a checkpoint."""
@@ -101,6 +106,7 @@ class TrainingLoop:
         self._state, self._saves, self._session = state, saves, session.current()
         self._agreement = _agreement_of(self._session)
         self._plan: dict[str, str] = {}
+        self._settings = state.settings() if self._session.own_job else {}
         self._wishes: set[str] = set()
         self._leaves = False
         program = ProgramState(
@@ -159,6 +165,9 @@ class TrainingLoop:
         mine = [self.step, state.has_trained, socket.gethostname(), self._plan]
         every = [Start(*one) for one in gather_values(ranks, mine, "the start of training")]
         names = [f"machine {current.cluster.node_of(r)} ({s.host})" for r, s in enumerate(every)]
+        if settings := gather_if_different(ranks, self._settings, "the trainers' settings"):
+            firsts = [node[0] for node in current.cluster.nodes]
+            _name_differences({names[rank]: settings[rank] for rank in firsts})
         for name, other in zip(names, every, strict=True):
             _require_same_plan(names[0], every[0].plan, name, other.plan)
         root, behind = furthest_of(every)
@@ -185,10 +194,18 @@ class TrainingLoop:
         return StateSerializer(self._state.form, self._collect, self._load)
 
     def _collect(self) -> list[Any]:
-        return [self.step, self._plan, self._agreement.number, self._state.collect()]
+        return [
+            self.step,
+            self._plan,
+            self._settings,
+            self._agreement.number,
+            self._state.collect(),
+        ]
 
     def _load(self, values: list[Any]) -> None:
-        step, plan, agreements, state = values
+        step, plan, settings, agreements, state = values
+        if self.has_joined:
+            _name_differences({"the running job": settings, "this machine": self._settings})
         _require_same_plan("the running job", plan, "this machine", self._plan)
         self._state.load(state)
         self.step, self._agreement.number, self.has_received = step, agreements, True
@@ -275,6 +292,13 @@ def _require_same_plan(
                 "with the same script and settings. If their data sets differ in size, give them "
                 "a number of steps instead of a number of epochs."
             )
+
+
+def _name_differences(settings: Mapping[str, Mapping[str, str]]) -> None:
+    current = session.current()
+    text = describe_differences(settings)
+    if text and current.world.rank == current.reporting_rank:
+        warn(text)
 
 
 def _say_on_each_machine(text: str) -> None:

@@ -262,11 +262,12 @@ class Checks:
         self.warn(
             "hyperparameters",
             f"ranks differ in {what}: rank {a} has {first} and rank {b} has {second}, after "
-            f"{count} gradient reductions. Under gossip each node has its own weights, gradients "
-            "and losses, so decisions that are equal on all ranks with Horovod (ReduceLROnPlateau, "
-            "early stopping, skipping a step) can differ. Run schedulers on every rank, and give "
-            f"them a value that is averaged over all ranks: {mean}. After a resume, broadcast the "
-            "optimizer's state.",
+            f"{count} gradient reductions. Check first that all were started with the same "
+            "settings. If so, they have decided differently: under gossip each node has its own "
+            "weights, gradients and losses, so decisions that are equal on all ranks with Horovod "
+            "(ReduceLROnPlateau, early stopping, skipping a step) can differ. Run schedulers on "
+            f"every rank, and give them a value that is averaged over all ranks: {mean}. After a "
+            "resume, broadcast the optimizer's state.",
         )
 
 

@@ -22,8 +22,10 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
+from gossip_hvd.rendezvous.run_folder import read_json
 from gossip_hvd.torch.ddp.steps import AttachedState
 from gossip_hvd.torch.trainers.accelerate.attaching import plain
+from gossip_hvd.torch.trainers.hugging_face.settings import settings_of
 
 log = logging.getLogger("gossip_hvd")
 
@@ -52,6 +54,10 @@ class TrainerLoopState(AttachedState):
         }
         super().__init__(parts)
         self._trainer, self._resumed_from = trainer, resumed_from
+
+    def settings(self) -> dict[str, str]:
+        """Return the trainer's arguments and the configuration of its model."""
+        return settings_of(self._trainer)
 
     def collect(self) -> Any:
         """Add the loss scaler, which only some machines may have."""
@@ -148,6 +154,12 @@ def usable_checkpoint(asked: Any, output_dir: str) -> Any:
 def complete_checkpoints(folder: Path) -> list[Path]:
     """Return the checkpoints in an output folder that a trainer has written to their end."""
     return [one for one in folder.glob("*") if _step_of(one) is not None and _is_complete(one)]
+
+
+def step_in(checkpoint: str | None) -> int:
+    """Return the steps that a checkpoint has behind it; 0 if it has no counters, or is None."""
+    counters = read_json(Path(checkpoint, TRAINER_STATE_NAME)) if checkpoint else None
+    return int(counters["global_step"]) if counters else 0
 
 
 def _newest_in(folder: Path, below: int | None) -> str | None:

@@ -29,6 +29,7 @@ from gossip_hvd.torch.ddp.steps import AttachedState
 from gossip_hvd.torch.trainers.lightning import checkpoints
 from gossip_hvd.torch.trainers.lightning.data import TrainingData
 from gossip_hvd.torch.trainers.lightning.patches import Patches
+from gossip_hvd.torch.trainers.lightning.settings import settings_of
 
 log = logging.getLogger("gossip_hvd")
 
@@ -247,6 +248,10 @@ class _TrainerState(AttachedState):
 
     def require_whole(self) -> None:
         """The trainer knows all its parts."""
+
+    def settings(self) -> dict[str, str]:
+        """Return the trainer's arguments and the hyperparameters."""
+        return settings_of(self._trainer)
 
     def collect(self) -> Any:
         """Return the position and the checkpoint."""
