@@ -297,6 +297,9 @@ def _shutdown_at_exit() -> None:
     try:
         shutdown()
     except ModelsDifferError as error:
+        if setting("RUN_DIR"):  # After a failure, ``run`` would train the program once more.
+            say_fatal(f"gossip_hvd: {error}\n")
+            return
         # No job is left to abort, and Python gives an exit handler no say in the exit code.
         say_fatal(f"gossip_hvd: {error}\n")
         logging.shutdown()

@@ -61,6 +61,17 @@ class _Merge:
     holder: weakref.ref[MergedWeights]
     final: Hashes | None = None
 
+    def changes(self) -> dict[str, tuple[str, bool]]:
+        """Return the present hash of each tensor, and whether it has changed since the merge."""
+        holder = self.holder()
+        present = self.final if holder is None else holder.weights.hashes()
+        changes = {}
+        for name, (kind, now) in (present or {}).items():
+            merged_kind, merged = self.merged.get(name, ("", ""))
+            if kind == merged_kind:  # A model may be converted for export.
+                changes[name] = (now, now != merged)
+        return changes
+
 
 _merges: dict[int, _Merge] = {}
 """By the number of each model, its merge, unless an optimizer has stepped since."""
@@ -76,17 +87,17 @@ class MergedWeights:
     """
 
     def __init__(self, number: int, place: str, weights: TrainedWeights) -> None:
-        self._number, self._weights, self._merges = number, weights, _merges
-        self._merge = _merges[number] = _Merge(place, weights.hashes(), weakref.ref(self))
-
-    def finish(self) -> None:
-        """Take the final hashes, if the merge still counts."""
-        if self._merges.get(self._number) is self._merge:
-            self._merge.final = self._weights.hashes()
+        self.weights = weights
+        self._number = number
+        self._merges = _merges  # The module's names may be gone when Python exits.
+        self._merge = _Merge(place, weights.hashes(), weakref.ref(self))
+        _merges[number] = self._merge
 
     def __del__(self) -> None:
+        """Take the final hashes, if the merge still counts."""
         with suppress(AttributeError):  # An interrupt may have ended ``__init__``.
-            self.finish()
+            if self._merges.get(self._number) is self._merge:
+                self._merge.final = self.weights.hashes()
 
 
 def forget_merges() -> None:
@@ -101,31 +112,54 @@ def forget_deleted_models() -> None:
             _merges.pop(number, None)
 
 
-def compare_machines(current: Session) -> ModelsDifferError | None:
-    """Return the error if merged weights differ now; all ranks must call."""
-    for merge in [*_merges.values()]:
-        if (holder := merge.holder()) is not None:
-            holder.finish()
-    mine = {
-        f"{number} {merge.place}": {
-            name: [now, now != merge.merged[name][1]]
-            for name, (kind, now) in (merge.final or {}).items()
-            if merge.merged.get(name, ("",))[0] == kind  # A model may be converted for export.
-        }
-        for number, merge in [*_merges.items()]
-    }
-    forget_merges()
+class Difference(NamedTuple):
+    """Weights that were merged, and differ between the machines now.
+
+    Attributes:
+        names: of the tensors.
+        changers: the machines that have changed them, in order.
+        by_all: whether these are all machines.
+    """
+
+    names: list[str]
+    changers: list[int]
+    by_all: bool
+
+
+def find_difference(current: Session) -> Difference | None:
+    """Compare the weights that were merged last between the machines; all ranks must call."""
+    mine = {f"{number} {merge.place}": merge.changes() for number, merge in [*_merges.items()]}
     every = gather_values(current.world, [current.node, mine], "comparing the final weights")
     for key in dict.fromkeys(key for _, models in every for key in models):
         holders = {node: models[key] for node, models in every if key in models}
-        if len(holders) > 1 and (error := _difference(holders)):
-            return error
+        if len(holders) > 1 and (difference := _difference(holders)):
+            return difference
     return None
 
 
-def _difference(holders: Mapping[int, Mapping[str, list[Any]]]) -> ModelsDifferError | None:
-    """Describe the tensors that a machine has changed, and that differ between the machines."""
-    names, changers = [], set()
+def compare_machines(current: Session) -> ModelsDifferError | None:
+    """Return the error if merged weights differ at the end of the job; all ranks must call."""
+    difference = find_difference(current)
+    forget_merges()
+    if difference is None:
+        return None
+    who = "every machine has changed them in another way"
+    if not difference.by_all:
+        who = f"only machine {' and '.join(map(str, difference.changers))} has changed them"
+    return ModelsDifferError(
+        f"the machines end with different models: they differ in {listed(difference.names)}. The "
+        f"last merge made these weights equal, and no step has followed, but {who} since. Usually "
+        "the program has loaded each machine's own moving average or checkpoint. The training is "
+        f"complete: take the files of machine {difference.changers[0]}. To get one model, merge or "
+        "broadcast the weights after that change. If they are meant to differ, call "
+        f"{name_of('hvd.shutdown')}() before it."
+    )
+
+
+def _difference(holders: Mapping[int, Mapping[str, tuple[str, bool]]]) -> Difference | None:
+    """Find the tensors that a machine has changed, and that differ between the machines."""
+    names = []
+    changers: set[int] = set()
     for name in next(iter(holders.values())):
         found = {node: tensors[name] for node, tensors in holders.items() if name in tensors}
         changed = {node for node, (_, has_changed) in found.items() if has_changed}
@@ -134,15 +168,4 @@ def _difference(holders: Mapping[int, Mapping[str, list[Any]]]) -> ModelsDifferE
             changers |= changed
     if not names:
         return None
-    who = (
-        "every machine has changed them in another way"
-        if len(changers) == len(holders)
-        else f"only machine {' and '.join(map(str, sorted(changers)))} has changed them"
-    )
-    return ModelsDifferError(
-        f"the machines end with different models: they differ in {listed(names)}. The last merge "
-        f"made these weights equal, and no step has followed, but {who} since. Usually a callback "
-        "has restored each machine's own best weights, or the machines have loaded different "
-        "checkpoints. Merge or broadcast the weights after that. If they are meant to differ, "
-        f"call {name_of('hvd.shutdown')}() before you change them."
-    )
+    return Difference(names, sorted(changers), len(changers) == len(holders))

@@ -18,6 +18,7 @@ from gossip_hvd.torch.core.hooks.wrapped import is_distributed
 from gossip_hvd.torch.core.model.averaging import average_parameters
 from gossip_hvd.torch.core.model.buffers import broadcast_model
 from gossip_hvd.torch.trainers.accelerate.attaching import follow_accumulation, plain
+from gossip_hvd.torch.trainers.final_model import keep_one_model
 from gossip_hvd.torch.trainers.hugging_face.data import TrainingData
 from gossip_hvd.torch.trainers.hugging_face.logs import TrainerLogs
 from gossip_hvd.torch.trainers.hugging_face.resuming import OtherStepError, TrainerLoopState
@@ -235,6 +236,9 @@ class TrainerRun:
             broadcast_model(trainer.model, loaded[0])
         elif any(wanted for wanted, _ in every) and session.current().own_job:
             warn("no machine has the best checkpoint any more, so all keep the last model.")
+
+    def _after_train_end(self, control: Any) -> None:
+        keep_one_model(self._trainer.model)
 
 
 def _take_flags(control: Any, kinds: Collection[str]) -> list[str]:

@@ -18,6 +18,7 @@ from typing import Any
 from gossip_hvd.adapter.loop import EVALUATE, SAVE, STOP, TrainingLoop
 from gossip_hvd.failures.output import say
 from gossip_hvd.job import session
+from gossip_hvd.torch.trainers.final_model import keep_one_model
 from gossip_hvd.torch.trainers.lightning import checkpoints
 from gossip_hvd.torch.trainers.lightning.metrics import JobMetrics
 from gossip_hvd.torch.trainers.lightning.patches import Patches
@@ -84,6 +85,7 @@ class Decisions:
         wrap(epoch_loop, "advance", self._run_batch)
         wrap(epoch_loop, "on_advance_end", self._validate_if_decided)
         wrap(fit_loop, "on_advance_end", self._end_epoch)
+        wrap(fit_loop, "on_run_end", self._end_training)
         wrap(trainer, "save_checkpoint", self._save_checkpoint)
         if not self._spans_job:
             wrap(fit_loop, "on_run_start", self._without_stop)
@@ -230,6 +232,10 @@ class Decisions:
         end_epoch()
         self._withhold_stop()
         self._loop.wish(self._close() & {EVALUATE})  # That is for the end of a step.
+
+    def _end_training(self, run_hooks: Callable[[], None]) -> None:
+        run_hooks()
+        keep_one_model(self._trainer.lightning_module)
 
     # What callbacks ask for --------------------------------------------------------------------
 

@@ -70,9 +70,10 @@ class JobMetrics:
             self._has_warned = True
             warn(
                 f"the validation metric {name!r} differs between the machines, from "
-                f"{min(values):.4g} to {max(values):.4g}: they validate on different data, or the "
-                "metric is random. Checkpoints, early stopping and schedulers go by the mean, and "
-                "each machine logs its own value. Give every machine all the validation data."
+                f"{min(values):.4g} to {max(values):.4g}: they validate on different data or with "
+                "a moving average of their own replica, or the metric is random. Checkpoints, "
+                "early stopping and schedulers go by the mean, and each machine logs its own "
+                "value. Give every machine all the validation data."
             )
 
     def warn_of_sums(self) -> None:
