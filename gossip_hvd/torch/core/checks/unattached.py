@@ -7,6 +7,7 @@ import logging
 import os
 import sys
 from collections.abc import Iterator
+from contextvars import ContextVar
 from typing import Any
 
 import torch
@@ -22,6 +23,9 @@ ALLOWED = 2
 
 STARTUP = "_gossip_hvd_startup"
 """The module ``supervisor/startup.py`` in a program under ``run``, which has a hook of its own."""
+
+is_searching: ContextVar[bool] = ContextVar("is_searching", default=False)
+"""Whether steps belong to a search that will be undone, so that they need not be attached."""
 
 _hooks: list[Any] = []
 
@@ -41,7 +45,7 @@ def stop_watching() -> None:
 
 
 def _stepping(optimizer: torch.optim.Optimizer, steps: Iterator[int]) -> None:
-    if not running() and next(steps) == ALLOWED:
+    if not (running() or is_searching.get()) and next(steps) == ALLOWED:
         log.warning(
             "gossip_hvd: %sMEET is set, but this %s trains on this machine alone, because nothing "
             "has attached it to the job. In your own loop, call ddp.attach(model, optimizer) or "

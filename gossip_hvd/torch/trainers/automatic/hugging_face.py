@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sized
+from collections.abc import Sized
 from functools import cache
-from typing import Any
+from typing import Any, NoReturn
 
 import transformers
 
-from gossip_hvd.adapter.speeds import ByDefault
 from gossip_hvd.failures.output import warn
 from gossip_hvd.job.unattached import stop_program
 from gossip_hvd.minimum_versions import release
+from gossip_hvd.torch.trainers.automatic.beginning import begin_training
 from gossip_hvd.torch.trainers.automatic.hugging_face_screen import shown_on_screen
 from gossip_hvd.torch.trainers.automatic.training import Training, task
-from gossip_hvd.torch.trainers.hugging_face.resuming import complete_checkpoints
+from gossip_hvd.torch.trainers.hugging_face.resuming import complete_checkpoints, step_in
 from gossip_hvd.torch.trainers.hugging_face.trainer import Setup, extend
 
 OLDEST, NEWEST = (4, 41), (5, 27)
@@ -45,7 +45,6 @@ def adopt(trainer: Any) -> None:
     """Prepare a trainer that has just been made. It meets the others only if it trains."""
     if task() and not isinstance(trainer, _UnderRun):
         require_supported_version()
-        ByDefault.measures = True
         kind: type = type(extend(trainer))
         trainer.__class__ = _subclass_of(kind)
 
@@ -75,16 +74,46 @@ _Trainer: Any = object
 class _UnderRun(_Trainer):  # type: ignore[misc]
     """Supplies the options of ``run`` unless the script has its own, and resumes by itself."""
 
+    _gossip_last_step: int | None = None
+
     def _find_setup(self) -> Setup:
         return super()._find_setup() or _setup_of_run()
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Train, from the last checkpoint if an earlier start was cut short."""
-        training = Training(self.args.output_dir, dict(_settings_of(self)))
-        asked = training.checkpoint_to_resume(complete_checkpoints, resume_from_checkpoint)
-        training.mark_unfinished([self.args.output_dir])
-        with shown_on_screen(self, self._find_setup().options):
-            return super().train(asked, *args, **kwargs)
+        setup = self._find_setup()
+        self._start_job(setup)
+        output = self.args.output_dir
+        training = Training(output, _settings_of(self))
+        checkpoint = begin_training(
+            training, self.model, complete_checkpoints, resume_from_checkpoint, [output]
+        )
+        self._gossip_last_step = training.last_step
+        with shown_on_screen(self, dict(setup.options)):
+            result = super().train(checkpoint, *args, **kwargs)
+        training.end(self.state.global_step)
+        return result
+
+    def _inner_training_loop(self, *args: Any, **kwargs: Any) -> Any:
+        # The trainer plans its epochs before it loads its counters.
+        self.state.global_step = step_in(kwargs.get("resume_from_checkpoint"))
+        return super()._inner_training_loop(*args, **kwargs)
+
+    def set_initial_training_values(self, *args: Any, **kwargs: Any) -> Any:
+        """Plan no epoch for a finished training, to which the trainer would add a step."""
+        epochs, *others, max_steps = super().set_initial_training_values(*args, **kwargs)
+        if self.state.global_step >= (self._gossip_last_step or max_steps):
+            epochs = 0
+        return (epochs, *others, max_steps)
+
+    def hyperparameter_search(self, *args: Any, **kwargs: Any) -> NoReturn:
+        """Stop the program, since its machines would train one model with different values."""
+        stop_program(
+            "run cannot train hyperparameter_search: each machine would draw its own values for "
+            "a trial that they train together. Trials are independent, so search without run, on "
+            "each machine by itself or with a shared storage of Optuna. Then give the best values "
+            "to a program under run."
+        )
 
 
 @cache
@@ -92,8 +121,10 @@ def _setup_of_run() -> Setup:
     return Setup(task()["options"], task()["data"])
 
 
-def _settings_of(trainer: Any) -> Iterator[tuple[str, object]]:
-    yield from ((name, getattr(trainer.args, name, None)) for name in SETTINGS)
-    yield "the model", getattr(getattr(trainer.model, "config", None), "name_or_path", None)
+def _settings_of(trainer: Any) -> dict[str, object]:
+    settings = {name: getattr(trainer.args, name, None) for name in SETTINGS}
+    config = getattr(trainer.model, "config", None)
+    settings["the model"] = getattr(config, "name_or_path", None)
     data = trainer.train_dataset
-    yield "the number of samples", len(data) if isinstance(data, Sized) else None
+    settings["the number of samples"] = len(data) if isinstance(data, Sized) else None
+    return settings

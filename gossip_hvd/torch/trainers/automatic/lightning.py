@@ -14,11 +14,13 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from gossip_hvd.adapter.speeds import ByDefault
+from gossip_hvd.job.unattached import stop_program
 from gossip_hvd.torch.trainers.automatic import training
+from gossip_hvd.torch.trainers.automatic.beginning import begin_training
+from gossip_hvd.torch.trainers.automatic.lightning_launch import prepare_launch, spawns
 from gossip_hvd.torch.trainers.automatic.lightning_screen import ScreenHooks
+from gossip_hvd.torch.trainers.lightning import searches
 from gossip_hvd.torch.trainers.lightning.checkpoints import savers_of
-from gossip_hvd.torch.trainers.lightning.patches import class_names
 
 MODULES = {
     "lightning.pytorch": "gossip_hvd.torch.lightning",
@@ -29,11 +31,15 @@ MODULES = {
 RESTORE = "_restore_modules_and_callbacks"
 """The method that loads a checkpoint; no hook can choose the file for it."""
 
+ENDED_BY_STOP = 143
+"""The exit code of a spawned process that finds the job stopped."""
+
 
 def callbacks(package: str) -> list[Any]:
     """Return the callbacks for a new trainer of this package."""
     if not (task := training.task()):
         return []
+    prepare_launch()
     gossip = import_module(MODULES[package]).GossipCallback(data=task["data"], **task["options"])
     return [gossip, _new_callback(package)]
 
@@ -61,8 +67,8 @@ class _UnderRun(ScreenHooks):
 
     def setup(self, trainer: Any, module: Any, stage: str) -> None:
         """Have a say in which checkpoint ``fit`` loads."""
-        if stage == "fit":
-            ByDefault.measures = "ModelParallelStrategy" not in class_names(trainer.strategy)
+        if stage == "fit" and not searches.is_tuning(trainer):
+            _refuse_search_inside_fit(trainer)
             connector = trainer._checkpoint_connector
             vars(connector).pop(RESTORE, None)
             vars(connector)[RESTORE] = partial(self._restore, trainer, getattr(connector, RESTORE))
@@ -71,18 +77,47 @@ class _UnderRun(ScreenHooks):
         self, trainer: Any, load: Callable[..., None], asked: Any = None, *more: Any, **how: Any
     ) -> None:
         del vars(trainer._checkpoint_connector)[RESTORE]
-        number, self._number = self._number, None
-        module = trainer.lightning_module
-        settings = {"max_steps": trainer.max_steps, "max_epochs": trainer.max_epochs}
-        settings["the model"] = type(module).__name__
-        for name, value in module.hparams.items():
-            if isinstance(value, int | float):  # Text may be a path, which may move.
-                settings[f"the hyperparameter {name}"] = value
-        this = training.Training(trainer.default_root_dir, settings, number)
-        path = this.checkpoint_to_resume(_full_checkpoints, asked)
+        this = training.Training(trainer.default_root_dir, _settings_of(trainer), self._number)
+        self._number = None  # A further ``fit`` of this trainer takes the next one.
         folders = [one.dirpath for one in savers_of(trainer) if one.dirpath]
-        this.mark_unfinished(folders or [trainer.default_root_dir])
+        folders = folders or [trainer.default_root_dir]
+        try:
+            path = begin_training(this, trainer.lightning_module, _full_checkpoints, asked, folders)
+        except SystemExit as end:
+            if spawns(trainer.strategy):  # After code 0 the parent would wait for results for ever.
+                end.code = end.code or ENDED_BY_STOP
+            raise
+        trainer.fit_loop.run = partial(_run_unless_finished, trainer, this)
         load(path, *more, **how)
+
+
+def _run_unless_finished(trainer: Any, this: training.Training) -> None:
+    """Run the epochs, unless the training had stopped early here; Lightning forgets that."""
+    del trainer.fit_loop.run
+    if this.last_step is None or trainer.global_step < this.last_step:
+        trainer.fit_loop.run()
+    this.end(trainer.global_step)
+
+
+def _refuse_search_inside_fit(trainer: Any) -> None:
+    for finder in searches.finders_of(trainer):
+        stop_program(
+            f"run cannot train with the callback {type(finder).__name__}, since each machine would "
+            "find its own value in the middle of fit. Search before fit instead, with "
+            "Tuner(trainer).lr_find or scale_batch_size; then all machines take one result."
+        )
+
+
+def _settings_of(trainer: Any) -> dict[str, object]:
+    """Return what must not have changed if an unfinished training is to resume."""
+    module = trainer.lightning_module
+    settings = {"max_steps": trainer.max_steps, "max_epochs": trainer.max_epochs}
+    settings["the model"] = type(module).__name__
+    for name, value in module.hparams.items():
+        is_number = isinstance(value, int | float)  # Text may be a path, which may move.
+        if is_number and name not in searches.tuned_names:
+            settings[f"the hyperparameter {name}"] = value
+    return settings
 
 
 def _full_checkpoints(folder: Path) -> Iterator[Path]:

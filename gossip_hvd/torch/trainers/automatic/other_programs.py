@@ -9,10 +9,13 @@ from gossip_hvd.adapter.registry import running
 from gossip_hvd.job import session
 from gossip_hvd.job.unattached import stop_unattached
 from gossip_hvd.rendezvous.run_folder import STATUS, current_run
+from gossip_hvd.torch.core.checks.unattached import is_searching
 
 
 def before_step(optimizer: torch.optim.Optimizer) -> None:
     """Exit unless this step is no training; called until the process attaches an optimizer."""
+    if is_searching.get():
+        return
     if running() or get_worker_info() is not None or (folder := current_run()) is None:
         return
     if not session.is_initialized() and folder.read(STATUS) is not None:

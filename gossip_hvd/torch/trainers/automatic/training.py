@@ -2,7 +2,8 @@
 
 Most programs begin at step 0 unless their configuration names a checkpoint, and then overwrite what
 they have saved. So a *marker* file in the output folder says that a training is unfinished, with
-which settings, and since when. ``run`` deletes it when the program has ended normally.
+which settings, from which weights, and since when. ``run`` deletes it when the program has ended
+normally. This file knows one machine's disk; ``beginning.py`` decides with the other machines.
 """
 
 from __future__ import annotations
@@ -11,12 +12,13 @@ import itertools
 import json
 import math
 import os
+import socket
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 from gossip_hvd.failures.output import say
-from gossip_hvd.job.unattached import stop_program
 from gossip_hvd.rendezvous.run_folder import TASK, UNFINISHED, current_run, read_json, write_json
 
 MARKER = "gossip_hvd_unfinished.json"
@@ -47,74 +49,115 @@ class Training:
         output: the folder for the marker.
         settings: by name, what must not have changed if training is to resume.
         number: tells it from the program's other trainings; by default ``next_number()``.
+
+    Attributes:
+        asked: the checkpoint that the program names, if any.
+        checkpoint: the one that an earlier start has saved and that is to be resumed, if any.
+        last_step: the step after which the program has gone on to its next training in an earlier
+            start, if it has. To train beyond it would change that one's first weights.
     """
+
+    _ended: ClassVar[tuple[Training, int] | None] = None
+    """This process's last training that has returned to the program, and its number of steps."""
 
     def __init__(
         self, output: str | Path, settings: Mapping[str, object], number: int | None = None
     ) -> None:
+        self.asked: str | None = None
+        self.checkpoint: Path | None = None
+        self.last_step: int | None = None
         self._marker = Path(output, MARKER).absolute()
         self._number = next_number() if number is None else number
         self._is_local = "://" not in f"{output}"
         self._settings: dict[str, Any] = json.loads(json.dumps(settings, default=str))
-        self._earlier: dict[str, Any] = {}
-        if not task().get("fresh") and isinstance(found := read_json(self._marker), dict):
-            self._earlier = found
-        self._resumed: dict[str, Any] = {}
-        self._asked: str | None = None
+        self._resumed: dict[str, Any] = {}  # the marker's entry for the checkpoint
 
-    def checkpoint_to_resume(self, find: Callable[[Path], Iterable[Path]], asked: Any) -> Any:
-        """Return the newest checkpoint of an earlier start of this training, or else ``asked``.
+    def look_for_checkpoint(self, find: Callable[[Path], Iterable[Path]], asked: Any) -> None:
+        """Find the newest checkpoint of an earlier start of this training.
 
         Args:
             find: returns the complete checkpoints in a folder.
             asked: the checkpoint that the program names, if any. If it has named the same one in
                 the earlier start, training has gone beyond it since.
         """
-        self._asked = f"{asked}" if asked else None
-        entry = self._earlier.get(f"{self._number}")
-        if entry is None or (asked and (self._asked, self._settings) != _request_of(entry)):
-            return asked
-        later = (one["since"] for key, one in self._earlier.items() if int(key) > self._number)
+        self.asked = f"{asked}" if asked else None
+        entries = {} if task().get("fresh") else self._read_marker()
+        entry = entries.get(f"{self._number}")
+        if entry is None:
+            return
+        if asked and (entry["asked"] != self.asked or entry["settings"] != self._settings):
+            return
+        later = [one["since"] for key, one in entries.items() if int(key) > self._number]
         until = min(later, default=math.inf)
         saved = {path: path.stat().st_mtime for one in entry["folders"] for path in find(Path(one))}
-        if not (own := [path for path, at in saved.items() if entry["since"] <= at < until]):
-            return asked
-        newest = max(own, key=saved.__getitem__)
-        for name, value in self._settings.items():
-            if (before := entry["settings"].get(name, value)) != value:
-                stop_program(
-                    f"{newest} belongs to an unfinished training in which {name} was {before}, and "
-                    f"now it is {value}. To begin anew, give run the option --fresh, or choose "
-                    "another output folder. To go on from it, name it in the program's settings."
-                )
-        if is_first_local_rank():
-            say(
-                f"gossip_hvd: this machine resumes its unfinished training from {newest}. To begin "
-                "anew instead, give run the option --fresh on all machines.\n"
-            )
-        self._resumed = entry
-        return f"{newest}"
+        own = [path for path, saved_at in saved.items() if entry["since"] <= saved_at < until]
+        if own:
+            self.checkpoint = max(own, key=saved.__getitem__)
+            self.last_step = entry.get("last step")
+            self._resumed = entry
 
-    def mark_unfinished(self, folders: Iterable[str | Path]) -> None:
-        """Note that training begins, and into which folders it saves checkpoints."""
-        if not (is_first_local_rank() and (run := current_run())):
+    def other_setting(self) -> str:
+        """Return a sentence if a setting has changed since the checkpoint's training began."""
+        for name, before in self._resumed.get("settings", {}).items():
+            now = self._settings.get(name, before)
+            if now != before:
+                return (
+                    f"{self._place} belongs to an unfinished training in which {name} was "
+                    f"{before}, and now it is {now}."
+                )
+        return ""
+
+    def other_weights(self, hashes: Mapping[str, str]) -> str:
+        """Return a sentence if the checkpoint's training began from weights with other hashes."""
+        known = self._resumed.get("weights", {})  # The markers of 0.5.0 have none.
+        changed = [name for name, before in known.items() if hashes.get(name, before) != before]
+        if not changed:
+            return ""
+        return (
+            f"{self._place} belongs to an unfinished training that began from other weights: "
+            f"{len(changed)} of {len(hashes)} tensors differ, such as {changed[0]}."
+        )
+
+    def forget_checkpoint(self) -> None:
+        """Do not resume what ``look_for_checkpoint`` has found."""
+        self.checkpoint = None
+        self.last_step = None
+        self._resumed = {}
+
+    def mark_unfinished(self, folders: Iterable[str | Path], weights: Mapping[str, str]) -> None:
+        """Note that training begins.
+
+        Args:
+            folders: those into which it saves checkpoints.
+            weights: the hashes of its first weights that another start must have too.
+        """
+        run = current_run()
+        if run is None or not is_first_local_rank():
             return
+        if Training._ended is not None:
+            earlier, step = Training._ended
+            Training._ended = None
+            earlier._mark_last_step(step)
         if not self._is_local:
             say(
                 "gossip_hvd: the output folder is remote, so a restart will not resume by itself.\n"
             )
             return
         known = {*self._resumed.get("folders", ()), *(f"{Path(one).absolute()}" for one in folders)}
-        found = read_json(self._marker)
-        entries = dict(found) if isinstance(found, dict) else {}
+        entries = self._read_marker()
         if not self._resumed:  # Later trainings of an earlier start have built on another result.
             entries = {key: one for key, one in entries.items() if int(key) < self._number}
         try:
             self._marker.parent.mkdir(parents=True, exist_ok=True)
-            since = self._resumed.get("since") or _time_of_disk(self._marker)
-            entry = {"since": since, "settings": self._settings, "folders": sorted(known)}
-            entry["asked"] = self._asked
-            write_json(self._marker, entries | {f"{self._number}": entry})
+            entries[f"{self._number}"] = {
+                "since": self._resumed.get("since") or _time_of_disk(self._marker),
+                "settings": self._settings,
+                "folders": sorted(known),
+                "asked": self.asked,
+                "weights": self._resumed.get("weights") or dict(weights),
+                "last step": self.last_step,
+            }
+            write_json(self._marker, entries)
             run.write(UNFINISHED, sorted({*(run.read(UNFINISHED) or ()), f"{self._marker}"}))
         except OSError as error:
             say(
@@ -122,9 +165,24 @@ class Training:
                 "will not resume from this machine's checkpoints by itself.\n"
             )
 
+    def end(self, step: int) -> None:
+        """Note that training has returned; it is finished if the program goes on to another one."""
+        Training._ended = (self, step)
 
-def _request_of(entry: Mapping[str, Any]) -> tuple[str | None, dict[str, Any]]:
-    return entry["asked"], entry["settings"]
+    def _mark_last_step(self, step: int) -> None:
+        entries = self._read_marker()
+        with suppress(KeyError, OSError):
+            entries[f"{self._number}"]["last step"] = step
+            write_json(self._marker, entries)
+
+    @property
+    def _place(self) -> str:
+        return f"{self.checkpoint} on {socket.gethostname()}"
+
+    def _read_marker(self) -> dict[str, Any]:
+        """Return the entries of all trainings in this output folder, by their numbers."""
+        found = read_json(self._marker)
+        return found if isinstance(found, dict) else {}
 
 
 def _time_of_disk(path: Path) -> float:

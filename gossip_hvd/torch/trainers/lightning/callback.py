@@ -6,6 +6,7 @@ from typing import Any, Literal
 
 from gossip_hvd.errors import unknown
 from gossip_hvd.torch.trainers.lightning.fit import Fit
+from gossip_hvd.torch.trainers.lightning.searches import follow_search
 
 DATA = ("auto", "shared", "own")
 
@@ -67,6 +68,8 @@ class Attaching:
         trainer.callbacks = [one for one in trainer.callbacks if one not in others]
         self._is_chosen = first is self
         if self._is_chosen and self._fit is None and trainer.state.fn == "fit":
+            if follow_search(trainer, self._options):
+                return
             self._fit = Fit(trainer, self, self._options, self._data)
 
     def setup(self, trainer: Any, *_: Any, **__: Any) -> None:

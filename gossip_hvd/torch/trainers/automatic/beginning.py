@@ -1,0 +1,156 @@
+"""Decides with the other machines how a training under ``run`` begins: resumed, anew, or never.
+
+A checkpoint belongs to the weights with which its training began. But a program without a seed
+initializes some tensors differently in every start, such as a new head or a LoRA adapter, and must
+resume all the same. Such tensors also differ between the machines. So the marker keeps the hashes
+of those tensors on which the machines agreed, and only these must be the same in the next start.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple, NoReturn
+
+import torch
+
+from gossip_hvd.failures.output import say
+from gossip_hvd.job import session
+from gossip_hvd.job.agreement import gather_values
+from gossip_hvd.job.unattached import stop_program
+from gossip_hvd.rendezvous.run_folder import STOP, UNFINISHED, current_run
+from gossip_hvd.torch.core.operations.digests import digest_of
+from gossip_hvd.torch.trainers.automatic.training import Training, is_first_local_rank
+
+WAYS_ON = (
+    "To begin anew, give run the option --fresh, or choose another output folder. To go on from "
+    "it, name it in the program's settings."
+)
+
+
+class Report(NamedTuple):
+    """What one rank tells the others before a training.
+
+    Attributes:
+        is_stopped: whether its machine knows of a stop.
+        has_trained: whether another training has come before under this ``run``.
+        has_asked: whether its program names a checkpoint, whose weights it may have loaded.
+        other_setting: says which setting has changed since its checkpoint was saved; or empty.
+        other_weights: says the same of the weights with which the training begins.
+        hashes: of these weights, from the first rank of each machine.
+        last_step: see ``Training``.
+    """
+
+    is_stopped: bool
+    has_trained: bool
+    has_asked: bool
+    other_setting: str
+    other_weights: str
+    hashes: dict[str, str]
+    last_step: int | None
+
+
+def begin_training(
+    training: Training,
+    model: torch.nn.Module | None,
+    find: Callable[[Path], Iterable[Path]],
+    asked: Any,
+    folders: Iterable[str | Path],
+) -> Any:
+    """Return the checkpoint that the trainer is to load, or ``asked``; all ranks must call.
+
+    Args:
+        training: the one that is about to begin, in a job whose machines have met.
+        model: with the weights that the program has given it.
+        find: returns the complete checkpoints in a folder.
+        asked: the checkpoint that the program names, if any.
+        folders: those into which the trainer saves checkpoints.
+
+    Raises:
+        SystemExit: with 0 if the job was stopped, and with 2 if the output folder holds an
+            unfinished training that is not this one.
+    """
+    hashes = _hashes_of(model) if model is not None and is_first_local_rank() else {}
+    training.look_for_checkpoint(find, asked)
+    reports = _gather_reports(training, hashes)
+    if any(report.is_stopped for report in reports):
+        _end_stopped_program()
+    other_settings = [report.other_setting for report in reports if report.other_setting]
+    if other_settings:
+        stop_program(f"{other_settings[0]} {WAYS_ON}")
+    training.last_step = max((one.last_step for one in reports if one.last_step), default=None)
+    other_weights = [report.other_weights for report in reports if report.other_weights]
+    if other_weights:
+        training.forget_checkpoint()
+    if other_weights and not any(report.has_asked for report in reports):
+        if not any(report.has_trained for report in reports):
+            stop_program(f"{other_weights[0]} {WAYS_ON}")
+        _say(f"{other_weights[0]} So this training begins anew, from the result of the last one.")
+    if training.checkpoint is not None:
+        _say(
+            f"this machine resumes its unfinished training from {training.checkpoint}. To begin "
+            "anew instead, give run the option --fresh on all machines."
+        )
+    training.mark_unfinished(folders, _agreed_hashes(reports))
+    return asked if training.checkpoint is None else f"{training.checkpoint}"
+
+
+def is_stopped() -> bool:
+    """Return whether ``gossip_hvd stop`` has reached this machine."""
+    folder = current_run()
+    return bool(folder and folder.read(STOP))
+
+
+def _hashes_of(model: torch.nn.Module) -> dict[str, str]:
+    """Return the hashes of the parameters, by name and dtype.
+
+    Another GPU may need another dtype, and quantizes a little differently. So neither counts.
+    """
+    hashes = {}
+    for name, tensor in model.named_parameters():
+        has_values = not (tensor.is_meta or torch.nn.parameter.is_lazy(tensor))
+        if has_values and tensor.is_floating_point():
+            hashes[f"{name} ({tensor.dtype})"] = digest_of(tensor)[:12]
+    return hashes
+
+
+def _gather_reports(training: Training, hashes: dict[str, str]) -> list[Report]:
+    current = session.current()
+    folder = current_run()
+    mine = Report(
+        is_stopped=is_stopped(),
+        has_trained=bool(folder and folder.read(UNFINISHED)),
+        has_asked=training.asked is not None,
+        other_setting=training.other_setting(),
+        other_weights=training.other_weights(hashes),
+        hashes=hashes,
+        last_step=training.last_step,
+    )
+    if current.is_joining:  # It waits for nobody, and will get the weights of the running job.
+        return [mine._replace(is_stopped=False, other_weights="", last_step=None)]
+    with current.patient():  # Another machine may prepare its data for longer.
+        every = gather_values(current.world, mine, "the beginning of a training")
+    return [Report(*one) for one in every]
+
+
+def _agreed_hashes(reports: Sequence[Report]) -> dict[str, str]:
+    """Return the hashes that all machines have; one machine cannot tell which ones are random."""
+    of_machines = [report.hashes for report in reports if report.hashes]
+    if len(of_machines) < 2:
+        return {}
+    first, *others = of_machines
+    return {name: own for name, own in first.items() if all(o.get(name) == own for o in others)}
+
+
+def _end_stopped_program() -> NoReturn:
+    if folder := current_run():
+        with suppress(OSError):
+            folder.write(STOP)  # Only another machine may have known of it.
+    _say("the job was stopped, so the program ends here, before its next training.")
+    raise SystemExit(0)
+
+
+def _say(text: str) -> None:
+    if is_first_local_rank():
+        say(f"gossip_hvd: {text}\n")

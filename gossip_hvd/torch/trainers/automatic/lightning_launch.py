@@ -1,0 +1,72 @@
+"""Fits the way in which a Lightning ``Trainer`` starts its processes to ``run``.
+
+This must happen while the trainer is made, since no hook of a callback precedes the launch.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import traceback
+from functools import partial
+from typing import Any
+
+from torch.multiprocessing.spawn import ProcessExitedException
+
+from gossip_hvd.failures.output import say
+from gossip_hvd.rendezvous.run_folder import REFUSED, current_run
+from gossip_hvd.torch.trainers.automatic.beginning import is_stopped
+from gossip_hvd.torch.trainers.automatic.training import is_first_local_rank
+from gossip_hvd.torch.trainers.lightning.patches import class_names
+
+
+def prepare_launch() -> None:
+    """Adapt the trainer that is asking for its callbacks; Lightning does not say which it is."""
+    owners = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe()))
+    connector: Any = next((one for one in owners if "_CallbackConnector" in class_names(one)), None)
+    if connector is None:
+        return
+    strategy = connector.trainer.strategy
+    if _lacks_other_nodes(strategy):
+        _use_one_node(strategy)
+    if spawns(strategy):
+        strategy.launcher.launch = partial(_launch, strategy.launcher)
+
+
+def spawns(strategy: Any) -> bool:
+    """Return whether ``fit`` runs in new processes while the program waits, as under ddp_spawn."""
+    return "_MultiProcessingLauncher" in class_names(strategy.launcher)
+
+
+def _lacks_other_nodes(strategy: Any) -> bool:
+    """Return whether the strategy would wait for nodes of which its environment knows nothing."""
+    if getattr(strategy, "num_nodes", 1) == 1:
+        return False
+    if os.environ.get("WORLD_SIZE") == f"{strategy.num_processes}":  # A launcher has started them.
+        return True
+    is_default = type(strategy.cluster_environment).__name__ == "LightningEnvironment"
+    return is_default and not os.environ.keys() & {"NODE_RANK", "GROUP_RANK"}
+
+
+def _use_one_node(strategy: Any) -> None:
+    if is_first_local_rank():
+        say(
+            f"gossip_hvd: Trainer(num_nodes={strategy.num_nodes}) is taken as num_nodes=1: "
+            "Lightning starts the processes of this machine, and run connects the machines.\n"
+        )
+    strategy.num_nodes = 1
+    strategy.set_world_ranks()
+    strategy._configure_launcher()
+
+
+def _launch(launcher: Any, *arguments: Any, **options: Any) -> Any:
+    """End the program without a traceback if ``run`` has ended the spawned processes."""
+    try:
+        return type(launcher).launch(launcher, *arguments, **options)
+    except ProcessExitedException:
+        folder = current_run()
+        if folder and folder.read(REFUSED):
+            raise SystemExit(2) from None
+        if is_stopped():
+            raise SystemExit(0) from None
+        raise
