@@ -264,6 +264,8 @@ class Model:
         """The node has averaged its gradients: one more round is pending."""
         self._record.mark("reduced")
         forget_merges()
+        if self.session.status is not None:
+            self.session.status.count_step(self.number)
         self.session.replaced_by = None
         if (check := self.check_start) is not None:
             self.check_start = None

@@ -123,3 +123,5 @@ def _close_all(current: Session) -> None:
     stop_all()
     if current.own_job:
         current.error_at_the_end = one_model.compare_machines(current)
+    if current.status is not None:
+        current.status.end_job()

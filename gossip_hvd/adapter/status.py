@@ -1,25 +1,40 @@
-"""Under ``run``: keeps the status of all machines in a file on each, and acts on ``stop``.
+"""Under ``run``: keeps the status of all machines in a file on each, and acts on stop and Ctrl-C.
 
-All of it happens on the watchdog's thread, so it goes on while the program computes, evaluates or
-waits. Every rank sends a report to the first rank of its machine, which sends the machine's report
-to the other machines. Times are those that ``checks/slow_machines.py`` measures.
+Nearly all of it happens on the watchdog's thread, so it goes on while the program computes,
+evaluates or waits. Every rank sends a report to the first rank of its machine, which sends the
+machine's report to the other machines. Times are those that ``checks/slow_machines.py`` measures.
 """
 
 from __future__ import annotations
 
 import os
 import socket
+import statistics
+import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, ClassVar
 
+from gossip_hvd.adapter.checks.slow_machines import TIMED_SECONDS, TIMED_STEPS
 from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.status_lines import StatusLines
+from gossip_hvd.adapter.totals import Totals
+from gossip_hvd.failures.output import say
 from gossip_hvd.failures.stop_agreement import Wish
 from gossip_hvd.job.context import Session
-from gossip_hvd.rendezvous.run_folder import STATUS, STOP, RunFolder, current_run
+from gossip_hvd.quantities import counted
+from gossip_hvd.rendezvous.run_folder import (
+    INTERRUPTED,
+    STATUS,
+    STOP,
+    TASK,
+    TOTALS,
+    RunFolder,
+    current_run,
+)
 
 INTERVAL = 2.0
 """Seconds between two reports."""
@@ -49,7 +64,8 @@ class JobStatus:
         folder: of this machine's ``run``.
 
     Attributes:
-        samples: of this rank in a step, if a trainer has said so and no sampler of ours knows.
+        samples: of this rank in the present step, where the code that divides steps sets it.
+        configured_samples: of this rank in a step by a trainer's settings; the last resort.
         latest: on a machine's first rank, the status of the job; empty until there is one.
     """
 
@@ -58,23 +74,94 @@ class JobStatus:
     def __init__(self, current: Session, folder: RunFolder) -> None:
         assert current.own_job is not None
         self.samples: int | None = None
+        self.configured_samples: int | None = None
         self.latest: Json = {}
-        self._session, self._folder = current, folder
+        self._session = current
+        self._folder = folder
         first = current.watch.rank - current.own_job[1].Get_rank()
         self._siblings = range(first, first + current.own_job[1].Get_size())
         self._models: weakref.WeakSet[Model] = weakref.WeakSet()
         self._traffic: deque[tuple[float, int]] = deque(maxlen=TRAFFIC_WINDOW)
         self._of_ranks: dict[int, Json] = {}
         self._of_machines: dict[int, Json] = {}  # by their first ranks
-        self._step, self._reported_at, self._has_requested = 0, 0.0, False
+        self._members: set[int] = set()  # the first ranks of the machines that take part
+        self._step = 0
+        self._reported_at = 0.0
+        self._has_requested_stop = False
+        self._has_requested_leave = False
         self._logged_speedup: float | None = None
+
+        self._recent_samples: deque[int | None] = deque(maxlen=TIMED_STEPS)
+        self._measured: tuple[Mapping[str, float] | None, float | None] = (None, None)
+        self._step_seconds_alone: float | None = None
+
+        task = folder.read(TASK) or {}
+        earlier = folder.read(TOTALS)
+        self._same_batch = bool(task.get("options", {}).get("same_batch"))
+        self._lines = StatusLines(task.get("status interval", 0), time.monotonic())
+        self._totals = Totals(earlier)
+        self._most_machines: int = earlier["most_machines"] if earlier else 1
+        self._exchanges = True
+        self._same_model: bool | None = None
+        self._writing = threading.Lock()
         self._report(time.monotonic())
         current.watch.add_listener(self)
+
+    # The program's thread ----------------------------------------------------------------------
 
     def follow(self, model: Model) -> None:
         """Count the steps and bytes of one more model; a requested stop also ends its training."""
         self._models = weakref.WeakSet([*self._models, model])  # Another thread reads the set.
-        self._has_requested = False
+        self._has_requested_stop = False
+        self._exchanges = self._exchanges and model.method.needs.exchanges
+        self._totals.begin_training()
+
+    def count_step(self, model: int) -> None:
+        """Note that the gradients of a step of this model are complete."""
+        times = self._session.step_times
+        if times is not self._measured[0]:  # The previous step has ended a measurement.
+            self._measured = (times, self._samples_of_timed_steps(times))
+        alone = self._step_seconds_alone
+        saved = None if alone is None or not times else alone - times["compute_seconds"]
+        if self._totals.count_step(model, saved):
+            self._recent_samples.append(self._present_samples())
+
+    def _present_samples(self) -> int | None:
+        data_rank = self._session.data_shard[0]
+        shares = self._session.sample_weight.shares or ()
+        if self.samples is not None:
+            return self.samples
+        return shares[data_rank] if data_rank < len(shares) else self.configured_samples
+
+    def _samples_of_timed_steps(self, times: Mapping[str, float] | None) -> float | None:
+        """Return the mean samples of the steps that were timed, since shares may change."""
+        known = [one for one in self._recent_samples if one is not None]
+        if not (known and times):
+            return None
+        timed = 1 + int(TIMED_SECONDS / times["step_seconds"])
+        return statistics.fmean(known[-timed:])
+
+    def end_job(self) -> None:
+        """Note whether the machines hold one model; call it when they have been compared."""
+        current = self._session
+        are_merged = self._exchanges and not current.notices.apart
+        self._same_model = are_merged and current.error_at_the_end is None
+        self.write_totals()
+
+    def write_totals(self) -> None:
+        """Let ``run`` know what this machine has trained so far."""
+        if not self._is_first:
+            return
+        with self._writing, suppress(OSError):
+            machines = max(1, len(self._session.terminator.nodes()))
+            self._most_machines = max(self._most_machines, machines)
+            about_job = {
+                "machines": machines,
+                "most_machines": self._most_machines,
+                "same_batch": self._same_batch,
+                "same_model": self._same_model,
+            }
+            self._folder.write(TOTALS, self._totals.as_json() | about_job)
 
     def news(self) -> dict[str, float]:
         """Return the numbers for a trainer's log; none unless speeds were measured anew since."""
@@ -87,15 +174,50 @@ class JobStatus:
             values |= {f"machine{machine['machine']}/{name}": machine[name] for name in LOGGED}
         return {f"gossip/{name}": round(v, 3) for name, v in values.items() if v is not None}
 
+    # The watchdog's thread ---------------------------------------------------------------------
+
     def look(self, now: float) -> None:
-        """Report if it is time, and see whether ``stop`` has been typed on this machine."""
+        """Report if it is time, and do what has been asked for on this machine."""
         if now >= self._reported_at + INTERVAL:
             self._report(now)
-        if self._is_first and not self._has_requested and self._folder.read(STOP):
-            self._has_requested = True
+        if not self._is_first:
+            return
+        self._tell_of_changed_machines()
+        for text in self._folder.take_messages():
+            say(f"gossip_hvd: {text}\n")
+        terminator = self._session.terminator
+        if not self._has_requested_stop and self._folder.read(STOP):
+            self._has_requested_stop = True
             self._send(self._other_ranks, "stop requested")
             reason = f"`gossip_hvd stop` on {socket.gethostname()} has requested a stop"
-            self._session.terminator.request(Wish(reason, save=True, stop=True))
+            terminator.request(Wish(reason, save=True, stop=True))
+        may_leave = terminator.callbacks and not self._has_requested_leave
+        if may_leave and self._folder.read(INTERRUPTED):
+            self._has_requested_leave = True
+            say("gossip_hvd: saving after this step. Press Ctrl-C again to end at once.\n")
+            reason = f"Ctrl-C was pressed on {socket.gethostname()}"
+            terminator.request(Wish(reason, save=True, leave=True))
+
+    def _tell_of_changed_machines(self) -> None:
+        before = self._members
+        self._members = {node[0] for node in self._session.terminator.nodes()}
+        if not before or self._siblings[0] not in self._members:
+            return
+        changes = [
+            f"{self._of_machines.get(rank, {}).get('host', 'a machine')} has left or is lost"
+            for rank in sorted(before - self._members)
+        ]
+        if self._members - before:
+            changes.append("a machine has joined")
+        if not changes:
+            return
+        line = (
+            f"{' and '.join(changes)}. Training continues on "
+            f"{counted(len(self._members), 'machine')} from step {self._present_step()}."
+        )
+        if before - self._members:
+            line += " To bring it back, type its command again."
+        say(f"gossip_hvd: {line}\n")
 
     def hear(self, sender: int, message: Json) -> None:
         """Keep a report, or tell this machine's ``run`` that the job is being stopped."""
@@ -104,7 +226,7 @@ class JobStatus:
         elif message["kind"] == "status of a machine":
             self._of_machines[sender] = message["report"]
         elif self._is_first:
-            self._has_requested = True
+            self._has_requested_stop = True
             with suppress(OSError):
                 self._folder.write(STOP)
 
@@ -120,8 +242,13 @@ class JobStatus:
     def _send(self, ranks: Sequence[int], kind: str, **content: object) -> None:
         self._session.watch.mailbox.send(ranks, kind, **content)
 
+    def _present_step(self) -> int:
+        self._step = max((model.counters[0] for model in self._models), default=self._step)
+        return self._step
+
     def _report(self, now: float) -> None:
-        self._reported_at, mine = now, self._own_report(now)
+        self._reported_at = now
+        mine = self._own_report(now)
         if not self._is_first:
             self._send(self._siblings[:1], "status of a rank", report=mine)
             return
@@ -129,26 +256,33 @@ class JobStatus:
         machine |= {"host": socket.gethostname(), "round_trip_ms": 1e3 * self._session.round_trip}
         others = self._other_ranks
         self._send(others, "status of a machine", report=machine)
-        heard = (report for rank, report in self._of_machines.items() if rank in others)
+        reports = [machine, *(one for rank, one in self._of_machines.items() if rank in others)]
         known = {one["data_rank"] for one in self._of_machines.values()}
-        self.latest = job_status([machine, *heard], known)
+        self.latest = job_status(reports, known)
+        about_process = {
+            "time": time.time(),
+            "pid": os.getpid(),
+            "can_save": bool(self._session.terminator.callbacks),
+        }
         with suppress(OSError):  # A full disk must not end the training.
-            self._folder.write(STATUS, self.latest | {"time": time.time(), "pid": os.getpid()})
+            self._folder.write(STATUS, self.latest | about_process)
+        self.write_totals()
+        if len(reports) == len(self._session.terminator.nodes()):  # All have reported.
+            self._step_seconds_alone = step_seconds_alone(reports) or self._step_seconds_alone
+            self._lines.show_if_due(self.latest, mine["step"], now)
 
     def _own_report(self, now: float) -> Json:
-        current, counters = self._session, [model.counters for model in self._models]
-        self._step = max((rounds for rounds, _ in counters), default=self._step)
-        sent = sum(nbytes for _, nbytes in counters)
+        sent = sum(model.counters[1] for model in self._models)
         if not sent or (self._traffic and sent < self._traffic[-1][1]):
             self._traffic.clear()  # Training has not begun, or a model is gone.
         self._traffic.append((now, sent))
         since, sent_before = self._traffic[0]
-        data_rank, shares = current.data_shard[0], current.sample_weight.shares
+        times, samples = self._measured
         return {
-            "data_rank": data_rank,
-            "step": self._step,
-            "samples": shares[data_rank] if data_rank < len(shares or ()) else self.samples,
-            "times": current.step_times,
+            "data_rank": self._session.data_shard[0],
+            "step": self._present_step(),
+            "samples": samples,
+            "times": times,
             "bits": 8 * (sent - sent_before) / (now - since) if now > since else None,
         }
 
@@ -200,14 +334,36 @@ def job_status(reports: Sequence[Json], known: Collection[int] = ()) -> Json:
         }
         for one in reports
     ]
-    samples_per_second = speedup = None
-    if all(one["times"] for one in reports):
-        is_known = all(one["samples"] for one in reports)
-        work = [(one["samples" if is_known else "ranks"], one["times"]) for one in reports]
+    samples_per_second = None
+    speedup = None
+    if work := _work_of(reports):
         # The two times are estimated apart, and no step is shorter than its computation.
         together = sum(
             count / max(times["step_seconds"], times["compute_seconds"]) for count, times in work
         )
-        speedup = together / max(count / times["compute_seconds"] for count, times in work)
-        samples_per_second = together if is_known else None
+        speedup = together / _best_rate(work)
+        if _are_samples_known(reports):
+            samples_per_second = together
     return {"machines": machines, "samples_per_second": samples_per_second, "speedup": speedup}
+
+
+def step_seconds_alone(reports: Sequence[Json]) -> float | None:
+    """Return the seconds that the fastest machine needs for all samples of a step, if known."""
+    work = _work_of(reports)
+    return sum(count for count, _ in work) / _best_rate(work) if work else None
+
+
+def _are_samples_known(reports: Sequence[Json]) -> bool:
+    return all(one["samples"] for one in reports)
+
+
+def _work_of(reports: Sequence[Json]) -> list[tuple[float, Json]]:
+    """Return each machine's samples, or else its ranks, with its times; empty if one has none."""
+    if not all(one["times"] for one in reports):
+        return []
+    measure = "samples" if _are_samples_known(reports) else "ranks"
+    return [(one[measure], one["times"]) for one in reports]
+
+
+def _best_rate(work: Sequence[tuple[float, Json]]) -> float:
+    return float(max(count / times["compute_seconds"] for count, times in work))

@@ -7,11 +7,10 @@ import ast
 import importlib.metadata
 import os
 import shlex
-import shutil
 import signal
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from typing import Any
 
 from gossip_hvd.adapter.options import EngineOptions, choose
@@ -22,12 +21,14 @@ from gossip_hvd.job.environment import several_ranks, variables
 from gossip_hvd.methods import Sparse
 from gossip_hvd.methods.recipes import RECIPES
 from gossip_hvd.quantities import read_time
-from gossip_hvd.rendezvous.preflight import check_machines
+from gossip_hvd.rendezvous.preflight import Checked, check_machines
 from gossip_hvd.rendezvous.run_folder import TASK, new_run_folder
 from gossip_hvd.settings import PREFIX, VARIABLES, refuse_unknown, setting
 from gossip_hvd.settings import given as is_set
 from gossip_hvd.supervisor import secret
+from gossip_hvd.supervisor.command_check import require_command
 from gossip_hvd.supervisor.injection import inject
+from gossip_hvd.supervisor.other_machines import OtherMachines
 from gossip_hvd.supervisor.program import Supervisor
 from gossip_hvd.transport.sockets.channel import Endpoint
 
@@ -59,77 +60,157 @@ COMPARED = (
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the command's arguments."""
-    add = parser.add_argument_group("the machines").add_argument
-    add("--meet", metavar="HOST:PORT", help="the first machine's address, the same on all machines")
-    add("--machines", metavar="N", help="how many machines train together (default 2)")
-    add("--listen", metavar="PORT", help="this machine's own port, if another one is forwarded")
-    add("--announce", metavar="HOST:PORT", help="where the others reach this machine")
-    add("--secret-file", type=home_path, metavar="FILE", help="holds the secret; else it is asked")
+    parser.usage = "gossip_hvd run --meet HOST:PORT [--same-batch] [OPTIONS] -- PROGRAM [ARGUMENTS]"
+    _add_arguments_of_machines(parser.add_argument_group("the machines").add_argument)
+    _add_arguments_of_training(parser.add_argument_group("the training").add_argument)
+    _add_arguments_of_program(parser.add_argument_group("the program").add_argument)
+
+
+def _add_arguments_of_machines(add: Callable[..., object]) -> None:
+    add(
+        "--meet",
+        metavar="HOST:PORT",
+        help="The machines meet at this address of one of them, which is the same in all commands.",
+    )
+    add("--machines", metavar="N", help="So many machines train together; the default is 2.")
+    add(
+        "--listen",
+        metavar="PORT",
+        help="This machine listens on this port, if the public one is forwarded to another number.",
+    )
+    add(
+        "--announce",
+        metavar="HOST:PORT",
+        help="The others reach this machine at this address, if it differs from what they see.",
+    )
+    add(
+        "--secret-file",
+        type=home_path,
+        metavar="FILE",
+        help="This file holds the job's secret; without it, run makes one or asks for it.",
+    )
     add(
         "--ignore-version",
         action="append",
         default=[],
         choices=COMPARED,
         metavar="PACKAGE",
-        help="start although the machines have different versions of this package",
+        help="The job starts although the machines have different versions of this package.",
     )
-    add = parser.add_argument_group("the training").add_argument
+
+
+def _add_arguments_of_training(add: Callable[..., object]) -> None:
     add(
         "--same-batch",
         action="store_true",
         help="The job is the training that one machine would do, and the machines divide the rows "
-        "of each step.",
+        "of each step. Without it each machine keeps its batch, so the global batch grows.",
     )
     add(
         "--recipe",
         choices=RECIPES,
-        help="default: sparse, without --method and --wire-dtype",
+        help="A recipe chooses what the machines exchange. The default is sparse, which sends "
+        "least, unless --method or --wire-dtype is given.",
     )
-    add("--method", help="in place of a recipe, such as allreduce for exact gradients")
-    add("--timing", help="such as blocking or delayed")
-    add("--wire-dtype", metavar="DTYPE", help="how weights travel, such as int8")
-    add("--bits", type=whole(), help="of a gradient under --recipe accurate")
-    add("--compression-ratio", type=_value, metavar="RATIO", help="of --recipe sparse, or auto")
-    add("--option", action="append", default=[], metavar="NAME=VALUE", help="another of attach")
-    add("--speed", help="this machine's relative speed, such as 1/3; by default it is measured")
+    add("--method", help="This method replaces the recipe; allreduce exchanges exact gradients.")
+    add(
+        "--timing",
+        help="A step waits for its exchange (blocking), or overlaps it with the backward pass "
+        "(backward) or the next step (delayed).",
+    )
+    add("--wire-dtype", metavar="DTYPE", help="Weights are sent in this type, such as int8.")
+    add("--bits", type=whole(), help="The accurate recipe quantizes gradients to so many bits.")
+    add(
+        "--compression-ratio",
+        type=_value,
+        metavar="RATIO",
+        help="The sparse recipe sends so many times fewer bytes than the weights have. The "
+        "default, auto, follows the link; a number keeps a run repeatable.",
+    )
+    add(
+        "--option",
+        action="append",
+        default=[],
+        metavar="NAME=VALUE",
+        help="This sets any other option of attach, such as staleness=1; it may be repeated.",
+    )
+    add(
+        "--speed",
+        metavar="RATIO",
+        help="This machine has this speed relative to the others, such as 1/3, and gets that share "
+        "of the samples.",
+    )
     add(
         "--data",
         choices=("auto", "shared", "own"),
         default="auto",
-        help="whether machines divide one data set or each has its own; by default they compare",
+        help="The machines divide one data set (shared), or each reads its own; by default they "
+        "compare their data to find out.",
     )
-    add = parser.add_argument_group("the program").add_argument
-    add("--restart", type=whole(0), default=0, metavar="N", help="start it again if it fails")
-    add("--fresh", action="store_true", help="begin anew, although a training is unfinished")
+
+
+def _add_arguments_of_program(add: Callable[..., object]) -> None:
+    add(
+        "--restart",
+        type=whole(0),
+        default=0,
+        metavar="N",
+        help="If the program fails, it is started again, at most N times.",
+    )
+    add(
+        "--fresh",
+        action="store_true",
+        help="Training begins anew, although the output folder holds an unfinished one.",
+    )
     add(
         "--status-interval",
         type=_interval,
         default=60.0,
         metavar="SECONDS",
-        help="between two lines with the job's speed (default 60); 0 for none",
+        help="The job's speed is printed at this interval; the default is 60, and 0 turns it off.",
     )
-    add("program", nargs=argparse.REMAINDER, help="the command and its arguments, after --")
+    add(
+        "program",
+        nargs=argparse.REMAINDER,
+        help="After -- comes the command with which you train on one machine.",
+    )
 
 
 def run(given: argparse.Namespace) -> int:
     """Check the machines, run the program, and return its exit code."""
-    program, options = _program(given), _options(given)
+    program = _program(given)
+    options = _options(given)
     with variables(_variables(given)), _exit_on_signals(), new_run_folder() as folder:
         _require_valid_variables()
         found = secret.find_secret(given.secret_file, _command_for_others(given, program))
-        task = {"pid": os.getpid(), "meet": f"{Endpoint(*setting('MEET')[0])}", "program": program}
-        task |= {"options": options, "data": given.data, "fresh": given.fresh}
-        task["typed options"] = _typed_options(given)
-        folder.write(TASK, task | {"facts": _facts(given, options)})
+        folder.write(TASK, _task(given, program, options))
         with variables({f"{PREFIX}SECRET": found.text, f"{PREFIX}RUN_DIR": f"{folder.path}"}):
-            say(f"gossip_hvd: {_checked(found)}\n")
-            environment = {**os.environ, **inject(folder.path)}
+            checked = _checked(found)
+            injected = inject(folder.path, seeds=bool(options.get("same_batch")))
+            environment = {**os.environ, **injected}
+        say(f"gossip_hvd: {checked.sentence}\n")
         if found.was_typed:
             secret.save(found.text)
-        return Supervisor(program, environment, folder, given.restart, given.status_interval).run()
+        with closing(OtherMachines(checked.peers)) as others:
+            return Supervisor(program, environment, folder, given.restart, others).run()
 
 
-def _checked(found: secret.Secret) -> str:
+def _task(given: argparse.Namespace, program: list[str], options: dict[str, Any]) -> dict[str, Any]:
+    """Return what the program's processes, ``status`` and ``stop`` need to know of this command."""
+    return {
+        "pid": os.getpid(),
+        "meet": f"{Endpoint(*setting('MEET')[0])}",
+        "program": program,
+        "options": options,
+        "typed options": _typed_options(given),
+        "data": given.data,
+        "fresh": given.fresh,
+        "status interval": given.status_interval,
+        "facts": _facts(given, options),
+    }
+
+
+def _checked(found: secret.Secret) -> Checked:
     """Check the machines; an error also names the options of this command that help."""
     try:
         return check_machines()
@@ -153,13 +234,7 @@ def _program(given: argparse.Namespace) -> list[str]:
             f"run: {variable} says that a launcher has started this command. Start it once on each "
             "machine, with the launcher after it: gossip_hvd run --meet … -- torchrun …"
         )
-    if shutil.which(words[0]) is None:
-        hint = "Is its environment active?"
-        if words[0].endswith(".py"):
-            hint = "Put python before it."
-        elif " " in words[0] or "=" in words[0]:
-            hint = "No shell reads it: leave out the quotes, and set variables before gossip_hvd."
-        raise ConfigError(f"run: there is no program {words[0]!r} that can be run. {hint}")
+    require_command(words)
     return words
 
 
@@ -181,6 +256,9 @@ def _options(given: argparse.Namespace) -> dict[str, Any]:
     options = _typed_options(given)
     if not (options.keys() & {"recipe", "method", "wire_dtype"} or is_set("METHOD")):
         options = {"recipe": "sparse"} | options
+    is_delayed = options.get("timing", "delayed") in ("delayed", "awc", "auto")
+    if options.get("recipe") == "sparse" and is_delayed:
+        options.setdefault("compression_ratio", "auto")
     others = {name: v for name, v in options.items() if name not in (*OF_ATTACH, "method")}
     known = [*FLAGS_FOR_OPTIONS, *OF_ATTACH, *EngineOptions.names(), *Sparse().options()]
     if options.get("recipe") == "sparse" and (wrong := [n for n in options if n not in known]):
@@ -232,7 +310,8 @@ def _facts(given: argparse.Namespace, options: dict[str, Any]) -> dict[str, str]
 def _command_for_others(given: argparse.Namespace, program: list[str]) -> str:
     """Return this command without the flags that describe this machine."""
     words = ["--meet", os.environ[f"{PREFIX}MEET"]]
-    words += ["--machines", f"{setting('MACHINES')}"] * is_set("MACHINES")
+    if is_set("MACHINES"):
+        words += ["--machines", f"{setting('MACHINES')}"]
     if given.same_batch:
         words.append("--same-batch")
     for name in (*FLAGS_FOR_OPTIONS, "option", "ignore_version", "restart", "data"):
@@ -240,7 +319,9 @@ def _command_for_others(given: argparse.Namespace, program: list[str]) -> str:
         if value and (name, value) != ("data", "auto"):
             for one in value if isinstance(value, list) else [value]:
                 words += [f"--{name.replace('_', '-')}", f"{one}"]
-    return shlex.join(["gossip_hvd", "run", *words, *["--fresh"] * given.fresh, "--", *program])
+    if given.fresh:
+        words.append("--fresh")
+    return shlex.join(["gossip_hvd", "run", *words, "--", *program])
 
 
 def _value(text: str) -> object:

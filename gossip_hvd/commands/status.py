@@ -5,10 +5,13 @@ from __future__ import annotations
 import argparse
 import json
 
+from gossip_hvd.adapter.status_lines import verdict
 from gossip_hvd.commands.running import add_choice_of_job, chosen_job
 from gossip_hvd.commands.tables import show
-from gossip_hvd.rendezvous.run_folder import STATUS, STOP, TASK
-from gossip_hvd.supervisor.display import COLUMNS, FRESH, age_of, job_summary, status_rows
+from gossip_hvd.job.screen import describe_transfer
+from gossip_hvd.quantities import figure
+from gossip_hvd.rendezvous.run_folder import STATUS, STOP, TASK, TRANSFER
+from gossip_hvd.supervisor.display import COLUMNS, FRESH, Status, age_of, status_rows
 
 NAME = "status"
 HELP = "show the step, speed and traffic of each machine of the job that run has started here"
@@ -24,23 +27,43 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(given: argparse.Namespace) -> int:
     """Print the status."""
     folder = chosen_job(given)
-    meet, status = (folder.read(TASK) or {}).get("meet"), folder.read(STATUS)
-    state = "stopping" if folder.read(STOP) else "training" if status else "starting"
-    age = status and age_of(status)
+    meet = (folder.read(TASK) or {}).get("meet")
+    status = folder.read(STATUS)
+    transfer = folder.read(TRANSFER)
+    state = "training" if status else "starting"
+    if folder.read(STOP):
+        state = "stopping"
     if given.json:
-        numbers = {name: status and status[name] for name in ("samples_per_second", "speedup")}
-        machines = status["machines"] if status else []
-        found = {"meet": meet, "state": state, "age_seconds": age, **numbers, "machines": machines}
+        found = {
+            "meet": meet,
+            "state": state,
+            "age_seconds": status and age_of(status),
+            "samples_per_second": status and status["samples_per_second"],
+            "speedup": status and status["speedup"],
+            "machines": status["machines"] if status else [],
+            "transfer": transfer,
+        }
         print(json.dumps(found, indent=2))
-    elif status is None:
+        return 0
+    if status is None:
         print(
             f"The job at {meet} is starting: this machine waits for others, or loads its program."
         )
     else:
-        notes = f"The {job_summary(status)}."
-        if age > FRESH:
-            notes += (
-                f" These numbers are {age:.0f} s old: the program has ended its training, or hangs."
-            )
-        show(f"The job at {meet} is {state}", COLUMNS, status_rows(status), notes=notes)
+        title = f"The job at {meet} is {state}: {verdict(status)}"
+        show(title, COLUMNS, status_rows(status), notes=_notes(status))
+    if transfer:
+        print(f"This machine is {describe_transfer(transfer)}")
     return 0
+
+
+def _notes(status: Status) -> str:
+    sentences = []
+    if status["samples_per_second"] is not None:
+        sentences.append(f"The job trains on {figure(status['samples_per_second'], 3)} samples/s.")
+    if age_of(status) > FRESH:
+        sentences.append(
+            f"These numbers are {age_of(status):.0f} s old: the program has ended its training, or "
+            "hangs."
+        )
+    return " ".join(sentences)

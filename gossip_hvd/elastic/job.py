@@ -184,7 +184,8 @@ def _report(previous: View, view: View, addresses: Mapping[int, Endpoint]) -> No
         )
         sentences[-1] += f"; its address was {where}."
     sentences.append(either(horovod="hvd.rank() now numbers the job's ranks from 0.", attach=""))
-    say(f"gossip_hvd: {' '.join(sentences).rstrip()}\n")
+    if not setting("RUN_DIR"):  # Under ``run``, ``adapter/status.py`` tells every machine.
+        say(f"gossip_hvd: {' '.join(sentences).rstrip()}\n")
     if folder := setting("RECORD_DIR"):
         write_change(Path(folder), min(view.ranks), change)
 

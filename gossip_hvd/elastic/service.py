@@ -397,6 +397,13 @@ class Membership:
         elif (
             self._undecided_since is not None and now - self._undecided_since > self._pace.isolation
         ):
+            if setting("MEET"):
+                pause = self._pauses.described(since=now - 2 * self._pace.isolation)
+                return (
+                    "this machine reaches too few of the others to continue. Either they have gone "
+                    "down, or the network has failed and they continue without it. Start the same "
+                    f"command again on each machine that has ended. {pause}"
+                ).rstrip()
             return (
                 f"rank {me} reaches too few of the {len(self.view.ranks)} ranks of the job to "
                 f"continue. The others may continue without it. {self._cause_and_remedy(now)}"

@@ -42,6 +42,9 @@ ASKED = "SIGTERM: the launcher or the batch system asked it to end"
 OUTERMOST = (("__main__", "<module>"), ("runpy", "_run_module_as_main"))
 """Module and function of a program's first frame: of a script, and under ``python -m``."""
 
+UNDER_RUN = "GOSSIP_HVD_RUN_DIR"
+"""Set by ``gossip_hvd run``, which answers Ctrl-C with a line of its own in place of tracebacks."""
+
 End = Callable[[str, int], None]
 """Ends the whole job: why, and with which exit code."""
 
@@ -85,7 +88,12 @@ class _Hook:
                 time.sleep(HURRY)
             else:
                 lines = "".join(traceback.format_exception(kind, error, trace))
-            say_fatal(f"\ngossip_hvd: rank {self.rank} raised; {self.what} ends.\n{lines}")
+            if UNDER_RUN in os.environ and issubclass(kind, NodeLostError):
+                say_fatal(f"\ngossip_hvd: {lines}")
+            elif not (UNDER_RUN in os.environ and issubclass(kind, KeyboardInterrupt)):
+                say_fatal(f"\ngossip_hvd: rank {self.rank} raised; {self.what} ends.\n{lines}")
+            with suppress(AttributeError):  # ``supervisor/startup.py`` must not print it again.
+                error._gossip_hvd_printed = True  # type: ignore[union-attr]
             why = traceback.format_exception_only(kind, error)[-1].strip()
             if self.before is not sys.__excepthook__:
                 timeout = threading.Timer(BLOCKED, self.end, [why, code_of(kind)])

@@ -11,7 +11,7 @@ import logging
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 
 BLOCKED = 3.0
@@ -33,17 +33,40 @@ def fail(text: str) -> None:
 
 
 def say(text: str) -> None:
-    """Write to stderr, after flushing stdout."""
+    """Write to stderr, after flushing stdout; progress bars are drawn again below the text."""
 
     def write() -> None:
         _flush(sys.stdout)
-        try:
-            sys.stderr.write(text)
-            sys.stderr.flush()
-        except Exception:
-            _write_descriptor(text)  # Python's own stream may be closed, or None.
+        with suppress(Exception), ExitStack() as bars:
+            if _progress_bars():
+                with suppress(Exception):
+                    bars.enter_context(sys.modules["tqdm"].tqdm.external_write_mode(sys.stderr))
+            try:
+                sys.stderr.write(text)
+                sys.stderr.flush()
+            except Exception:
+                _write_descriptor(text)  # Python's own stream may be closed, or None.
 
     _within(BLOCKED, write)
+
+
+def _progress_bars() -> list[Any]:
+    """Return the open bars of tqdm. Those of rich take over stderr, and so need no help."""
+    try:
+        return list(sys.modules["tqdm"].tqdm._instances)
+    except Exception:
+        return []
+
+
+def _clear_progress_bars(record: logging.LogRecord) -> bool:
+    """A filter that lets every record pass, onto an empty line; bars return at their next step."""
+    for bar in _progress_bars():
+        with suppress(Exception):
+            bar.clear(nolock=True)
+    return True
+
+
+log.addFilter(_clear_progress_bars)
 
 
 def say_fatal(text: str) -> None:

@@ -10,6 +10,7 @@ from gossip_hvd.advice import either, name_of
 from gossip_hvd.failures.output import say
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import plain_name
+from gossip_hvd.rendezvous.run_folder import current_run
 from gossip_hvd.topology.nodes import Cluster
 
 log = logging.getLogger("gossip_hvd")
@@ -140,6 +141,8 @@ class Notices:
                 "with those of other nodes after every step. To keep the weights of all nodes "
                 "equal, as Horovod and DDP do, pass method='allreduce'."
             )
+        if current_run() and start.chosen:
+            return  # ``run`` names the method in its own lines.
         if start.loud:
             log.warning("gossip_hvd: %s", line)
         else:
@@ -147,7 +150,7 @@ class Notices:
 
     def describes(self, sentence: str) -> None:
         """Tell how the first rounds of the first model went."""
-        if not self._described:
+        if not self._described and not current_run():  # ``run`` has its status line.
             self._described = True
             self.tells(sentence)
 

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
 from gossip_hvd.failures.output import say
 from gossip_hvd.job import session
@@ -109,11 +110,12 @@ def report_transfer(what: str, done: int, total: int) -> None:
     if done > transfer.first_bytes:
         seconds_left = (total - done) * (now - transfer.began) / (done - transfer.first_bytes)
     transfer.next_write = now + WRITE_INTERVAL
-    _write_transfer({"what": what, "bytes": done, "total": total, "seconds_left": seconds_left})
+    transfer.was_shown = True
+    progress = {"what": what, "bytes": done, "total_bytes": total, "seconds_left": seconds_left}
+    _write_transfer(progress)
     if now >= transfer.next_print:
         transfer.next_print = now + PRINT_INTERVAL
-        transfer.was_shown = True
-        say(f"gossip_hvd: {describe_transfer(what, done, total, seconds_left)}\n")
+        say(f"gossip_hvd: {describe_transfer(progress)}\n")
 
 
 def report_transfer_once(what: str, done: int, total: int) -> None:
@@ -123,13 +125,15 @@ def report_transfer_once(what: str, done: int, total: int) -> None:
         report_transfer(what, done, total)
 
 
-def describe_transfer(what: str, done: int, total: int, seconds_left: float | None) -> str:
-    """Say how far a transfer is."""
-    left = "" if seconds_left is None else f", {duration(seconds_left)} left"
-    return f"{what}: {amount(done)} of {amount(total)}{left}."
+def describe_transfer(progress: Mapping[str, Any]) -> str:
+    """Say how far a transfer is, from the values that ``report_transfer`` has written."""
+    text = f"{progress['what']}: {amount(progress['bytes'])} of {amount(progress['total_bytes'])}"
+    if progress["seconds_left"] is not None:
+        text += f", {duration(progress['seconds_left'])} left"
+    return f"{text}."
 
 
-def _write_transfer(progress: dict[str, object] | None) -> None:
+def _write_transfer(progress: Mapping[str, Any] | None) -> None:
     if folder := current_run():
         with suppress(OSError):  # A full disk must not end the training.
-            folder.write(TRANSFER, progress and progress | {"time": time.time()})
+            folder.write(TRANSFER, progress)

@@ -1,35 +1,95 @@
-"""Ends a program under ``run`` that would train alone, and says which lines it needs."""
+"""Ends a program under ``run`` that would train alone, and says which lines it needs.
+
+``tests/supervisor/test_advice_of_run.py`` puts the printed lines into programs, and runs them.
+"""
 
 from __future__ import annotations
 
+import sys
+import traceback
 from contextlib import suppress
 from typing import NoReturn
 
 from gossip_hvd.failures.output import say
-from gossip_hvd.rendezvous.run_folder import REFUSED, current_run
+from gossip_hvd.rendezvous.run_folder import REFUSED, TASK, current_run
 
-FOR_PYTORCH = """\
+MERGE = """\
+    # After the loop, in all processes, before you evaluate or save:
+    gossip.average_parameters()"""
+
+FOR_PYTORCH = f"""\
     from gossip_hvd.torch import ddp
-    gossip = ddp.attach(model, optimizer, recipe="sparse")    # before the training loop
-    gossip.average_parameters()    # after it, on all ranks, before you evaluate or save
+    # In place of the training loader, so that the machines divide the data:
+    sampler = ddp.DistributedSampler(data)
+    loader = DataLoader(data, {{batches}})
+    # Before the training loop:
+    gossip = ddp.attach(model, optimizer, recipe="sparse")
+    # At the start of each epoch:
+    sampler.set_epoch(epoch)
+{MERGE}"""
 
-Give the training DataLoader sampler=ddp.DistributedSampler(data), so that the machines divide the
-data."""
+FOR_FABRIC = f"""\
+    from gossip_hvd.torch import ddp
+    # In place of the training loader and its setup_dataloaders:
+    sampler = ddp.DistributedSampler(data)
+    loader = DataLoader(data, {{batches}})
+    loader = fabric.setup_dataloaders(loader, use_distributed_sampler=False)
+    # Before the training loop, after setup:
+    gossip = ddp.attach(model, optimizer.optimizer, recipe="sparse")
+    # At the start of each epoch:
+    sampler.set_epoch(epoch)
+{MERGE}"""
+
+FOR_ACCELERATE = f"""\
+    from gossip_hvd.torch.accelerate import MachineSampler, attach
+    # In place of the training loader, after Accelerator() and before prepare:
+    loader = DataLoader(data, batch_size, sampler=MachineSampler(data))
+    # Before the training loop, after prepare:
+    gossip = attach(accelerator, model, optimizer, recipe="sparse")
+{MERGE}"""
+
+FOR_ACCELERATE_WITH_SAME_BATCH = f"""\
+    from gossip_hvd.torch.accelerate import attach, prepare_divided
+    # In place of the training loader and its prepare:
+    loader = DataLoader(data, batch_size, shuffle=True)
+    loader = prepare_divided(accelerator, loader)
+    # Before the training loop, after prepare:
+    gossip = attach(accelerator, model, optimizer, recipe="sparse")
+{MERGE}"""
+
+OWN_BATCHES = "batch_size, sampler=sampler"
+SAME_BATCH = "batch_sampler=sampler.batches(batch_size)"
+"""The loader's arguments without and with ``run --same-batch``."""
 
 
 def stop_program(why: str) -> NoReturn:
     """Print why the program cannot train, tell ``run`` not to restart it, and exit with code 2."""
     say(f"gossip_hvd: {why}\n")
     if folder := current_run():
+        first_sentence = why.partition(". ")[0].rstrip(".")
         with suppress(OSError):
-            folder.write(REFUSED)
+            folder.write(REFUSED, f"{first_sentence}.")
     raise SystemExit(2)
 
 
-def stop_unattached(optimizer: str, lines: str = FOR_PYTORCH) -> NoReturn:
+def stop_unattached(optimizer: str, lines: str = "") -> NoReturn:
     """Stop the program before the first step of an optimizer, which is named as given."""
+    lines = lines or _lines_for_this_loop()
     stop_program(
         f"the program is stopped before the first step of {optimizer}, which would train on this "
         "machine alone. run attaches by itself only to Hugging Face's Trainer and to Lightning. "
-        f"Add these three lines to the program, and start it in the same way:\n\n{lines}"
+        f"Add these lines to the program, and start it in the same way:\n\n{lines}\n"
     )
+
+
+def _lines_for_this_loop() -> str:
+    """Return the advice that fits the library on which a PyTorch training loop is written."""
+    folder = current_run()
+    same_batch = ((folder and folder.read(TASK)) or {}).get("options", {}).get("same_batch")
+    accelerate = sys.modules.get("accelerate.state")
+    if accelerate is not None and accelerate.is_initialized():
+        return FOR_ACCELERATE_WITH_SAME_BATCH if same_batch else FOR_ACCELERATE
+    batches = SAME_BATCH if same_batch else OWN_BATCHES
+    callers = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None)]
+    uses_fabric = any(name.endswith("fabric.wrappers") for name in callers)
+    return (FOR_FABRIC if uses_fabric else FOR_PYTORCH).format(batches=batches)

@@ -120,6 +120,7 @@ def arrive(mpi: Any, comm: Any, on_node_loss: str) -> Arrival:
         nodes = None if stated else setting("MACHINES")
         moved = not stated and has_moved(server)
         meeting = Meeting(server, application, addresses, nodes, call_timeout(), moved)
+        meeting.was_checked = current_run() is not None
         return meeting.wait(seconds)
 
     try:
@@ -230,7 +231,7 @@ def _begin(
     has_met = bool(setting("MEET"))
     seconds = float("inf") if has_met else startup_timeout()
     require_connected(links, names, names if has_met else (), seconds)
-    if has_met and not ranks.rank:
+    if has_met and not ranks.rank and not current_run():  # ``run`` has named the machines.
         say(f"gossip_hvd: {describe_roster(roster, number)}\n")
     return Arrival(links, nodes, has_met or bool(setting("NODE_RANKS")), application, addresses)
 

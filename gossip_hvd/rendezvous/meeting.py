@@ -67,7 +67,13 @@ class Meeting:
         nodes: how many nodes a new job has; None if this one may only join.
         timeout: of a call.
         has_moved: whether the node listens on a free port, since it could not open the meeting's.
+
+    Attributes:
+        was_checked: whether ``run`` has reached the other machines before it started this program.
+            Then a short wait is normal, and the network is no likely cause of a long one.
     """
+
+    was_checked = False
 
     def __init__(
         self,
@@ -112,7 +118,7 @@ class Meeting:
                 longer = " To wait longer, raise GOSSIP_HVD_MEET_TIMEOUT." * bool(self._nodes)
                 text = f"this machine gave up after {seconds:.0f} s of {status}{longer}"
                 self._finish(NoJobError(text))
-            elif is_due and now > began + FIRST_REPORT:
+            elif is_due and now > began + (LONG_WAIT if self.was_checked else FIRST_REPORT):
                 say(f"gossip_hvd: this machine is {status}\n")
                 reported, reported_at = status, now
         if isinstance(self._result, GossipError):
@@ -140,6 +146,11 @@ class Meeting:
             sentences.append("If the job has ended, start it again on all machines.")
             return " ".join(["waiting for a running job to join.", *sentences])
         missing, port = max(1, self._nodes - len(present)), self._server.address[1]
+        if self.was_checked and OTHER_SECRET not in replies.values():
+            return (
+                f"waiting for the program on {missing} more of {self._nodes} machines. It is still "
+                "loading there, or has ended: look at that machine's terminal."
+            )
         sentences.append(f"This machine listens on port {port}.")
         reply = replies.get(self._addresses[0])
         if self._has_moved and reply != REACHED:

@@ -1,15 +1,16 @@
 """Checks, before a program starts, that the machines reach each other and have equal versions.
 
 The machines hold a ``Meeting`` at the job's own address, with applications that only ask for this
-check. Then every pair makes one call, and all close their ports for the programs. If the others are
-further already, because their programs wait or train, one answer of theirs ends the check.
+check. Then every pair makes one call, which stays open, and all close their ports for the
+programs. If the others are further already, because their programs wait or train, one answer of
+theirs ends the check.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from gossip_hvd.errors import ConfigError, PeerLostError
 from gossip_hvd.rendezvous.arrival import call_timeout, has_moved, open_node
@@ -17,15 +18,29 @@ from gossip_hvd.rendezvous.connectivity import GRACE, OPEN_A_PORT
 from gossip_hvd.rendezvous.meeting import APPLY, INTERVAL, ONLY_CHECKS, Json, Meeting, difference
 from gossip_hvd.rendezvous.port import NodeRanks
 from gossip_hvd.settings import PREFIX, setting
-from gossip_hvd.transport.sockets.channel import CallError, Endpoint, call
+from gossip_hvd.transport.sockets.channel import WELCOME, CallError, Channel, Endpoint, call
 from gossip_hvd.transport.sockets.communicator import Network
 
 REACH = "this machine reaches you"
 """The request by which two machines of the roster try their connection."""
 
 
-def check_machines() -> str:
-    """Wait for the other machines, check them, and return the result as a sentence.
+class Peer(NamedTuple):
+    """Another machine's host name, and the open connection to its ``run``."""
+
+    name: str
+    channel: Channel
+
+
+class Checked(NamedTuple):
+    """The result of the check as a sentence, and the machines that have taken part in it."""
+
+    sentence: str
+    peers: list[Peer]
+
+
+def check_machines() -> Checked:
+    """Wait for the other machines, and check them.
 
     Raises:
         ConfigError: if the machines differ in a version, a setting or the secret.
@@ -36,19 +51,27 @@ def check_machines() -> str:
     server, application = open_node(NodeRanks(alone, alone.COMM_WORLD), [], 0)
     application[ONLY_CHECKS] = True
     try:
-        nodes, timeout = setting("MACHINES"), call_timeout()
-        check = _Check(server, application, setting("MEET"), nodes, timeout, has_moved(server))
+        check = _Check(
+            server,
+            application,
+            setting("MEET"),
+            setting("MACHINES"),
+            call_timeout(),
+            has_moved(server),
+        )
         found = check.wait(setting("MEET_TIMEOUT"))
         if "checked" in found:
-            return f"this machine reaches {found['checked']}, and both have equal versions."
+            other = found["checked"]
+            return Checked(f"this machine reaches {other}, and both have equal versions.", [])
         check.require_pairs(found["roster"])
     finally:
         server.close()
         alone.close()
     names = [one["name"] for one in found["roster"]]
     if len(names) == 1:
-        return f"this machine is the only one, since {PREFIX}MACHINES is 1."
-    return f"{', '.join(names[:-1])} and {names[-1]} reach each other and have equal versions."
+        return Checked(f"this machine is the only one, since {PREFIX}MACHINES is 1.", [])
+    listed = f"{', '.join(names[:-1])} and {names[-1]}"
+    return Checked(f"{listed} reach each other and have equal versions.", check.peers())
 
 
 class _Check(Meeting):
@@ -56,7 +79,21 @@ class _Check(Meeting):
 
     def __init__(self, *arguments: Any) -> None:
         self._reached: set[int] = set()  # by id
+        self._called: dict[int, Peer] = {}
+        self._callers: dict[int, Peer] = {}
         super().__init__(*arguments)
+        self._server.accept = self._accept
+
+    def peers(self) -> list[Peer]:
+        """Return one connection to each machine; if both have called, that of the lower id."""
+        for key in self._called.keys() & self._callers.keys():
+            unused = self._callers if self._own["id"] < key else self._called
+            unused.pop(key).channel.socket.close()
+        return [*self._called.values(), *self._callers.values()]
+
+    def _accept(self, request: Mapping[str, Any], channel: Channel) -> None:
+        self._callers[request["id"]] = Peer(request["name"], channel)
+        self._reached.add(request["id"])
 
     def _hear(self, answer: Mapping[str, Any], dialed: Any) -> str:
         if "checked" in answer:
@@ -67,8 +104,7 @@ class _Check(Meeting):
 
     def _answer(self, request: Mapping[str, Any]) -> Json:
         if request["what"] == REACH:
-            self._reached.add(request["id"])
-            return {"id": self._own["id"]}
+            return {"id": self._own["id"], WELCOME: request["to"] == self._own["id"]}
         if request["what"] == APPLY and not (theirs := request["application"]).get(ONLY_CHECKS):
             text = difference(self._own, theirs)
             self._finish(ConfigError(text) if text else {"checked": theirs["name"]})
@@ -101,13 +137,16 @@ class _Check(Meeting):
 
     def _reach(self, other: Json) -> str:
         """Call another machine; returns why that has failed, if it has."""
-        request, server = {"what": REACH, "id": self._own["id"]}, self._server
+        server = self._server
+        request = {"what": REACH, "id": self._own["id"], "name": self._own["name"]}
+        request["to"] = other["id"]
         place = Endpoint(*other["places"][0])
         try:
-            answer, _ = call(place, server.job, request, self._timeout, server.tls)
+            answer, channel = call(place, server.job, request, self._timeout, server.tls)
         except CallError as error:
             return f"{error}"
         if answer.get("id") != other["id"]:
             return "another machine answers there"
+        self._called[other["id"]] = Peer(other["name"], channel)
         self._reached.add(other["id"])
         return ""

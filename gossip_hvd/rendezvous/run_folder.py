@@ -12,6 +12,7 @@ import os
 import shutil
 import tempfile
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -24,10 +25,13 @@ NAME_PREFIX = "gossip_hvd-run-"
 
 TASK = "task.json"
 """Written by ``run``: its ``pid``, the address to ``meet`` at, the ``options`` of ``attach``, the
-``facts`` that machines compare, and whether the program is to start ``fresh``."""
+``facts`` that machines compare, the ``status interval``, and whether to start ``fresh``."""
 
 STATUS = "status.json"
 """Written by the machine's first rank from the moment that it trains; see ``adapter/status.py``."""
+
+TOTALS = "totals.json"
+"""What this machine has trained, written by its first rank; see ``adapter/totals.py``."""
 
 TRANSFER = "transfer.json"
 """The progress of a long transfer while one lasts; see ``job/screen.py``."""
@@ -35,8 +39,14 @@ TRANSFER = "transfer.json"
 STOP = "stop.json"
 """Exists once a stop has been requested on any machine."""
 
+INTERRUPTED = "interrupted.json"
+"""Exists once Ctrl-C has been pressed on this machine."""
+
+ERROR = "error.json"
+"""The first uncaught exception of the program, in one line; see ``supervisor/startup.py``."""
+
 REFUSED = "refused.json"
-"""Exists if the program cannot train under ``run``, so that a restart would be in vain."""
+"""Why the program cannot train under ``run``, so that a restart would be in vain."""
 
 UNFINISHED = "unfinished.json"
 """Lists the files that mark the program's output folders as those of an unfinished training."""
@@ -59,6 +69,20 @@ class RunFolder:
     def remove(self, name: str) -> None:
         """Delete a file if it exists."""
         (self.path / name).unlink(missing_ok=True)
+
+    def post_message(self, text: str) -> None:
+        """Leave a line for whichever process prints on this machine now."""
+        self.write(f"message-{time.monotonic_ns():020d}.json", text)
+
+    def take_messages(self) -> list[str]:
+        """Return and delete the lines of ``post_message``; each is returned to one caller."""
+        texts = []
+        for path in sorted(self.path.glob("message-*.json")):
+            text = read_json(path)
+            with suppress(OSError):
+                path.unlink()
+                texts.append(text)
+        return texts
 
     @property
     def is_running(self) -> bool:

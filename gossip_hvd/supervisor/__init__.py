@@ -1,11 +1,13 @@
 """How does ``run`` train a program that knows nothing of this library?
 
+- ``command_check.py`` refuses a mistyped command.
 - ``secret.py`` finds, makes or asks for the job's secret.
-- ``program.py`` starts the command, passes signals on, and restarts it.
+- ``program.py`` starts the command, passes signals on, restarts it, and says how it has ended.
+- ``other_machines.py`` tells that to the other machines.
 - ``injection.py`` prepares the environment in which each Python of the command runs ``startup.py``.
 - ``startup.py`` waits for the import of a framework, and then calls ``torch/trainers/automatic/``.
 - ``keras_programs.py`` stops a Keras program that would train alone.
-- ``display.py`` turns the job's status into text.
+- ``display.py`` turns the job's status into a table, and its totals into the last line.
 
 The check before the program starts is ``rendezvous/preflight.py``, and the files that all these
 processes share are described in ``rendezvous/run_folder.py``.

@@ -1,4 +1,4 @@
-"""Turns the job's status, as ``adapter/status.py`` writes it, into a line or a table."""
+"""Turns what ``adapter/status.py`` writes into the table of ``status``, and ``run``'s last line."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from gossip_hvd.quantities import figure
+from gossip_hvd.quantities import counted, duration, figure
 
 Status = Mapping[str, Any]
 
-COLUMNS = ("machine", "ranks", "step", "samples/s", "waiting", "Mbit/s", "round trip")
+COLUMNS = ("machine", "processes", "step", "samples/s", "waiting", "Mbit/s", "round trip")
 
 UNKNOWN = "-"
 
@@ -21,16 +21,6 @@ FRESH = 10.0
 def age_of(status: Status) -> float:
     """Return the seconds since a status was written."""
     return float(max(0.0, time.time() - status["time"]))
-
-
-def status_line(status: Status) -> str:
-    """Return one line with all numbers that are known."""
-    forms = ("step {}", "{} samples/s", "{} waiting", "{} Mbit/s", "{} round trip")
-    parts = []
-    for name, _, *cells in status_rows(status):
-        known = (form.format(c) for form, c in zip(forms, cells, strict=True) if c != UNKNOWN)
-        parts.append(f"machine {name}: {', '.join(known)}")
-    return " | ".join([*parts, f"the {job_summary(status)}"])
 
 
 def status_rows(status: Status) -> list[list[str]]:
@@ -49,13 +39,30 @@ def status_rows(status: Status) -> list[list[str]]:
     ]
 
 
-def job_summary(status: Status) -> str:
-    """Say whether the job is faster than its fastest machine alone."""
-    speedup, samples = status["speedup"], status["samples_per_second"]
-    if speedup is None:
-        return "job's speed is not measured yet"
-    rate = "" if samples is None else f"{_number(samples)} samples/s, "
-    return f"job has {rate}{speedup:.2f} times the speed of its fastest machine alone"
+def steps_and_time(totals: Status | None) -> str:
+    """Say how much this machine has trained; ``totals`` are those of ``adapter/totals.py``."""
+    if not totals:
+        return "0 steps"
+    return f"{counted(totals['steps'], 'step')} in {duration(totals['seconds'])}"
+
+
+def end_line(totals: Status) -> str:
+    """Say what a finished job has gained, and whether its machines hold the same model."""
+    line = steps_and_time(totals)
+    if totals["most_machines"] == 1:
+        return f"{line}, on one machine."
+    if totals["seconds_alone"] is None:
+        line += " (too short to compare with one machine)."
+    else:
+        work = "" if totals["same_batch"] else " for these samples"
+        line += f" (one machine: about {duration(totals['seconds_alone'])}{work})."
+    if totals["machines"] == 1:
+        return f"{line} Only this machine has trained to the end."
+    if totals["same_model"] is None:
+        return f"{line} The machines' models were not compared."
+    if totals["same_model"]:
+        return f"{line} All {totals['machines']} machines hold the same model."
+    return f"{line} The machines hold different models."
 
 
 def _number(value: float | None) -> str:

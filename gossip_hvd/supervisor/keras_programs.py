@@ -7,11 +7,16 @@ from typing import NoReturn
 from gossip_hvd.job.unattached import stop_unattached
 
 LINES = """\
-    import gossip_hvd.tensorflow.keras as hvd; hvd.init()
-    optimizer = hvd.DistributedOptimizer(optimizer, recipe="sparse")    # before compile
-    hvd.average_parameters(model)    # after fit, on all ranks, before you evaluate or save
-
-Divide the data by hvd.rank() and hvd.size(). Keras needs Horovod with MPI."""
+    import gossip_hvd.tensorflow.keras as hvd
+    # At the start; Keras needs Horovod with MPI:
+    hvd.init()
+    # Before fit, so that the machines divide the data, and start from the same weights:
+    data = data.shard(hvd.size(), hvd.rank())
+    callbacks.append(hvd.callbacks.BroadcastGlobalVariablesCallback(0))
+    # Before compile:
+    optimizer = hvd.DistributedOptimizer(optimizer, recipe="sparse")
+    # After fit, in all processes, before you evaluate or save:
+    hvd.average_parameters(model)"""
 
 
 def stop() -> NoReturn:

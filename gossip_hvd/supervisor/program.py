@@ -1,8 +1,7 @@
-"""Runs the user's command until it ends: passes signals on, shows the status, and restarts it."""
+"""Runs the user's command until it ends: passes signals on, restarts it, and says how it ended."""
 
 from __future__ import annotations
 
-import math
 import os
 import signal
 import subprocess
@@ -14,8 +13,20 @@ from types import FrameType
 
 from gossip_hvd.failures.output import say
 from gossip_hvd.rendezvous.launching.attended import Attended
-from gossip_hvd.rendezvous.run_folder import REFUSED, STATUS, STOP, TASK, UNFINISHED, RunFolder
-from gossip_hvd.supervisor.display import FRESH, age_of, status_line
+from gossip_hvd.rendezvous.run_folder import (
+    ERROR,
+    INTERRUPTED,
+    REFUSED,
+    STATUS,
+    STOP,
+    TASK,
+    TOTALS,
+    TRANSFER,
+    UNFINISHED,
+    RunFolder,
+)
+from gossip_hvd.supervisor import display
+from gossip_hvd.supervisor.other_machines import OtherMachines
 
 ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 """After these signals the program is not restarted."""
@@ -48,7 +59,7 @@ class Supervisor:
         variables: its environment.
         folder: of this run.
         restarts: how often it is started again after it has failed.
-        interval: seconds between two lines with the job's status; 0 for none.
+        others: the ``run`` commands of the other machines, which are told how the program ends.
     """
 
     def __init__(
@@ -57,10 +68,14 @@ class Supervisor:
         variables: Mapping[str, str],
         folder: RunFolder,
         restarts: int,
-        interval: float,
+        others: OtherMachines,
     ) -> None:
-        self._command, self._variables, self._folder = command, variables, folder
-        self._restarts, self._interval = restarts, interval or math.inf
+        self._command = command
+        self._variables = variables
+        self._folder = folder
+        self._restarts = restarts
+        self._others = others
+        self._was_fresh = bool(folder.read(TASK)["fresh"])
         self._pending: list[int] = []  # signals that are not passed on yet
         self._ended_by: list[int] = []
 
@@ -71,11 +86,13 @@ class Supervisor:
             for restart in range(1, self._restarts + 1):
                 if not code or self._is_over or self._folder.read(REFUSED):
                     break
-                say(
-                    f"gossip_hvd: the program has ended with exit code {code}. It is started again "
-                    f"(restart {restart} of {self._restarts}).\n"
+                self._tell_everyone(
+                    f"{self._failure(code)} It is started again (restart {restart} of "
+                    f"{self._restarts})."
                 )
                 self._folder.remove(STATUS)
+                self._folder.remove(ERROR)
+                self._folder.remove(TRANSFER)
                 time.sleep(RESTART_PAUSE)
                 if not self._is_over:
                     code = self._run_once()
@@ -85,62 +102,74 @@ class Supervisor:
     def _is_over(self) -> bool:
         return bool(self._ended_by or self._folder.read(STOP))
 
-    def _conclude(self, code: int) -> int:
-        if code:  # torchrun exits with 1 whatever has ended its ranks.
-            is_refused = self._folder.read(REFUSED)
-            return (
-                128 + self._ended_by[0] if self._ended_by else NOT_ATTACHED if is_refused else code
-            )
-        if self._is_over:
-            return 0
-        if self._folder.read(STATUS) is None:
-            say(
-                "gossip_hvd: the program has ended, but it has trained nothing together with the "
-                f"other machines. {HOW_IT_ATTACHES}\n"
-            )
-            return NOT_ATTACHED
-        for marker in self._folder.read(UNFINISHED) or ():
-            with suppress(OSError):
-                Path(marker).unlink()
-        return 0
+    @property
+    def _has_trained(self) -> bool:
+        return self._folder.read(STATUS) is not None
+
+    def _current_status(self) -> display.Status | None:
+        """Return the job's status if the program is a running part of the job."""
+        status = self._folder.read(STATUS)
+        if status is None or display.age_of(status) >= display.FRESH:
+            return None
+        return dict(status)
+
+    # While the program runs --------------------------------------------------------------------
 
     def _run_once(self) -> int:
+        warn_at = time.monotonic() + LONG_START
         with Attended(self._command, self._variables, reads=True) as program:
-            began = shown_at = time.monotonic()
             while True:
                 with suppress(subprocess.TimeoutExpired):
                     code = program.process.wait(POLL)
                     break
                 while self._pending:
                     self._pass_on(self._pending.pop(0), program)
-                if (now := time.monotonic()) >= shown_at + self._interval:
-                    self._show_status(shown_at - began, now - began)
-                    shown_at = now
-        if self._folder.read(STATUS) is not None:  # A restart goes on from what this start saved.
+                self._show_news()
+                if time.monotonic() >= warn_at:
+                    warn_at = float("inf")
+                    self._warn_unless_training()
+        if self._has_trained:  # A restart goes on from what this start saved.
             with suppress(OSError):
                 self._folder.write(TASK, self._folder.read(TASK) | {"fresh": False})
         return code if code >= 0 else 128 - code
 
-    def _show_status(self, shown_after: float, seconds: float) -> None:
-        status = self._folder.read(STATUS)
-        if status is None and shown_after < LONG_START <= seconds:
+    def _show_news(self) -> None:
+        """Print what the other machines report.
+
+        A program that trains prints the lines itself, since only it can move its progress bar.
+        """
+        for text in self._others.news(is_training=self._has_trained):
+            with suppress(OSError):
+                self._folder.post_message(text)
+        if self._current_status() is None:
+            for text in self._folder.take_messages():
+                say(f"gossip_hvd: {text}\n")
+
+    def _warn_unless_training(self) -> None:
+        if not self._has_trained:
             say(
-                f"gossip_hvd: after {seconds / 60:.0f} minutes, the program has not begun to train "
-                "with the other machines. If it is training, it does so alone. "
+                f"\ngossip_hvd: after {LONG_START / 60:.0f} minutes, the program has not begun to "
+                "train with the other machines. If it is training, it does so alone. "
                 f"{HOW_IT_ATTACHES}\n"
             )
-        elif status is not None and age_of(status) < FRESH:
-            say(f"\ngossip_hvd: {status_line(status)}\n")  # A progress bar leaves its line open.
+
+    # Signals -----------------------------------------------------------------------------------
 
     def _pass_on(self, number: int, program: Attended) -> None:
-        """Send a signal to the program; SIGTERM goes to its first rank if that is training.
+        """Let a program that trains save with the others and leave; else send it the signal.
 
-        The rank then saves with all others and leaves, whereas a launcher would end it too soon.
+        SIGTERM goes to the first rank, since a launcher would end the ranks before they have saved.
         """
-        status = self._folder.read(STATUS)
+        status = self._current_status()
+        if number == signal.SIGINT:
+            with suppress(OSError):
+                self._folder.write(INTERRUPTED)
         if number in ENDING and self._ended_by.count(number) > 1:
+            program.signal(number)
             program.end()
-        elif number == signal.SIGTERM and status is not None and age_of(status) < FRESH:
+        elif number == signal.SIGINT and status is not None and status["can_save"]:
+            pass  # The first rank finds the file; see ``adapter/status.py``.
+        elif number == signal.SIGTERM and status is not None:
             try:
                 os.kill(status["pid"], number)
             except OSError:
@@ -149,7 +178,8 @@ class Supervisor:
             program.signal(number)
 
     def _signalled(self, number: int, frame: FrameType | None) -> None:
-        self._ended_by += [number] * (number in ENDING)
+        if number in ENDING:
+            self._ended_by.append(number)
         self._pending.append(number)
 
     @contextmanager
@@ -163,3 +193,59 @@ class Supervisor:
         finally:
             for number, handler in before.items():
                 signal.signal(number, handler)
+
+    # The end -----------------------------------------------------------------------------------
+
+    def _conclude(self, code: int) -> int:
+        """Print the last line, and return the exit code; torchrun's is 1 whatever has happened."""
+        if self._is_over:
+            self._report_stop()
+            if code and self._ended_by:
+                return 128 + self._ended_by[0]
+            return code
+        if reason := self._folder.read(REFUSED):
+            self._others.tell(f"was refused: {reason}")
+            return NOT_ATTACHED
+        if code:
+            self._tell_everyone(self._failure(code))
+            return code
+        if not self._has_trained:
+            self._tell_everyone(
+                "has ended, but it has trained nothing together with the other machines.",
+                here=HOW_IT_ATTACHES,
+            )
+            return NOT_ATTACHED
+        for marker in self._folder.read(UNFINISHED) or ():
+            with suppress(OSError):
+                Path(marker).unlink()
+        if totals := self._folder.read(TOTALS):
+            say(f"gossip_hvd: {display.end_line(totals)}\n")
+        return 0
+
+    def _report_stop(self) -> None:
+        command = "the same command"
+        if self._was_fresh and self._has_trained:
+            command += " without --fresh"
+        if self._ended_by:
+            is_interrupt = self._ended_by[0] == signal.SIGINT
+            cause = "Ctrl-C" if is_interrupt else signal.Signals(self._ended_by[0]).name
+            self._others.tell(f"was ended by {cause}.")
+            say(
+                f"\ngossip_hvd: ended by {cause}. To resume, type {command}: this machine then "
+                "joins the others, or starts from its last checkpoint if they have ended too.\n"
+            )
+        else:
+            done = display.steps_and_time(self._folder.read(TOTALS))
+            say(f"gossip_hvd: stopped after {done}. To resume, type {command} on all machines.\n")
+
+    def _failure(self, code: int) -> str:
+        """Say how the program has failed, as the rest of a sentence about it."""
+        error = self._folder.read(ERROR)
+        if error:
+            return f"has ended with exit code {code} ({error})."
+        return f"has ended with exit code {code}."
+
+    def _tell_everyone(self, predicate: str, here: str = "") -> None:
+        """Say what "the program" has done, on all terminals; ``here`` is for this one only."""
+        self._others.tell(predicate)
+        say(f"\ngossip_hvd: the program {predicate} {here}".rstrip() + "\n")

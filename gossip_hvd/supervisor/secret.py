@@ -53,10 +53,10 @@ def find_secret(file: Path | None, command: str) -> Secret:
     if given("SECRET"):
         return Secret(setting("SECRET"), f"{PREFIX}SECRET")
     if (saved := saved_path()).exists():
-        say(f"gossip_hvd: this machine uses the secret in {saved}.\n")
         return _read(saved)
     address = setting("MEET")[0]
-    is_taken, has_terminal = _accepts_calls(address), bool(sys.stdin and sys.stdin.isatty())
+    is_taken = _accepts_calls(address)
+    has_terminal = bool(sys.stdin and sys.stdin.isatty())
     if setting("MACHINES") == 1:
         return Secret(new_secret(), "this command")
     if is_taken or not _is_own(address[0]):
@@ -93,7 +93,8 @@ def save(text: str) -> Path | None:
 
 
 def _make(command: str) -> Secret:
-    text, is_shown = new_secret(), sys.stderr.isatty()
+    text = new_secret()
+    is_shown = sys.stderr.isatty()
     if (path := save(text)) is None and not is_shown:
         raise ConfigError(
             "a new secret can be neither saved nor shown. Make one with `gossip_hvd secret`, and "
@@ -102,8 +103,9 @@ def _make(command: str) -> Secret:
     how = "Copy that file to the other machines, and add --secret-file FILE to their commands."
     if is_shown:
         how = f"When it asks for the secret, paste this one:\n\n    {text}\n"
+    where = f", in {path}" if path else ""
     say(
-        f"gossip_hvd: this machine has made a secret for the job{f', in {path}' * bool(path)}. "
+        f"gossip_hvd: this machine has made a secret for the job{where}. "
         f"On each of the other machines, type:\n\n    {command}\n\n{how}\n"
     )
     return Secret(text, f"{path or 'this command'}")

@@ -5,10 +5,12 @@ belong to another environment. So this file uses the standard library only, runs
 Python, and imports gossip_hvd only when a ``Trainer`` is made or an optimizer steps.
 """
 
+import contextlib
 import functools
 import importlib
 import importlib.machinery
 import importlib.util
+import json
 import os
 import sys
 from typing import Any, Callable, Dict, List  # noqa: UP035
@@ -17,6 +19,17 @@ NAME = "_gossip_hvd_startup"
 """Under this name the module stays in ``sys.modules``."""
 
 ADAPTERS = "gossip_hvd.torch.trainers.automatic"
+
+SEEDED = "seeded"
+"""If this file lies beside the module, all machines get one seed; see ``injection.py``."""
+
+SEED = 0
+
+AFTER_INTERRUPT = ("KeyboardInterrupt", "SignalException", "ChildFailedError", "CalledProcessError")
+"""The exceptions with which Python and its launchers end after Ctrl-C."""
+
+LONGEST_ERROR = 300
+"""Characters."""
 
 step_hooks: List[Any] = []  # noqa: UP006
 """The handle of the hook for all optimizers; attaching the first optimizer removes that hook."""
@@ -50,6 +63,11 @@ def _watch_optimizers(torch: Any) -> None:
             _load(f"{ADAPTERS}.other_programs").before_step(optimizer)
 
         step_hooks.append(module.register_optimizer_step_pre_hook(before_step))
+
+
+def _seed_and_watch_torch(torch: Any) -> None:
+    torch.manual_seed(SEED)
+    _watch_optimizers(torch)
 
 
 def _watch_keras(keras: Any) -> None:
@@ -107,6 +125,28 @@ class _AfterImport:
         return spec
 
 
+def _watch_uncaught_exceptions() -> None:
+    """Tell ``run`` why the program has failed, and print no traceback after Ctrl-C.
+
+    The files are ``ERROR`` and ``INTERRUPTED`` of ``rendezvous/run_folder.py``.
+    """
+    folder = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+    before = sys.excepthook
+
+    def excepthook(kind: Any, error: Any, trace: Any) -> None:
+        was_interrupted = os.path.exists(os.path.join(folder, "interrupted.json"))
+        if was_interrupted and kind.__name__ in AFTER_INTERRUPT:
+            return
+        with contextlib.suppress(Exception), open(os.path.join(folder, "error.json"), "x") as file:
+            sentence = str(error).strip().partition("\n")[0].partition(". ")[0]
+            json.dump(f"{kind.__name__}: {sentence}".rstrip(": .")[:LONGEST_ERROR], file)
+        was_printed = getattr(error, "_gossip_hvd_printed", False)  # by ``failures/exits.py``
+        if not (was_printed and before is sys.__excepthook__):
+            before(kind, error, trace)
+
+    sys.excepthook = excepthook
+
+
 def _run_other_sitecustomize() -> None:
     """Import the ``sitecustomize`` that this one hides, under its own name."""
     here = os.path.dirname(os.path.abspath(__file__))
@@ -124,10 +164,14 @@ def _start() -> None:
         "keras": _watch_keras,
         "transformers.trainer": _patch_trainer,
     }
+    if os.path.exists(os.path.join(os.path.dirname(os.path.abspath(__file__)), SEEDED)):
+        actions["random"] = actions["numpy.random"] = lambda module: module.seed(SEED)
+        actions["torch"] = _seed_and_watch_torch
     for name in [name for name in actions if sys.modules.get(name)]:  # by a .pth file
         actions.pop(name)(sys.modules[name])
     sys.meta_path.insert(0, _AfterImport(actions))
     _run_other_sitecustomize()
+    _watch_uncaught_exceptions()
 
 
 if __name__ == "sitecustomize":

@@ -1,6 +1,7 @@
 """A plain training loop for ``gossip_hvd run``; with the argument ``attaches`` it has our lines."""
 
 import os
+import signal
 import sys
 import time
 
@@ -16,6 +17,8 @@ if "attaches" in sys.argv:
     slow_machines.FIRST_WINDOWS = (0.5,)
     steps = ddp.attach(model, optimizer, recipe="sparse").steps(len(steps))
     ddp.on_terminate(lambda: print("saves", flush=True))
+    if "deaf" in sys.argv:  # As in a step that lasts longer than SIGTERM allows.
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
     print("pid", os.getpid(), flush=True)
 for step in steps:
     optimizer.zero_grad()

@@ -2,10 +2,20 @@
 
 from __future__ import annotations
 
+import io
+import json
+import logging
+
 import pytest
 
-from gossip_hvd.adapter.status import job_status, machine_report
-from gossip_hvd.supervisor.display import status_line
+from gossip_hvd.adapter import totals
+from gossip_hvd.adapter.status import job_status, machine_report, step_seconds_alone
+from gossip_hvd.adapter.status_lines import status_line
+from gossip_hvd.cli import main
+from gossip_hvd.failures.output import log, say
+from gossip_hvd.job import screen
+from gossip_hvd.rendezvous.run_folder import TASK, new_run_folder
+from gossip_hvd.supervisor.display import end_line
 
 
 def rank(number, samples, compute, step=2.0):
@@ -22,16 +32,15 @@ def test_the_job_is_compared_with_its_fastest_machine_without_its_waits():
     fast, slow = machine("a", rank(0, 8, 0.4), rank(1, 8, 0.5)), machine("b", rank(2, 8, 2.0))
     status = job_status([slow, fast])
     assert status["speedup"] == pytest.approx((24 / 2) / (16 / 0.5))
-    assert status_line(status) == (
-        "machine 0 (a): step 30, 8 samples/s, 75% waiting, 2 Mbit/s, 40 ms round trip | "
-        "machine 1 (b): step 30, 4 samples/s, 0% waiting, 1 Mbit/s, 40 ms round trip | "
-        "the job has 12 samples/s, 0.38 times the speed of its fastest machine alone"
-    )
+    assert status_line(status, 30) == "SLOWER than one machine (0.38 times); step 30, 75% waiting"
+    assert len(f"gossip_hvd: {status_line(status, 10_000_000)}") <= 80
+    assert step_seconds_alone([slow, fast]) == pytest.approx(24 / (16 / 0.5))
 
 
 def test_two_machines_are_never_more_than_twice_as_fast_as_one():
     status = job_status([machine(host, rank(n, 8, 2.2, step=2.0)) for n, host in enumerate("ab")])
     assert status["speedup"] == 2
+    assert status_line(status, 30).startswith("2.00 times as fast as one machine; step 30")
 
 
 def test_without_batch_sizes_all_ranks_count_alike():
@@ -47,5 +56,74 @@ def test_a_machine_keeps_its_number_when_the_first_is_lost():
 def test_what_is_not_measured_yet_is_not_shown():
     status = job_status([machine("a", rank(0, 8, None), size=2), machine("b", rank(2, 8, 1.0))])
     assert status["speedup"] is status["machines"][0]["mbit_per_second"] is None
-    assert status_line(status).startswith("machine 0 (a): step 30, 40 ms round trip | ")
-    assert status_line(status).endswith("the job's speed is not measured yet")
+    assert status_line(status, 30) == "the speed is not measured yet; step 30"
+
+
+class Clock:
+    now = waited = 0.0
+
+    def monotonic(self):
+        return self.now
+
+
+def test_the_time_alone_has_the_evaluations_but_not_the_waits(monkeypatch):
+    monkeypatch.setattr(totals, "time", clock := Clock())
+    monkeypatch.setattr(totals, "seconds_waited", lambda: clock.waited)
+    counted = totals.Totals(None)
+    for step in range(10):  # 2 s of computation and 1 s of waiting; alone a step takes 4 s.
+        clock.now += 3 + (100 if step == 6 else 0)  # an evaluation
+        clock.waited += 1
+        for optimizer in (0, 1):
+            counted.count_step(optimizer, 2.0 if step > 3 else None)
+        if step == 3:
+            assert counted.as_json()["seconds_alone"] is None
+    clock.now += 1000  # between two trainings, of which the second is in another process
+    counted = totals.Totals(counted.as_json())
+    clock.now += 2
+    counted.count_step(2, 2.0)
+    job = {"machines": 2, "most_machines": 2, "same_batch": True, "same_model": True}
+    assert end_line(counted.as_json() | job) == (
+        "11 steps in 2 min 12 s (one machine: about 2 min 24 s). All 2 machines hold the same "
+        "model."
+    )
+
+
+@pytest.mark.parametrize("job", [{"same_model": False}, {"same_model": None}, {"machines": 1}])
+def test_the_same_model_is_claimed_only_if_it_was_compared(job):
+    done = {"steps": 1, "seconds": 1, "seconds_alone": None, "machines": 2, "most_machines": 2}
+    assert "same model" not in end_line(done | {"same_model": True} | job)
+
+
+def test_a_long_transfer_shows_in_the_terminal_and_in_status(monkeypatch, capsys, tmp_path):
+    monkeypatch.setattr("tempfile.tempdir", f"{tmp_path}")
+    monkeypatch.setattr(screen, "time", clock := Clock())
+    with new_run_folder() as folder:
+        folder.write(TASK, {"meet": "a:1", "pid": 1})
+        monkeypatch.setenv("GOSSIP_HVD_RUN_DIR", f"{folder.path}")
+        for clock.now, done in ((0, 0), (1, 50), (2, 100)):
+            screen.report_transfer("receiving a small model", done, 100)
+        for clock.now, done in ((0, 0), (2, 10**7), (4, 2 * 10**7), (6, 3 * 10**7)):
+            screen.report_transfer("receiving the model", done, 10**9)
+        expected = "gossip_hvd: receiving the model: 20 MB of 1 GB, 3 min 16 s left.\n"
+        assert capsys.readouterr().err == expected
+        main(["status"])
+        assert "receiving the model: 30 MB of 1 GB, 3 min 14 s left." in capsys.readouterr().out
+        screen.report_transfer("receiving the model", 10**9, 10**9)
+        main(["status", "--json"])
+        assert json.loads(capsys.readouterr().out)["transfer"] is None
+
+
+def test_no_line_is_glued_to_a_progress_bar(monkeypatch):
+    tqdm = pytest.importorskip("tqdm").tqdm
+    monkeypatch.setattr(tqdm, "monitor_interval", 0)
+    monkeypatch.setattr("sys.stderr", terminal := io.StringIO())
+    monkeypatch.setattr(log, "handlers", [logging.StreamHandler(terminal)])
+    with tqdm(total=10, desc="bar"):
+        say("gossip_hvd: said\n")
+        log.warning("gossip_hvd: logged")
+    lines = terminal.getvalue().split("\n")
+    assert [line.rpartition("\r")[2] for line in lines[:2]] == [
+        "gossip_hvd: said",
+        "gossip_hvd: logged",
+    ]
+    assert lines[1].startswith("\rbar"), "it is drawn again"

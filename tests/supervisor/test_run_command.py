@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import os
 import pty
 import re
@@ -12,14 +13,18 @@ import subprocess
 import sys
 import time
 import uuid
+from importlib.util import find_spec
 
 import pytest
 from launch import MARK, ROOT, SLOWER, processes
 from run_commands import RUN, RunMachines
 
 from gossip_hvd.cli import main
+from gossip_hvd.commands import run
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.supervisor import secret, startup
+from gossip_hvd.supervisor.command_check import require_command
+from gossip_hvd.supervisor.injection import inject
 
 slow = pytest.mark.slow
 
@@ -52,6 +57,8 @@ def with_package(folder, name, version):
         ("--meet a:1 --machines two -- true", "--machines two: expected a number"),
         ("--meet a:1 --speed fast -- true", "--speed fast: expected a positive number"),
         ("--meet a:1 -- train.py", "Put python before it"),
+        ("--meet a:1 -- PYTHON -u stup.py --out x.py", "Did you mean setup.py?"),
+        ("--meet a:1 -- PYTHON -m no_such.train", "there is no module 'no_such'"),
         ("--meet a:1 -- A=1 true", "set variables before gossip_hvd"),
         ("--meet a:1 --method alreduce -- true", "allreduce"),
         ("--meet a:1 --recipe sparse --method allreduce -- true", "give one of them"),
@@ -63,11 +70,32 @@ def with_package(folder, name, version):
         ("--meet a:1 --status-interval often -- true", "expected seconds"),
     ],
 )
-def test_wrong_arguments_are_refused_before_anything_starts(words, says, capsys):
+def test_wrong_arguments_are_refused_before_anything_starts(words, says, capsys, monkeypatch):
+    monkeypatch.chdir(ROOT)
     before = dict(os.environ)
+    words = words.replace("PYTHON", sys.executable)
     assert main(["run", *words.replace("a:1", "127.0.0.1:1").split()]) == 2
     assert says in capsys.readouterr().err
     assert os.environ == before
+
+
+def test_the_script_of_a_launcher_must_exist_but_no_other_argument(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in ("torchrun", "train.py"):
+        (tmp_path / name).touch(0o700)
+    with pytest.raises(ConfigError, match=r"no file 'trian.py' .* Did you mean train.py"):
+        require_command(["./torchrun", "--nproc-per-node", "2", "trian.py"])
+    require_command(["./torchrun", "train.py", "--export", "new.py"])
+    require_command(["./torchrun", "-m", "train", "--export", "new.py"])
+    require_command([sys.executable, "-m", "train", "new.py"])
+    require_command([sys.executable, "-c", "pass", "new.py"])
+
+
+def test_help_explains_each_option_in_a_sentence():
+    parser = argparse.ArgumentParser(add_help=False)
+    run.add_arguments(parser)
+    for action in parser._actions:
+        assert re.fullmatch(r"[A-Z].{20,}\.", action.help), action.dest
 
 
 def test_a_launcher_belongs_after_run(capsys, monkeypatch):
@@ -158,7 +186,7 @@ from gossip_hvd.rendezvous.arrival import arrive
 from gossip_hvd.transport.sockets.communicator import Network
 if os.path.exists("crashes"):
     os.unlink("crashes")
-    raise SystemExit(5)
+    import no_such_module
 alone = Network.alone()
 arrive(alone, alone.COMM_WORLD, "continue")
 time.sleep(1)
@@ -174,10 +202,28 @@ def test_a_rerun_passes_the_check_while_the_other_program_waits(crashes, tmp_pat
         (tmp_path / crashes / "crashes").touch()
         port = {"a": {"LISTEN": machines.settings["MEET"]}, "b": {"LISTEN": f"{free_port()}"}}
         both = {name: machines.run(name, *python(MEETS), **port[name]) for name in "ab"}
-        assert code_of(both[crashes]) == 5
+        assert code_of(both[crashes]) == 1
+        assert both[crashes].text.count("Traceback") == 1
+        (other,) = (one for name, one in both.items() if name != crashes)
+        other.wait_for("exit code 1 (ModuleNotFoundError: No module named 'no_such_module'). This")
         both[crashes] = machines.run(crashes, *python(MEETS), **port[crashes])
         assert [code_of(one) for one in both.values()] == [7, 7]
         assert "this machine reaches" in both[crashes].text
+        assert "firewall" not in other.text
+
+
+@slow
+def test_with_the_same_batch_an_unseeded_program_draws_equal_numbers(tmp_path):
+    draws = "import random, numpy; print(random.random(), numpy.random.rand(), hash('a'))"
+    if find_spec("torch"):
+        draws += "; import torch; print(torch.rand(1).item())"
+    plain = {name: v for name, v in os.environ.items() if name != "PYTHONHASHSEED"}
+    found = []
+    for name, seeds in (("a", True), ("b", True), ("c", False)):
+        environ = plain | inject(tmp_path / name, seeds=seeds)
+        found.append(subprocess.check_output([sys.executable, "-c", draws], env=environ).split())
+    assert found[0] == found[1]
+    assert all(seeded != unseeded for seeded, unseeded in zip(found[0], found[2], strict=True))
 
 
 def free_port():
@@ -241,6 +287,8 @@ def test_signals_reach_the_program_and_no_process_is_left(how, tmp_path):
             time.sleep(0.1)
         assert not processes(mark)
         assert "started again" not in a.text
+        assert "Traceback" not in a.text
+        assert ("ended by Ctrl-C. To resume" in a.text) == (how == "SIGINT")
         code, text = machines.type("a", "status")
         assert code == 2
         assert "no job of `gossip_hvd run` runs on this machine" in text

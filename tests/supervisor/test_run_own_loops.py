@@ -9,7 +9,7 @@ import sys
 from importlib.util import find_spec
 
 import pytest
-from launch import HELPERS, LEAN, PROGRAMS, ROOT
+from launch import PROGRAMS
 from machines import torchrun
 from run_commands import RunMachines
 
@@ -30,19 +30,6 @@ def test_a_loop_that_does_not_attach_is_stopped_at_its_first_step_and_not_restar
     assert "has stepped" not in a.text
 
 
-@pytest.mark.skipif(not find_spec("tensorflow"), reason="needs TensorFlow")
-def test_so_is_a_keras_program(tmp_path):
-    program = (
-        "import tensorflow as tf, keras; weight = tf.Variable(1.0); "
-        "keras.optimizers.SGD().apply_gradients([(tf.constant(1.0), weight)]); print('stepped')"
-    )
-    lean = LEAN | {"PYTHONPATH": f"{ROOT}{os.pathsep}{HELPERS / 'lean'}"}
-    with RunMachines(tmp_path, MACHINES="1") as machines:
-        a = machines.run("a", "--", sys.executable, "-c", program, environ=lean).ends(well=False)
-    assert "hvd.DistributedOptimizer(optimizer" in a.text
-    assert not a.lines("stepped")
-
-
 @needs_torch
 def test_status_a_rerun_of_the_first_machine_and_stop(tmp_path):
     words = "--status-interval", "1", "--", sys.executable, LOOP, "attaches"
@@ -60,7 +47,7 @@ def test_status_a_rerun_of_the_first_machine_and_stop(tmp_path):
             assert one["round_trip_ms"] >= 30
         machines.status("a", lambda status: all(m["mbit_per_second"] for m in status["machines"]))
         assert "round trip" in machines.type("a", "status")[1]
-        a.wait_for("times the speed of its fastest machine alone")
+        a.wait_for("% waiting")
 
         os.kill(int(a.lines("pid")[0].split()[1]), signal.SIGKILL)
         assert a.ends(well=False).process.returncode == 137
@@ -74,6 +61,7 @@ def test_status_a_rerun_of_the_first_machine_and_stop(tmp_path):
         for one in (a, b):
             assert one.ends(well=False).process.returncode == 143
             assert one.lines("saves") == ["saves"]
+            assert "To resume, type the same command on all machines." in one.text
         assert "started again" not in b.text
 
 

@@ -43,10 +43,12 @@ def test_a_trainer_under_accelerate_launch(tmp_path):
     with RunMachines(tmp_path, MACHINES="1") as machines:
         a = machines.run("a", "--restart", "2", "--", *command, environ=LEAN)
         assert_resumed_at_step_4(a)
-        a.wait_for("'gossip/machine0/samples_per_second'")
+        step = machines.status("a", lambda one: one["samples_per_second"])["machines"][0]["step"]
+        a.wait_for(f"step {step + 3} ")
         assert "The program has ended" in machines.type("a", "stop")[1]
         a.ends()
-    assert (tmp_path / "a" / "out" / f"checkpoint-{last_step(a) + 1}").is_dir()
+    last = tmp_path / "a" / "out" / f"checkpoint-{last_step(a) + 1}"
+    assert "gossip/machine0/samples_per_second" in (last / "trainer_state.json").read_text()
     assert (tmp_path / "a" / "out" / MARKER).exists(), "so the same command resumes"
 
 

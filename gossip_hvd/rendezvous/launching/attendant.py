@@ -96,11 +96,16 @@ def _clear(site: str, but: str) -> None:
         with suppress(OSError):
             variables = b"\0" + Path(f"/proc/{process}/environ").read_bytes()
             if f"\0{MARK}={site}.".encode() in variables:
-                is_notifier = b"exit_notifier.py" in Path(f"/proc/{process}/cmdline").read_bytes()
-                return not is_notifier and f"\0{MARK}={but}\0".encode() not in variables
+                return not _is_notifier(process) and f"\0{MARK}={but}\0".encode() not in variables
         return False
 
     _kill_all(lambda: [one for some in _children().values() for one in some if is_left(one)])
+
+
+def _is_notifier(process: int) -> bool:
+    with suppress(OSError):
+        return b"exit_notifier.py" in Path(f"/proc/{process}/cmdline").read_bytes()
+    return False
 
 
 def _resolves(name: str) -> bool:
@@ -192,9 +197,15 @@ def _signal(process: int, number: int) -> None:
 
 
 def _end(asked: list[int]) -> None:
-    """Ask some processes to end; then kill all that are left."""
+    """Ask some processes to end; then kill all that are left.
+
+    Exit notifiers come last. Without their notice the other machines cannot tell the end of a rank
+    from a cut link, and a minority of them would have to stop.
+    """
     for process in asked:
         _signal(process, signal.SIGTERM)
+    _wait_for_all(PATIENCE)
+    _kill_all(lambda: [one for one in _descendants() if not _is_notifier(one)])
     _wait_for_all(PATIENCE)
     _kill_all(_descendants)
 

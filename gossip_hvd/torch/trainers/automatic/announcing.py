@@ -23,13 +23,23 @@ def announce_additions(options: Mapping[str, Any]) -> None:
         added = f"the method {others.pop('method')}"
     else:
         added = "gossip between the machines"
+    if others.get("compression_ratio") == "auto":
+        del others["compression_ratio"]
+        added += ", whose compression follows the link"
     if others:
-        added += f" with {', '.join(f'{name}={value!r}' for name, value in others.items())}"
+        added += f", with {', '.join(f'{name}={value!r}' for name, value in others.items())}"
     screen.show_start_line("memory", f"run adds {added}.")
 
 
 def tell_samples(samples: int | None) -> None:
-    """Let the job's status know this rank's samples in a step, unless it has been told already."""
+    """Let the job's status know this rank's samples in a step, by the trainer's settings."""
     status = session.current().status
-    if status is not None and status.samples is None:
-        status.samples = samples
+    if status is not None:
+        status.configured_samples = samples
+
+
+def end_training() -> None:
+    """Let ``run`` know the steps of a training; a spawned process may end without a shutdown."""
+    status = session.current().status
+    if status is not None:
+        status.write_totals()

@@ -5,9 +5,12 @@ from __future__ import annotations
 import math
 from typing import Any
 
+from gossip_hvd.errors import NodeLostError
 from gossip_hvd.job import screen, session
 from gossip_hvd.torch.trainers.automatic import announcing
+from gossip_hvd.torch.trainers.automatic.last_checkpoint import save_before_ending
 from gossip_hvd.torch.trainers.lightning import Attaching
+from gossip_hvd.torch.trainers.lightning.checkpoints import save_last
 
 
 class ScreenHooks:
@@ -44,6 +47,15 @@ class ScreenHooks:
         if status and trainer._logger_connector.should_update_logs and (values := status.news()):
             for logger in trainer.loggers:
                 logger.log_metrics(values, step=trainer.fit_loop.epoch_loop._batches_that_stepped)
+
+    def on_exception(self, trainer: Any, module: Any, error: BaseException) -> None:
+        """Save if this machine is cut off from the job."""
+        if isinstance(error, NodeLostError) and self._has_begun:
+            save_before_ending(trainer.global_step, lambda: save_last(trainer, is_final=True))
+
+    def on_train_end(self, *_: Any) -> None:
+        """Hand over the steps and the time."""
+        announcing.end_training()
 
 
 def _gossip_of(trainer: Any) -> Any:

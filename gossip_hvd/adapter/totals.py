@@ -1,0 +1,81 @@
+"""Adds up the steps and the time of a program under ``run``, for the last line that ``run`` prints.
+
+The time that one machine would need is estimated as
+
+    seconds_alone = seconds - seconds waited for others + steps · (step alone - own computation)
+
+where *step alone* is the time in which the job's fastest machine would compute the samples of all
+machines. So evaluations and checkpoints count on both sides, and waits on the job's side only.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+from gossip_hvd.failures.waits import seconds_waited
+
+
+class Totals:
+    """The totals of one machine.
+
+    Args:
+        earlier: the result of ``as_json`` in the program's previous process, if there was one.
+    """
+
+    def __init__(self, earlier: Mapping[str, Any] | None) -> None:
+        earlier = earlier or {}
+        self._earlier_steps: int = earlier.get("steps", 0)
+        self._seconds: float = earlier.get("seconds", 0.0)
+        self._seconds_alone: float = earlier.get("seconds_alone_so_far", 0.0)
+        self._unmeasured_steps: int = earlier.get("unmeasured_steps", 0)
+        self._steps_by_model: Counter[int] = Counter()
+        self._steps = 0
+        self._counted_until = time.monotonic()
+        self._waited = seconds_waited()
+
+    def begin_training(self) -> None:
+        """Start the clock anew; what the program does between two trainings does not count."""
+        self._earlier_steps += self._steps
+        self._steps = 0
+        self._steps_by_model.clear()
+        self._counted_until = time.monotonic()
+        self._waited = seconds_waited()
+
+    def count_step(self, model: int, saved_seconds: float | None) -> bool:
+        """Count a step of one model; optimizers that take turns, as a GAN's do, share a step.
+
+        Args:
+            model: its number.
+            saved_seconds: a step alone minus this machine's computation; None if not measured yet.
+
+        Returns:
+            Whether this was a further step of the training.
+        """
+        now = time.monotonic()
+        waited = seconds_waited()
+        self._seconds += now - self._counted_until
+        self._seconds_alone += max(0.0, now - self._counted_until - (waited - self._waited))
+        self._counted_until = now
+        self._waited = waited
+        self._steps_by_model[model] += 1
+        if self._steps_by_model[model] <= self._steps:
+            return False
+        self._steps += 1
+        self._unmeasured_steps += 1
+        if saved_seconds is not None:
+            self._seconds_alone += self._unmeasured_steps * saved_seconds
+            self._unmeasured_steps = 0
+        return True
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the totals; ``seconds_alone`` is None while there are steps without a speed."""
+        return {
+            "steps": self._earlier_steps + self._steps,
+            "seconds": self._seconds,
+            "seconds_alone": None if self._unmeasured_steps else self._seconds_alone,
+            "seconds_alone_so_far": self._seconds_alone,
+            "unmeasured_steps": self._unmeasured_steps,
+        }
