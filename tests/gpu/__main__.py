@@ -14,9 +14,10 @@ import torch
 
 from gossip_hvd.info.launch import gpus
 from gossip_hvd.transport.mpi.implementations import MPIRUN
+from gpu import settings
 from gpu.table import Table
 
-PARTS = ("attach", "times", "values", "nodes", "compiler", "skips")
+PARTS = ("attach", "times", "values", "nodes", "compiler", "skips", "settings")
 
 LIMIT = 560 * float(os.environ.get("GOSSIP_TESTS_SLOWER", "1"))
 """Seconds for all jobs together."""
@@ -61,6 +62,8 @@ def main() -> int:
                 outcome = "out of time"
         if job.returncode:
             table.check(False, f"{name}, {' and '.join(chosen)}: {outcome}")
+    if "settings" in given.only:
+        settings.check_all(table, torch.cuda.device_count() * torch.cuda.is_available())
     return table.end()
 
 

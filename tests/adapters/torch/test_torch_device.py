@@ -565,7 +565,8 @@ def test_a_gpu_has_a_name_before_it_has_a_uuid(monkeypatch: pytest.MonkeyPatch) 
 @pytest.mark.slow
 @needs("torch", "2.4", "torch.amp.GradScaler on the CPU, and Module.compile")
 def test_the_program_of_make_test_gpu(tmp_path: Path) -> None:
-    given = "--ranks", "2", "--out", f"{tmp_path}"
+    parts = "attach", "times", "values", "nodes", "compiler", "skips"  # "settings" has its own test
+    given = "--ranks", "2", "--out", f"{tmp_path}", "--only", *parts
     outcome = launch("import gpu.__main__", 1, *given, launcher="python", limit=300)
     assert outcome.code == 0, outcome.text
     assert "58 passed, 0 failed" in outcome.out or torch.cuda.is_available()

@@ -17,9 +17,9 @@ from accelerate.utils.memory import should_reduce_batch_size
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.job import session
 from gossip_hvd.job.environment import several_ranks
+from gossip_hvd.job.screen import say_on_each_machine
 from gossip_hvd.settings import setting
 from gossip_hvd.torch import ddp
-from gossip_hvd.torch.core.groups.torchrun import warn
 from gossip_hvd.torch.trainers.hugging_face.data import TrainingData
 from gossip_hvd.torch.trainers.hugging_face.resuming import (
     OtherStepError,
@@ -146,7 +146,7 @@ class GossipTrainer(_Trainer):  # type: ignore[misc]
             self._start_job(setup)
             self._meet_machines()
             if self._gossip_data is not None and self.args.auto_find_batch_size:
-                warn(f"{FIXED_BATCH}. If this batch does not fit, training ends with an error.")
+                say_on_each_machine(f"{FIXED_BATCH}. If this batch does not fit, training ends.")
             resume_from_checkpoint = usable_checkpoint(resume_from_checkpoint, self.args.output_dir)
         return super().train(resume_from_checkpoint, *args, **kwargs)
 
