@@ -29,6 +29,7 @@ from gossip_hvd.methods import Sparse
 from gossip_hvd.quantities import amount
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.torch.core.device.device_memory import DeviceMemory
+from gossip_hvd.torch.core.device.footprint import scratch_bytes
 from gossip_hvd.torch.core.device.tensor_memory import field_of
 from gpu.allocator import GpuMemory
 from gpu.stand_in import LazyStreams
@@ -138,7 +139,7 @@ def untouched(nbytes: int, dtype) -> np.ndarray:
     return np.frombuffer(mmap.mmap(-1, nbytes, flags), dtype)
 
 
-def ignore(*_) -> int:
+def ignore(*_, **__) -> int:
     """Unlike a mock, it does not keep its arguments."""
     return 0
 
@@ -153,6 +154,11 @@ def without_values() -> Iterator[None]:
         stack.enter_context(mock.patch.object(values, "zlib", SimpleNamespace(crc32=ignore)))
         stack.enter_context(MetaGpus())
         yield
+
+
+def device_memory_of(weights: list[torch.Tensor], gpu: GpuMemory) -> DeviceMemory:
+    layout = Layout.blocks([field_of(f"p{i}", one) for i, one in enumerate(weights)])
+    return DeviceMemory(MetaStreams(gpu), None, layout, weights)
 
 
 class Node:
@@ -173,9 +179,8 @@ class Node:
             self._gradients_and_state = [torch.empty_like(one) for one in self.trained * 3]
         self.plain = self.gpu.live
         self.gpu.limit = self.plain + free
-        layout = Layout.blocks([field_of(f"p{i}", one) for i, one in enumerate(self.trained)])
-        memory = DeviceMemory(MetaStreams(self.gpu), None, layout, self.trained)
-        ctx = RankContext(sim.cluster, rank, layout, sim.board.wire(rank), memory)
+        memory = device_memory_of(self.trained, self.gpu)
+        ctx = RankContext(sim.cluster, rank, memory.layout, sim.board.wire(rank), memory)
         self.engine = Engine(ctx, METHOD, timing="awc")
 
     def forward(self) -> None:
@@ -217,8 +222,9 @@ class Added:
         plain: see ``Node``.
         kept: on the GPU between two steps.
         peak: on the GPU at most, merges included.
+        promised: what ``run`` prints for the peak, if the arrays are on the host.
         arrays: on the host between two steps.
-        buffers: all else on the host at its peak, for both nodes together.
+        buffers: all else on the host at its peak, for both nodes together; 0 unless ``traced``.
         pcie: copied in a step, in both directions together.
     """
 
@@ -226,16 +232,18 @@ class Added:
     plain: int
     kept: int
     peak: int
+    promised: int
     arrays: int
     buffers: int
     pcie: int
 
 
-def measure(model: Qwen, *, lora: bool) -> list[Added]:
+def measure(model: Qwen, *, lora: bool, traced: bool = True) -> list[Added]:
     """Take two steps and a merge; return the figures of the full GPU, and of the one with room."""
     with without_values():
         job = Job(model, (GB, 200 * GB), lora=lora)
-        tracemalloc.start()
+        if traced:
+            tracemalloc.start()
         try:
             job.step()
             before = [node.gpu.up + node.gpu.down for node in job.nodes]
@@ -251,7 +259,8 @@ def measure(model: Qwen, *, lora: bool) -> list[Added]:
         moved_once = 3 * node.engine.layout.nbytes - arrays
         kept, peak = live - node.plain, node.gpu.peak - node.plain
         pcie = copied - earlier - moved_once
-        found.append(Added(trained, node.plain, kept, peak, arrays, buffers, pcie))
+        promised = scratch_bytes(node.engine.layout)
+        found.append(Added(trained, node.plain, kept, peak, promised, arrays, buffers, pcie))
     return found
 
 

@@ -172,6 +172,7 @@ class Attached(TorchGossip):
     def _check_start(self, first: FirstWeights) -> None:
         model, self._first_weights = weakref.proxy(self._model), weakref.ref(first)
         self._model.check_start = lambda: first.require_same_step(model.engine.number)
+        self._model.first_meeting.forget()  # The weights begin alike, so nothing is taken back.
 
     def steps(self, stop: int, start: int = 0, **state: Any) -> Steps:
         """Return the steps of the training loop, as ``range(start, stop)`` does; all ranks call.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import weakref
 from collections import deque
@@ -133,6 +134,32 @@ def assert_as_on_the_cpu(method: Method, timing: str, within: float = 1e-6, **ho
 def test_sparse_sums_have_the_bits_of_the_cpu(dtype: torch.dtype) -> None:
     with device_runs("encode", "summed", of=DeviceTopK):
         assert_as_on_the_cpu(Sparse(100), "awc", 0, dtype=dtype)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_no_bit_depends_on_where_the_arrays_are(dtype: torch.dtype, monkeypatch: Any) -> None:
+    """With a lead, a skipped step and a merge; the ranks of a node differ in their room."""
+
+    def trained(rooms: list[int]) -> tuple[list[bytes], int]:
+        with a_card() as device:
+            nodes = Nodes(device, Sparse(100, lead=2.0), "awc", dtype=dtype)
+        engines, size = nodes.sim.engines, nodes.sim.layout.nbytes
+        copies = itertools.cycle(rooms)
+        monkeypatch.setattr(DeviceMemory, "spare_bytes", lambda *_: next(copies) * size)
+        nodes.train(4, skipped=2)
+        nodes.sim.run([engine.average() for engine in engines])
+        found = [nodes.train(2).view(torch.uint8).numpy()]
+        values = [engine.ctx.values for engine in engines]
+        on_gpu = sum(one._bytes_placed > 0 for one in values)
+        found += [array for one in values for array in (one.arrays | one.replicas).values()]
+        assert all(array.any() for array in found)
+        return [array.tobytes() for array in found], on_gpu
+
+    monkeypatch.setattr(devices, "BATCH", 5000)
+    expected, on_gpu = trained([3])
+    assert on_gpu == 7
+    assert trained([0]) == (expected, 0)
+    assert trained([0, 3, 1])[0] == expected
 
 
 def test_only_sparse_messages_reach_the_host(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -28,6 +28,7 @@ from gossip_hvd.job.context import Session
 from gossip_hvd.methods.plan import BACKWARD
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.device.device_memory import NodeGroup, memory_for
+from gossip_hvd.torch.core.device.footprint import check_memory
 from gossip_hvd.torch.core.device.tensor_memory import (
     COMPLEX,
     NAMES,
@@ -95,6 +96,7 @@ class TrainedParameters:
         self._node = None if ranks is None else NodeGroup(ranks, model.key)
         self.polling: dict[int, Any] = {}
         self._polls = threading.Lock()
+        self._is_built = False
 
     def layout(self) -> Layout:
         """Order and segments of the parameters that require gradients now, and of their copies."""
@@ -126,7 +128,10 @@ class TrainedParameters:
             if sent
             else memory_for(model.method, *held, self._part, self._node)
         )
+        if not self._is_built:
+            check_memory(model, memory, [*by_name.values()], self._optimizer.itself)
         model.build(layout, memory, state)
+        self._is_built = True
         self._memory = memory
         self._unfrozen = [p.requires_grad for p in self.names]
         self._lacks_copies = len(sent) < len(copies)
