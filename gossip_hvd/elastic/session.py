@@ -50,6 +50,7 @@ from gossip_hvd.methods.support import why_no_node_loss
 from gossip_hvd.observe.observation import Observation, Wanted
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.topology.sites import AUTO
+from gossip_hvd.transport.sockets.communicator import Network
 from gossip_hvd.transport.sockets.links import SocketPost
 from gossip_hvd.transport.world import Part, World
 
@@ -389,7 +390,9 @@ def lasting_session(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]
     """Connect nodes that are MPI jobs of their own, and make the session."""
     job = start_lasting(MPI, comm, arguments)
     world = LastingWorld(MPI, comm, job)
-    _require_equal(world, job, {**versions(BENEATH), **facts_of(MPI)})
+    # Without MPI it does not matter whether a library has imported mpi4py, as Fabric may.
+    beneath = [name for name in BENEATH if not (name == "mpi4py" and isinstance(MPI, Network))]
+    _require_equal(world, job, {**versions(beneath), **facts_of(MPI)})
     advise_sites(world, job, wanted=arguments["sites"] == AUTO)
     view = job.operations.program_view  # A node may be lost before all have started.
     cluster = job.cluster(view, renumbered=True)

@@ -10,13 +10,12 @@ LINES = """\
     import gossip_hvd.tensorflow.keras as hvd
     # At the start; Keras needs Horovod with MPI:
     hvd.init()
-    # Before fit, so that the machines divide the data, and start from the same weights:
-    data = data.shard(hvd.size(), hvd.rank())
-    callbacks.append(hvd.callbacks.BroadcastGlobalVariablesCallback(0))
     # Before compile:
     optimizer = hvd.DistributedOptimizer(optimizer, recipe="sparse")
-    # After fit, in all processes, before you evaluate or save:
-    hvd.average_parameters(model)"""
+    # Before fit, which gets this tf.data.Dataset and these callbacks:
+    data = data.shard(hvd.size(), hvd.rank())
+    callbacks.append(hvd.callbacks.BroadcastGlobalVariablesCallback(0))
+    callbacks.append(hvd.callbacks.GossipCallback())"""
 
 
 def stop() -> NoReturn:
