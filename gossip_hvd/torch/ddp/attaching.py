@@ -254,8 +254,10 @@ def _is_ddp(module: Module) -> bool:
 
 def _unwrapped(module: Any) -> Module:
     """The model without its wrappers, so that its names are those of a plain one."""
-    parallel = (DistributedDataParallel, torch.nn.DataParallel)
-    while isinstance(module, parallel) or "_orig_mod" in module._modules:
-        module = module.module if isinstance(module, parallel) else module._orig_mod
+    if isinstance(module, DistributedDataParallel | torch.nn.DataParallel):
+        return _unwrapped(module.module)
+    for name in ("_orig_mod", "_forward_module"):  # of torch.compile, and of Lightning Fabric
+        if name in module._modules:
+            return _unwrapped(module._modules[name])
     inner: Module = module
     return inner
