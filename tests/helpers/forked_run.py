@@ -26,7 +26,7 @@ def run_program(program, disks, **how):
         sys.path.append(inject(folder.path)["PYTHONPATH"].split(os.pathsep)[0])
         startup._run_other_sitecustomize = lambda: None
         startup._start()
-        disk = Path(disks, f"{machine % 2}")
+        disk = Path(disks, os.environ["GOSSIP_HVD_NODE"])
         disk.mkdir(exist_ok=True)
         os.chdir(disk)
         program(machine)
