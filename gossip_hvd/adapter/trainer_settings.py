@@ -15,9 +15,10 @@ import dataclasses
 import enum
 import json
 import os
+import re
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
-from fnmatch import fnmatchcase
+from fnmatch import translate
 from typing import Any
 
 import numpy as np
@@ -56,10 +57,13 @@ LONGEST_VALUE = 80
 MOST_NAMED = 12
 """So many differences are named with their values."""
 
+MOST_ENTRIES = 200
+"""A larger dictionary, such as one of class labels, is compared as one value."""
+
 DEEPEST = 4
 """Levels of nested settings that are read."""
 
-_PATTERNS = " ".join(OF_THE_MACHINE.values()).split()
+_MACHINE_NAME = re.compile("|".join(map(translate, " ".join(OF_THE_MACHINE.values()).split())))
 
 
 def comparable(settings: Any, prefix: str = "") -> dict[str, str]:
@@ -71,11 +75,7 @@ def comparable(settings: Any, prefix: str = "") -> dict[str, str]:
     """
     found = {}
     for name, value in _shared_items(settings).items():
-        text = json.dumps(_plain(value, DEEPEST), sort_keys=True, ensure_ascii=False)
-        if len(text) > LONGEST_VALUE:
-            whole = digest([text.encode(errors="replace")])
-            text = f"{text[:LONGEST_VALUE]}… (hash {whole[:8]})"
-        found[f"{prefix}{name}"] = text
+        found |= _flattened(f"{prefix}{name}", _plain(value, DEEPEST))
     return found
 
 
@@ -105,6 +105,20 @@ def describe_differences(settings: Mapping[str, Mapping[str, str]]) -> str:
     )
 
 
+def _flattened(name: str, value: Any) -> dict[str, str]:
+    """Return a value as text; a small dictionary as its keys, and each entry under its own name."""
+    if isinstance(value, dict) and len(value) <= MOST_ENTRIES:
+        found = _flattened(name, sorted(value))
+        for key, entry in value.items():
+            found |= _flattened(f"{name}.{key}", entry)
+        return found
+    text = json.dumps(value, sort_keys=True, ensure_ascii=False)
+    if len(text) > LONGEST_VALUE:
+        whole = digest([text.encode(errors="replace")])
+        text = f"{text[:LONGEST_VALUE]}… (hash {whole[:8]})"
+    return {name: text}
+
+
 def _shared_items(settings: Any) -> dict[str, Any]:
     if dataclasses.is_dataclass(settings):
         names = [field.name for field in dataclasses.fields(settings)]
@@ -119,7 +133,7 @@ def _shared_items(settings: Any) -> dict[str, Any]:
 
 
 def _is_of_the_machine(name: str) -> bool:
-    return name.startswith("_") or any(fnmatchcase(name.lower(), one) for one in _PATTERNS)
+    return name.startswith("_") or bool(_MACHINE_NAME.match(name.lower()))
 
 
 def _is_path(value: object) -> bool:

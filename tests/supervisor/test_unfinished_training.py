@@ -29,6 +29,7 @@ def run(tmp_path, monkeypatch):
     two_equal_machines = SimpleNamespace(allgather=lambda data, what: [data, data])
     job = SimpleNamespace(is_joining=False, patient=nullcontext, world=two_equal_machines)
     monkeypatch.setattr(session, "current", lambda: job)
+    monkeypatch.setattr(Training, "_ended", None)
     return folder
 
 
@@ -82,6 +83,13 @@ def test_each_training_of_a_program_has_its_own_checkpoints(run):
     assert start(run, ["step5"], number=1, rate=0.2) is None
     assert start(run) == "step10"
     assert start(run, number=1, rate=0.2) == "step5"
+
+
+def test_what_the_first_training_saves_again_is_not_taken_for_the_second_ones(run):
+    start(run, ["step10"])
+    start(run, ["step5"], number=1)
+    assert start(run, ["step20"]) == "step10"
+    assert start(run, number=1) is None
 
 
 def layer(seed, dtype=torch.float32):

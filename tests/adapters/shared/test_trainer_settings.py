@@ -45,7 +45,7 @@ def warning(name, first, second):
 )
 def test_a_difference_is_named(name, first, second):
     text = warning(name, first, second)
-    assert f"  {name}: " in text
+    assert f"  {name}" in text
     assert len(text) < 500
 
 
@@ -71,6 +71,11 @@ def test_a_difference_is_named(name, first, second):
 )
 def test_machines_may_differ_in_what_describes_them(name, first, second):
     assert not warning(name, first, second)
+
+
+def test_a_nested_setting_is_named_by_its_whole_name():
+    first, second = ({"notes": "x" * 200, "optimizer": {"lr": lr}} for lr in (0.1, 0.2))
+    assert "\n  cfg.optimizer.lr: 0.1 on a, 0.2 on b\nEach" in warning("cfg", first, second)
 
 
 def test_credentials_are_not_sent():

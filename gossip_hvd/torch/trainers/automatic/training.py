@@ -25,6 +25,9 @@ MARKER = "gossip_hvd_unfinished.json"
 
 _numbers = itertools.count()
 
+_listings: dict[str, tuple[int, dict[Path, float]]] = {}
+"""By folder: the last training that has looked into it, and the times of the checkpoints then."""
+
 
 def task() -> dict[str, Any]:
     """Return what ``run`` was asked for; empty in a process that it has not started."""
@@ -89,7 +92,14 @@ class Training:
             return
         later = [one["since"] for key, one in entries.items() if int(key) > self._number]
         until = min(later, default=math.inf)
-        saved = {path: path.stat().st_mtime for one in entry["folders"] for path in find(Path(one))}
+        saved: dict[Path, float] = {}
+        for folder in entry["folders"]:
+            listing = {path: path.stat().st_mtime for path in find(Path(folder))}
+            number, earlier_listing = _listings.get(folder, (self._number, listing))
+            _listings[folder] = (self._number, listing)
+            if number < self._number and listing != earlier_listing:
+                return  # An earlier training has just saved here, perhaps under the same names.
+            saved |= listing
         own = [path for path, saved_at in saved.items() if entry["since"] <= saved_at < until]
         if own:
             self.checkpoint = max(own, key=saved.__getitem__)
