@@ -38,6 +38,7 @@ class WeightChanges:
         self._values, self._vectors = rounds.ctx.values, rounds.vectors
         self._edits = Edits.of(rounds.method, rounds.ctx.layout, reducer=rounds.vectors is not None)
         self._overwritten: list[tuple[Chunk, Array]] = []
+        self._shares_broadcast = False
         self.lead = Lead(self._values, rounds.method.needs.lead)
 
     @property
@@ -135,9 +136,11 @@ class WeightChanges:
         self._notices.note_equal_weights()
 
     def before_broadcast(self, *, goes_on: bool) -> None:
-        """Keep the old weights for a method whose arrays go on."""
-        values, self._overwritten = self._values, []
-        if goes_on and self._rounds.method.arrays:
+        """Keep the old weights for a method whose arrays go on; a shared model needs none."""
+        values, method = self._values, self._rounds.method
+        self._overwritten = []
+        self._shares_broadcast = goes_on and bool(method.needs.shared)
+        if goes_on and method.arrays and not self._shares_broadcast:
             values.memory.load([WEIGHTS])
             self._overwritten = [(c, values.of(WEIGHTS, c).copy()) for c in values.shard_chunks()]
 
@@ -145,7 +148,10 @@ class WeightChanges:
         """Show the method old and new weights, as an average does."""
         rounds, old, self._overwritten = self._rounds, self._overwritten, []
         self.lead.clear()
-        if old:
+        if self._shares_broadcast:
+            self._shares_broadcast = False
+            self._values.begin(rounds.method, rounds.state, rounds.number, alone=False)
+        elif old:
             self._values.memory.load([WEIGHTS])
             self._values.overwritten(old, rounds.method, rounds.state, rounds.number)
         self.made_equal()

@@ -6,6 +6,7 @@ wrong values every time.
 
 from __future__ import annotations
 
+import os
 import threading
 from collections import deque
 from collections.abc import Iterator
@@ -155,6 +156,11 @@ def a_card(*, holds_a_model: bool = True) -> Iterator[torch.device]:
         else:
             stack.enter_context(mock.patch.object(cuda, "streams_of", LazyStreams))
             yield torch.device("cpu")
+
+
+def offloading(always: bool):
+    """Within it, a method's arrays stay on the host if ``always``, as beside a full GPU."""
+    return mock.patch.dict(os.environ, GOSSIP_HVD_OFFLOAD="always" if always else "auto")
 
 
 @contextmanager

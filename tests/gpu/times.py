@@ -16,18 +16,21 @@ import torch
 import torch.distributed as dist
 
 from gpu.gpt2 import Gpt2
-from gpu.stand_in import a_card
+from gpu.stand_in import a_card, offloading
 from gpu.table import Table
 from gpu.values import OPTIONS, Attach
 
 REAL = torch.cuda.is_available()
 SHRINK, LAYERS, TEXT, WARM, TIMED = (1, 12, (4, 513), 4, 9) if REAL else (32, 1, (1, 5), 2, 1)
 
+OFFLOADED = "offloaded"
+"""The sparse recipe with its arrays on the host."""
+
 
 def measure(table: Table, out: Path, api: Attach) -> None:
     plain = None
-    for name, options in {"plain DDP": None, **OPTIONS}.items():
-        with a_card(holds_a_model=options is not None) as device:
+    for name, options in {"plain DDP": None, **OPTIONS, OFFLOADED: OPTIONS["sparse"]}.items():
+        with a_card(holds_a_model=options is not None) as device, offloading(name == OFFLOADED):
             seconds, loss = timed(device, options, api, out / f"trace-{name}.json")
         seconds = api.largest(seconds)
         plain = plain or seconds

@@ -15,7 +15,7 @@ from torch import nn
 
 from gossip_hvd.job import ranks
 from gossip_hvd.torch import ddp
-from gpu.stand_in import a_card
+from gpu.stand_in import a_card, offloading
 from gpu.table import Table
 
 CPU = torch.device("cpu")
@@ -87,6 +87,7 @@ class Case:
         side_stream: on the GPU, the whole program runs on a stream of its own.
         mixed: the last node stays on the CPU.
         on_host: the method takes the slower path, on which the host mixes.
+        offloads: the method's arrays stay on the host, and pass through the GPU in batches.
     """
 
     options: Mapping[str, Any] = field(default_factory=dict)
@@ -99,6 +100,7 @@ class Case:
     side_stream: bool = False
     mixed: bool = False
     on_host: bool = False
+    offloads: bool = False
 
     @property
     def allowed(self) -> float:
@@ -126,6 +128,7 @@ IN_NODES = {
 CASES = {
     **IN_NODES,
     "sparse, the last node on the CPU": Case(OPTIONS["sparse"], mixed=True),
+    "sparse, offloaded, with a skipped step": Case(OPTIONS["sparse"], amp=True, offloads=True),
     "sparse, checkpoint": Case(OPTIONS["sparse"], restarts=True),
     "sgp, which mixes on the host": Case({"method": "sgp"}, on_host=True),
     "progress by hooks, delayed": Case({"timing": "delayed", "progress": "hooks"}),
@@ -153,7 +156,8 @@ def compare(table: Table, title: str, cases: Mapping[str, Case], api: Any) -> No
         stays = case.mixed and ranks.node() == ranks.nodes() - 1
         with nullcontext(CPU) if stays else a_card(holds_a_model=not case.on_host) as device:
             aside = case.side_stream and device.type == "cuda"
-            with torch.cuda.stream(torch.cuda.Stream()) if aside else nullcontext():
+            stream = torch.cuda.stream(torch.cuda.Stream()) if aside else nullcontext()
+            with stream, offloading(case.offloads):
                 found, merged = trained(case, device, api)
         error, effect = (
             api.largest(float(((found - other).norm() / other.norm()).nan_to_num(torch.inf)))

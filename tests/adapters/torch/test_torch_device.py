@@ -596,7 +596,7 @@ def test_the_program_of_make_test_gpu(tmp_path: Path) -> None:
     given = "--ranks", "2", "--out", f"{tmp_path}", "--only", *parts
     outcome = launch("import gpu.__main__", 1, *given, launcher="python", limit=300)
     assert outcome.code == 0, outcome.text
-    assert "58 passed, 0 failed" in outcome.out or torch.cuda.is_available()
+    assert "60 passed, 0 failed" in outcome.out or torch.cuda.is_available()
     assert ": sparse " in (tmp_path / "results.txt").read_text().splitlines()[2]
     events = json.loads((tmp_path / "trace-sparse.json").read_text())["traceEvents"]
     # The tiny model may have no whole block for topk in the step that is traced.

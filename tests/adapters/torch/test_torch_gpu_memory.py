@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 import socket
 import sys
+import tracemalloc
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
+import numpy as np
 import pytest
 import torch
 from gpu import memory, strict_device
@@ -18,9 +20,11 @@ from installed import needs
 from launch import HELPERS, PROGRAMS, ROOT
 from run_commands import RunMachines
 
+from gossip_hvd.buffer import device
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import Crossover
 from gossip_hvd.methods.plan import WEIGHTS
+from gossip_hvd.simulate import Simulation
 from gossip_hvd.torch.core.device import cuda, footprint
 from gossip_hvd.torch.core.device.tensor_memory import TorchMemory
 
@@ -120,6 +124,29 @@ def test_fault_tolerance_keeps_its_copy_on_the_gpu_only_if_there_is_room(job, ar
     snapshot = node.engine.ctx.values.snapshot_in_place(WEIGHTS)
     node.engine.device.synchronize()
     assert node.gpu.live - before == copies * node.engine.layout.nbytes, snapshot
+
+
+def test_a_merge_and_a_broadcast_take_a_fixed_piece_of_the_host(monkeypatch):
+    def broadcast():
+        engines = run.engines
+        run.run([one.before_broadcast(edited=False, whole=True) for one in engines])
+        run.values(1)[...] = run.values(0)
+        for engine in engines:
+            engine.after_broadcast()
+
+    monkeypatch.setattr(device, "BATCH", 1 << 14)
+    run = Simulation.of_vector(2, memory.METHOD, 1 << 20, slots=())
+    for _ in range(2):
+        run.step(lambda node, weights: np.add(weights, node + 1, out=weights))
+    for operation in (lambda: run.run([one.average() for one in run.engines]), broadcast):
+        tracemalloc.start()
+        operation()
+        peak = tracemalloc.get_traced_memory()[1]
+        tracemalloc.stop()
+        assert peak < run.layout.nbytes / 8
+        for engine in run.engines:
+            assert engine.ctx.values.arrays["shared"].tobytes() == run.values(0).tobytes()
+        run.step(lambda node, weights: np.add(weights, node + 1, out=weights))
 
 
 def test_the_simulated_gpu_refuses_what_exceeds_its_limit():
