@@ -8,15 +8,15 @@ from collections.abc import Callable
 from numbers import Integral
 from typing import Any, TypeVar
 
-from gossip_hvd.adapter.furthest import send_state
+from gossip_hvd.adapter.furthest import compare_progress, send_state
 from gossip_hvd.adapter.registry import running
 from gossip_hvd.adapter.replaced_weights import require_own_weights
 from gossip_hvd.checkpoint.serializer import StateSerializer
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.failures.output import say
 from gossip_hvd.job import session
-from gossip_hvd.job.agreement import Gatherer, gather_values
+from gossip_hvd.job.agreement import Gatherer
 from gossip_hvd.job.context import Commits, ProgramState
+from gossip_hvd.job.screen import say_on_each_machine
 
 R = TypeVar("R")
 
@@ -129,22 +129,22 @@ class JoiningState(_Base):  # type: ignore[misc]
             n: int(v) for n in COUNTERS if isinstance(v := getattr(self, n, None), Integral)
         }
         mine = counters | {"optimizer step": self._optimizer_steps()}
-        every = gather_values(ranks, mine, "state.sync")
-        progress = [[one.get(name, 0) for name in (*COUNTERS, "optimizer step")] for one in every]
-        root = progress.index(max(progress))
-        if not root:
+        names = (*COUNTERS, "optimizer step")
+        standings = compare_progress(ranks, [mine.get(name, 0) for name in names], "state.sync")
+        if 0 not in standings.behind:
             return
-        behind = [rank for rank, one in enumerate(progress) if one < progress[root]]
-        require_own_weights(ranks, root, behind)
-        if ranks.rank == current.node_ranks[0]:
-            furthest, first = (
-                ", ".join(f"{n} {v}" for n, v in every[r].items()) for r in (root, 0)
-            )
-            say(
-                f"gossip_hvd: machine {current.cluster.node_of(root)} is at {furthest}, and "
-                f"machine 0 at {first}. All go on with the state of the one that is further.\n"
-            )
-        send_state(ranks, current.cluster, self._serializer(), root, behind, is_sharded=False)
+        require_own_weights(ranks, standings)
+
+        def position_of(rank: int) -> str:
+            theirs = zip(names, standings.progress[rank], strict=True)
+            return ", ".join(f"{name} {count}" for name, count in theirs if name in mine)
+
+        root = standings.furthest
+        say_on_each_machine(
+            f"machine {current.cluster.node_of(root)} is at {position_of(root)}, and machine 0 at "
+            f"{position_of(0)}. All go on with the state of the one that is further."
+        )
+        send_state(ranks, current.cluster, self._serializer(), standings, is_sharded=False)
         self.save()  # Horovod broadcasts the saved values.
 
     def check_host_updates(self) -> None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from gossip_hvd.buffer.pieces import PIECE
 from gossip_hvd.checkpoint.serializer import StateSerializer, in_common
@@ -16,38 +17,54 @@ from gossip_hvd.topology.nodes import Cluster
 WHAT = "the state of the furthest machine"
 
 
-class Start(NamedTuple):
-    """What one rank has when its training loop begins.
+@dataclass(frozen=True)
+class Standings:
+    """How far each rank has trained; equal on all ranks.
 
     Attributes:
-        step: the number of steps that its state has behind it.
-        has_trained: whether its optimizer has a state.
-        host: the name of its machine.
-        plan: what must be equal on all ranks, by name.
+        progress: by rank, its counters, such as steps. A later one decides only between ranks whose
+            earlier ones are equal.
+        hosts: by rank, the name of its machine.
     """
 
-    step: int
-    has_trained: bool
-    host: str
-    plan: dict[str, str]
+    progress: list[list[int]]
+    hosts: list[str]
+
+    @property
+    def furthest(self) -> int:
+        """The first of the ranks that are furthest."""
+        return self.progress.index(max(self.progress))
+
+    @property
+    def last(self) -> int:
+        """The first of the ranks that have trained least."""
+        return self.progress.index(min(self.progress))
+
+    @property
+    def behind(self) -> list[int]:
+        """All ranks that have trained less than the furthest."""
+        most = max(self.progress)
+        return [rank for rank, counters in enumerate(self.progress) if counters < most]
+
+    def name_of(self, rank: int) -> str:
+        """Name a rank and its machine, for a message."""
+        return f"rank {rank} on {self.hosts[rank]}"
 
 
-def furthest_of(starts: Sequence[Start]) -> tuple[int, list[int]]:
-    """Return the first of the ranks that are furthest, and all ranks that are behind it."""
-    progress = [(one.step, one.has_trained) for one in starts]
-    most = max(progress)
-    return progress.index(most), [rank for rank, one in enumerate(progress) if one < most]
+def compare_progress(ranks: Gatherer, counters: Sequence[int], what: str) -> Standings:
+    """Find out who is furthest; all ranks must call, each with its own counters."""
+    every = gather_values(ranks, [[*counters], socket.gethostname()], what)
+    return Standings([theirs for theirs, _ in every], [host for _, host in every])
 
 
 def send_state(
     ranks: Gatherer,
     cluster: Cluster,
     serializer: StateSerializer,
-    root: int,
-    behind: Sequence[int],
+    standings: Standings,
     is_sharded: bool,
 ) -> None:
-    """Load the state of one rank on others; all ranks must call.
+    """Load the state of the furthest rank on those behind it; all ranks must call.
 
     Tensors that all receivers have already, such as a frozen pretrained model, are not sent.
 
@@ -55,14 +72,15 @@ def send_state(
         ranks: all ranks.
         cluster: their machines.
         serializer: of this rank's state.
-        root: the rank that has the state.
-        behind: the ranks that load it.
-        is_sharded: whether each rank needs the state of the rank in its place on root's machine.
+        standings: say which rank has the state, and which ones load it.
+        is_sharded: whether each rank needs the state of the rank in its place on that machine.
 
     Raises:
         ConfigError: on every rank, if one cannot load the state.
     """
     machines = cluster.flat
+    root = standings.furthest
+    behind = standings.behind
     for place, sender in enumerate(cluster.machine_of(root) if is_sharded else [root]):
         receivers = [r for r in behind if not is_sharded or machines.node_rank(r) == place]
         receives = ranks.rank in receivers

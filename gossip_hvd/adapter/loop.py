@@ -19,11 +19,10 @@ No call waits for other machines in an ordinary step.
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from gossip_hvd.adapter.furthest import Start, furthest_of, send_state
+from gossip_hvd.adapter.furthest import compare_progress, send_state
 from gossip_hvd.adapter.registry import everywhere, run_all_pending, running
 from gossip_hvd.adapter.replaced_weights import require_own_weights
 from gossip_hvd.adapter.trainer_settings import describe_differences
@@ -162,28 +161,31 @@ class TrainingLoop:
 
     def _compare_starts(self, ranks: Gatherer) -> None:
         current, state = self._session, self._state
-        mine = [self.step, state.has_trained, socket.gethostname(), self._plan]
-        every = [Start(*one) for one in gather_values(ranks, mine, "the start of training")]
-        names = [f"machine {current.cluster.node_of(r)} ({s.host})" for r, s in enumerate(every)]
+        standings = compare_progress(ranks, [self.step, state.has_trained], "the start of training")
+        hosts = enumerate(standings.hosts)
+        names = [f"machine {current.cluster.node_of(rank)} ({host})" for rank, host in hosts]
         if settings := gather_if_different(ranks, self._settings, "the trainers' settings"):
             firsts = [node[0] for node in current.cluster.nodes]
             _name_differences({names[rank]: settings[rank] for rank in firsts})
-        for name, other in zip(names, every, strict=True):
-            _require_same_plan(names[0], every[0].plan, name, other.plan)
-        root, behind = furthest_of(every)
+        plans = gather_values(ranks, self._plan, "the plans of the loops")
+        for name, plan in zip(names, plans, strict=True):
+            _require_same_plan(names[0], plans[0], name, plan)
+        root = standings.furthest
+        behind = standings.behind
         if not behind:
             return
         state.require_whole()
-        require_own_weights(ranks, root, behind)
+        require_own_weights(ranks, standings)
+        steps = [step for step, _ in standings.progress]
         _say_on_each_machine(
-            f"{names[root]} has trained for {every[root].step} steps, and {names[behind[0]]} for "
-            f"{every[behind[0]].step}. All machines go on with the model and the optimizer of "
+            f"{names[root]} has trained for {steps[root]} steps, and {names[behind[0]]} for "
+            f"{steps[behind[0]]}. All machines go on with the model and the optimizer of "
             f"{names[root]}."
         )
         self.was_uneven = True
         if ranks.rank not in behind:
             state.before_giving()
-        send_state(ranks, current.cluster, self._serializer(), root, behind, state.is_sharded)
+        send_state(ranks, current.cluster, self._serializer(), standings, state.is_sharded)
         # A model that the script has dropped may not have been collected on every rank yet.
         models = [adapter.model for adapter in everywhere(ranks, "the start of training")]
         rounds = gather_values(ranks, [model.engine.number for model in models], "the round")

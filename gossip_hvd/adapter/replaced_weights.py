@@ -9,9 +9,9 @@ would pass the root's weights off as those of its checkpoint.
 from __future__ import annotations
 
 import logging
-import socket
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 
+from gossip_hvd.adapter.furthest import Standings
 from gossip_hvd.adapter.registry import running
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
@@ -57,19 +57,20 @@ def warn_of_replaced(root: int, advice: str) -> None:
         )
 
 
-def require_own_weights(ranks: Gatherer, furthest: int, behind: Collection[int]) -> None:
+def require_own_weights(ranks: Gatherer, standings: Standings) -> None:
     """Check the rank that is about to give its state to those behind it; all ranks must call.
 
     Raises:
         ConfigError: on every rank, if it still holds weights that it has got from one of them.
     """
     current = session.current()
-    replaced_by, current.replaced_by = current.replaced_by, None
-    mine = socket.gethostname(), replaced_by and replaced_by()
-    host, root = gather_values(ranks, mine, "the weights of the furthest")[furthest]
-    if root in behind:
+    mine = current.replaced_by and current.replaced_by()
+    current.replaced_by = None
+    root = gather_values(ranks, mine, "the weights of the furthest")[standings.furthest]
+    if root in standings.behind:
+        furthest = standings.name_of(standings.furthest)
         raise ConfigError(
-            f"rank {furthest} on {host} has resumed from the newest checkpoint, but a broadcast "
+            f"{furthest} has resumed from the newest checkpoint, but a broadcast "
             f"from rank {root} has discarded its weights. Nothing has been trained or saved yet. "
             "Leave that broadcast out: all machines get the weights of the furthest here."
         )

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import io
 import shutil
-import socket
 import tempfile
 import weakref
 from collections import Counter
@@ -20,11 +19,11 @@ from typing import IO
 
 import torch
 
+from gossip_hvd.adapter.furthest import compare_progress
 from gossip_hvd.adapter.replaced_weights import warn_of_replaced
 from gossip_hvd.buffer.pieces import PIECE
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.torch.core.groups.torchrun import warn
 from gossip_hvd.torch.core.model.broadcasting import broadcast_differing, send_tensors
 from gossip_hvd.torch.core.model.loaded_weights import find_loaded, writes_of
@@ -104,9 +103,9 @@ class FirstWeights:
 
     def broadcast(self, model: torch.nn.Module, root_rank: int = 0) -> None:
         """Give all ranks the root's weights, or those of one that is further; all must call."""
-        steps = gather_values(session.current().world, self._steps, "attach")
-        if root_rank in range(len(steps)) and steps[root_rank] < max(steps):
-            root_rank = steps.index(max(steps))
+        standings = compare_progress(session.current().world, [self._steps], "attach")
+        if root_rank in standings.behind:
+            root_rank = standings.furthest
         before = self._writes_by_script
         loaded = find_loaded(session.current().world, before, root_rank, self._wrappers)
         if broadcast_differing(model.state_dict(), root_rank, send=self._send_and_keep):
@@ -133,9 +132,12 @@ class FirstWeights:
         Raises:
             ConfigError: on every rank, if one machine has resumed and another has not.
         """
-        mine = self._steps, round_number, socket.gethostname()
-        every = gather_values(session.current().world, mine, "the first step")
-        (steps, rounds, host), (fewest, earliest, other) = max(every), min(every)
+        mine = [self._steps, round_number]
+        standings = compare_progress(session.current().world, mine, "the first step")
+        steps, rounds = standings.progress[standings.furthest]
+        fewest, earliest = standings.progress[standings.last]
+        host = standings.hosts[standings.furthest]
+        other = standings.hosts[standings.last]
         if rounds != earliest or (steps and not fewest):
             at = f" at step {max(steps, rounds)}" if max(steps, rounds) > 1 else ""
             raise ConfigError(

@@ -10,15 +10,15 @@ from __future__ import annotations
 
 import logging
 import operator
-import socket
 from collections.abc import Iterable
 
 import torch
 
+from gossip_hvd.adapter.furthest import Standings, compare_progress
 from gossip_hvd.adapter.replaced_weights import ADVICE, has_trained
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.job.agreement import Gatherer, gather_values
+from gossip_hvd.job.agreement import Gatherer
 from gossip_hvd.torch.core.model.resuming import steps_of
 
 
@@ -38,14 +38,17 @@ def find_loaded(ranks: Gatherer, writes: list[int], root: int, wrappers: int = 0
         root: the rank whose weights are kept.
         wrappers: the model's ``DistributedDataParallel`` wrappers; each may have written once.
     """
-    every = _gather_before_training(ranks, [wrappers, *writes], root, "broadcast_parameters")
-    for name, (their_wrappers, *theirs) in every:
-        roots_name, (roots_wrappers, *roots) = every[root]
+    standings = _compare_before_training(ranks, [wrappers, *writes], root, "broadcast_parameters")
+    if standings is None:
+        return ""
+    roots_wrappers, *roots = standings.progress[root]
+    for rank, (their_wrappers, *theirs) in enumerate(standings.progress):
         explained = max(0, their_wrappers - roots_wrappers)
         if len(theirs) == len(roots) > 0 and min(map(operator.sub, theirs, roots)) > explained:
             return (
-                f"{name} has loaded weights, and would lose them to {roots_name}, which has "
-                "loaded none. Nothing has been trained or saved yet."
+                f"{standings.name_of(rank)} has loaded weights, and would lose them to "
+                f"{standings.name_of(root)}, which has loaded none. Nothing has been trained or "
+                "saved yet."
             )
     return ""
 
@@ -56,10 +59,14 @@ def refuse_to_discard_steps(ranks: Gatherer, optimizer: torch.optim.Optimizer, r
     Raises:
         ConfigError: on every rank, if another rank's optimizer has resumed, and the root's has not.
     """
-    every = _gather_before_training(ranks, [steps_of(optimizer)], root, "broadcast_optimizer_state")
-    if not every:
+    call = "broadcast_optimizer_state"
+    standings = _compare_before_training(ranks, [steps_of(optimizer)], root, call)
+    if standings is None:
         return
-    (name, (most,)), (roots_name, (steps,)) = max(every, key=lambda one: one[1]), every[root]
+    (most,) = standings.progress[standings.furthest]
+    (steps,) = standings.progress[root]
+    name = standings.name_of(standings.furthest)
+    roots_name = standings.name_of(root)
     if most and not steps:
         raise ConfigError(
             f"broadcast_optimizer_state would discard the training that {name} has resumed, "
@@ -73,13 +80,13 @@ def refuse_to_discard_steps(ranks: Gatherer, optimizer: torch.optim.Optimizer, r
         )
 
 
-def _gather_before_training(
-    ranks: Gatherer, counts: list[int], root: int, call: str
-) -> list[tuple[str, list[int]]]:
-    """Return every rank's name and counts; nothing if there is no start to check."""
+def _compare_before_training(
+    ranks: Gatherer, counters: list[int], root: int, call: str
+) -> Standings | None:
+    """Compare the ranks' counters; returns None if there is no start to check."""
     if not session.current().own_job:
-        return []
-    every = gather_values(ranks, [has_trained(), socket.gethostname(), counts], f"{call}.start")
-    if any(trained for trained, *_ in every) or root not in range(len(every)):
-        return []
-    return [(f"rank {rank} on {host}", theirs) for rank, (_, host, theirs) in enumerate(every)]
+        return None
+    found = compare_progress(ranks, [has_trained(), *counters], f"{call}.start")
+    if found.progress[found.furthest][0] or root not in range(len(found.hosts)):
+        return None
+    return Standings([theirs[1:] for theirs in found.progress], found.hosts)
