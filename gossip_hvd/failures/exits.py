@@ -17,6 +17,7 @@ from gossip_hvd.errors import ConfigError, NodeLostError, NoJobError, StallError
 from gossip_hvd.failures.children import in_child, off_in_children
 from gossip_hvd.failures.output import (
     BLOCKED,
+    UNDER_RUN,
     is_real_stderr,
     say_fatal,
     write_to_real_stderr,
@@ -41,9 +42,6 @@ ASKED = "SIGTERM: the launcher or the batch system asked it to end"
 
 OUTERMOST = (("__main__", "<module>"), ("runpy", "_run_module_as_main"))
 """Module and function of a program's first frame: of a script, and under ``python -m``."""
-
-UNDER_RUN = "GOSSIP_HVD_RUN_DIR"
-"""Set by ``gossip_hvd run``, which answers Ctrl-C with a line of its own in place of tracebacks."""
 
 End = Callable[[str, int], None]
 """Ends the whole job: why, and with which exit code."""
@@ -88,6 +86,7 @@ class _Hook:
                 time.sleep(HURRY)
             else:
                 lines = "".join(traceback.format_exception(kind, error, trace))
+            # ``run`` ends with a line of its own, and speaks of machines.
             if UNDER_RUN in os.environ and issubclass(kind, NodeLostError):
                 say_fatal(f"\ngossip_hvd: {lines}")
             elif not (UNDER_RUN in os.environ and issubclass(kind, KeyboardInterrupt)):

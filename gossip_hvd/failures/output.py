@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import io
 import logging
+import os
 import sys
 import threading
 from collections.abc import Callable
@@ -16,6 +17,9 @@ from typing import Any
 
 BLOCKED = 3.0
 """Seconds after which a stream that takes nothing is given up."""
+
+UNDER_RUN = "GOSSIP_HVD_RUN_DIR"
+"""The variable that is set in a program which ``gossip_hvd run`` has started."""
 
 log = logging.getLogger("gossip_hvd")
 
@@ -37,6 +41,7 @@ def say(text: str) -> None:
 
     def write() -> None:
         _flush(sys.stdout)
+        _leave_line_of_first_rank()
         with suppress(Exception), ExitStack() as bars:
             if _progress_bars():
                 with suppress(Exception):
@@ -58,11 +63,18 @@ def _progress_bars() -> list[Any]:
         return []
 
 
+def _leave_line_of_first_rank() -> None:
+    """Under ``run`` the machine's first rank draws the progress bar, which others cannot move."""
+    if UNDER_RUN in os.environ and os.environ.get("LOCAL_RANK", "0") not in ("0", "-1"):
+        _write("\n")
+
+
 def _clear_progress_bars(record: logging.LogRecord) -> bool:
     """A filter that lets every record pass, onto an empty line; bars return at their next step."""
     for bar in _progress_bars():
         with suppress(Exception):
             bar.clear(nolock=True)
+    _leave_line_of_first_rank()
     return True
 
 
