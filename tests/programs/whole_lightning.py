@@ -37,6 +37,7 @@ class Module(pl.LightningModule):
         if len(rows) > self.memory:
             raise RuntimeError("CUDA out of memory.")
         say("rows", rows.tolist())
+        torch.rand(1)  # as dropout does
         if self.stops:
             type_stop()
             time.sleep(0.3)
@@ -97,7 +98,9 @@ class StopsEarly(pl.Callback):
 
 def after_early_stopping(stops, machine):
     module = Module()
+    pl.seed_everything(0)
     trainer_of(default_root_dir="first", max_epochs=9, callbacks=[StopsEarly()]).fit(module)
+    torch.nn.init.normal_(module.layer.bias)  # The generator is elsewhere after a resume.
     module.stops = stops
     trainer_of(default_root_dir="second", max_epochs=2).fit(module)
 

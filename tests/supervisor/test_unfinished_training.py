@@ -29,7 +29,6 @@ def run(tmp_path, monkeypatch):
     two_equal_machines = SimpleNamespace(allgather=lambda data, what: [data, data])
     job = SimpleNamespace(is_joining=False, patient=nullcontext, world=two_equal_machines)
     monkeypatch.setattr(session, "current", lambda: job)
-    monkeypatch.setattr(Training, "_ended", None)
     return folder
 
 

@@ -4,6 +4,9 @@ A checkpoint belongs to the weights with which its training began. But a program
 initializes some tensors differently in every start, such as a new head or a LoRA adapter, and must
 resume all the same. Such tensors also differ between the machines. So the marker keeps the hashes
 of those tensors on which the machines agreed, and only these must be the same in the next start.
+
+A later stage may also draw tensors from a seeded generator, which is elsewhere if the stages before
+have not been trained again. But then their results are unchanged, so nothing needs to be compared.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.unattached import stop_program
 from gossip_hvd.rendezvous.run_folder import STOP, UNFINISHED, current_run
 from gossip_hvd.torch.core.operations.digests import digest_of
-from gossip_hvd.torch.trainers.automatic.training import Training, is_first_local_rank
+from gossip_hvd.torch.trainers.automatic.training import Training, ended, is_first_local_rank
 
 WAYS_ON = (
     "To begin anew, give run the option --fresh, or choose another output folder. To go on from "
@@ -35,6 +38,7 @@ class Report(NamedTuple):
     Attributes:
         is_stopped: whether its machine knows of a stop.
         has_trained: whether another training has come before under this ``run``.
+        has_same_results: whether all trainings before have only loaded their last checkpoints.
         has_asked: whether its program names a checkpoint, whose weights it may have loaded.
         other_setting: says which setting has changed since its checkpoint was saved; or empty.
         other_weights: says the same of the weights with which the training begins.
@@ -44,6 +48,7 @@ class Report(NamedTuple):
 
     is_stopped: bool
     has_trained: bool
+    has_same_results: bool
     has_asked: bool
     other_setting: str
     other_weights: str
@@ -81,6 +86,8 @@ def begin_training(
         stop_program(f"{other_settings[0]} {WAYS_ON}")
     training.last_step = max((one.last_step for one in reports if one.last_step), default=None)
     other_weights = [report.other_weights for report in reports if report.other_weights]
+    if any(report.has_same_results for report in reports):
+        other_weights = []
     if other_weights:
         training.forget_checkpoint()
     if other_weights and not any(report.has_asked for report in reports):
@@ -121,6 +128,7 @@ def _gather_reports(training: Training, hashes: dict[str, str]) -> list[Report]:
     mine = Report(
         is_stopped=is_stopped(),
         has_trained=bool(folder and folder.read(UNFINISHED)),
+        has_same_results=bool(ended) and all(one.first_step == one.last_step for one in ended),
         has_asked=training.asked is not None,
         other_setting=training.other_setting(),
         other_weights=training.other_weights(hashes),

@@ -74,6 +74,7 @@ _Trainer: Any = object
 class _UnderRun(_Trainer):  # type: ignore[misc]
     """Supplies the options of ``run`` unless the script has its own, and resumes by itself."""
 
+    _gossip_first_step = 0
     _gossip_last_step: int | None = None
 
     def _find_setup(self) -> Setup:
@@ -91,12 +92,13 @@ class _UnderRun(_Trainer):  # type: ignore[misc]
         self._gossip_last_step = training.last_step
         with shown_on_screen(self, dict(setup.options)):
             result = super().train(checkpoint, *args, **kwargs)
-        training.end(self.state.global_step)
+        training.end(self._gossip_first_step, self.state.global_step)
         return result
 
     def _inner_training_loop(self, *args: Any, **kwargs: Any) -> Any:
+        self._gossip_first_step = step_in(kwargs.get("resume_from_checkpoint"))
         # The trainer plans its epochs before it loads its counters.
-        self.state.global_step = step_in(kwargs.get("resume_from_checkpoint"))
+        self.state.global_step = self._gossip_first_step
         return super()._inner_training_loop(*args, **kwargs)
 
     def set_initial_training_values(self, *args: Any, **kwargs: Any) -> Any:

@@ -94,9 +94,10 @@ class _UnderRun(ScreenHooks):
 def _run_unless_finished(trainer: Any, this: training.Training) -> None:
     """Run the epochs, unless the training had stopped early here; Lightning forgets that."""
     del trainer.fit_loop.run
-    if this.last_step is None or trainer.global_step < this.last_step:
+    first_step = trainer.global_step
+    if this.last_step is None or first_step < this.last_step:
         trainer.fit_loop.run()
-    this.end(trainer.global_step)
+    this.end(first_step, trainer.global_step)
 
 
 def _refuse_search_inside_fit(trainer: Any) -> None:

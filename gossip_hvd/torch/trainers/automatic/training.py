@@ -16,7 +16,7 @@ import socket
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, NamedTuple
 
 from gossip_hvd.failures.output import say
 from gossip_hvd.rendezvous.run_folder import TASK, UNFINISHED, current_run, read_json, write_json
@@ -27,6 +27,18 @@ _numbers = itertools.count()
 
 _listings: dict[str, tuple[int, dict[Path, float]]] = {}
 """By folder: the last training that has looked into it, and the times of the checkpoints then."""
+
+
+class Ended(NamedTuple):
+    """A training that has returned to the program, and the steps between which it has run."""
+
+    training: Training
+    first_step: int
+    last_step: int
+
+
+ended: list[Ended] = []
+"""Those of this process."""
 
 
 def task() -> dict[str, Any]:
@@ -59,9 +71,6 @@ class Training:
         last_step: the step after which the program has gone on to its next training in an earlier
             start, if it has. To train beyond it would change that one's first weights.
     """
-
-    _ended: ClassVar[tuple[Training, int] | None] = None
-    """This process's last training that has returned to the program, and its number of steps."""
 
     def __init__(
         self, output: str | Path, settings: Mapping[str, object], number: int | None = None
@@ -144,10 +153,8 @@ class Training:
         run = current_run()
         if run is None or not is_first_local_rank():
             return
-        if Training._ended is not None:
-            earlier, step = Training._ended
-            Training._ended = None
-            earlier._mark_last_step(step)
+        if ended:
+            ended[-1].training._mark_last_step(ended[-1].last_step)
         if not self._is_local:
             say(
                 "gossip_hvd: the output folder is remote, so a restart will not resume by itself.\n"
@@ -175,9 +182,9 @@ class Training:
                 "will not resume from this machine's checkpoints by itself.\n"
             )
 
-    def end(self, step: int) -> None:
+    def end(self, first_step: int, last_step: int) -> None:
         """Note that training has returned; it is finished if the program goes on to another one."""
-        Training._ended = (self, step)
+        ended.append(Ended(self, first_step, last_step))
 
     def _mark_last_step(self, step: int) -> None:
         entries = self._read_marker()
