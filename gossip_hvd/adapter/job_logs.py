@@ -35,10 +35,12 @@ class JobLogs:
 
     Args:
         current: the running session.
+        on_all_machines: whether every machine's first rank gets the rows, and waits for them.
     """
 
-    def __init__(self, current: Session) -> None:
+    def __init__(self, current: Session, *, on_all_machines: bool = False) -> None:
         assert current.reports is not None
+        self._on_all_machines = on_all_machines
         self._session, self._reports = current, current.reports
         self._rows: defaultdict[float, list[Row]] = defaultdict(list)
         self._reports.listen(KEY, self)
@@ -54,11 +56,12 @@ class JobLogs:
             short = {name[:60]: row[name] for name in [*row][:MOST]}
             self._reports.send({*firsts} - {me}, KEY, "log", step=step, row=short)
         self._reports.poll()
-        if me == 0:
+        receives = me in firsts if self._on_all_machines else me == 0
+        if receives:
             self._wait_for(step, len(firsts) - 1)
         found = self._rows[step]
         self._rows = defaultdict(list, {s: rows for s, rows in self._rows.items() if s > step})
-        return found if me == 0 else []
+        return found if receives else []
 
     def hear(self, sender: int, message: dict[str, Any]) -> None:
         """Keep another machine's row."""
@@ -67,7 +70,8 @@ class JobLogs:
     def _wait_for(self, step: float, count: int) -> None:
         current, deadline = self._session, time.monotonic() + TIMEOUT
         size = current.world.size
-        with waiting(Facts("rank 0 waits for the logs of the other machines")) as wait:
+        text = f"rank {current.world.rank} waits for the logs of the other machines"
+        with waiting(Facts(text)) as wait:
             while len(self._rows[step]) < count and time.monotonic() < deadline:
                 if sum(map(len, current.terminator.nodes())) != size:
                     return  # A machine has been lost.

@@ -263,6 +263,7 @@ class Model:
     def reduced(self) -> None:
         """The node has averaged its gradients: one more round is pending."""
         self._record.mark("reduced")
+        self.session.sample_weight.require_same_batch()
         forget_merges()
         if self.session.status is not None:
             self.session.status.count_step(self.number)

@@ -10,8 +10,8 @@ from __future__ import annotations
 import logging
 import math
 import statistics
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from numbers import Real
 from typing import Any
 
@@ -20,6 +20,8 @@ import numpy as np
 from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.collectives.named import Handle
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.failures.output import warn
+from gossip_hvd.failures.waits import seconds_waited
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import ADVICE, gather_values
 from gossip_hvd.job.context import Session
@@ -31,8 +33,9 @@ from gossip_hvd.job.shares import (
     balanced,
     divide,
     is_worthwhile,
-    throughput,
 )
+from gossip_hvd.job.step_division import NAME
+from gossip_hvd.rendezvous.run_folder import TASK, current_run
 from gossip_hvd.settings import setting
 
 log = logging.getLogger("gossip_hvd")
@@ -45,8 +48,11 @@ POSITIVE = "expected 1 sample or more"
 FIRST_WINDOW, WINDOW, WINDOW_SECONDS = 4, 8, 1.0
 """Batches in a follower's first window; batches and seconds that a later one has at least."""
 
-Measure = Callable[[int], float]
-"""Returns the seconds of a forward and a backward pass with so many samples on this rank alone."""
+UNMEASURED = (
+    "with the speed 'auto' all machines keep their batches here, since the length of an epoch must "
+    f"be known before a step can be timed. Use {NAME}, whose shares follow the times of real "
+    "steps, or give the slower machine a number, such as GOSSIP_HVD_SPEED=0.5."
+)
 
 
 def weigh_by_samples(batch_size: int) -> float:
@@ -96,11 +102,16 @@ def weigh_by_samples(batch_size: int) -> float:
 
 def declare_samples(sizes: Sequence[int]) -> None:
     """Weigh gradients and machines by these samples of each data rank in a step, from now on."""
+    declare_shares(sizes)
+    if len(set(sizes)) > 1:
+        session.current().sample_weight.use(DECLARED)
+
+
+def declare_shares(sizes: Sequence[int]) -> None:
+    """Weigh only the machines by these samples; for a caller that weighs its loss itself."""
     current = session.current()
     division = Division(sum(sizes), tuple(map(Batching, sizes)))
     current.sample_weight.declared = Position(division, current.data_shard[0])
-    if len(set(sizes)) > 1:
-        current.sample_weight.use(DECLARED)
 
 
 def is_count(value: object) -> bool:
@@ -147,16 +158,35 @@ def gather_settings(
     return [settings for *_, settings in every]
 
 
-class ByDefault:
-    """Whether speeds are measured although nobody has asked for it; ``run`` turns this on.
+def working_seconds() -> float:
+    """Read a clock that stands still while this rank waits for others."""
+    return time.monotonic() - seconds_waited()
 
-    Unlike ``"auto"`` it refuses nothing: if a pass cannot be timed, all ranks keep their batches.
-    """
 
-    measures = False
+def is_under_run() -> bool:
+    """Whether ``gossip_hvd run`` has started this program."""
+    return current_run() is not None
 
-    GAIN = 1.15
-    """The factor by which batches by speed must be faster; equal machines keep equal batches."""
+
+def wants_same_batch(option: bool | None) -> bool:
+    """Return a script's option ``same_batch``; if it gives none, that of ``run``."""
+    if option is not None:
+        return bool(option)
+    folder = current_run()
+    task = (folder and folder.read(TASK)) or {}
+    return bool(task.get("options", {}).get("same_batch"))
+
+
+def require_own_launch(ranks: int) -> None:
+    """Raise ConfigError unless a trainer with so many ranks makes the batches of one machine."""
+    current = session.current()
+    is_own = current.own_job is not None or len(current.cluster.nodes) == 1
+    if not is_own or ranks != len(current.node_ranks):
+        raise ConfigError(
+            f"{NAME} needs a trainer that counts the ranks of one machine, but this one counts "
+            f"{ranks}, and the job's nodes have {[*current.cluster.node_sizes]}. Start the command "
+            "for one machine on each of them, by gossip_hvd run or with GOSSIP_HVD_MEET."
+        )
 
 
 def agree_on_division(
@@ -167,7 +197,6 @@ def agree_on_division(
     common: Mapping[str, object],
     drop_last: bool = False,
     speed: float | str | None = None,
-    measure: Measure | None = None,
     lowers_accumulation: bool = False,
     resumed: Sequence[Sequence[int]] | None = None,
 ) -> Division:
@@ -180,44 +209,35 @@ def agree_on_division(
         common: further settings that must be equal on all ranks, by their names in messages.
         drop_last: whether to leave out a last step that is not full.
         speed: of this rank, where a rank that declares none has 1; by default ``GOSSIP_HVD_SPEED``.
-            If any rank has ``"auto"``, all ranks measure theirs.
-        measure: times a pass, if the caller can do that.
         lowers_accumulation: whether the program follows a lower accumulation than its own.
         resumed: ``Division.ranks`` of the run that this one continues, if this rank knows them.
-            They replace a new measurement, so that every step keeps its samples.
+            They hold with the speed ``"auto"``, and under ``run`` unless a speed is declared, so
+            that every step keeps its samples.
 
     Raises:
         ConfigError: on every rank, for arguments that are not valid or do not fit together.
     """
     current, speed = session.current(), setting("SPEED", speed)
-    mistake = _mistake_in(limit, speed, can_measure=measure is not None)
+    mistake = mistake_in(limit, speed)
     own: dict[str, Any] = {} if mistake else {"limit": [*map(int, limit)], "resumed": resumed}
     own["speed"] = float(speed) if speed and is_speed(speed) else None if speed is None else AUTO
-    own["by default"] = ByDefault.measures and speed is None and measure is not None
+    own["under run"] = is_under_run()
     common = {"the length of the data set": length, "drop_last": bool(drop_last), **common}
     every = gather_settings(what, common, own, mistake)
     limits = tuple(Batching(*one["limit"]) for one in every)
-    speeds = [one["speed"] or 1.0 for one in every]
-
-    def balance(speeds: Sequence[float]) -> tuple[Batching, ...]:
-        return balanced(limits, speeds, lowers_accumulation=lowers_accumulation)
-
-    by_default = all(one["by default"] for one in every)
-    if AUTO not in speeds and not by_default:
-        ranks = balance(speeds) if any(one["speed"] for one in every) else limits
-    elif earlier := _first_fitting([one["resumed"] for one in every], limits, lowers_accumulation):
-        ranks = earlier
-    elif by_default:
-        assert measure is not None
-        found = _measured_speeds(what, limits, partial(_seconds_or_infinity, measure), common)
-        ranks = balance(found) if all(found) else limits
-        if ranks != limits and _rate(ranks, found) < ByDefault.GAIN * _rate(limits, found):
-            ranks = limits
+    speeds = [one["speed"] for one in every]
+    stored = _first_fitting([one["resumed"] for one in every], limits, lowers_accumulation)
+    if AUTO in speeds:
+        ranks = stored or limits
+        if not stored and current.world.rank == current.reporting_rank:
+            warn(UNMEASURED)
+    elif any(speeds):
+        declared = [one or 1.0 for one in speeds]
+        ranks = balanced(limits, declared, lowers_accumulation=lowers_accumulation)
+    elif stored and all(one["under run"] for one in every):
+        ranks = stored
     else:
-        assert measure is not None
         ranks = limits
-        for trial in range(2):  # A pass takes no time in proportion to its samples, so try again.
-            ranks = balance(_measured_speeds(f"{what}, trial {trial}", ranks, measure, common))
     rank = current.data_shard[0]
     if not _fits(ranks[rank], limit, lowers_accumulation):
         raise ConfigError(
@@ -233,48 +253,14 @@ def agree_on_division(
     return Division(length, ranks, bool(drop_last))
 
 
-def _rate(ranks: Sequence[Batching], speeds: Sequence[float]) -> float:
-    return throughput([rank.samples for rank in ranks], speeds)
-
-
-def _seconds_or_infinity(measure: Measure, size: int) -> float:
-    try:
-        return measure(size)
-    except Exception as error:  # The program's own code runs in an unusual way there.
-        logging.getLogger("gossip_hvd").warning(
-            "gossip_hvd: this machine's speed cannot be measured before training (%r), so all "
-            "machines keep their batch sizes. If one is slower, give run its --speed there.",
-            error,
-        )
-        return math.inf
-
-
-def _mistake_in(limit: Batching, speed: object, *, can_measure: bool) -> str:
+def mistake_in(limit: Batching, speed: object) -> str:
+    """Return what is wrong with a batch size, an accumulation or a speed; empty if nothing is."""
     for name, value in limit._asdict().items():
         if not is_count(value):
             return f"{name}={value!r}: expected a whole number, at least 1"
-    if speed == AUTO and not can_measure:
-        return (
-            "the speed 'auto' cannot be measured here before the first step, when the length of an "
-            "epoch must be known. Give the slower machine a number, such as "
-            f"GOSSIP_HVD_SPEED=0.5, or use {LOADER}, which measures while it trains"
-        )
     if not (speed is None or speed == AUTO or is_speed(speed)):
         return f"speed={speed!r}: expected a positive number, such as 0.5 for half the speed"
     return ""
-
-
-def _measured_speeds(
-    what: str, ranks: Sequence[Batching], measure: Measure, common: Mapping[str, object]
-) -> list[float]:
-    """Return each rank's samples a second; the ranks of a node get that of their slowest one."""
-    current = session.current()
-    size = ranks[current.data_shard[0]].batch_size
-    mine = [current.node, 1.0 if current.is_joining else size / measure(size)]
-    with current.patient():  # The slowest machine may take long.
-        every = current.gather_for_job(what, mine, key=str(common))
-    slowest = dict(sorted(every, reverse=True))
-    return [slowest[node] for node, _ in every]
 
 
 def _first_fitting(
@@ -319,7 +305,10 @@ class SpeedFollower:
     Attributes:
         batches: how many are complete, in all epochs.
         caps: as given.
+        ahead: as given; a caller that learns it later raises it.
         measures: whether speeds are measured.
+        window_seconds: the least time between two exchanges of speeds.
+        describe_places: returns the error for ranks that have reported these different places.
     """
 
     def __init__(
@@ -330,8 +319,10 @@ class SpeedFollower:
         speeds: Sequence[float] | None,
         ahead: int,
     ) -> None:
-        self._session, self._batch_size, self.caps, self._ahead = current, batch_size, caps, ahead
+        self._session, self._batch_size, self.caps, self.ahead = current, batch_size, caps, ahead
         self.batches, self.measures = 0, speeds is None and len(caps) > 1
+        self.window_seconds = WINDOW_SECONDS
+        self.describe_places: Callable[[Iterable[tuple[int, int]]], str] = _describe_places
         self._measured: list[float] = []
         self._sent: Handle | None = None
         self.begin_with([(0, speeds or [1.0] * len(caps))])
@@ -378,7 +369,7 @@ class SpeedFollower:
         self._window_end += max(WINDOW, self._read(self._sent) if self._sent else 0)
         # The median ignores a batch in which the program has saved or evaluated.
         median = statistics.median(self._measured or [math.nan])
-        mine = np.array([self._session.data_shard[0], median, *place])
+        mine = np.array([self._session.data_shard[0], median, self.ahead, *place])
         self._measured.clear()
         operations = self._session.operations
         name = operations.next_name(LOADER)
@@ -396,14 +387,9 @@ class SpeedFollower:
         """Plan by the speeds of the last window; returns the batches in ``WINDOW_SECONDS``."""
         if not sent.done:  # Some rank is a whole window behind, and may wait for a round.
             run_all_pending()
-        rows = sent.wait()[0].reshape(-1, 4)
-        if (rows[:, 2:] != rows[0, 2:]).any():
-            raise ConfigError(
-                f"{LOADER}: the ranks were at different places, as (epoch, sample): "
-                f"{sorted({(int(e), int(s)) for *_, e, s in rows})}. All ranks must take the same "
-                "batches, and call set_epoch and load_state_dict alike. Under gossip.steps, pass "
-                "loader=loader, so that a machine that returns learns the place."
-            )
+        rows = sent.wait()[0].reshape(-1, 5)
+        if len(places := {(int(epoch), int(sample)) for *_, epoch, sample in rows}) > 1:
+            raise ConfigError(self.describe_places(places))
         heard = {int(rank): float(speed) for rank, speed, *_ in rows}
         if not all(map(is_speed, heard.values())):
             return 0
@@ -415,7 +401,15 @@ class SpeedFollower:
         if is_worthwhile(old, shares, speeds):
             while len(self._plans) > 1 and self._plans[1][0] <= self.batches:
                 del self._plans[0]
-            self._plans.append((self.batches + self._ahead, speeds, shares))
+            self._plans.append((self.batches + int(rows[:, 2].max()), speeds, shares))
             if self._session.world.rank == 0:
                 log.info("gossip_hvd: the ranks' batches now have %s samples.", list(shares))
-        return math.ceil(WINDOW_SECONDS * sum(speeds) / self._batch_size)
+        return math.ceil(self.window_seconds * sum(speeds) / self._batch_size)
+
+
+def _describe_places(places: Iterable[tuple[int, int]]) -> str:
+    return (
+        f"{LOADER}: the ranks were at different places, as (epoch, sample): {sorted(places)}. All "
+        "ranks must take the same batches, and call set_epoch and load_state_dict alike. Under "
+        "gossip.steps, pass loader=loader, so that a machine that returns learns the place."
+    )

@@ -14,6 +14,7 @@ from typing import Protocol
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.reports import Reports
 from gossip_hvd.job.shares import Division, LossMean, Nodes
+from gossip_hvd.job.step_division import NAME
 
 LOADER, SAMPLER, DECLARED = "BalancedDataLoader", "a divided batch sampler", "weigh_by_samples"
 """What a program uses to give ranks different batches, as messages name it."""
@@ -40,15 +41,16 @@ class Position:
         self, division: Division, rank: int, index: int = 0, loss_mean: LossMean = "micro-batch"
     ) -> None:
         self.division, self._rank, self._index, self._loss_mean = division, rank, index, loss_mean
-        self._cached: tuple[tuple[int, Nodes], list[float]] | None = None
+        self._cached: tuple[tuple[int, Nodes, Division], list[float]] | None = None
 
     def weight(self, nodes: Nodes, optimizer: object = None) -> float:
         """The factor for the gradients that this optimizer gets now, among these nodes."""
         division = self.division
         step, nth_pass = divmod(self.index(optimizer), division.ranks[self._rank].accumulation)
         step %= division.steps
-        if self._cached is None or self._cached[0] != (step, nodes):
-            self._cached = (step, nodes), division.weights(step, self._rank, nodes, self._loss_mean)
+        key = step, nodes, division
+        if self._cached is None or self._cached[0] != key:
+            self._cached = key, division.weights(step, self._rank, nodes, self._loss_mean)
         return self._cached[1][nth_pass]
 
     def index(self, optimizer: object) -> int:
@@ -125,6 +127,9 @@ class SampleWeight:
         hooked: those that must hear when it is first used.
         divides_data: whether ``GOSSIP_HVD_SPEED`` decides the size of the program's batches.
         how_to_divide: if not, an adapter's own advice on how to get that; a sentence or empty.
+        same_batch: whether the machines divide the steps of one machine; see ``step_division.py``.
+        wants_same_batch: whether the user has asked for that.
+        offers_same_batch: whether the program is a trainer, for which that needs only an option.
         follows_speeds: whether a loader measures every step, to divide batches by speed.
         timers: those that measure this step for a report. A measured backward pass waits for
             the GPU when it ends, or the GPU's work would count as a wait for other ranks.
@@ -135,6 +140,7 @@ class SampleWeight:
         self.declared: Position | None = None
         self.user = self.how_to_divide = ""
         self.divides_data = False
+        self.same_batch = self.wants_same_batch = self.offers_same_batch = False
         self.is_uneven = self.accumulation_differs = self.in_graph = False
         self.follows_speeds, self.timers = False, weakref.WeakSet[object]()
         self.hooked: weakref.WeakSet[Hooked] = weakref.WeakSet()
@@ -155,6 +161,16 @@ class SampleWeight:
     def shares(self) -> tuple[int, ...]:
         """The samples of each data rank in a full step; empty if they are not known."""
         return () if self.position is None else self.position.division.shares
+
+    def require_same_batch(self) -> None:
+        """Raise ConfigError if the user has asked for ``same_batch``, and nothing provides it."""
+        if self.wants_same_batch and not self.same_batch:
+            raise ConfigError(
+                f"{NAME} needs this library's batch sampler, which divides each batch among the "
+                "machines. Give the DataLoader batch_sampler=ddp.DistributedSampler(data)"
+                ".batches(batch_size, same_batch=True); with Accelerate, prepare the loader by "
+                "prepare_divided(accelerator, loader, same_batch=True). Or leave the option out."
+            )
 
     def constant(self, *, traced: bool) -> float:
         """The factor for a framework that does not say which batch a gradient belongs to."""

@@ -82,6 +82,7 @@ def die_inside(operation, prepare, seed, is_victim):
 def run_job(function, machines=2, ranks=1, limit=30, returning=(), **settings):
     """Call ``function(machine)`` on every rank; returns the ``Ended`` of each, by machine.
 
+    ``ranks`` is one number for all machines, or a list with one for each.
     The ``returning`` machines are started again, with the next numbers, when a rank has ended.
     """
     ports = _free_ports(machines)
@@ -99,10 +100,11 @@ def run_job(function, machines=2, ranks=1, limit=30, returning=(), **settings):
                 os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT)
             own = {"NODE": place, "LISTEN": f"127.0.0.1:{ports[place]}", **settings}
             (home := Path(folder, f"{machine}")).mkdir()
-            for rank in range(ranks):
+            count = ranks if isinstance(ranks, int) else ranks[place]
+            for rank in range(count):
                 sys.stdout.flush()
                 if not (pid := os.fork()):
-                    _be_rank(function, machine, rank, ranks, home, own)
+                    _be_rank(function, machine, rank, count, home, own)
                 started[pid] = home / f"output-{rank}"
         codes = _wait(started, limit * SLOWER)
         return [Ended(codes[pid], file.read_text()) for pid, file in started.items()]

@@ -1,7 +1,5 @@
 """The model of the PyTorch programs of ``test_one_job.py``; see ``one_job.py``."""
 
-import time
-
 import one_job as job
 import torch
 
@@ -21,7 +19,6 @@ class Net(torch.nn.Module):
 
     def forward(self, row):
         self.rows += row.tolist() if self.training else []
-        time.sleep(len(row) * job.OPTIONS.get("seconds a row", 0))
         return {"loss": (self.head(self.base(POINTS[row]) / 8) - TARGETS[row]).square().mean()}
 
     @torch.no_grad()

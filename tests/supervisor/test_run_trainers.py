@@ -81,8 +81,3 @@ def run_cases(program):
 @needs("transformers", "5.0", "Trainer with FSDP2")
 def test_a_trainer_shards_inside_each_machine_and_resumes():
     run_cases("sharded_trainer.py")
-
-
-@needs_package("torch")
-def test_batches_follow_measured_speeds_only_if_that_pays():
-    run_cases("default_speeds.py")

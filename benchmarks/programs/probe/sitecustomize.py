@@ -10,7 +10,6 @@ import json
 import os
 import sys
 import time
-import traceback
 from pathlib import Path
 
 FOLDER = os.environ.get("PROBE_FOLDER")
@@ -31,18 +30,12 @@ def pause_before(batch):
         time.sleep(0.02)
 
 
-def is_timed():
-    """Whether this pass only measures the machine's speed, and trains nothing."""
-    frames = traceback.walk_stack(sys._getframe())
-    return any(frame.f_code.co_name == "seconds_of_pass" for frame, _ in frames)
-
-
 def watch(torch):
     batches = []
 
     def before_forward(module, inputs):
         is_table = isinstance(module, torch.nn.Embedding) and module.num_embeddings > VOCABULARY
-        if is_table and inputs and torch.is_grad_enabled() and not is_timed():
+        if is_table and inputs and torch.is_grad_enabled():
             with Path(FOLDER, "rows").open("a") as file:
                 batch = {"pid": os.getpid(), "time": time.time(), "rows": inputs[0].tolist()}
                 print(json.dumps(batch), file=file)

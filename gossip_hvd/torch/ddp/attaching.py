@@ -13,6 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from gossip_hvd.adapter.options import choose, specified
 from gossip_hvd.adapter.registry import running
+from gossip_hvd.adapter.speeds import wants_same_batch
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
@@ -55,6 +56,7 @@ def attach(
     method: str | Method | None = None,
     segments: Segments = "blocks",
     weight_copies: str | Iterable[str] | None = None,
+    same_batch: bool | None = None,
     **options: Any,
 ) -> Attached:
     """Average gradients inside each node only, and let the nodes gossip; all ranks must call.
@@ -71,6 +73,9 @@ def attach(
         method: as for ``DistributedOptimizer``.
         segments: as for ``DistributedOptimizer``.
         weight_copies: as for ``DistributedOptimizer``.
+        same_batch: whether the job must be the training that one machine would do. The batch
+            sampler with the same option provides that; without it the first step raises an error.
+            By default it is whether ``run`` has ``--same-batch``.
         options: its other keyword-only arguments, such as ``recipe`` and ``timing``.
 
     Raises:
@@ -80,6 +85,7 @@ def attach(
     init(node_size=node_size, sites=sites, on_node_loss=on_node_loss)
     current = session.current()
     _warn_of_unused_options({"method": method, "segments": segments, **options})
+    current.sample_weight.wants_same_batch = wants_same_batch(same_batch)
     keep_compiler_out()
     require_plain(optimizer)
     if not (hasattr(backward_passes_per_step, "__index__") and backward_passes_per_step > 0):
@@ -135,6 +141,7 @@ def _warn_of_unused_options(given: Mapping[str, Any]) -> None:
     folder = current_run()
     typed = ((folder and folder.read(TASK)) or {}).get("typed options", {})
     names = typed.keys() - {"node_size", "sites", "on_node_loss", "backward_passes_per_step"}
+    names.discard("same_batch")
     if unused := sorted(name for name in names if given.get(name) != typed[name]):
         warn(
             f"run was given {', '.join(f'{name}={typed[name]}' for name in unused)}, which has no "

@@ -71,7 +71,8 @@ class EqualDataCheck:
         found = {"samplers": self._local_samplers()}
         if any(one.any() for one in samples) and all(one.isfinite().all() for one in samples):
             found["gradients"] = digest(one.numpy().tobytes() for one in samples)
-        self._reports.send([0], self._key, "data", hashes=found)
+        if not self._session.sample_weight.same_batch:  # Then equal loaders are as intended.
+            self._reports.send([0], self._key, "data", hashes=found)
 
     def _local_samplers(self) -> str:
         """Hash the program's samplers; empty if it has none, or one that knows the whole job."""

@@ -12,6 +12,8 @@ from torch.utils import data
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.torch.core.data import balanced
 from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler
+from gossip_hvd.torch.core.data.divided_twice import refuse_second_division
+from gossip_hvd.torch.core.data.same_batch_sampler import batch_sampler_class
 from gossip_hvd.torch.ddp.job import rank, size
 
 
@@ -29,7 +31,12 @@ class DistributedSampler(data.DistributedSampler):  # type: ignore[type-arg]
         super().__init__(dataset, num_replicas=size(), rank=rank(), **options)
 
     def batches(
-        self, batch_size: int, *, accumulation: int = 1, speed: float | None = None
+        self,
+        batch_size: int,
+        *,
+        accumulation: int = 1,
+        speed: float | None = None,
+        same_batch: bool | None = None,
     ) -> DividedBatchSampler:
         """Return a ``batch_sampler`` for machines that differ; all ranks must call.
 
@@ -43,12 +50,14 @@ class DistributedSampler(data.DistributedSampler):  # type: ignore[type-arg]
                 by it.
             speed: of this rank, where one that declares none has 1; by default
                 ``GOSSIP_HVD_SPEED``. Slower ranks get smaller batches.
+            same_batch: whether a step has the samples that it would have on one machine, which
+                the machines divide by their speeds; by default whether ``run`` has that option.
 
         Raises:
             ConfigError: on every rank, if their data or the options of their samplers differ.
         """
         options = {"shuffle": self.shuffle, "seed": self.seed, "drop_last": self.drop_last}
-        self._batches = DividedBatchSampler(
+        self._batches = batch_sampler_class(same_batch)(
             len(cast(Sized, self.dataset)),
             batch_size,
             accumulation=accumulation,
@@ -57,6 +66,11 @@ class DistributedSampler(data.DistributedSampler):  # type: ignore[type-arg]
         )
         self._batches.set_epoch(self.epoch)
         return self._batches
+
+    def __iter__(self) -> Iterator[int]:
+        """Yield this rank's indices."""
+        refuse_second_division("ddp.DistributedSampler")
+        return super().__iter__()
 
     def set_epoch(self, epoch: int) -> None:
         """Say which epoch the next loop yields, also that over the latest ``batches``."""

@@ -111,10 +111,11 @@ def test_a_slow_machine_accumulates_less_also_after_a_resume(tmp_path):
     assert sorted(rows(first, range(8)) + rows(again, range(8, 12))) == ALL_ROWS
 
 
-def test_speeds_are_measured_without_changing_the_model(tmp_path):
+def test_the_speed_auto_runs_no_pass_before_training_and_names_the_other_way(tmp_path):
     common = {"batch": 8, "steps": 2}
-    a, b = run(tmp_path, common, b={"per sample": 0.05}, speeds=("auto", "auto"))
-    assert [len(rows_of(one, [0])) for one in (a, b)] == [8, 2]
+    a, b = run(tmp_path, common, speeds=("auto", "auto"))
+    assert [len(rows_of(one, [0])) for one in (a, b)] == [8, 8]
+    assert "Use --same-batch" in b.text
     assert said(a, "begin") == said(b, "begin")
     assert said(a, "rounds") == [{"count": 2}]
 

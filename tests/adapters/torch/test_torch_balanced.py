@@ -281,16 +281,17 @@ def test_a_batch_sampler_weighs_ranks_that_differ_in_batch_size_and_accumulation
 
 
 @on_ranks([Job(2)])
-def test_a_batch_sampler_follows_declared_measured_and_stored_speeds(me: Rank) -> None:
+def test_a_batch_sampler_follows_declared_and_stored_speeds(me: Rank) -> None:
     with mock.patch.dict(os.environ, {"GOSSIP_HVD_SPEED": "1/3" if me.rank else ""}):
         batches = ddp.DistributedSampler(range(160)).batches(12)
         assert hvd.BalancedDataLoader(range(160), 16).shares == (12, 4)
     assert (batches.batch_size, len(batches)) == ((12, 4)[me.rank], 10)
     how = {"accumulation": 8, "lowers_accumulation": True, "speed": "auto" if me.rank else None}
-    measured = DividedBatchSampler(100, 1, measure=lambda size: size * (1 + 3 * me.rank), **how)
-    assert measured.division.ranks == ((1, 8), (1, 2))
+    with mock.patch("gossip_hvd.adapter.speeds.warn") as warn:
+        assert DividedBatchSampler(100, 1, **how).division.ranks == ((1, 8), (1, 8))
+    assert ["--same-batch" in call.args[0] for call in warn.call_args_list] == [True][me.rank :]
     stored = None if me.rank else [[1, 8], [1, 3]]  # The other machine has a new disk.
-    resumed = DividedBatchSampler(100, 1, measure=float, resumed=stored, **how)
+    resumed = DividedBatchSampler(100, 1, resumed=stored, **how)
     assert resumed.accumulation == (8, 3)[me.rank]
 
 
@@ -309,7 +310,6 @@ def test_a_batch_sampler_gives_a_random_sampler_one_order_on_all_ranks(me: Rank)
         ({"source": 30 + me.rank}, "differ in the length of the data set"),
         ({"seed": me.rank}, "differ in the order of samples"),
         ({"accumulation": me.rank}, "on rank 0: accumulation=0"),
-        ({"speed": "auto"}, "GOSSIP_HVD_SPEED=0.5"),
     ):
         with pytest.raises(hvd.ConfigError, match=message):
             DividedBatchSampler(**{"source": 30, "batch_size": 4, **arguments})

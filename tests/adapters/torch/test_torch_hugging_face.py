@@ -52,7 +52,7 @@ def test_batches_of_different_sizes_read_every_row_once_and_logs_cover_all_machi
         assert_one_model(a, b)
     assert [len(rows_of(one, [0])) for one in (a, b)] == [4, 8]
     assert sorted(rows_of(a, range(8)) + rows_of(b, range(8))) == ALL_ROWS
-    assert "A step has 12 samples on 2 ranks" in b.text
+    assert "A step has 12 samples, since each machine keeps its batch" in b.text
     assert not said(b, "loss")
     logged = said(a, "loss")
     assert [one["num_input_tokens_seen"] for one in logged] == [60, 120]

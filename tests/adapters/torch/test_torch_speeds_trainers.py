@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import pytest
-import torch
 from one_job_machines import Job, assert_one_model, rows_of, said, steps_of
-
-from gossip_hvd.torch.core.data.timing import seconds_of_pass
 
 ALL_ROWS = list(range(96))
 
@@ -16,29 +13,24 @@ def sizes_of(machine) -> list[int]:
 
 
 @pytest.mark.slow
-def test_a_trainer_keeps_its_measured_division_and_its_epoch_across_a_resume(tmp_path):
-    """Batches of one row leave only the accumulation to lower; the second start is not slow."""
+def test_a_trainer_keeps_its_stored_division_and_its_epoch_across_a_resume(tmp_path):
+    """Batches of one row leave only the accumulation to lower; the second start names no speed."""
     common = {"batch": 1, "accumulation": 6, "arguments": {"max_steps": -1, "num_train_epochs": 1}}
     with Job("transformers", tmp_path) as job:
         killed = {**common, "killed at": 9}
-        first = [job.run("a", killed), job.run("b", {**killed, "seconds a row": 0.2}, SPEED="auto")]
+        first = [job.run("a", killed), job.run("b", killed, SPEED="1/3")]
         for one in first:
             one.ends(well=False)
     (tmp_path / "a" / "saved").rename(tmp_path / "lost disk")
     with Job("transformers", tmp_path) as job:
         a, b = job.run("a", common), job.run("b", common, SPEED="auto")
         assert_one_model(a, b)
-    (share,) = set(sizes_of(first[1])[1:])  # The first step's rows include those of the timing.
-    assert share < 6
+    (share,) = set(sizes_of(first[1]))
+    assert share == 2
     assert (sizes_of(a)[0], sizes_of(b)[0]) == (6, share)
     assert steps_of(a) == list(range(8, -(-96 // (6 + share))))
-    read = [
-        said(one, "step")[0]["rows"][-size:] for one, size in zip(first, (6, share), strict=True)
-    ]
-    read += [rows_of(one, range(1, 8)) for one in first] + [
-        rows_of(one, range(99)) for one in (a, b)
-    ]
-    assert {row for rows in read for row in rows} == set(ALL_ROWS)
+    read = [rows_of(one, range(8)) for one in first] + [rows_of(one, range(99)) for one in (a, b)]
+    assert sorted(row for rows in read for row in rows) == ALL_ROWS
 
 
 @pytest.mark.slow
@@ -63,19 +55,3 @@ def test_accelerate_divides_by_speed_and_resumes_within_an_epoch(tmp_path):
             assert_one_model(*runs[-2:])
     assert [sizes_of(one) for one in runs] == [[6] * 8, [2] * 8, [6] * 4, [2] * 4]
     assert sorted(row for one in runs for row in rows_of(one, range(12))) == ALL_ROWS
-
-
-def test_a_long_pass_on_the_cpu_is_timed_once(monkeypatch):
-    model, batches = torch.nn.Linear(3, 3), []
-    monkeypatch.setattr("gossip_hvd.torch.core.data.timing.SECONDS_ON_CPU", 0)
-    seconds_of_pass(model, lambda: batches.append(1), lambda _: model(torch.ones(3)))
-    assert len(batches) == 1
-
-
-def test_timing_a_pass_leaves_the_model_and_the_random_state_as_they_were():
-    model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3), torch.nn.Dropout())
-    before, random = {k: v.clone() for k, v in model.state_dict().items()}, torch.get_rng_state()
-    assert seconds_of_pass(model, lambda: torch.randn(4, 3), lambda x: model(x).square()) > 0
-    assert all(torch.equal(value, before[key]) for key, value in model.state_dict().items())
-    assert all(parameter.grad is None for parameter in model.parameters())
-    assert torch.equal(random, torch.get_rng_state())

@@ -6,17 +6,19 @@ import itertools
 import weakref
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
+from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from gossip_hvd.adapter.speeds import Measure, agree_on_division
+from gossip_hvd.adapter.speeds import agree_on_division
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import digest
 from gossip_hvd.job.sample_weight import SAMPLER, CountedPosition
 from gossip_hvd.job.shares import LEAST, Batching, Division, LossMean
+from gossip_hvd.torch.core.data.divided_twice import refuse_second_division
 
 Order = NDArray[np.int64]
 """The indices of an epoch's samples, in the order in which all ranks together read them."""
@@ -73,13 +75,12 @@ class DividedBatchSampler:
         seed: of the order; equal on all ranks.
         drop_last: whether to leave out a last step that is not full.
         speed: of this rank, where one that declares none has 1; by default ``GOSSIP_HVD_SPEED``.
-            Slower ranks get fewer samples. With ``"auto"`` all ranks call ``measure`` now.
-        measure: returns the seconds of a forward and a backward pass with so many samples.
+            Slower ranks get fewer samples.
         lowers_accumulation: whether a slower rank may make fewer passes. The caller must then
             follow the attribute ``accumulation``.
         loss_mean: over which samples the loss is a mean: those of a ``"micro-batch"``, or those
             that a ``"rank"``, a ``"node"`` or the ``"job"`` has in an optimizer step.
-        resumed: ``division.ranks`` of the run that this one continues; they replace a measurement.
+        resumed: ``division.ranks`` of the run that this one continues; see ``agree_on_division``.
 
     Attributes:
         division: the micro-batches of all ranks.
@@ -102,7 +103,6 @@ class DividedBatchSampler:
         seed: int = 0,
         drop_last: bool = False,
         speed: float | str | None = None,
-        measure: Measure | None = None,
         lowers_accumulation: bool = False,
         loss_mean: LossMean = "micro-batch",
         resumed: Sequence[Sequence[int]] | None = None,
@@ -110,20 +110,19 @@ class DividedBatchSampler:
         current = session.current()
         self._source, self._shuffle, self._seed = source, bool(shuffle), int(seed)
         self._rank, self._weight = current.data_shard[0], current.sample_weight
+        self.drop_last = bool(drop_last)
+        self.loss_mean = loss_mean
         order = self._order(0)
-        self.division = agree_on_division(
-            "the batch sampler",
+        self.division = self._agree(
             len(order),
             Batching(batch_size, accumulation),
-            common={"the order of samples (shuffle, seed or sampler)": digest([order.tobytes()])},
-            drop_last=drop_last,
-            speed=speed,
-            measure=measure,
+            {"the order of samples (shuffle, seed or sampler)": digest([order.tobytes()])},
+            speed,
             lowers_accumulation=lowers_accumulation,
             resumed=resumed,
         )
         self.batch_size, self.accumulation = self.division.ranks[self._rank]
-        self.steps, self.drop_last, self.loss_mean = self.division.steps, drop_last, loss_mean
+        self.steps = self.division.steps
         self.epoch = self._first_step = 0
         self._position: CountedPosition | None = None
         self._loop = object()  # stands for this sampler in the session, which must not keep it
@@ -131,6 +130,21 @@ class DividedBatchSampler:
         self._weight.accumulation_differs |= len({r.accumulation for r in self.division.ranks}) > 1
         if not self.division.is_even:
             self._weight.use(SAMPLER, is_uneven=len(set(self.division.shares)) > 1)
+
+    def _agree(
+        self, length: int, limit: Batching, common: dict[str, Any], speed: Any, **options: Any
+    ) -> Division:
+        """Return the division with which all ranks begin; see ``agree_on_division``."""
+        options |= {"common": common, "drop_last": self.drop_last, "speed": speed}
+        return agree_on_division("the batch sampler", length, limit, **options)
+
+    def _new_position(self, index: int) -> CountedPosition:
+        """Return the position of a loop that begins with the epoch's micro-batch of this number."""
+        return CountedPosition(self.division, self._rank, index, self.loss_mean)
+
+    def _division_of(self, position: CountedPosition, order: Order, step: int) -> Division:
+        """Return the division of the epoch's step that a loop is about to yield."""
+        return self.division
 
     def __len__(self) -> int:
         """Return the number of this rank's micro-batches in a whole epoch."""
@@ -166,19 +180,20 @@ class DividedBatchSampler:
         return self._micro_batches(itertools.count(epoch), first_step)
 
     def _micro_batches(self, epochs: Iterable[int], first_step: int) -> Iterator[list[int]]:
-        division, rank = self.division, self._rank
-        position = CountedPosition(division, rank, first_step * self.accumulation, self.loss_mean)
+        refuse_second_division("this batch sampler")
+        position = self._new_position(first_step * self.accumulation)
         self._position = position
         for epoch in epochs:
             order = self._order(epoch)
-            if len(order) != division.length:
+            if len(order) != self.division.length:
                 raise ConfigError(
                     f"the sampler has {len(order)} samples in epoch {epoch}, and had "
-                    f"{division.length} when the steps were planned. Keep its length, or make a "
-                    "new loader for each epoch."
+                    f"{self.division.length} when the steps were planned. Keep its length, or "
+                    "make a new loader for each epoch."
                 )
             for step in range(first_step, self.steps):
-                for rows in rows_of(order, division, step, rank, self.batch_size):
+                division = self._division_of(position, order, step)
+                for rows in rows_of(order, division, step, self._rank, self.batch_size):
                     position.fetched += 1
                     self._weight.move(self._loop, position)
                     yield rows

@@ -22,6 +22,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler, epoch_order
+from gossip_hvd.torch.core.data.same_batch_sampler import batch_sampler_class
 
 
 class MachineSampler(Sampler[int]):
@@ -89,7 +90,12 @@ def require_equal_batches(accelerator: Any) -> None:
 
 
 def prepare_divided(
-    accelerator: Any, loader: Any, *, seed: int = 0, speed: float | None = None
+    accelerator: Any,
+    loader: Any,
+    *,
+    seed: int = 0,
+    speed: float | None = None,
+    same_batch: bool | None = None,
 ) -> Any:
     """Prepare a training loader for machines that differ in batch size, accumulation or speed.
 
@@ -102,6 +108,8 @@ def prepare_divided(
         loader: a ``DataLoader`` of the whole data set. Its ``batch_size`` is this rank's limit.
         seed: of the order of samples; equal on all machines.
         speed: of this rank, where one that declares none has 1; by default ``GOSSIP_HVD_SPEED``.
+        same_batch: whether a step has the samples that it would have on one machine, which the
+            machines divide by their speeds; by default whether ``run`` has that option.
 
     Returns:
         A loader that puts its batches on the accelerator's device.
@@ -127,7 +135,7 @@ def prepare_divided(
             f"of its {type(sampler).__name__}."
         )
     ddp.init()
-    batches = DividedBatchSampler(
+    batches = batch_sampler_class(same_batch)(
         sampler,
         loader.batch_sampler.batch_size,
         accumulation=accelerator.gradient_accumulation_steps,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import Any
 
 from gossip_hvd.errors import NodeLostError
@@ -30,13 +29,6 @@ class ScreenHooks:
         self._has_begun = True
         batch_size = getattr(trainer.train_dataloader, "batch_size", None)
         announcing.tell_samples(batch_size and batch_size * trainer.accumulate_grad_batches)
-        samples = _gossip_of(trainer).state_dict().get("step size")
-        batch = f"{samples} samples" if samples else "the batches of the data loaders"
-        steps = trainer.estimated_stepping_batches
-        remain = "the number of steps is open"
-        if 0 <= steps < math.inf:
-            remain = f"{steps - trainer.global_step} of {steps} steps remain"
-        screen.tell_at_start("batch", f"A step has {batch}, and {remain}.")
         announcing.announce_training(type(module).__name__, module.parameters())
 
     def on_train_batch_end(self, trainer: Any, *_: Any) -> None:

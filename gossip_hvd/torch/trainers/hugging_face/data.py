@@ -14,14 +14,15 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, cast
 
-from accelerate.data_loader import BatchSamplerShard, SeedableRandomSampler
+from accelerate.data_loader import BatchSamplerShard, DataLoaderShard, SeedableRandomSampler
 from torch.utils.data import BatchSampler, DistributedSampler, IterableDataset
+from transformers.trainer_utils import has_length
 
-from gossip_hvd.adapter.speeds import ByDefault, agree_on_division, declare_samples
+from gossip_hvd.adapter.speeds import agree_on_division, declare_samples, is_under_run
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.failures.output import say
-from gossip_hvd.job import session
+from gossip_hvd.job import screen, session
 from gossip_hvd.job.shares import Batching, LossMean
+from gossip_hvd.job.step_division import NAME, describe_grown_batch
 from gossip_hvd.settings import setting
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler, epoch_order
@@ -40,8 +41,90 @@ GENERATED = "generation_batch_size"
 """The argument of TRL's GRPO and RLOO that counts the completions of all ranks at a time."""
 
 
-class TrainingData:
-    """What all machines know of each other's training data; all ranks must create it.
+class JobData:
+    """What a ``TrainerRun`` asks of the training data, whichever way the machines divide them.
+
+    Args:
+        trainer: this rank's.
+        mine: what this rank tells all others; ``"data"`` must be equal on all.
+
+    Attributes:
+        is_same_batch: whether the job is the training of one machine. Then every machine logs the
+            loss of the job; otherwise only the first one does.
+
+    Raises:
+        ConfigError: on every rank, if the machines differ in how they are to divide the data.
+    """
+
+    is_same_batch = False
+
+    def __init__(self, trainer: Any, mine: dict[str, Any]) -> None:
+        self._trainer = trainer
+        logging = f"{trainer.args.logging_strategy} {trainer.args.logging_steps}"
+        self._every = session.current().gather_for_job(
+            "the trainer's data", mine | {"logging": logging}
+        )
+        if (asked := {one["data"] for one in self._every}) != {mine["data"]}:
+            raise ConfigError(
+                f"the machines differ in the argument data or same_batch: {sorted(asked)}."
+            )
+
+    @property
+    def epochs_end_together(self) -> bool:
+        """Whether every epoch has the same number of steps on all machines."""
+        return True
+
+    @property
+    def logs_alike(self) -> bool:
+        """Whether all machines log after the same steps."""
+        by_epoch = self._trainer.args.logging_strategy == "epoch"
+        is_equal = len({one["logging"] for one in self._every}) == 1
+        return is_equal and (self.epochs_end_together or not by_epoch)
+
+    @property
+    def weight_in_logs(self) -> float:
+        """How much this machine counts in the loss that is being logged."""
+        args = self._trainer.args
+        if shares := session.current().sample_weight.shares:
+            return float(args.world_size * shares[ddp.rank()])
+        return float(args.world_size * args.train_batch_size * args.gradient_accumulation_steps)
+
+    def loader(self, make: Callable[[], Any]) -> Any:
+        """Return this rank's loader; ``make`` returns the trainer's own."""
+        raise NotImplementedError
+
+    def resume_from(self, checkpoint: str | None) -> None:
+        """This rank has loaded this checkpoint, or none."""
+
+    def begin_loop(self) -> None:
+        """The trainer is about to make its loader and to train."""
+
+    def begin_training(self, step: int) -> None:
+        """The machines have one model, and go on at this step."""
+
+    def begin_epoch(self, step: int) -> None:
+        """An epoch begins, or is resumed, at this step."""
+
+    def begin_first_step(self, step: int) -> None:
+        """The trainer has fetched the first batches since ``begin_epoch``."""
+
+    def save(self) -> None:
+        """The trainer has saved a checkpoint."""
+
+    def end_training(self) -> None:
+        """The trainer has left its loop."""
+
+    def restore_settings(self) -> None:
+        """Give the trainer the script's batch size and accumulation again."""
+
+    def remaining(self, step: int) -> str:
+        """Say how many steps remain after so many."""
+        steps = self._trainer.state.max_steps
+        return f"{steps - step} of {steps} steps remain."
+
+
+class TrainingData(JobData):
+    """The data of machines that each keep their batch, as under DDP; all ranks must create it.
 
     Args:
         trainer: this rank's.
@@ -51,29 +134,25 @@ class TrainingData:
     Attributes:
         is_shared: whether the machines divide one data set.
         step_size: the samples of one optimizer step on all machines.
-        batching: this rank's batch size and accumulation.
-        logs_alike: whether all machines log after the same steps.
 
     Raises:
         ConfigError: on every rank, if shared data differ in length.
     """
 
     def __init__(self, trainer: Any, data: str, divides_streams: bool) -> None:
-        self._trainer, args = trainer, trainer.args
-        self.batching = TrainerBatching(trainer)
+        args = trainer.args
+        self._batching = TrainerBatching(trainer)
         mine = {
             "data": data,
             "fingerprint": fingerprint_of(trainer.train_dataset),
-            "batching": [*self.batching.limit],
+            "batching": [*self._batching.limit],
             "has speed": setting("SPEED") is not None,
-            "measures": ByDefault.measures,
+            "under run": is_under_run(),
             "seed": args.seed if args.data_seed is None else args.data_seed,
-            "logging": f"{args.logging_strategy} {args.logging_steps}",
         }
-        self._every = every = session.current().gather_for_job("the trainer's data", mine)
+        super().__init__(trainer, mine)
+        every = self._every
         lengths = [one["fingerprint"]["length"] for one in every]
-        if (asked := {one["data"] for one in every}) != {data}:
-            raise ConfigError(f"the machines differ in the argument data: {sorted(asked)}.")
         self.is_shared = data == "shared" or (
             data == "auto"
             and is_same_data([one["fingerprint"] for one in every])
@@ -84,9 +163,6 @@ class TrainingData:
             one["batching"] != mine["batching"] or one["has speed"] for one in every
         )
         self.step_size = sum(math.prod(one["batching"]) for one in every)
-        self.logs_alike = len({one["logging"] for one in every}) == 1 and (
-            args.logging_strategy != "epoch" or self.epochs_end_together
-        )
         self._loader: Any = None
         self._order: _SeededOrder | None = None
         self._divided: DividedBatchSampler | None = None
@@ -117,15 +193,17 @@ class TrainingData:
 
     def _weighed(self, loader: Any, make: Callable[[], Any]) -> Any:
         """Count the ranks by their samples; a slower one reads less of its own data in a step."""
-        ranks, batching = [Batching(*one["batching"]) for one in self._every], self.batching
+        ranks = [Batching(*one["batching"]) for one in self._every]
+        batching = self._batching
         weight = session.current().sample_weight
         if not self.is_shared and any(one["has speed"] for one in self._every):
-            options = batching.options(loader, batching.limit.batch_size)
+            options = batching.options(batching.limit.batch_size)
             ranks = [
                 *agree_on_division("the trainer", 0, batching.limit, common={}, **options).ranks
             ]
             batching.follow(ranks, ranks[ddp.rank()])
-            self.step_size, loader = sum(rank.samples for rank in ranks), make()
+            self.step_size = sum(rank.samples for rank in ranks)
+            loader = make()
         declare_samples([rank.samples for rank in ranks])
         weight.divides_data = self._order is not None or not self.is_shared
         weight.how_to_divide = "Give the trainer a data set with a length, or each machine its own"
@@ -140,30 +218,37 @@ class TrainingData:
         if isinstance(sampler, DistributedSampler) and sampler.num_replicas == ddp.size():
             self.is_shared = False  # The script has divided the data itself.
             return make()
-        if isinstance(getattr(loader, "dataset", None), IterableDataset):
+        is_stream = isinstance(getattr(loader, "dataset", None), IterableDataset)
+        if is_stream and isinstance(loader, DataLoaderShard):
             self._require_even("a data set without a length")
         elif getattr(shard, "num_processes", 1) != ddp.size():
             self.is_shared = False
             warn(
                 "this trainer's data loader cannot be divided among the machines, so each reads "
-                "all of it. Give it a ddp.DistributedSampler, or prepare it with the accelerator."
+                f"all of it. Use {NAME}, which works with any loader; or give the loader a "
+                "ddp.DistributedSampler, or prepare it with the accelerator."
             )
         elif type(batches) is not BatchSampler:
             self._require_even(f"a {type(batches).__name__}")
+            _require_equal_lengths(loader)
         elif ddp.size() > 1:
             self._divide(loader, shard, batches)
         return loader
 
     def _divide(self, loader: Any, shard: Any, batches: Any) -> None:
-        sampler, seed, args = batches.sampler, self._every[0]["seed"], self._trainer.args
+        sampler = batches.sampler
+        seed = self._every[0]["seed"]
+        args = self._trainer.args
         if isinstance(sampler, SeedableRandomSampler):
             sampler.initial_seed = seed
         if getattr(args, GENERATED, None):
             self._require_even("a trainer that generates several completions of a prompt")
-        options = self.batching.options(loader, batches.batch_size)
+        options = self._batching.options(batches.batch_size)
         # Other samplers, such as that of GRPO, rely on how their order is cut into batches.
-        measures = options["measure"] and type(sampler).__name__ in PLAIN_SAMPLERS
-        if self._is_even and not (measures and all(one["measures"] for one in self._every)):
+        is_plain = options["lowers_accumulation"] and type(sampler).__name__ in PLAIN_SAMPLERS
+        # Under ``run`` a checkpoint may hold an uneven division of equal machines.
+        may_resume_uneven = is_plain and all(one["under run"] for one in self._every)
+        if self._is_even and (self._trainer.is_fsdp_enabled or not may_resume_uneven):
             shard.sampler = batches.sampler = self._order = _SeededOrder(sampler, seed)
             return
         self._divided = DividedBatchSampler(
@@ -175,8 +260,8 @@ class TrainingData:
             loss_mean=self._loss_mean(),
             **options,
         )
-        followed = self.batching.limit._replace(accumulation=self._divided.accumulation)
-        self.batching.follow(self._divided.division.ranks, followed)
+        followed = self._batching.limit._replace(accumulation=self._divided.accumulation)
+        self._batching.follow(self._divided.division.ranks, followed)
         self.step_size = self._divided.division.step_size
         # A loader refuses to be given another batch sampler.
         vars(getattr(loader, "base_dataloader", loader))["batch_sampler"] = self._divided
@@ -206,6 +291,18 @@ class TrainingData:
         cluster = session.current().cluster
         return len(lengths) == 1 and self._is_even and len(set(cluster.node_sizes)) == 1
 
+    def resume_from(self, checkpoint: str | None) -> None:
+        """Take the division that this checkpoint holds, if it has one."""
+        self._batching.resumed_from = checkpoint
+
+    def save(self) -> None:
+        """Add the division to the checkpoint."""
+        self._batching.save()
+
+    def restore_settings(self) -> None:
+        """Give the trainer the script's batch size and accumulation again."""
+        self._batching.restore()
+
     def begin_epoch(self, step: int) -> None:
         """Set the epoch, which older trainers forget when they skip batches after a resume."""
         if sampler := self._divided or self._order:
@@ -221,17 +318,26 @@ class TrainingData:
         accumulation = int(self._trainer.args.gradient_accumulation_steps)
         return max(1, math.ceil(len(self._loader) / accumulation))
 
-    def describe(self, step: int) -> None:
-        """Print on this machine what the job trains on."""
-        current, steps = session.current(), self._trainer.state.max_steps
-        data = "The machines divide the training data among them"
-        if not self.is_shared:
-            data = "Each machine reads all of its own training data"
-        if current.world.rank == current.node_ranks[0]:
-            say(
-                f"gossip_hvd: {data}. A step has {self.step_size} samples on {ddp.size()} ranks, "
-                f"and {steps - step} of {steps} steps remain.\n"
-            )
+    def begin_training(self, step: int) -> None:
+        """Say what the job trains on."""
+        text = f"A step has {self.step_size} samples."
+        if len(session.current().cluster.nodes) > 1 and self.is_shared:
+            text = describe_grown_batch(self.step_size, is_divided=True)
+        elif len(session.current().cluster.nodes) > 1:
+            text = f"Each machine reads all of its own training data. {text}"
+        screen.tell_at_start("batch", f"{text} {self.remaining(step)}")
+
+
+def _require_equal_lengths(loader: Any) -> None:
+    """Raise ConfigError on all ranks if one would wait for ever at the end of an epoch."""
+    mine = len(loader) if has_length(loader) else None
+    lengths = session.current().gather_for_job("the number of batches", mine)
+    if len(set(lengths)) > 1:
+        raise ConfigError(
+            f"this trainer's batch sampler gives the machines' processes {lengths} batches in an "
+            f"epoch, so they cannot take their steps together. Use {NAME}, or set "
+            "dataloader_drop_last=True."
+        )
 
 
 class _SeededOrder:

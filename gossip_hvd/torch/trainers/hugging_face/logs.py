@@ -13,6 +13,7 @@ from transformers import ProgressCallback
 from gossip_hvd.adapter.job_logs import JobLogs, Row
 from gossip_hvd.job import session
 from gossip_hvd.torch import ddp
+from gossip_hvd.torch.trainers.hugging_face.data import JobData
 
 COUNTERS = ("num_input_tokens_seen", "total_flos")
 """Fields of ``TrainerState`` to which every machine adds."""
@@ -30,12 +31,13 @@ class TrainerLogs:
 
     Args:
         trainer: one whose training is about to begin.
-        logs_alike: whether all machines log after the same steps. Otherwise each logs its own loss.
+        data: its training data. Unless all machines log alike, each logs its own loss.
     """
 
-    def __init__(self, trainer: Any, logs_alike: bool) -> None:
-        self._trainer, self._logs_alike = trainer, logs_alike
-        self._job = JobLogs(session.current())
+    def __init__(self, trainer: Any, data: JobData) -> None:
+        self._trainer = trainer
+        self._data = data
+        self._job = JobLogs(session.current(), on_all_machines=data.is_same_batch)
         self._shared = self._counters  # what the other machines know of
         callbacks = trainer.callback_handler.callbacks
         self._bars = [one for one in callbacks if isinstance(one, ProgressCallback)]
@@ -58,7 +60,7 @@ class TrainerLogs:
         names = AVERAGED_AT_THE_END if is_last else [*logs]
         mine = {n: logs[n] for n in names if isinstance(logs.get(n), int | float)}
         row = {f"new {name}": count for name, count in self._take_new_counts().items()}
-        row["samples"] = self._trainer.args.world_size * self._samples_of_rank
+        row["samples"] = self._data.weight_in_logs
         rows = self._job.exchange(state.global_step + is_last / 2, row | mine)
         self._add_counts(rows, logs)
         for name in mine.keys() - {*COUNTERS, "epoch", "train_runtime", "train_tokens_per_second"}:
@@ -70,14 +72,7 @@ class TrainerLogs:
     def _is_scheduled(self) -> bool:
         state, strategy = self._trainer.state, self._trainer.args.logging_strategy
         by_steps = strategy == "steps" and state.global_step % state.logging_steps == 0
-        return self._logs_alike and (by_steps or strategy == "epoch")
-
-    @property
-    def _samples_of_rank(self) -> int:
-        args = self._trainer.args
-        if shares := session.current().sample_weight.shares:
-            return shares[ddp.rank()]
-        return int(args.train_batch_size * args.gradient_accumulation_steps)
+        return self._data.logs_alike and (by_steps or strategy == "epoch")
 
     # Tokens and floating-point operations ------------------------------------------------------
 

@@ -1,5 +1,18 @@
 """Follows one call of ``Trainer.train``, and tells the job's ``TrainingLoop`` of its events.
 
+A training takes this course:
+
+    begin                   attach gossip; all machines take the state of the furthest one
+    for each epoch:
+        _begin_epoch        the data take the epoch's order
+        for each step:
+            let_machines_join
+            ...             the trainer's passes and its optimizer step
+            _end_step
+            log_decide_and_act      the job decides whether to evaluate, save or stop
+        log_decide_and_act
+    _share_best_model       after a last merge of the replicas
+
 The trainer's callbacks decide by setting flags of its ``control``. Here these flags are only one
 machine's wishes. They are taken away once all callbacks have run, and what the job decides is put
 in their place. So the order of the callbacks does not matter.
@@ -19,11 +32,12 @@ from gossip_hvd.torch.core.model.averaging import average_parameters
 from gossip_hvd.torch.core.model.buffers import broadcast_model
 from gossip_hvd.torch.trainers.accelerate.attaching import follow_accumulation, plain
 from gossip_hvd.torch.trainers.final_model import keep_one_model
-from gossip_hvd.torch.trainers.hugging_face.data import TrainingData
+from gossip_hvd.torch.trainers.hugging_face.data import JobData
 from gossip_hvd.torch.trainers.hugging_face.logs import TrainerLogs
 from gossip_hvd.torch.trainers.hugging_face.resuming import OtherStepError, TrainerLoopState
 
-END_EPOCH, NEW_MAIN = "end the epoch", "another main process"
+END_EPOCH = "end the epoch"
+NEW_MAIN = "another main process"
 
 FLAGS = {
     EVALUATE: "should_evaluate",
@@ -50,19 +64,41 @@ class TrainerRun:
         self,
         trainer: Any,
         options: Mapping[str, Any],
-        data: TrainingData | None,
+        data: JobData | None,
         resumed_from: str | None,
     ) -> None:
-        self._trainer, self._options, self._data = trainer, options, data
+        self._trainer = trainer
+        self._options = options
+        self._data = data
         self._resumed_from = resumed_from
         if data is not None:
-            data.batching.resumed_from = resumed_from
+            data.resume_from(resumed_from)
         self._logs: TrainerLogs | None = None
-        self._has_begun = self._replicas_differ = self._has_stopped = False
-        self._has_stepped = self._is_acting = False
-        self._steps_in_epoch = self._depth = 0
-        handler = trainer.callback_handler
-        self._call_callbacks, handler.call_event = handler.call_event, self._event
+        self._has_begun = False
+        self._has_stepped = False  # since the last decision
+        self._has_stopped = False
+        self._replicas_differ = False
+        self._is_acting = False  # on a decision of the job
+        self._steps_in_epoch = 0
+        self._depth = 0
+        # Those before the callbacks get the event's arguments, and those after them the control.
+        self._before_callbacks: dict[str, Callable[..., None]] = {
+            "on_train_begin": self._begin_training,
+            "on_step_begin": self._begin_step,
+            "on_step_end": self._end_step,
+            "on_log": self._complete_logs,
+            "on_evaluate": self._share_metrics,
+            "on_save": self._complete_checkpoint,
+            "on_train_end": self._share_best_model,
+        }
+        self._after_callbacks: dict[str, Callable[[Any], None]] = {
+            "on_epoch_begin": self._begin_epoch,
+            "on_substep_end": self._postpone_stop,
+            "on_evaluate": self._agree_on_saving,
+            "on_train_end": self._keep_one_model,
+        }
+        self._call_callbacks = trainer.callback_handler.call_event
+        trainer.callback_handler.call_event = self._event
 
     def close(self) -> None:
         """Leave the trainer as it was."""
@@ -71,6 +107,8 @@ class TrainerRun:
         trainer._gossip_run = None
         if self._logs is not None:
             self._logs.close()
+        if self._data is not None:
+            self._data.end_training()
         if self._has_begun:
             self._loop.end()
 
@@ -79,10 +117,10 @@ class TrainerRun:
         is_trainers = not self._depth  # Otherwise a callback evaluates or logs by itself.
         self._depth += 1
         try:
-            if is_trainers and (before := getattr(self, f"_before_{event[3:]}", None)):
+            if is_trainers and (before := self._before_callbacks.get(event)):
                 before(**given)
             control = self._call_callbacks(event, args, state, control, **given)
-            if is_trainers and (after := getattr(self, f"_after_{event[3:]}", None)):
+            if is_trainers and (after := self._after_callbacks.get(event)):
                 after(control)
         finally:
             self._depth -= 1
@@ -90,11 +128,11 @@ class TrainerRun:
 
     # The start ---------------------------------------------------------------------------------
 
-    def _before_train_begin(self) -> None:
+    def _begin_training(self) -> None:
         if not self._has_begun:
             self.begin()
         if self._data is not None:
-            self._logs = TrainerLogs(self._trainer, self._data.logs_alike)
+            self._logs = TrainerLogs(self._trainer, self._data)
 
     def begin(self) -> None:
         """Attach gossip, and take up the state of the furthest machine or of the running job.
@@ -105,14 +143,18 @@ class TrainerRun:
         trainer = self._trainer
         optimizer = plain(trainer.optimizer)
         if not is_distributed(optimizer):
-            ddp.attach(trainer.model_wrapped, optimizer, **self._options)
+            same_batch = self._data is not None and self._data.is_same_batch
+            options = {**self._options, "same_batch": same_batch}
+            ddp.attach(trainer.model_wrapped, optimizer, **options)
             follow_accumulation(trainer.accelerator)
+        session.current().sample_weight.offers_same_batch = self._data is not None
         if self._data is None:
             session.current().sample_weight.how_to_divide = (
                 "Let the machines meet by GOSSIP_HVD_MEET, so that the trainer's batches can differ"
             )
         state = TrainerLoopState(trainer, self._resumed_from)
-        self._loop, self._has_begun = TrainingLoop(state, saves=True), True
+        self._loop = TrainingLoop(state, saves=True)
+        self._has_begun = True
         plan = {"the number of optimizer steps": trainer.state.max_steps}
         step = self._loop.begin(trainer.state.global_step, plan)
         current = session.current()
@@ -123,7 +165,7 @@ class TrainerRun:
         if step and not self._loop.has_joined:
             optimizer.gossip.begin_at(step)
         if self._data is not None:
-            self._data.describe(step)
+            self._data.begin_training(step)
         # Where the trainer's process group spans the job, its ranks must all prepare once more.
         spans_job = trainer.args.world_size > len(current.node_ranks)
         if self._loop.has_received or (self._loop.was_uneven and spans_job):
@@ -131,22 +173,26 @@ class TrainerRun:
 
     # Steps -------------------------------------------------------------------------------------
 
-    def _before_epoch_begin(self) -> None:
+    def _begin_epoch(self, control: Any) -> None:
         self._steps_in_epoch = 0
         if self._data is not None:
             self._data.begin_epoch(self._trainer.state.global_step)
 
-    def _before_step_begin(self) -> None:
-        step = self._trainer.state.global_step
-        self._loop.before_step(step)
-        if self._data is not None and not self._steps_in_epoch:
-            self._data.begin_first_step(step)
+    def let_machines_join(self) -> None:
+        """Call it before the trainer's next step; further calls before that step do nothing."""
+        self._loop.before_step(self._trainer.state.global_step)
 
-    def _after_substep_end(self, control: Any) -> None:
+    def _begin_step(self) -> None:
+        self.let_machines_join()
+        if self._data is not None and not self._steps_in_epoch:
+            self._data.begin_first_step(self._trainer.state.global_step)
+
+    def _postpone_stop(self, control: Any) -> None:
         self._loop.wish(_take_flags(control, (STOP, END_EPOCH)))  # Not in the middle of a step.
 
-    def _before_step_end(self) -> None:
-        self._has_stepped = self._replicas_differ = True
+    def _end_step(self) -> None:
+        self._has_stepped = True
+        self._replicas_differ = True
         self._steps_in_epoch += 1
 
     def log_decide_and_act(self, log_evaluate_and_save: Callable[[], None]) -> None:
@@ -171,8 +217,9 @@ class TrainerRun:
             self._agree_on(self._trainer.control, (STOP, END_EPOCH))
 
     def _decide(self, wishes: list[str]) -> frozenset[str]:
-        loop, has_stepped, self._has_stepped = self._loop, self._has_stepped, False
-        if has_stepped:
+        loop = self._loop
+        if self._has_stepped:
+            self._has_stepped = False
             return loop.after_step(wishes)
         wishes = [wish for wish in wishes if wish != END_EPOCH]  # This is the end of one.
         if self._has_stopped:
@@ -201,35 +248,37 @@ class TrainerRun:
             average_parameters(self._trainer.model, buffers="auto" if copies else "statistics")
             self._replicas_differ = False
 
-    def _before_save(self) -> None:
+    def _complete_checkpoint(self) -> None:
         if self._data is not None:
-            self._data.batching.save()
+            self._data.save()
 
     # Metrics and logs --------------------------------------------------------------------------
 
-    def _before_evaluate(self, metrics: dict[str, Any]) -> None:
+    def _share_metrics(self, metrics: dict[str, Any]) -> None:
         """Give all machines the main process's metrics; those of sampled texts differ."""
         if self._is_acting:
             numbers = {name: float(v) for name, v in metrics.items() if _is_number(v)}
             first = self._loop.gather(numbers)[0]
             metrics.update({n: v for n, v in first.items() if numbers.get(n) != v})
 
-    def _after_evaluate(self, control: Any) -> None:
+    def _agree_on_saving(self, control: Any) -> None:
         if self._is_acting:
             self._agree_on(control, (SAVE,))
 
-    def _before_log(self, logs: dict[str, Any]) -> None:
-        if is_last := {"train_loss", "train_runtime"} <= logs.keys():
+    def _complete_logs(self, logs: dict[str, Any]) -> None:
+        is_last = {"train_loss", "train_runtime"} <= logs.keys()
+        if is_last:
             self.merge()  # Before the trainer loads its best checkpoint.
         if self._logs is not None:
             self._logs.complete(logs, is_last=is_last)
 
     # The end -----------------------------------------------------------------------------------
 
-    def _before_train_end(self) -> None:
+    def _share_best_model(self) -> None:
         """Share the best checkpoint: a machine that has joined later may lack it."""
         self.merge()
-        trainer, state = self._trainer, self._trainer.state
+        trainer = self._trainer
+        state = trainer.state
         wants_best = bool(trainer.args.load_best_model_at_end and state.best_metric is not None)
         every = self._loop.gather([wants_best, wants_best and bool(state.best_model_checkpoint)])
         if loaded := [rank for rank, (_, has_loaded) in enumerate(every) if has_loaded]:
@@ -237,7 +286,7 @@ class TrainerRun:
         elif any(wanted for wanted, _ in every) and session.current().own_job:
             warn("no machine has the best checkpoint any more, so all keep the last model.")
 
-    def _after_train_end(self, control: Any) -> None:
+    def _keep_one_model(self, control: Any) -> None:
         keep_one_model(self._trainer.model)
 
 

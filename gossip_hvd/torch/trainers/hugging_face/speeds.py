@@ -1,24 +1,19 @@
 """Gives a slower machine's trainer fewer samples in a step, by ``GOSSIP_HVD_SPEED``.
 
-Its batches become smaller, or it accumulates fewer of them. Speeds that were measured decide how
-many steps an epoch has, so each checkpoint keeps what followed from them.
+Its batches become smaller, or it accumulates fewer of them. That decides how many steps an epoch
+has, so each checkpoint keeps the division.
 """
 
 from __future__ import annotations
 
-import copy
 import json
-from collections import defaultdict
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any
 
-from torch.utils.data import IterableDataset
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from gossip_hvd.job.shares import Batching
-from gossip_hvd.torch.core.data.timing import seconds_of_pass
 
 FILE = "gossip_batches.json"
 """In a checkpoint: the batch size and the accumulation of every rank."""
@@ -42,16 +37,10 @@ class TrainerBatching:
         # Older trainers let the accelerator divide the loss.
         self._accelerator_accumulates = trainer.accelerator.gradient_accumulation_steps > 1
 
-    def options(self, loader: Any, batch_size: int | None) -> dict[str, Any]:
-        """Return the arguments by which a division of this loader's batches follows the speeds."""
+    def options(self, batch_size: int | None) -> dict[str, Any]:
+        """Return the arguments by which a division of such batches follows the speeds."""
         is_usual = batch_size == self.limit.batch_size  # Other trainers rely on their accumulation.
-        is_stream = isinstance(loader.dataset, IterableDataset)  # A pass would use its samples up.
-        can_measure = is_usual and not (is_stream or self._trainer.is_fsdp_enabled)
-        return {
-            "lowers_accumulation": is_usual,
-            "measure": partial(self._measure, loader) if can_measure else None,
-            "resumed": self._stored(),
-        }
+        return {"lowers_accumulation": is_usual, "resumed": self._stored()}
 
     def follow(self, ranks: Sequence[Batching], mine: Batching) -> None:
         """Let the trainer compute what a division gives this rank."""
@@ -86,28 +75,3 @@ class TrainerBatching:
             trainer.args.gradient_accumulation_steps = batching.accumulation
             if self._accelerator_accumulates:
                 trainer.accelerator.gradient_accumulation_steps = batching.accumulation
-
-    def _measure(self, loader: Any, size: int) -> float:
-        """Time the trainer's own loss on a copy of it, so that its metrics count nothing."""
-        trainer, dataset = copy.copy(self._trainer), loader.dataset
-        for name, value in vars(self._trainer).items():
-            if isinstance(value, defaultdict):
-                setattr(trainer, name, copy.deepcopy(value))
-        model, args, was_training = trainer.model, trainer.args, trainer.model.training
-        if args.gradient_checkpointing and not getattr(model, "is_gradient_checkpointing", True):
-            model.gradient_checkpointing_enable(args.gradient_checkpointing_kwargs)
-        rows = [dataset[i % len(dataset)] for i in range(size)]
-
-        def loss_of(batch: Any) -> Any:
-            with trainer.accelerator.autocast(), trainer.compute_loss_context_manager():
-                return trainer.compute_loss(model, batch)
-
-        model.train()
-        try:
-            return seconds_of_pass(
-                model,
-                lambda: trainer._prepare_inputs(loader.collate_fn(copy.deepcopy(rows))),
-                loss_of,
-            )
-        finally:
-            model.train(was_training)

@@ -6,27 +6,30 @@ other callbacks. So the trainer gets a subclass of its own class, which override
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cache
+from inspect import signature
 from typing import Any, Literal, TypeVar, cast, get_args
 
 import transformers
 from accelerate.utils.memory import should_reduce_batch_size
 
+from gossip_hvd.adapter.speeds import require_own_launch, wants_same_batch
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.job import session
 from gossip_hvd.job.environment import several_ranks
 from gossip_hvd.job.screen import say_on_each_machine
 from gossip_hvd.settings import setting
 from gossip_hvd.torch import ddp
-from gossip_hvd.torch.trainers.hugging_face.data import TrainingData
+from gossip_hvd.torch.trainers.hugging_face.data import JobData, TrainingData
 from gossip_hvd.torch.trainers.hugging_face.resuming import (
     OtherStepError,
     position_of,
     usable_checkpoint,
 )
 from gossip_hvd.torch.trainers.hugging_face.run import TrainerRun
+from gossip_hvd.torch.trainers.hugging_face.same_batch import EmptyPass, SameBatchData
 
 T = TypeVar("T")
 
@@ -58,7 +61,7 @@ class Setup:
     divides_streams: bool = True
 
 
-def attach(trainer: T, *, data: Data = "auto", **options: Any) -> T:
+def attach(trainer: T, *, data: Data = "auto", same_batch: bool | None = None, **options: Any) -> T:
     """Let a trainer train together with those of the other machines; all ranks must call.
 
     With ``GOSSIP_HVD_MEET`` this call waits for the other machines. From then on the trainer reads
@@ -71,6 +74,9 @@ def attach(trainer: T, *, data: Data = "auto", **options: Any) -> T:
         data: ``"shared"`` if all machines have the same training data, which they then divide.
             ``"own"`` if each has data of its own, which it reads completely. By default the
             machines compare the lengths and a few samples of their data sets.
+        same_batch: whether the job is the training that one machine would do: each step has the
+            rows that it would have there, and the machines divide them. Otherwise each machine
+            keeps its batch, as under DDP. By default it is whether ``run`` has ``--same-batch``.
         options: those of ``gossip_hvd.torch.ddp.attach``, such as ``recipe`` and ``method``.
 
     Returns:
@@ -88,7 +94,7 @@ def attach(trainer: T, *, data: Data = "auto", **options: Any) -> T:
     if data not in get_args(Data):
         raise unknown("data", data, get_args(Data))
     extended = extend(trainer)
-    extended._gossip_setup = Setup(options, data)
+    extended._gossip_setup = Setup({**options, "same_batch": same_batch}, data)
     extended._meet_machines()
     return cast(T, trainer)
 
@@ -115,7 +121,7 @@ class GossipTrainer(_Trainer):  # type: ignore[misc]
     """The first base of a trainer that trains by gossip. Without a ``Setup`` it changes nothing."""
 
     _gossip_setup: Setup | None = None
-    _gossip_data: TrainingData | None = None
+    _gossip_data: JobData | None = None
     _gossip_run: TrainerRun | None = None
 
     def _find_setup(self) -> Setup | None:
@@ -126,19 +132,26 @@ class GossipTrainer(_Trainer):  # type: ignore[misc]
 
     def _meet_machines(self) -> None:
         """With ``GOSSIP_HVD_MEET``: start the job, and find out whether the data is shared."""
-        if (setup := self._find_setup()) is not None and setting("MEET"):
-            self._start_job(setup)
-            if self.args.world_size > len(session.current().node_ranks):
-                return  # Its process group has the ranks of all machines already.
-            if self._gossip_data is not None:
-                self._gossip_data.batching.restore()
+        setup = self._find_setup()
+        if setup is None or not setting("MEET"):
+            return
+        self._start_job(setup)
+        if self.args.world_size > len(session.current().node_ranks):
+            return  # Its process group has the ranks of all machines already.
+        if self._gossip_data is not None:
+            self._gossip_data.restore_settings()
+        if wants_same_batch(setup.options.get("same_batch")):
+            self._gossip_data = SameBatchData(self, setup.data, self._count_items)
+        else:
             self._gossip_data = TrainingData(self, setup.data, setup.divides_streams)
-            if hasattr(self, "state"):
-                self.state.is_world_process_zero = self.is_world_process_zero()
+        if hasattr(self, "state"):
+            self.state.is_world_process_zero = self.is_world_process_zero()
 
     def _start_job(self, setup: Setup) -> None:
         _require_supported(self)
         ddp.init(**{name: setup.options[name] for name in OF_INIT if name in setup.options})
+        if wants_same_batch(setup.options.get("same_batch")):
+            require_own_launch(self.args.world_size)
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Train; a checkpoint need be on one of the machines only."""
@@ -157,18 +170,26 @@ class GossipTrainer(_Trainer):  # type: ignore[misc]
         run = self._gossip_run = TrainerRun(self, setup.options, self._gossip_data, resumed_from)
         try:
             try:
-                return super()._inner_training_loop(*args, **kwargs)
+                return self._run_own_loop(*args, **kwargs)
             except OtherStepError:
                 pass  # The trainer finds its place in the data only when it resumes.
             with position_of(self) as folder:
                 kwargs["resume_from_checkpoint"] = folder
-                return super()._inner_training_loop(*args, **kwargs)
+                return self._run_own_loop(*args, **kwargs)
         except RuntimeError as error:
             if self._gossip_data is not None:
                 _refuse_smaller_batch(self.args, error)
             raise
         finally:
             run.close()
+
+    def _run_own_loop(self, *args: Any, **kwargs: Any) -> Any:
+        if self._gossip_data is not None:
+            self._gossip_data.begin_loop()
+        output = super()._inner_training_loop(*args, **kwargs)
+        if self._divided_steps is None:
+            return output
+        return output._replace(training_loss=output.metrics["train_loss"])  # as ``log`` has it
 
     def get_train_dataloader(self) -> Any:
         """Return the trainer's own loader, made for this rank's place among all machines."""
@@ -181,7 +202,9 @@ class GossipTrainer(_Trainer):  # type: ignore[misc]
     def get_total_train_batch_size(self, args: Any) -> int:
         """Return the samples of one optimizer step on all machines."""
         data = self._gossip_data
-        return int(data.step_size if data else super().get_total_train_batch_size(args))
+        if isinstance(data, TrainingData):
+            return data.step_size
+        return int(super().get_total_train_batch_size(args))
 
     def is_world_process_zero(self) -> bool:
         """Return whether this is the one rank of all machines that logs and uploads."""
@@ -201,6 +224,48 @@ class GossipTrainer(_Trainer):  # type: ignore[misc]
         else:
             self._gossip_run.log_decide_and_act(lambda: own(*args, **kwargs))
 
+    # The steps of ``same_batch`` ---------------------------------------------------------------
+
+    @property
+    def _divided_steps(self) -> SameBatchData | None:
+        """The training data, while the trainer trains with ``same_batch``."""
+        data = self._gossip_data
+        return data if isinstance(data, SameBatchData) and self._gossip_run is not None else None
+
+    def get_batch_samples(self, epoch_iterator: Iterator[Any], *args: Any, **kwargs: Any) -> Any:
+        """Return the passes of the next step, and what the trainer divides their loss by."""
+        if (data := self._divided_steps) is None:
+            return super().get_batch_samples(epoch_iterator, *args, **kwargs)
+        if data.has_step(epoch_iterator) and self._gossip_run is not None:
+            self._gossip_run.let_machines_join()
+        return data.next_passes(), None
+
+    def _count_items(self, batches: list[Any]) -> Any:
+        own = super().get_batch_samples
+        device = [self.args.device] if len(signature(own).parameters) > 2 else []
+        return own(iter(batches), len(batches), *device)[1]
+
+    def training_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        """Compute a pass, unless another machine does."""
+        own = super().training_step
+        if (data := self._divided_steps) is None:
+            return own(model, inputs, *args, **kwargs)
+        return data.train_on(inputs, lambda batch, items: own(model, batch, items))
+
+    def floating_point_ops(self, inputs: Any) -> Any:
+        """Return the operations of a pass on this machine."""
+        return 0 if isinstance(inputs, EmptyPass) else super().floating_point_ops(inputs)
+
+    def log(self, logs: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+        """Log; derived trainers and callbacks see a mean loss, and not this machine's part."""
+        if (data := self._divided_steps) is not None:
+            data.correct_losses(logs)
+        return super().log(logs, *args, **kwargs)
+
+    def _load_rng_state(self, *args: Any, **kwargs: Any) -> None:
+        if self._divided_steps is None:  # Otherwise the machines have agreed on a random state.
+            super()._load_rng_state(*args, **kwargs)
+
 
 def _refuse_smaller_batch(args: Any, error: RuntimeError) -> None:
     """Raise ConfigError if the trainer would answer this error by starting with a smaller batch."""
@@ -208,7 +273,7 @@ def _refuse_smaller_batch(args: Any, error: RuntimeError) -> None:
         raise ConfigError(
             f"a batch of {args.per_device_train_batch_size} samples does not fit into this "
             f"machine's memory, and {FIXED_BATCH}. Lower per_device_train_batch_size on this "
-            "machine; the machines may differ in it."
+            "machine, and raise gradient_accumulation_steps by the same factor."
         ) from error
 
 

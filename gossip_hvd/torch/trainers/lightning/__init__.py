@@ -3,7 +3,7 @@
 ``callback.py`` has the hooks that Lightning calls, and ``fit.py`` leads through one call of
 ``fit``. ``strategy.py`` adds what a job under ``horovodrun`` needs besides. The other files have
 one topic each: ``data``, ``resuming``, ``decisions``, ``metrics``, ``checkpoints``, ``loggers``,
-``replicas``, ``searches``, ``settings`` and ``timing``.
+``replicas``, ``searches``, ``settings``, ``same_batch`` and ``logged_means``.
 """
 
 from gossip_hvd.torch.trainers.lightning.callback import Attaching

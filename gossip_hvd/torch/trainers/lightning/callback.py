@@ -23,6 +23,8 @@ class Attaching:
         data: whether machines that meet have one training set, which they divide (``"shared"``),
             or each has its ``"own"``. ``"auto"`` compares the length and three samples.
         options: those of ``gossip_hvd.torch.ddp.attach``, such as ``method`` and ``recipe``.
+            With ``same_batch=True`` the job is the training that one machine would do: each step
+            has the rows that it would have there, and the machines divide them.
 
     Attributes:
         merges: whether the replicas are merged at all.

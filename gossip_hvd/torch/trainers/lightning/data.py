@@ -12,7 +12,6 @@ import itertools
 import math
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
-from functools import partial
 from typing import Any, cast
 
 import torch
@@ -26,21 +25,24 @@ from torch.utils.data import (
 )
 
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.job import session
+from gossip_hvd.job import screen, session
 from gossip_hvd.job.agreement import digest
+from gossip_hvd.job.step_division import describe_grown_batch
 from gossip_hvd.settings import setting
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler, epoch_order
 from gossip_hvd.torch.core.data.fingerprint import Fingerprint, fingerprint_of, is_same_data
 from gossip_hvd.torch.core.groups.torchrun import warn
 from gossip_hvd.torch.trainers.lightning.patches import Patches, callbacks_of, module_of
-from gossip_hvd.torch.trainers.lightning.timing import seconds_of_step
 
 PLAIN_SAMPLERS = (DistributedSampler, ddp.DistributedSampler)
 """Samplers that divide the data, and whose settings say all about its order."""
 
 KNOWN_SAMPLERS = (*PLAIN_SAMPLERS, RandomSampler, SequentialSampler)
 """Samplers that read all of a data set."""
+
+WHAT_IS_GATHERED = "the training data"
+"""Names the first exchange about the data, in which machines also see if their options differ."""
 
 
 class TrainingData:
@@ -83,11 +85,12 @@ class TrainingData:
         given, kind = request(), module_of(self._trainer, "utilities").CombinedLoader
         combined = copy.copy(given) if isinstance(given, kind) else kind(given, "max_size_cycle")
         loaders = combined.flattened
-        every = session.current().gather_for_job("the training data", self._describe(loaders))
+        every = session.current().gather_for_job(WHAT_IS_GATHERED, self._describe(loaders))
         if len(differing := {(one["kind"], len(one["data"])) for one in every}) > 1:
             raise ConfigError(
-                "the machines cannot train together, because they differ in the argument data of "
-                f"GossipCallback or in the number of training loaders: {sorted(differing)}."
+                "the machines cannot train together, because they differ in the arguments data or "
+                "same_batch of GossipCallback, or in the number of training loaders: "
+                f"{sorted(differing)}."
             )
         seeds = [one["saved seed"] for one in every if one["saved seed"] is not None]
         self._seed, self._batches = [*seeds, every[0]["seed"]][0], None
@@ -119,12 +122,12 @@ class TrainingData:
         )
         return {
             "kind": self._kind,
-            "data": [_fingerprint_of(one, reads=compares) for one in loaders],
-            "batching": [_batch_size_of(loaders[0]) if loaders else None, self._accumulation],
+            "data": [fingerprint_of_loader(one, reads=compares) for one in loaders],
+            "batching": [batch_size_of(loaders[0]) if loaders else None, self._accumulation],
             "has speed": setting("SPEED") is not None,
             "may lower": counts_steps and type(limit) is float and limit == 1,
             "is distributed": bool(trainer._accelerator_connector.is_distributed),
-            "seed": _global_seed(),
+            "seed": global_seed(),
             "saved seed": self._saved.get("seed"),
         }
 
@@ -132,7 +135,7 @@ class TrainingData:
         self, loader: Any, prints: list[Fingerprint], every: list[Any], *, is_even: bool
     ) -> Any:
         """Return a loader of this rank's part; None if Lightning or the script is to divide it."""
-        if not _is_indexed(loader):
+        if not is_indexed(loader):
             return None
         if isinstance(loader.batch_sampler, DividedBatchSampler):
             return self._with_batches(loader, loader.batch_sampler)
@@ -184,7 +187,6 @@ class TrainingData:
     def _cut(self, part: _PartOfEpoch, loader: Any, may_lower: bool) -> DividedBatchSampler:
         """Return this rank's batches, and let the trainer accumulate as many as a step has."""
         trainer, batches = self._trainer, loader.batch_sampler
-        can_measure = trainer.lightning_module.automatic_optimization  # Else the module would step.
         divided = DividedBatchSampler(
             part.source,
             batches.batch_size,
@@ -193,7 +195,6 @@ class TrainingData:
             seed=part.seed,
             drop_last=batches.drop_last or part.drop_last,
             lowers_accumulation=may_lower and not (self._spans_job or self.follows_schedule),
-            measure=partial(seconds_of_step, trainer, loader) if can_measure else None,
             resumed=self._division or self._saved.get("division"),
         )
         self._division = [[*one] for one in divided.division.ranks]
@@ -248,14 +249,19 @@ class TrainingData:
         every = [*session.current().gather_for_job("the length of an epoch", mine), mine]
         if len(set(every)) > 1:
             self._shorten_epochs(every)
-        if not self._has_told and not self._spans_job:
-            self._has_told = True
-            session.current().notices.tells(
-                "the machines divide the training data among them."
-                if self._divided
-                else "each machine reads all the training data that the script gives it. If they "
-                "have the same data, divide it by ddp.rank() and ddp.size()."
-            )
+        self._has_told = True
+
+    def begin_training(self, before_step: Callable[[], None]) -> None:
+        """Say how large a step is, once the machines have one model."""
+        if self._spans_job:
+            return
+        text = (
+            "Each machine reads all the training data that the script gives it. If they have the "
+            "same data, divide it by ddp.rank() and ddp.size()."
+        )
+        if self._divided or self._trainer.fit_loop._combined_loader is None:
+            text = describe_grown_batch(self.step_size, is_divided=bool(self._divided))
+        screen.tell_at_start("batch", f"{text} {describe_remaining(self._trainer)}")
 
     def _shorten_epochs(self, every: list[Any]) -> None:
         trainer, fit_loop = self._trainer, self._trainer.fit_loop
@@ -315,7 +321,7 @@ class TrainingData:
                 batches.begin_at(batches.epoch * batches.steps + step)
             elif loader_states:
                 combined._load_state_dicts(loader_states)
-            elif len(loaders := combined.flattened) == 1 and _is_indexed(loaders[0]):
+            elif len(loaders := combined.flattened) == 1 and is_indexed(loaders[0]):
                 name = "sampler" if loaders[0].batch_sampler is None else "batch_sampler"
                 patches.set(loaders[0], name, _Skipping(getattr(loaders[0], name), index))
             elif fetcher.length is not None or session.current().own_job:
@@ -375,7 +381,17 @@ class _Skipping:
         yield from itertools.islice(self._sampler, count, None)
 
 
-def _is_indexed(loader: Any) -> bool:
+def describe_remaining(trainer: Any) -> str:
+    """Say how many steps remain, if that is known."""
+    if trainer.fit_loop._combined_loader is None:  # Asking would make the loaders.
+        return ""
+    steps = trainer.estimated_stepping_batches
+    if not 0 <= steps < math.inf:
+        return "The number of steps is open."
+    return f"{steps - trainer.global_step} of {steps} steps remain."
+
+
+def is_indexed(loader: Any) -> bool:
     """Return whether this is a loader of a known number of samples, which it reads by index."""
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         return False
@@ -393,7 +409,8 @@ def _sampler_of(loader: Any) -> Any:
     return sampler if is_known else None
 
 
-def _batch_size_of(loader: Any) -> int | None:
+def batch_size_of(loader: Any) -> int | None:
+    """Return the rows of a loader's batch, if it tells."""
     size = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
     return size if isinstance(size, int) else None
 
@@ -404,14 +421,14 @@ def _group_size(trainer: Any) -> int:
     return int(trainer.world_size // place["num_replicas"]) if place else 1
 
 
-def _global_seed() -> int:
+def global_seed() -> int:
     """Return the seed of ``seed_everything``, which Lightning gives its own sampler."""
     return int(os.environ.get("PL_GLOBAL_SEED", "0"))
 
 
-def _fingerprint_of(loader: Any, *, reads: bool) -> Fingerprint:
+def fingerprint_of_loader(loader: Any, *, reads: bool) -> Fingerprint:
     """Samples are read in a worker if the loader has some: a file must not be open at a fork."""
-    if not _is_indexed(loader):
+    if not is_indexed(loader):
         return {"length": None, "samples": None}
     if not reads:
         return {"length": len(loader.dataset), "samples": None}

@@ -12,6 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from gossip_hvd.adapter.loop import TrainingLoop
 from gossip_hvd.adapter.registry import run_all_pending
+from gossip_hvd.adapter.speeds import require_own_launch, wants_same_batch
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.torch import ddp
@@ -23,6 +24,7 @@ from gossip_hvd.torch.trainers.lightning.decisions import Decisions
 from gossip_hvd.torch.trainers.lightning.patches import Patches, class_names
 from gossip_hvd.torch.trainers.lightning.replicas import Replicas
 from gossip_hvd.torch.trainers.lightning.resuming import Resuming
+from gossip_hvd.torch.trainers.lightning.same_batch import SameBatchData
 
 REFUSED = {"DeepSpeedStrategy": "DeepSpeed", "FSDPStrategy": "FSDP 1 (FSDPStrategy)"}
 
@@ -51,20 +53,26 @@ class Fit:
         ConfigError: for DeepSpeed and FSDP 1.
     """
 
-    _data: TrainingData
+    _data: TrainingData | SameBatchData
     _resuming: Resuming
 
     def __init__(self, trainer: Any, callback: Any, options: Mapping[str, Any], data: str) -> None:
         for name in class_names(trainer.strategy) & REFUSED.keys():
             raise ConfigError(f"GossipCallback does not work with {REFUSED[name]}. {FSDP2}")
-        self._trainer, self._callback, self._options = trainer, callback, options
-        self._kind_of_data, self._patches, self._accumulating = data, Patches(), ExitStack()
+        self._trainer = trainer
+        self._callback = callback
+        self._options = options
+        self._kind_of_data = data
+        self._patches = Patches()
+        self._accumulating = ExitStack()
         self.saved: dict[str, Any] = {}
         self.replicas = Replicas(trainer)
         self._decisions: Decisions | None = None
         self._optimizers: list[Any] = []
         self._has_own_strategy = "Gossiping" in class_names(trainer.strategy)
-        self._is_connected = self._spans_job = self._lacks_ddp = False
+        self._is_connected = False
+        self._spans_job = False
+        self._lacks_ddp = False
         self._patches.wrap(trainer.strategy, "setup_environment", self._set_up_environment)
 
     def _set_up_environment(self, set_up: Callable[[], None]) -> None:
@@ -75,12 +83,13 @@ class Fit:
         """Start the job, once the trainer's process group exists; further calls do nothing."""
         if self._is_connected:
             return
-        trainer, patches = self._trainer, self._patches
+        trainer = self._trainer
+        patches = self._patches
         if not self._has_own_strategy:
             ddp.init(node_size=self._options.get("node_size"), sites=self._options.get("sites"))
         # Whether Lightning's own collectives reach all ranks, and not only those of this machine.
         self._spans_job = self._has_own_strategy or trainer.world_size == ddp.size()
-        self._data = TrainingData(trainer, patches, self._kind_of_data, self.saved, self._spans_job)
+        self._data = self._new_data()
         self._resuming = Resuming(
             trainer, patches, self._data, self.saved, self._callback.state_key
         )
@@ -89,16 +98,25 @@ class Fit:
             loggers.upload_once(trainer)
             if self._spans_job:
                 checkpoints.keep_own_folders(trainer, patches)
-        if (
-            not self._spans_job
-        ):  # Then Lightning saves the shards of one machine, which fit together.
+        # Then Lightning saves the shards of one machine, which fit together.
+        if not self._spans_job:
             patches.wrap(trainer.strategy, "optimizer_state", _as_own_state)
         keep_ranks_independent(trainer)
         patches.wrap(trainer, "_run_stage", self._run)
 
+    def _new_data(self) -> TrainingData | SameBatchData:
+        trainer = self._trainer
+        session.current().sample_weight.offers_same_batch = not self._spans_job
+        if wants_same_batch(self._options.get("same_batch")):
+            require_own_launch(trainer.world_size)
+            if session.current().own_job:
+                return SameBatchData(trainer, self._patches, self._kind_of_data, self.saved)
+        return TrainingData(trainer, self._patches, self._kind_of_data, self.saved, self._spans_job)
+
     def attach(self) -> None:
         """Attach the optimizers that neither the script nor ``GossipStrategy`` has attached."""
-        trainer, model = self._trainer, self._trainer.strategy.model
+        trainer = self._trainer
+        model = trainer.strategy.model
         is_bare = not (self._has_own_strategy or isinstance(model, DistributedDataParallel))
         if is_bare and trainer.world_size > 1 and not any(map(is_dtensor, model.parameters())):
             raise ConfigError(
@@ -112,11 +130,13 @@ class Fit:
             self._attach_optimizers()
 
     def _attach_optimizers(self) -> None:
-        trainer, model = self._trainer, self._trainer.strategy.model
+        trainer = self._trainer
+        model = trainer.strategy.model
         self._resuming.give_newest_weights(reloads=self._spans_job)
+        options = {**self._options, "same_batch": isinstance(self._data, SameBatchData)}
         for optimizer in trainer.optimizers:
             if not is_distributed(optimizer):
-                ddp.attach(model, optimizer, **self._options)
+                ddp.attach(model, optimizer, **options)
         self._optimizers = list(trainer.optimizers)
 
     def _run(self, run: Callable[[], Any]) -> Any:
@@ -127,6 +147,7 @@ class Fit:
         loop = TrainingLoop(self._resuming.state(), saves=True)
         self._resuming.begin(loop, self._plan)
         self._decisions = Decisions(trainer, self._patches, loop, self.replicas, self._spans_job)
+        self._data.begin_training(partial(self._let_machines_join, loop))
         try:
             if not loop.has_joined:
                 return run()
@@ -135,6 +156,10 @@ class Fit:
                 return trainer.fit_loop.run()
         finally:
             loop.end()
+
+    def _let_machines_join(self, loop: TrainingLoop) -> None:
+        if not self._trainer.reload_dataloaders_every_n_epochs:  # Else they join between epochs.
+            loop.before_step(self._trainer.global_step)
 
     def _plan(self) -> dict[str, object]:
         """Return what must be equal on all machines, since it decides where they wait together."""

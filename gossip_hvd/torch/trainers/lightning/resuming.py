@@ -29,6 +29,7 @@ from gossip_hvd.torch.ddp.steps import AttachedState
 from gossip_hvd.torch.trainers.lightning import checkpoints
 from gossip_hvd.torch.trainers.lightning.data import TrainingData
 from gossip_hvd.torch.trainers.lightning.patches import Patches
+from gossip_hvd.torch.trainers.lightning.same_batch import SameBatchData
 from gossip_hvd.torch.trainers.lightning.settings import settings_of
 
 log = logging.getLogger("gossip_hvd")
@@ -73,7 +74,12 @@ class Resuming:
     """
 
     def __init__(
-        self, trainer: Any, patches: Patches, data: TrainingData, saved: Mapping[str, Any], key: str
+        self,
+        trainer: Any,
+        patches: Patches,
+        data: TrainingData | SameBatchData,
+        saved: Mapping[str, Any],
+        key: str,
     ) -> None:
         self._trainer, self._patches, self._data = trainer, patches, data
         self._saved, self._key = saved, key

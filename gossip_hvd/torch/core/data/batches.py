@@ -1,0 +1,102 @@
+"""Counts, selects and hashes the rows of a batch, which is any nesting of tensors and lists."""
+
+from __future__ import annotations
+
+import copy
+import zlib
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+
+IGNORED = -100
+"""The label of a token that does not count in a loss."""
+
+HASHED_INTEGERS, HASHED_FLOATS = 256, 16
+"""Values of a field that are hashed. Floats are few and rounded, since processors differ."""
+
+
+def rows_in(batch: Any) -> int | None:
+    """Return the length that all fields of a batch have; None if they differ, or are unknown."""
+    lengths = {len(field) if _has_rows(field) else None for field in _fields_of(batch)}
+    return lengths.pop() if len(lengths) == 1 else None
+
+
+def select_rows(batch: Any, rows: Sequence[int]) -> Any:
+    """Return a batch of the same form with these rows only."""
+
+    def select(field: Any) -> Any:
+        if isinstance(field, list | tuple):
+            return type(field)(field[row] for row in rows)
+        return field[list(rows)]
+
+    return _map_fields(select, batch)
+
+
+def tokens_in(batch: Any) -> int | None:
+    """Return how many tokens count in the loss, if the batch has Hugging Face's form for text."""
+    labels = batch.get("labels") if isinstance(batch, Mapping) else None
+    if not isinstance(labels, torch.Tensor) or labels.ndim < 2 or labels.is_floating_point():
+        return None
+    counted, inputs = labels != IGNORED, batch.get("input_ids")
+    is_alike = isinstance(inputs, torch.Tensor) and inputs.shape == labels.shape
+    if is_alike and torch.equal(inputs[counted], labels[counted]):
+        counted = counted[..., 1:]  # A causal model predicts each token but the first.
+    return int(counted.sum())
+
+
+def hash_fields(batch: Any) -> list[int]:
+    """Return a hash of some values of each field."""
+    return [zlib.crc32(_sample_of(field)) for field in _fields_of(batch)]
+
+
+def _sample_of(field: Any) -> bytes:
+    if isinstance(field, np.ndarray) and field.dtype.kind in "biuf":
+        field = torch.tensor(field)
+    if isinstance(field, list | tuple):
+        return repr([one for one in field if isinstance(one, str | int)]).encode()
+    if not isinstance(field, torch.Tensor) or field.layout != torch.strided:
+        return b""
+    flat = field.detach().reshape(-1)
+    count = HASHED_FLOATS if flat.is_floating_point() else HASHED_INTEGERS
+    sample = flat[:: len(flat) // count | 1].cpu()  # An odd stride meets all columns.
+    return repr((sample.bfloat16() if flat.is_floating_point() else sample).tolist()).encode()
+
+
+def _has_rows(field: Any) -> bool:
+    is_array = isinstance(field, torch.Tensor | np.ndarray)
+    return is_array or isinstance(field, list | tuple)
+
+
+def _is_setting(value: Any) -> bool:
+    """Return whether this value describes the whole batch, and stays as it is."""
+    is_scalar = isinstance(value, torch.Tensor | np.ndarray) and not value.ndim
+    return is_scalar or value is None or isinstance(value, str | int | float)
+
+
+def _is_container(value: Any) -> bool:
+    """A list of plain values has one for each row; other lists hold several fields."""
+    return isinstance(value, list | tuple) and not all(map(_is_setting, value))
+
+
+def _fields_of(batch: Any) -> Iterator[Any]:
+    if isinstance(batch, Mapping):
+        for key in sorted(batch, key=str):
+            yield from _fields_of(batch[key])
+    elif _is_container(batch):
+        for part in batch:
+            yield from _fields_of(part)
+    elif not _is_setting(batch):
+        yield batch
+
+
+def _map_fields(change: Callable[[Any], Any], batch: Any) -> Any:
+    if isinstance(batch, Mapping):
+        changed = copy.copy(batch) if isinstance(batch, MutableMapping) else {}
+        changed.update({key: _map_fields(change, part) for key, part in batch.items()})
+        return changed
+    if _is_container(batch):
+        parts = [_map_fields(change, part) for part in batch]
+        return batch._make(parts) if hasattr(batch, "_make") else type(batch)(parts)
+    return batch if _is_setting(batch) else change(batch)
