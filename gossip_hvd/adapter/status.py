@@ -216,6 +216,10 @@ class JobStatus:
             f"{counted(len(self._members), 'machine')} from step {self._present_step()}."
         )
         if before - self._members:
+            if self._session.sample_weight.same_batch:
+                line += " The others take over its rows."
+            else:
+                line += " Its share of the training data is not read while it is away."
             line += " To bring it back, type its command again."
         say(f"gossip_hvd: {line}\n")
 

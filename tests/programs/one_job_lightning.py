@@ -26,7 +26,6 @@ MORE = {
     "saves after": None,  # this machine alone saves, after so many steps
     "requests stop": None,  # after so many steps
     "waits for": None,  # a file; this machine stays in its second step until it exists
-    "per sample": 0.0,  # seconds
     "way": "callback",  # or "last callback", "twice", "sharded" or "strategy"
 } | job.OPTIONS
 
@@ -88,7 +87,6 @@ class Module(pl.LightningModule):
 
     def training_step(self, batch):
         batch = batch[0] if MORE["data"] == "two" else batch
-        time.sleep(MORE["per sample"] * len(batch["row"]))
         return self.net(**batch)
 
     def validation_step(self, batch):

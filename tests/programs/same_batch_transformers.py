@@ -239,7 +239,6 @@ def case_the_survivor_takes_over_the_rows_and_gives_them_back():
         assert {step for step in wanted if found[step] != wanted[step]} <= {7, 8}, found
         assert all(shares_of(job[0])[step] == len(wanted[step]) for step in range(9, back))
         assert job[0].said("weights") == job[2].said("weights")
-        assert "take over" in job[0].text
 
 
 def case_what_is_not_one_machines_step_is_refused():

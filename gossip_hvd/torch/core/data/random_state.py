@@ -26,7 +26,7 @@ class RandomState:
 
     python: tuple[Any, ...]
     numpy: tuple[Any, ...]
-    torch: tuple[bytes, ...]
+    pytorch: tuple[bytes, ...]
 
     @classmethod
     def current(cls, generators: Sequence[torch.Generator] = ()) -> RandomState:
@@ -41,12 +41,12 @@ class RandomState:
         """Put the generators into these states."""
         random.setstate(self.python)
         np.random.set_state(self.numpy)
-        for one, state in zip((torch.default_generator, *generators), self.torch, strict=False):
+        for one, state in zip((torch.default_generator, *generators), self.pytorch, strict=False):
             one.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
 
     def to_text(self) -> str:
         """Return a text for a message or a checkpoint."""
-        plain = json.dumps([self.python, self.numpy, [state.hex() for state in self.torch]])
+        plain = json.dumps([self.python, self.numpy, [state.hex() for state in self.pytorch]])
         return base64.b64encode(zlib.compress(plain.encode())).decode()
 
     @classmethod

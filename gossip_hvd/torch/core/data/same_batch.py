@@ -383,7 +383,6 @@ class SameBatch:
                 return loaded, reports
             shapes = {machine: loaded.division.shapes[machine] for machine in reports}
             self._divide(replace(self._division, shapes=shapes))
-            screen.say_on_each_machine("the remaining machines take over the lost one's rows.")
             loaded = None
 
     def _load_step(self, seconds: float) -> _LoadedStep:

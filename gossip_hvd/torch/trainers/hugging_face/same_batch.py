@@ -243,7 +243,7 @@ class _WeightedBackward:
 
 def _batch_size_of(loader: Any) -> int | None:
     """Return the rows of a batch on one rank, if the loader tells."""
-    batches = getattr(loader, "batch_sampler", None)
+    batches: Any = getattr(loader, "batch_sampler", None)
     size = getattr(batches, "batch_size", None) or getattr(loader, "batch_size", None)
     if not isinstance(size, int):
         return None

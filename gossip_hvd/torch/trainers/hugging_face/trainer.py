@@ -203,7 +203,7 @@ class GossipTrainer(_Trainer):  # type: ignore[misc]
         """Return the samples of one optimizer step on all machines."""
         data = self._gossip_data
         if isinstance(data, TrainingData):
-            return data.step_size
+            return int(data.step_size)
         return int(super().get_total_train_batch_size(args))
 
     def is_world_process_zero(self) -> bool:

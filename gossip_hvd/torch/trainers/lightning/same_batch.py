@@ -69,7 +69,7 @@ class SameBatchData:
         self._reads_samples = kind == "auto"
         self._saved = saved
         self.follows_schedule = bool(callbacks_of(trainer, "GradientAccumulationScheduler"))
-        mine = {
+        mine: dict[str, Any] = {
             "kind": "same_batch",
             "data": [],
             "is distributed": bool(trainer._accelerator_connector.is_distributed),
