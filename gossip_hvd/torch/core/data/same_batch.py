@@ -24,7 +24,7 @@ import json
 import statistics
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -35,7 +35,7 @@ import torch
 from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.adapter.speeds import declare_shares, is_speed, working_seconds
 from gossip_hvd.collectives.named import Handle
-from gossip_hvd.errors import ConfigError
+from gossip_hvd.errors import ConfigError, GossipError
 from gossip_hvd.job import screen, session
 from gossip_hvd.job.step_division import (
     NAME,
@@ -304,8 +304,13 @@ class SameBatch:
     def _refuse(self, differences: Mapping[int, str]) -> set[int]:
         """End the job, or only the machines that differ if they have just joined; returns them."""
         for machine, text in differences.items():
-            if machine == self._machine or machine not in self._newcomers:
+            if machine not in self._newcomers:
+                with suppress(GossipError):  # A rank that saw a loss first would train on.
+                    self._gather([])
                 raise ConfigError(text)
+        if self._machine in differences:
+            raise ConfigError(differences[self._machine])
+        for machine, text in differences.items():
             screen.say_on_each_machine(f"{self._names[machine]} cannot take part: {text}")
         return set(differences)
 
