@@ -43,7 +43,7 @@ INTERRUPTED = "interrupted.json"
 """Exists once Ctrl-C has been pressed on this machine."""
 
 ERROR = "error.json"
-"""The first uncaught exception of the program, in one line; see ``supervisor/startup.py``."""
+"""The ``text`` and ``time`` of the program's uncaught exception; see ``supervisor/startup.py``."""
 
 REFUSED = "refused.json"
 """Why the program cannot train under ``run``, so that a restart would be in vain."""

@@ -27,6 +27,7 @@ from gossip_hvd.rendezvous.run_folder import (
 )
 from gossip_hvd.supervisor import display
 from gossip_hvd.supervisor.other_machines import OtherMachines
+from gossip_hvd.supervisor.startup import OF_LAUNCHERS, SAME_FAILURE
 
 ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 """After these signals the program is not restarted."""
@@ -199,12 +200,14 @@ class Supervisor:
     def _conclude(self, code: int) -> int:
         """Print the last line, and return the exit code; torchrun's is 1 whatever has happened."""
         if self._is_over:
+            if code and self._error() and not self._error().startswith(OF_LAUNCHERS):
+                self._tell_everyone(self._failure(code))  # Its checkpoint may be missing.
             self._report_stop()
             if code and self._ended_by:
                 return 128 + self._ended_by[0]
             return code
-        if reason := self._folder.read(REFUSED):
-            self._others.tell(f"was refused: {reason}")
+        if code and self._folder.read(REFUSED):
+            self._others.tell(f"was refused: {self._folder.read(REFUSED)}")
             return NOT_ATTACHED
         if code:
             self._tell_everyone(self._failure(code))
@@ -238,10 +241,16 @@ class Supervisor:
             done = display.steps_and_time(self._folder.read(TOTALS))
             say(f"gossip_hvd: stopped after {done}. To resume, type {command} on all machines.\n")
 
+    def _error(self) -> str:
+        """Return the exception that has ended the program; a helper's may be long past."""
+        error = self._folder.read(ERROR)
+        if error is None or time.time() - error["time"] > 2 * SAME_FAILURE:
+            return ""
+        return f"{error['text']}"
+
     def _failure(self, code: int) -> str:
         """Say how the program has failed, as the rest of a sentence about it."""
-        error = self._folder.read(ERROR)
-        if error:
+        if error := self._error():
             return f"has ended with exit code {code} ({error})."
         return f"has ended with exit code {code}."
 

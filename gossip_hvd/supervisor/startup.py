@@ -13,6 +13,7 @@ import importlib.util
 import json
 import os
 import sys
+import time
 from typing import Any, Callable, Dict, List  # noqa: UP035
 
 NAME = "_gossip_hvd_startup"
@@ -25,8 +26,11 @@ SEEDED = "seeded"
 
 SEED = 0
 
-AFTER_INTERRUPT = ("KeyboardInterrupt", "SignalException", "ChildFailedError", "CalledProcessError")
-"""The exceptions with which Python and its launchers end after Ctrl-C."""
+OF_LAUNCHERS = ("SignalException", "ChildFailedError", "CalledProcessError")
+"""The exceptions with which launchers end after a signal, or after a rank's exit."""
+
+SAME_FAILURE = 30.0
+"""Seconds after an exception in which those of other processes count as its consequences."""
 
 LONGEST_ERROR = 300
 """Characters."""
@@ -135,16 +139,24 @@ def _watch_uncaught_exceptions() -> None:
 
     def excepthook(kind: Any, error: Any, trace: Any) -> None:
         was_interrupted = os.path.exists(os.path.join(folder, "interrupted.json"))
-        if was_interrupted and kind.__name__ in AFTER_INTERRUPT:
+        if was_interrupted and kind.__name__ in ("KeyboardInterrupt", *OF_LAUNCHERS):
             return
-        with contextlib.suppress(Exception), open(os.path.join(folder, "error.json"), "x") as file:
-            sentence = str(error).strip().partition("\n")[0].partition(". ")[0]
-            json.dump(f"{kind.__name__}: {sentence}".rstrip(": .")[:LONGEST_ERROR], file)
+        with contextlib.suppress(Exception):
+            _record_error(os.path.join(folder, "error.json"), error)
         was_printed = getattr(error, "_gossip_hvd_printed", False)  # by ``failures/exits.py``
         if not (was_printed and before is sys.__excepthook__):
             before(kind, error, trace)
 
     sys.excepthook = excepthook
+
+
+def _record_error(path: str, error: BaseException) -> None:
+    if os.path.exists(path) and time.time() - os.path.getmtime(path) < SAME_FAILURE:
+        return
+    sentence = str(error).strip().partition("\n")[0].partition(". ")[0]
+    text = f"{type(error).__name__}: {sentence}".rstrip(": .")
+    with open(path, "w") as file:
+        json.dump({"text": text[:LONGEST_ERROR], "time": time.time()}, file)
 
 
 def _run_other_sitecustomize() -> None:

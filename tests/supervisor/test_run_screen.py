@@ -75,7 +75,8 @@ def test_the_lines_of_a_trainer_and_the_checkpoint_of_a_survivor(tmp_path):
         a, b = start_both(machines, *SCREEN, "transformers", environ=LEAN)
         for one in (a, b):
             one.wait_for("% waiting")
-            who, what, adds, status = [x for x in own_lines(one) if x[:12] != "The machines"][:4]
+            status = next(line for line in own_lines(one) if "% waiting" in line)
+            who, what, adds = [x for x in own_lines(one) if x[:12] != "The machines"][:3]
             assert "reach each other" in who
             assert what.startswith("Trainer trains 4,160 weights.")
             assert adds.startswith(
