@@ -17,8 +17,9 @@ from gossip_hvd.torch.trainers.automatic.training import Training, task
 from gossip_hvd.torch.trainers.hugging_face.resuming import complete_checkpoints, step_in
 from gossip_hvd.torch.trainers.hugging_face.trainer import Setup, extend
 
-OLDEST, NEWEST = (4, 41), (5, 27)
-"""The releases of transformers that the adapter is tested with."""
+OLDEST = (4, 41)
+NEWEST = (5, 27)
+"""The first and the last release of transformers that the adapter is tested with."""
 
 NEEDED = (
     "_inner_training_loop",

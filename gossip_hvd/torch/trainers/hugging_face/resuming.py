@@ -53,7 +53,8 @@ class TrainerLoopState(AttachedState):
             "counters": _Counters(trainer),
         }
         super().__init__(parts)
-        self._trainer, self._resumed_from = trainer, resumed_from
+        self._trainer = trainer
+        self._resumed_from = resumed_from
 
     def settings(self) -> dict[str, str]:
         """Return the trainer's arguments and the configuration of its model."""
@@ -90,7 +91,8 @@ class _Counters:
         return {"json": json.dumps(dataclasses.asdict(self._trainer.state), default=float)}
 
     def load_state_dict(self, saved: dict[str, str]) -> None:
-        trainer, fields = self._trainer, json.loads(saved["json"])
+        trainer = self._trainer
+        fields = json.loads(saved["json"])
         fields |= {name: getattr(trainer.state, name) for name in OWN_FIELDS}
         if best := fields["best_model_checkpoint"]:
             own = Path(trainer.args.output_dir, Path(best).name)
@@ -101,7 +103,8 @@ class _Counters:
 @contextmanager
 def position_of(trainer: Any) -> Iterator[str]:
     """Yield a checkpoint with the trainer's counters, from which it loads nothing else."""
-    made_schedule, trainer._created_lr_scheduler = trainer._created_lr_scheduler, False
+    made_schedule = trainer._created_lr_scheduler
+    trainer._created_lr_scheduler = False
     trainer._load_from_checkpoint = lambda *_, **__: None  # FSDP would load its shards again.
     if trainer.is_fsdp_enabled:  # It would also wrap the layers again, and replace the parameters.
         prepare = trainer.accelerator.prepare
@@ -129,7 +132,8 @@ def usable_checkpoint(asked: Any, output_dir: str) -> Any:
         asked: the argument ``resume_from_checkpoint`` of ``train``.
         output_dir: where ``True`` looks for the newest checkpoint.
     """
-    current, found = session.current(), None
+    current = session.current()
+    found = None
     if asked is True:
         found = _newest_in(Path(output_dir), below=None)
     elif asked and _is_complete(Path(asked)):

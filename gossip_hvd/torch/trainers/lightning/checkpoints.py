@@ -129,7 +129,8 @@ def copy_best(trainer: Any) -> None:
 
 def _copy(path: str, ranks: Gatherer) -> None:
     """Copy a file or a folder from the first machine that has it to those that do not."""
-    current, own = session.current(), Path(path)
+    current = session.current()
+    own = Path(path)
     is_local = bool(path) and "://" not in path and current.world.rank == current.node_ranks[0]
     files = sorted(one.name for one in own.iterdir()) if is_local and own.is_dir() else [""]
     every = gather_values(ranks, [is_local, is_local and own.exists(), files], WHAT)

@@ -27,16 +27,16 @@ from gossip_hvd.torch.trainers.lightning.replicas import Replicas
 log = logging.getLogger("gossip_hvd")
 
 # SAVE and STOP come from SIGTERM and from ``request_stop``; these come from the trainer.
-SHOULD_STOP, CHECKPOINT, METRICS, END_EPOCH = (
-    "should_stop",
-    "checkpoint",
-    "metrics",
-    "end the epoch",
-)
+SHOULD_STOP = "should_stop"
+CHECKPOINT = "checkpoint"
+METRICS = "metrics"
+END_EPOCH = "end the epoch"
 
 BY_CLOCK = "timed checkpoint"
 
-STEP, BATCH, EPOCH = "step", "batch", "epoch"
+STEP = "step"
+BATCH = "batch"
+EPOCH = "epoch"
 """What has just ended at a place. A batch within a step counts where Lightning spans the job."""
 
 
@@ -60,13 +60,20 @@ class Decisions:
         replicas: Replicas,
         spans_job: bool,
     ) -> None:
-        self._trainer, self._patches, self._loop = trainer, patches, loop
-        self._replicas, self._spans_job = replicas, spans_job
+        self._trainer = trainer
+        self._patches = patches
+        self._loop = loop
+        self._replicas = replicas
+        self._spans_job = spans_job
         self._place: str | None = None
         self._decided: frozenset[str] | None = None  # at this place, once the ranks could meet
         self._unmerged_saves: list[Callable[[], None]] = []
-        self._saved_step, self._next_batch = -1, list[Any]()
-        self._stops = self._is_acting = self._is_validating = self._has_metrics = False
+        self._saved_step = -1
+        self._next_batch: list[Any] = []
+        self._stops = False
+        self._is_acting = False
+        self._is_validating = False
+        self._has_metrics = False
         self._warned: set[str] = set()
         savers = [] if spans_job else checkpoints.savers_of(trainer)
         timed = (one for one in savers if one._train_time_interval)
@@ -79,8 +86,10 @@ class Decisions:
             self._act(loop.decide_now())
 
     def _follow_loops(self) -> None:
-        trainer, wrap = self._trainer, self._patches.wrap
-        fit_loop, epoch_loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
+        trainer = self._trainer
+        wrap = self._patches.wrap
+        fit_loop = trainer.fit_loop
+        epoch_loop = trainer.fit_loop.epoch_loop
         wrap(fit_loop, "on_advance_start", self._begin_epoch)
         wrap(epoch_loop, "advance", self._run_batch)
         wrap(epoch_loop, "on_advance_end", self._validate_if_decided)
@@ -98,7 +107,9 @@ class Decisions:
     # Places ------------------------------------------------------------------------------------
 
     def _open(self, place: str) -> None:
-        self._place, self._decided, self._has_metrics = place, None, False
+        self._place = place
+        self._decided = None
+        self._has_metrics = False
 
     def _meet(self, wishes: Collection[str] = ()) -> bool:
         """Return whether all ranks are at this place, with merged replicas."""
@@ -142,7 +153,8 @@ class Decisions:
             self._patches.set(trainer.fit_loop, "min_epochs", 0)
             self._patches.set(trainer.fit_loop.epoch_loop, "min_steps", None)
         if decided & {STOP, SHOULD_STOP}:
-            self._stops = trainer.should_stop = True
+            self._stops = True
+            trainer.should_stop = True
 
     # Steps and epochs --------------------------------------------------------------------------
 
@@ -162,8 +174,9 @@ class Decisions:
         if not (self._next_batch and session.current().own_job):
             return
         fit_loop = self._trainer.fit_loop
-        progress, fetcher = fit_loop.epoch_loop.batch_progress, fit_loop._data_fetcher
-        decided = self._loop.decide([END_EPOCH] * progress.is_last_batch)
+        progress = fit_loop.epoch_loop.batch_progress
+        fetcher = fit_loop._data_fetcher
+        decided = self._loop.decide([END_EPOCH] if progress.is_last_batch else [])
         self._loop.wish(decided - {END_EPOCH})  # That is for the end of the step.
         if END_EPOCH in decided and not progress.is_last_batch:
             self._warn_once(
@@ -172,7 +185,8 @@ class Decisions:
             )
         # Others may be a step ahead. Until they have heard, this rank repeats its last batch.
         if END_EPOCH in decided or progress.is_last_batch:
-            progress.is_last_batch = fetcher.done = END_EPOCH in decided
+            fetcher.done = END_EPOCH in decided
+            progress.is_last_batch = fetcher.done
             fetcher.batches = [] if fetcher.done else self._next_batch
 
     def end_batch(self) -> None:
@@ -198,9 +212,11 @@ class Decisions:
                 self._with_job_metrics(lambda: None)
 
     def _validate_if_decided(self, end_batch: Callable[[Any], None], fetcher: Any) -> None:
-        trainer, epoch_loop = self._trainer, self._trainer.fit_loop.epoch_loop
+        trainer = self._trainer
+        epoch_loop = trainer.fit_loop.epoch_loop
         self._withhold_stop()
-        self._loop.wish([EVALUATE] * bool(epoch_loop._should_check_val_fx(fetcher)))
+        if epoch_loop._should_check_val_fx(fetcher):
+            self._loop.wish([EVALUATE])
         decided = self._close() if self._place else frozenset()
         self._loop.wish(decided & {END_EPOCH})  # That is for the start of a batch.
         # Lightning also validates before it stops.
@@ -260,10 +276,12 @@ class Decisions:
         return act(*arguments)
 
     def _save_by_clock(self, key: str) -> None:
-        trainer, saver = self._trainer, self._timed[key]
+        trainer = self._trainer
+        saver = self._timed[key]
         if saver.monitor and self._metrics is not None:
             self._metrics.agree()
-        saver._last_time_checked, self._saved_at[key] = -math.inf, time.monotonic()
+        saver._last_time_checked = -math.inf
+        self._saved_at[key] = time.monotonic()
         saver.on_train_batch_end(
             trainer, trainer.lightning_module, None, None, trainer.fit_loop.batch_idx
         )

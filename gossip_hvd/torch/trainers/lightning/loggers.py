@@ -44,7 +44,8 @@ class _Role:
     """Knows whether a logger runs, and keeps the hyperparameters until it does."""
 
     def __init__(self, dummy: Any) -> None:
-        self.dummy, self._is_main = dummy, ddp.is_main_process()
+        self.dummy = dummy
+        self._is_main = ddp.is_main_process()
         self.postponed: list[Callable[[], None]] = []
 
     def is_main(self) -> bool:

@@ -28,9 +28,11 @@ class JobMetrics:
     """
 
     def __init__(self, trainer: Any, patches: Patches, loop: TrainingLoop) -> None:
-        self._trainer, self._loop = trainer, loop
+        self._trainer = trainer
+        self._loop = loop
         self._means: dict[str, torch.Tensor] = {}
-        self._has_warned = self._has_checked_sums = False
+        self._has_warned = False
+        self._has_checked_sums = False
         epoch_loop = trainer.fit_loop.epoch_loop
         for results in (epoch_loop._results, epoch_loop.val_loop._results):
             patches.wrap(results, "metrics", self._with_means)  # Each look at a metric calls it.
@@ -48,7 +50,8 @@ class JobMetrics:
     def agree(self) -> None:
         """Take the means, which hold until ``forget``; all ranks must call."""
         self.forget()
-        trainer, own = self._trainer, self._trainer.callback_metrics
+        trainer = self._trainer
+        own = self._trainer.callback_metrics
         numbers = {n: float(v) for n, v in own.items() if not torch.is_tensor(v) or v.numel() == 1}
         found: dict[str, dict[int, list[float]]] = defaultdict(lambda: defaultdict(list))
         # As texts, since JSON has no NaN.

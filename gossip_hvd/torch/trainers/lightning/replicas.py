@@ -19,7 +19,8 @@ class Replicas:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self.differ, self.copies_buffers = False, True
+        self.differ = False
+        self.copies_buffers = True
 
     def merge(self) -> None:
         """Make one model of the replicas, unless they are equal; all ranks must call."""

@@ -105,7 +105,8 @@ class Gossiping:
         if not hvd.is_initialized():
             hvd.init(horovod_scope=horovod_scope, node_size=node_size, sites=sites)
         rank_zero_only.rank = hvd.rank()
-        self._options, self._callback = options, self.callback_class()
+        self._options = options
+        self._callback = self.callback_class()
         self._callback.merges = merge_on_fit_end
         self._synced: Any = None
         self._seed: int | None = None  # of Lightning's DistributedSampler
@@ -294,7 +295,8 @@ class Gossiping:
 
     def load_model_state_dict(self, checkpoint: Any, *args: Any, **kwargs: Any) -> None:
         """Load a checkpoint's model; each rank takes its shards."""
-        own, state = dtensors.state_of(self.lightning_module), copy(checkpoint["state_dict"])
+        own = dtensors.state_of(self.lightning_module)
+        state = copy(checkpoint["state_dict"])
         state.update({name: _sharded_like(own.get(name), value) for name, value in state.items()})
         load = super().load_model_state_dict  # type: ignore[misc]
         load({**checkpoint, "state_dict": state}, *args, **kwargs)
@@ -388,7 +390,8 @@ def _prepare_data(connector: Any) -> None:
         wait_for_all("prepare_data", timeout=False)
 
     names = vars(sys.modules[type(connector).__module__])
-    original, names["_InfiniteBarrier"] = names.get("_InfiniteBarrier"), barrier
+    original = names.get("_InfiniteBarrier")
+    names["_InfiniteBarrier"] = barrier
     try:
         with barrier():  # Old versions have none.
             type(connector).prepare_data(connector)
