@@ -32,8 +32,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.output import say, warn
 from gossip_hvd.job import session, stopping
 from gossip_hvd.job.agreement import Gatherer, gather_if_different, gather_values
-from gossip_hvd.job.context import Commits, ProgramState, Session
-from gossip_hvd.job.step_agreement import StepAgreement
+from gossip_hvd.job.context import Commits, ProgramState
 
 EVALUATE, SAVE, STOP = "evaluate", "save", "stop"
 """The wishes that all trainers have. An adapter may use further ones."""
@@ -96,14 +95,13 @@ class TrainingLoop:
         has_joined: whether this machine has joined a running job in ``begin``.
         has_received: whether it has got another machine's state there, in either way.
         was_uneven: whether some machine was behind at the start of the job.
-        is_together: whether all ranks have met in the last call of ``decide``.
     """
 
     def __init__(self, state: LoopState, *, saves: bool = False) -> None:
         self.step = 0
-        self.has_joined = self.has_received = self.was_uneven = self.is_together = False
+        self.has_joined = self.has_received = self.was_uneven = False
         self._state, self._saves, self._session = state, saves, session.current()
-        self._agreement = _agreement_of(self._session)
+        self._agreement = self._session.terminator.agreement
         self._plan: dict[str, str] = {}
         self._settings = state.settings() if self._session.own_job else {}
         self._wishes: set[str] = set()
@@ -196,21 +194,16 @@ class TrainingLoop:
         return StateSerializer(self._state.form, self._collect, self._load)
 
     def _collect(self) -> list[Any]:
-        return [
-            self.step,
-            self._plan,
-            self._settings,
-            self._agreement.number,
-            self._state.collect(),
-        ]
+        return [self.step, self._plan, self._settings, self._state.collect()]
 
     def _load(self, values: list[Any]) -> None:
-        step, plan, settings, agreements, state = values
+        step, plan, settings, state = values
         if self.has_joined:
             _name_differences({"the running job": settings, "this machine": self._settings})
         _require_same_plan("the running job", plan, "this machine", self._plan)
         self._state.load(state)
-        self.step, self._agreement.number, self.has_received = step, agreements, True
+        self.step = step
+        self.has_received = True
 
     # Steps -------------------------------------------------------------------------------------
 
@@ -230,10 +223,15 @@ class TrainingLoop:
 
     def after_step(self, wishes: Collection[str] = ()) -> Wishes:
         """Call ``decide`` at the end of an optimizer step, where SIGTERM and a stop take effect."""
-        if self._saves and (decision := stopping.after_step()):
-            self._leaves |= decision.leave
-            self.wish([SAVE] * decision.save + [STOP] * decision.stop)
-        return self.decide(wishes)
+        decision = stopping.after_step() if self._saves else None
+        if decision is None:
+            return self.decide(wishes)
+        self._leaves |= decision.leave
+        if decision.save:
+            self.wish([SAVE])
+        if decision.stop:
+            self.wish([STOP])
+        return self.decide_now(wishes)  # All ranks have the decision after this step.
 
     def wish(self, wishes: Collection[str]) -> None:
         """Keep wishes for the next ``decide``; for a place that not all ranks pass alike."""
@@ -248,8 +246,8 @@ class TrainingLoop:
         """
         self.wish(wishes)
         run_all_pending()  # Peers wait for the round of a step that a loss scaler has skipped.
-        self.is_together = self._agreement.reach(wanted=bool(self._wishes))
-        return self.decide_now() if self.is_together else frozenset()
+        meets = self._agreement.meet(wanted=bool(self._wishes))
+        return self.decide_now() if meets else frozenset()
 
     def decide_now(self, wishes: Collection[str] = ()) -> Wishes:
         """Wait for all ranks, and return the wishes of all; for places where all have just met."""
@@ -273,14 +271,6 @@ class TrainingLoop:
         if self._saves:
             stopping.end_of_training()
             stopping.release_sigterm()
-
-
-def _agreement_of(current: Session) -> StepAgreement:
-    """Return the session's agreement, which still answers when this rank has left its loop."""
-    if current.step_agreement is None:
-        current.step_agreement = StepAgreement(current)
-    agreement: StepAgreement = current.step_agreement
-    return agreement
 
 
 def _require_same_plan(

@@ -143,7 +143,8 @@ class SkippedSteps:
         models = (one._model() for one in self._watch.listeners if isinstance(one, SkippedSteps))
         module = frame.f_globals.get("__name__", "") if frame else ""
         busy = module.startswith(BACKWARD) or any(one and one.in_rounds for one in models)
-        if frame is None or busy or self._session.terminator.undecided or not self._allowed():
+        undecided = self._session.terminator.agreement.undecided
+        if frame is None or busy or undecided or not self._allowed():
             self._place = None
             return False
         waits = current_waits()  # This library's own operations poll, so their frames change.

@@ -23,7 +23,7 @@ from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.status_lines import StatusLines
 from gossip_hvd.adapter.totals import Totals
 from gossip_hvd.failures.output import say
-from gossip_hvd.failures.stop_agreement import Wish
+from gossip_hvd.failures.step_agreement import Wish
 from gossip_hvd.job.context import Session
 from gossip_hvd.quantities import counted
 from gossip_hvd.rendezvous.run_folder import (

@@ -362,11 +362,13 @@ class LastingSession(Session):
             job.withdraw(f"rank {job.links.rank} has left the job after SIGTERM.")
 
         self.terminator.nodes, self.terminator.withdraw = nodes, withdraw
+        self.terminator.agreement.require_job = membership.require_view
         job.operations.terminator = self.terminator
         self.out_of_steps = OutOfSteps(job, self.watch, self.reductions)
         self.watch.add_listener(self.out_of_steps)
         self.watch.outlive_others(job.links.rank, lambda: membership.view.order)
-        self.watch.connect(SocketPost(job.links, WATCH), self.terminator)
+        self.watch.add_listener(self.terminator)
+        self.watch.connect(SocketPost(job.links, WATCH))
 
     def enter(self, view: View) -> None:
         """Count the ranks and nodes of this view from 0, also in this rank's record."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import threading
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any, Protocol
 
 from gossip_hvd.serialization.json_values import parsed
@@ -38,6 +38,7 @@ class Mailbox:
 
     def __init__(self, transport: Transport | None = None) -> None:
         self._transport, self._lock = transport, threading.Lock()
+        self._unread: list[tuple[int, dict[str, Any]]] = []
 
     @property
     def connected(self) -> bool:
@@ -61,15 +62,23 @@ class Mailbox:
                 except Exception as error:
                     log.debug("gossip_hvd: no message reaches rank %d: %s", rank, error)
 
-    def receive(self) -> list[tuple[int, dict[str, Any]]]:
-        """Sender and content of all messages that have arrived; anything malformed is dropped."""
+    def receive(self, kinds: Collection[str] | None = None) -> list[tuple[int, dict[str, Any]]]:
+        """Sender and content of all messages that have arrived; anything malformed is dropped.
+
+        Args:
+            kinds: if given, messages of other kinds are left for a later call.
+        """
         if self._transport is None:
             return []
-        found: list[tuple[int, bytes]] = []
         with self._lock:
-            while len(found) < MOST and (one := self._transport.receive()) is not None:
-                found.append(one)
-        return [(sender, content) for sender, text in found if (content := _read(text))]
+            for _ in range(MOST):
+                if (one := self._transport.receive()) is None:
+                    break
+                if content := _read(one[1]):
+                    self._unread.append((one[0], content))
+            wanted = [one for one in self._unread if kinds is None or one[1]["kind"] in kinds]
+            self._unread = [one for one in self._unread if kinds and one[1]["kind"] not in kinds]
+        return wanted
 
 
 def _read(text: bytes) -> dict[str, Any]:

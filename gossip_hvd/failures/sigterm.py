@@ -1,7 +1,7 @@
 """On SIGTERM or on request: all ranks save after the same iteration, and stop or train on.
 
 All ranks count their gradient reductions, and agree on the one that belongs to the last iteration
-(``stop_agreement.py``). After it all ranks call the functions of ``on_terminate``, so these may
+(``step_agreement.py``). After it all ranks call the functions of ``on_terminate``, so these may
 save together. Then all exit; in a fault-tolerant job only the nodes that have received SIGTERM do.
 
 The program may say where an iteration ends; otherwise ``adapter.iterations`` finds out.
@@ -11,19 +11,15 @@ from __future__ import annotations
 
 import signal
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from types import FrameType
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, ClassVar, NamedTuple, NoReturn
 
 from gossip_hvd.advice import name_of
 from gossip_hvd.failures import output
 from gossip_hvd.failures.messages import Mailbox
 from gossip_hvd.failures.signals import give_back, take
-from gossip_hvd.failures.stop_agreement import Nodes, Outcome, StopAgreement, Wish
-from gossip_hvd.failures.waits import Facts, waiting
-
-LOOK = 0.1
-"""Seconds between two checks of a rank that waits for the number of the last step."""
+from gossip_hvd.failures.step_agreement import Nodes, Outcome, StepAgreement, Wish
 
 NO_LOOP = 16
 """Reductions without the end of a pass of any loop, after which the job stops inside a step."""
@@ -49,7 +45,7 @@ class Decision(NamedTuple):
 
 
 class Terminator:
-    """Agrees with all other ranks on the last step.
+    """Counts the steps, and saves and exits after the one on which all ranks have agreed.
 
     Args:
         rank: in the world.
@@ -57,6 +53,7 @@ class Terminator:
         mailbox: sends messages; ``hear`` is given those of ``KINDS``.
 
     Attributes:
+        agreement: finds that step; training loops use it for their decisions too.
         step: reductions of this rank; an iteration that the program marks counts at least once.
         latest: by the number of a model, ``step`` at its last reduction.
         steps_heard: by model, ``latest`` at the last step that any rank has announced.
@@ -69,7 +66,7 @@ class Terminator:
         withdraw: takes this node out of a job that trains on; all its ranks call it.
     """
 
-    KINDS = ("terminate", "report", "within", "until", "stepped")
+    KINDS: ClassVar[tuple[str, ...]] = (*StepAgreement.KINDS, "stepped")
 
     def __init__(self, rank: int, size: int, mailbox: Mailbox) -> None:
         self.step = self._step_at_mark = 0
@@ -81,10 +78,7 @@ class Terminator:
         self.nodes: Callable[[], Nodes] = lambda: (range(size),)
         self.withdraw: Callable[[], None] = lambda: None
         self._rank, self._mailbox = rank, mailbox
-        self._wishes: list[Wish] = []
-        self._agreement = StopAgreement(0)
-        self._agreements = {0: self._agreement}
-        self._lock = threading.RLock()
+        self.agreement = StepAgreement(rank, mailbox, lambda: self.nodes())
 
     def listen(self, callback: Callable[[], None]) -> None:
         """Handle SIGTERM; ``callback`` runs after the last step. In the main thread."""
@@ -108,8 +102,8 @@ class Terminator:
 
     def request(self, wish: Wish) -> None:
         """Ask for an agreement; takes no lock, so any thread or signal handler may call it."""
-        if wish not in self._wishes:
-            self._wishes.append(wish)
+        if wish not in self.agreement.wishes:
+            self.agreement.wishes.append(wish)
 
     def _signalled(self, number: int, frame: FrameType | None) -> None:
         self.request(Wish(f"rank {self._rank} has received SIGTERM", save=True, leave=True))
@@ -126,35 +120,23 @@ class Terminator:
         """Whether the job stops at the next end of an iteration, which has to be found."""
         return self._is_due() and not self.explicit
 
-    @property
-    def undecided(self) -> bool:
-        """Whether this rank may be held up in its step until the ranks have agreed."""
-        return self._agreement.undecided
-
     def _is_due(self, since: int = 0) -> bool:
-        outcome = self._agreement.outcome
-        return outcome is not None and self.step >= outcome.step + since and not self._in_callbacks
+        return self.agreement.due(since) is not None and not self._in_callbacks
 
     def count(self, model: int | None = None) -> None:
         """Count a reduction of this model; after a request, wait until the last one is known."""
-        agreement = self._agreement
-        with self._lock:
-            if self._wishes:
-                self._bind(agreement)
-            self.step += 1
+        self.step += 1
         if model is not None:
             self.latest[model] = self.step
-        if not agreement.undecided:
-            return
-        text = f"rank {self._rank} waits for all ranks to say which step they are in"
-        with waiting(Facts(text)) as wait:
-            while agreement.undecided:
-                wait.check()
-                threading.Event().wait(LOOK)
+        self.agreement.reach_point()
 
     def announce_step(self, model: int) -> None:
         """Tell all ranks, through the lowest, that this one has stepped with its last gradients."""
-        self._send(self._ranks[:1], "stepped", {"model": model, "step": self.latest.get(model, 0)})
+        step = self.latest.get(model, 0)
+        if self._is_lowest:
+            self._hear_of_step(model, step)
+        else:
+            self._mailbox.send(self.agreement.ranks[:1], "stepped", model=model, step=step)
 
     def stepped(self) -> None:
         """A step is over; the job stops here only if there seems to be no loop around it."""
@@ -198,7 +180,7 @@ class Terminator:
                 f"given a function that saves one to {name_of('hvd.on_terminate')}."
             )
         elif decision.stop and self._is_lowest and not decision.leave:
-            output.say(f"gossip_hvd: {decision.reason}. All ranks stop after the same step.\n")
+            output.say(f"gossip_hvd: {decision.reason}. All machines stop after the same step.\n")
         if decision.stop or decision.leave:
             self.exit()
 
@@ -210,20 +192,17 @@ class Terminator:
 
     def end_of_training(self) -> None:
         """The loop is over: drop requests to end it. A SIGTERM stays valid for the next one."""
-        with self._lock:
-            self._drop_wishes(lambda wish: not wish.leave)
-            self._begin_next_agreement()
+        self.agreement.restart(lambda wish: not wish.leave)
         self.explicit = False
 
     def _conclude(self) -> Decision:
-        with self._lock:
-            outcome = self._agreement.outcome or Outcome(self.step)
-            self._others_train_on = self._rank in outcome.leaving
-            leaves = outcome.exit or self._others_train_on
-            self._drop_wishes(lambda wish: leaves or (outcome.stop and not wish.leave))
-            self._begin_next_agreement()
-        if outcome.leaving:
-            self._report_leaving(outcome)
+        outcome = self.agreement.outcome or Outcome(self.step)
+        self._others_train_on = self._rank in outcome.leaving
+        leaves = outcome.exit or self._others_train_on
+        self.agreement.restart(lambda wish: leaves or (outcome.stop and not wish.leave))
+        if outcome.leaving and any(self._rank == node[0] for node in self.nodes()):
+            follows = "All machines save. Then the others train on without that machine."
+            output.say(f"gossip_hvd: {outcome.reason}. {follows}\n")
         self._in_callbacks = True
         try:
             for callback in [*self.callbacks] if outcome.save else ():
@@ -232,119 +211,39 @@ class Terminator:
             self._in_callbacks = False
         return Decision(outcome.reason, outcome.save, outcome.stop, leaves)
 
-    def _report_leaving(self, outcome: Outcome) -> None:
-        if any(self._rank == node[0] for node in self.nodes()):
-            output.say(
-                f"gossip_hvd: {outcome.reason}. All ranks save. Then the others train "
-                f"on without rank{'s' * (len(outcome.leaving) > 1)} "
-                f"{', '.join(map(str, outcome.leaving))}.\n"
-            )
-
-    def _drop_wishes(self, is_over: Callable[[Wish], bool]) -> None:
-        for wish in [*filter(is_over, self._wishes)]:  # A signal handler may append meanwhile.
-            self._wishes.remove(wish)
-
-    def _begin_next_agreement(self) -> None:
-        self._bind(self._agreement)  # Slower ranks may still ask for it.
-        self._agreement = self._numbered(self._agreement.number + 1)
-
     # Nodes that join ---------------------------------------------------------------------------
 
     @property
     def counters(self) -> dict[str, int]:
         """What a node that joins needs to count and stop like the others."""
-        return {
-            "step": self.step,
-            "step at mark": self._step_at_mark,
-            "agreement": self._agreement.number,
-            "bound": self._agreement.bound or 0,
-        }
+        return {"step": self.step, "step at mark": self._step_at_mark, **self.agreement.counters}
 
     def take_over(self, counters: Mapping[str, int]) -> None:
         """On a node that joins: continue with the ``counters`` of the others."""
-        with self._lock:
-            self.step, self._step_at_mark = counters["step"], counters["step at mark"]
-            self._agreement = StopAgreement(counters["agreement"], counters["bound"] or None)
-            self._agreements = {self._agreement.number: self._agreement}
+        self.step = counters["step"]
+        self._step_at_mark = counters["step at mark"]
+        self.agreement.take_over(counters)
 
     # The watchdog's thread ---------------------------------------------------------------------
 
-    def look(self) -> None:
-        """Tell the coordinator of a request, and on the coordinator continue the agreements."""
-        with self._lock:
-            agreement = self._agreement
-            if self._wishes:
-                self._bind(agreement)
-            if agreement.undecided and (lowest := self._ranks[:1]) and agreement.told != lowest[0]:
-                agreement.told = lowest[0]
-                self._send(lowest, "terminate", {"number": agreement.number})
-            for one in [*self._agreements.values()]:
-                self._coordinate(one)
+    def look(self, now: float = 0.0) -> None:
+        """Continue the agreement."""
+        self.agreement.look()
 
     def hear(self, sender: int, message: dict[str, Any]) -> None:
         """A message has come."""
         if message["kind"] == "stepped":
             self._hear_of_step(message.get("model"), message.get("step"))
-            return
-        with self._lock:
-            number = message.get("number")
-            agreement = self._numbered(number) if isinstance(number, int) else self._agreement
-            match message["kind"]:
-                case "terminate":
-                    agreement.coordinates = True
-                    agreement.informed.discard(sender)
-                case "report":
-                    agreement.asked_by = max(agreement.asked_by, sender)
-                    self._send([sender], "within", self._report(agreement))
-                case "within":
-                    agreement.reports[sender] = message
-                case "until" if sender >= agreement.asked_by:
-                    agreement.outcome = agreement.outcome or Outcome.read(message)
-            if message["kind"] in ("terminate", "within"):
-                self._coordinate(agreement)
+        else:
+            self.agreement.hear(sender, message)
 
     def _hear_of_step(self, model: object, step: object) -> None:
         if isinstance(model, int) and isinstance(step, int):
             is_new = step > self.steps_heard.get(model, 0)
             self.steps_heard[model] = max(step, self.steps_heard.get(model, 0))
             if is_new and self._is_lowest:
-                self._send(self._ranks[1:], "stepped", {"model": model, "step": step})
-
-    def _coordinate(self, agreement: StopAgreement) -> None:
-        if agreement.coordinates and self._is_lowest:
-            agreement.coordinate(self.nodes(), self._send)
-
-    def _report(self, agreement: StopAgreement) -> dict[str, Any]:
-        self._bind(agreement)
-        wishes = [*self._wishes] if agreement is self._agreement else []
-        return {
-            "number": agreement.number,
-            "step": agreement.bound,
-            "outcome": agreement.outcome and vars(agreement.outcome),
-            "reason": next((wish.reason for wish in wishes), ""),
-            "save": any(wish.save for wish in wishes),
-            "stop": any(wish.stop for wish in wishes),
-            "leave": any(wish.leave for wish in wishes),
-        }
-
-    def _bind(self, agreement: StopAgreement) -> None:
-        """Name this rank's present step, beyond which it does not go from now on."""
-        if agreement.bound is None:
-            agreement.bound = self.step + 1
-
-    def _numbered(self, number: int) -> StopAgreement:
-        return self._agreements.setdefault(number, StopAgreement(number))
-
-    @property
-    def _ranks(self) -> list[int]:
-        return sorted(rank for node in self.nodes() for rank in node)
+                self._mailbox.send(self.agreement.ranks[1:], "stepped", model=model, step=step)
 
     @property
     def _is_lowest(self) -> bool:
-        return self._ranks[:1] == [self._rank]
-
-    def _send(self, ranks: Iterable[int], kind: str, content: Mapping[str, Any]) -> None:
-        ranks = list(ranks)
-        self._mailbox.send([rank for rank in ranks if rank != self._rank], kind, **content)
-        if self._rank in ranks:
-            self.hear(self._rank, {"kind": kind, **content})
+        return self.agreement.ranks[:1] == [self._rank]

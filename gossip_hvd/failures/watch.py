@@ -37,7 +37,6 @@ from gossip_hvd.failures.exits import RAISED, STALLED
 from gossip_hvd.failures.inquiry import NOBODY, Inquiry
 from gossip_hvd.failures.messages import Mailbox, Transport
 from gossip_hvd.failures.record import Recording
-from gossip_hvd.failures.sigterm import Terminator
 from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.failures.waits import Facts, Wait, current_waits, facts_of
 
@@ -116,7 +115,6 @@ class Watch:
         self.recording = Recording(self.activity, folder)
         self.mailbox = Mailbox()
         self._inquiry = Inquiry(self.mailbox, rank, size)
-        self._terminator: Terminator | None = None
         self._members: Callable[[], Sequence[int]] | None = None
         self._listeners: list[weakref.ref[Listener]] = []
         self._holder = NOBODY
@@ -133,14 +131,8 @@ class Watch:
         """Seconds after which a rank that is waited for is asked."""
         return min(ASK, self.patience.warn_after, self.patience.stop_after / 2)
 
-    def connect(self, transport: Transport, terminator: Terminator | None = None) -> None:
-        """From now on other ranks can be asked.
-
-        Args:
-            transport: carries messages between ranks.
-            terminator: is given those of its kinds.
-        """
-        self._terminator = terminator
+    def connect(self, transport: Transport) -> None:
+        """From now on other ranks can be asked, over this transport."""
         self.mailbox.connect(transport)
 
     def outlive_others(self, rank: int, members: Callable[[], Sequence[int]]) -> None:
@@ -326,9 +318,6 @@ class Watch:
             self.mailbox.send(self._others, "ending", why=why, **more)
 
     def _read(self, now: float) -> None:
-        terminator = self._terminator
-        if terminator is not None:
-            terminator.look()
         askers = []
         for sender, message in self.mailbox.receive():
             if message["kind"] == "ask":
@@ -337,8 +326,6 @@ class Watch:
                 self._inquiry.hear(sender, message, now)
             elif message["kind"] == "ending":
                 self._hear_of_the_end(sender, message, now)
-            elif terminator is not None and message["kind"] in Terminator.KINDS:
-                terminator.hear(sender, message)
             for listener in self.listeners:
                 if message["kind"] in listener.KINDS:
                     listener.hear(sender, message)

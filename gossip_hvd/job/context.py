@@ -100,7 +100,6 @@ class Session:
         replaced_by: returns the rank whose weights this one holds since a broadcast, or None if it
             has loaded others since; None without such a broadcast, and once training begins.
         error_at_the_end: what ``shutdown`` raises after it has ended the job.
-        step_agreement: see ``job/step_agreement.py``; None until a training loop begins.
         checkpoint_joins: see ``checkpoint/joining.py``; None until it is needed.
     """
 
@@ -135,7 +134,6 @@ class Session:
     has_broadcast_weights: bool = False
     replaced_by: Callable[[], int | None] | None = None
     error_at_the_end: Exception | None = None
-    step_agreement: Any = None
     checkpoint_joins: Any = None
 
     def __post_init__(self) -> None:

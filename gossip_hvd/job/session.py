@@ -381,7 +381,8 @@ def _connected(
     watch.activity.calls.add(world.calls)
     post = world.post()
     terminator = Terminator(world.rank, world.size, watch.mailbox)
-    watch.connect(post, terminator)
+    watch.add_listener(terminator)
+    watch.connect(post)
     scope, node_size = arguments["horovod_scope"], arguments["node_size"]
     require_agreement(
         world,

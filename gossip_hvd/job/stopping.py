@@ -23,7 +23,7 @@ import threading
 from typing import NoReturn
 
 from gossip_hvd.failures.sigterm import Decision as Decision
-from gossip_hvd.failures.stop_agreement import Wish
+from gossip_hvd.failures.step_agreement import Wish
 from gossip_hvd.job import session
 
 LONGEST_REASON = 300
