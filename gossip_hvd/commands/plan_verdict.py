@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from gossip_hvd.analysis.costs.cards import offloading_seconds
 from gossip_hvd.analysis.costs.one_machine import STEP_OVERHEAD
 from gossip_hvd.analysis.costs.speeds import PAYLOAD
 from gossip_hvd.analysis.costs.verdict import DEFAULT_OF_RUN, FACTORS, Situation
@@ -190,13 +191,15 @@ class Verdict:
 
     def _memory(self) -> str:
         host = f"Each process needs {amount(self.situation.best.step.memory)} more host memory"
-        if self.situation.flat.pcie is None:
+        job = self.situation.job
+        if job.pcie is None:
             return f"{host}."
         if self.situation.keras or not self.situation.best.row.method.needs.shared:
             return f"{host}. GPU memory is not counted; see docs/pytorch.md#gpus."
+        copies = in_words(offloading_seconds(job))
         return (
-            f"{host}, and under 1 GB of GPU memory. The host's part moves to a GPU that has room; "
-            "otherwise it crosses PCIe in each step, which is not counted."
+            f"{host}, and under 1 GB of GPU memory. The host's part moves to a GPU that has room. "
+            f"On a full GPU, copies add about {copies} to a step, which the verdict leaves out."
         )
 
     def _under_horovod(self) -> str:

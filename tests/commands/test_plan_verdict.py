@@ -14,7 +14,7 @@ from gossip_hvd.analysis.costs.unequal_machines import UnequalMachines
 from gossip_hvd.cli import main
 from gossip_hvd.commands import run
 from gossip_hvd.commands.plan_verdict import flags_of
-from gossip_hvd.methods import method_of
+from gossip_hvd.methods import Sparse, method_of
 from gossip_hvd.methods.choices import CHOICES
 
 ROOT = Path(__file__).parents[2]
@@ -83,7 +83,8 @@ def test_run_makes_the_predicted_method_of_the_flags(row):
     run.add_arguments(parser)
     options = run._options(parser.parse_args(shlex.split(" ".join(flags_of(row)))))
     method, chosen = choose(options.pop("method", None), options, lambda _: "")[:2]
-    assert (method_of(method), chosen.wire_dtype) == (row.method, row.wire_dtype)
+    expected = Sparse(compression_ratio="auto") if row.name == "sparse" else row.method
+    assert (method_of(method), chosen.wire_dtype) == (expected, row.wire_dtype)
 
 
 @pytest.mark.parametrize(("link", "ratio"), [("1gbit", 50), ("40mbit", 250), ("8mbit", 1000)])
@@ -121,6 +122,7 @@ def test_what_was_assumed_is_said(plan):
     assert "not given --machines (4), --bandwidth (10gbit), --round-trip (0.1ms)" in text
     assert "host memory" in text
     assert "GPU memory" in text
+    assert "On a full GPU, copies add about 21.7 ms" in text  # 5.2 × 50 MB at 12 GB/s
     text = flowing(plan(f"{HOME} --device CPU"))
     assert "Training on CPUs." in text
     assert "not given" not in text

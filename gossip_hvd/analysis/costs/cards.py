@@ -24,6 +24,16 @@ def on_card(method: Method, job: Job) -> bool:
     return job.pcie is not None and runs_on_device(method)
 
 
+def offloading_seconds(job: Job, turns: int = 5) -> float:
+    """Seconds that a step of the sparse recipe waits for copies if its arrays stay on the host.
+
+    The lead crosses PCIe four times. The part of θ and the residual that has its turn, one of
+    ``turns``, crosses it three times.
+    """
+    assert job.pcie is not None
+    return (4 + 6 / (turns * job.ranks)) * job.layout.nbytes / job.pcie
+
+
 def pinned(nbytes: float) -> int:
     """Bytes that PyTorch pins for a block: the next power of two."""
     return 1 << (math.ceil(nbytes) - 1).bit_length() if nbytes else 0
