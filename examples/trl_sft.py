@@ -3,10 +3,10 @@
 It needs `pip install trl peft`. Type this on each machine, with the first machine's address, as
 docs/two-machines.md explains:
 
-    gossip_hvd run --meet a.example:29500 -- python examples/trl_sft.py
+    gossip_hvd run --meet a.example:29500 --same-batch -- python examples/trl_sft.py
 
 On a machine with four GPUs, write `torchrun --standalone --nproc-per-node 4` in place of `python`.
-The command after `--` also works by itself, and then trains on one machine.
+The command after `--` also works by itself, and then does the same training on one machine.
 
 If a machine is lost, type its command again. The script resumes from any checkpoint in its output
 folder, so delete that folder to train anew.
@@ -44,6 +44,7 @@ def main() -> None:
     parser.add_argument("--output", default="runs/trl", help="on each machine's disk (runs/trl)")
     parser.add_argument("--steps", type=int, default=100, help="optimizer steps (100)")
     parser.add_argument("--batch", type=int, default=2, help="paragraphs for each device (2)")
+    parser.add_argument("--accumulation", type=int, default=4, help="batches in a step (4)")
     parser.add_argument("--length", type=int, default=64, help="most tokens of a paragraph (64)")
     parser.add_argument("--seed", type=int, default=0)
     args = parser.parse_args()
@@ -55,6 +56,7 @@ def main() -> None:
         max_steps=args.steps,
         max_length=args.length,
         per_device_train_batch_size=args.batch,
+        gradient_accumulation_steps=args.accumulation,
         learning_rate=2e-3,
         save_steps=20,
         save_total_limit=2,

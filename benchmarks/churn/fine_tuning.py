@@ -160,7 +160,8 @@ def main() -> None:
     # The hosts reach only each other, so the model is downloaded beforehand.
     model = snapshot_download(args.model, allow_patterns=MODEL_FILES)
     example = [sys.executable, f"{ROOT / 'examples/trl_sft.py'}", f"--model={model}"]
-    command = [*example, "--batch=1", "--length=48", f"--steps={args.steps}", "--seed"]
+    command = [*example, "--batch=1", "--accumulation=1", "--length=48"]
+    command += [f"--steps={args.steps}", "--seed"]
     with Internet("nat", "gtrl") as net:
         loss = train(net, [*command, "0"], args.steps, disturbed=True)
         losses = [

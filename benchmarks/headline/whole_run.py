@@ -114,13 +114,13 @@ def whole_run(setting: Setting, seed: int, checks: Sequence[int], first_core: in
             command = bed.command(command, bed.hosts[host]) if bed else command
             started.append(subprocess.Popen(command, env=env, cwd=ROOT, stdout=log, stderr=log))
             stack.callback(started[-1].kill)
-        if (ends := _wait_for(started)) != [0] * hosts:
+        if (ends := wait_for(started)) != [0] * hosts:
             output = (folder / "log").read_text()[-8000:]
             raise ContenderError(f"{setting}: exit statuses {ends}\n{output}")
         return dict(json.loads((folder / "result.json").read_text()))
 
 
-def _wait_for(started: Sequence[subprocess.Popen[bytes]]) -> list[int | None]:
+def wait_for(started: Sequence[subprocess.Popen[bytes]]) -> list[int | None]:
     """Return the exit statuses when all processes have ended, one has failed, or time is up."""
     deadline = time.monotonic() + TIMEOUT
     while None in (ends := [one.poll() for one in started]):

@@ -160,8 +160,8 @@ def try_program(program: Program, folder: Path, slower: float = 1.0) -> Outcome:
     data = write_data(folder / "data", 2 * BATCH * STEPS)
     for name, batch in {"a": BATCH, "b": BATCH, "ddp": 2 * BATCH}.items():
         program.write_config(folder / name, Settings(model, data, batch, STEPS))
-    _pause(folder / "b", KILLED_IN, math.inf)
-    _pause(folder / "a", KILLED_IN + 2, math.inf)
+    pause(folder / "b", KILLED_IN, math.inf)
+    pause(folder / "a", KILLED_IN + 2, math.inf)
     variables = {"GOSSIP_HVD_SECRET": new_secret(), "GOSSIP_HVD_LOSS_PATIENCE": f"{5 * slower}"}
     variables["GOSSIP_HVD_STALL_TIMEOUT"] = f"{limit}"
     with two_hosts() as (network, command), ExitStack() as stack:
@@ -170,12 +170,12 @@ def try_program(program: Program, folder: Path, slower: float = 1.0) -> Outcome:
             stack.enter_context(Host(folder / name, command(name, words), limit, **variables))
             for name in "ab"
         )
-        killed = _kill_and_await_return(a, b, slower)
+        killed = kill_and_await_return(a, b, slower)
         a.ends()
         b.ends()
     with Host(folder / "ddp", program.command, limit) as ddp:
         ddp.ends()
-    rows = [{tuple(row) for batch in one.batches for row in _unpadded(batch)} for one in (a, b)]
+    rows = [{tuple(row) for batch in one.batches for row in unpadded(batch)} for one in (a, b)]
     return Outcome(
         network,
         (len(rows[0]), len(rows[1])),
@@ -189,25 +189,25 @@ def try_program(program: Program, folder: Path, slower: float = 1.0) -> Outcome:
     )
 
 
-def _kill_and_await_return(a: Host, b: Host, slower: float) -> int:
+def kill_and_await_return(a: Host, b: Host, slower: float, killed_in: int = KILLED_IN) -> int:
     """Kill the second host's program; the first one is held up, or it would finish meanwhile."""
-    b.wait_until(lambda: len(b.batches) == KILLED_IN)
+    b.wait_until(lambda: len(b.batches) == killed_in)
     os.kill(killed := b.batches[-1]["pid"], signal.SIGKILL)
     (b.folder / "pause").unlink()
     b.wait_until(lambda: "It is started again" in b.text and not b.is_attached)
     b.wait_until(lambda: b.is_attached or "has joined" in b.text)
-    _pause(a.folder, 0, slower)
-    b.wait_until(lambda: len(b.batches) > KILLED_IN)
+    pause(a.folder, 0, slower)
+    b.wait_until(lambda: len(b.batches) > killed_in)
     (a.folder / "pause").unlink()
     return int(killed)
 
 
-def _pause(folder: Path, first_batch: int, seconds: float) -> None:
+def pause(folder: Path, first_batch: int, seconds: float) -> None:
     (folder / "next").write_text(json.dumps([first_batch, seconds]))
     (folder / "next").replace(folder / "pause")
 
 
-def _unpadded(batch: dict) -> Iterator[list[int]]:
+def unpadded(batch: dict) -> Iterator[list[int]]:
     """Padding depends on the batch; it has the token 0 in BERT and 50256 in GPT-2."""
     return ([token for token in row if token not in (0, 50256)] for row in batch["rows"])
 
