@@ -60,6 +60,7 @@ nav:
       - from-ddp.md
       - integrations.md
       - run.md
+      - same-batch.md
       - pytorch.md
       - keras.md
       - horovod.md
