@@ -73,7 +73,7 @@ def comparable(settings: Any, prefix: str = "") -> dict[str, str]:
         settings: a mapping, a dataclass or a namespace.
         prefix: is put before each name.
     """
-    found = {}
+    found: dict[str, str] = {}
     for name, value in _shared_items(settings).items():
         found |= _flattened(f"{prefix}{name}", _plain(value, DEEPEST))
     return found

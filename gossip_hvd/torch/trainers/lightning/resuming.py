@@ -81,8 +81,11 @@ class Resuming:
         saved: Mapping[str, Any],
         key: str,
     ) -> None:
-        self._trainer, self._patches, self._data = trainer, patches, data
-        self._saved, self._key = saved, key
+        self._trainer = trainer
+        self._patches = patches
+        self._data = data
+        self._saved = saved
+        self._key = key
         self._missing: Any = None
         self._start: Position | None = None  # until the first batch
         self._loaded_callbacks: dict[str, Any] = {}  # until the loop has begun
@@ -91,7 +94,8 @@ class Resuming:
     def _open_checkpoint(self, load: Callable[..., None], path: Any = None, **how: Any) -> None:
         """Go on without a checkpoint that is not on this disk; another machine may have it."""
         if path and session.current().own_job and not url_to_fs(f"{path}")[0].exists(f"{path}"):
-            self._missing, path = path, None
+            self._missing = path
+            path = None
         load(path, **how)
         checkpoint = self._trainer._checkpoint_connector._loaded_checkpoint
         self._loaded_callbacks.update(checkpoint.get("callbacks", {}))
@@ -127,12 +131,15 @@ class Resuming:
             ConfigError: if the plans differ.
             FileNotFoundError: if the script has named a checkpoint that no machine has.
         """
-        trainer, fit_loop = self._trainer, self._trainer.fit_loop
+        trainer = self._trainer
+        fit_loop = self._trainer.fit_loop
         states = getattr(fit_loop, "_combined_loader_states_to_load", [])
         rounds = self._saved.get("rounds", [])
         self._start = self._counted(self._saved, rounds, states)
         for one in (fit_loop, fit_loop.epoch_loop, fit_loop.epoch_loop.val_loop):
-            one._restarting = one._loaded_from_state_dict = one._resuming_from_checkpoint = False
+            one._restarting = False
+            one._loaded_from_state_dict = False
+            one._resuming_from_checkpoint = False
         if not trainer.reload_dataloaders_every_n_epochs:  # Otherwise they depend on the epoch.
             self._make_loaders()
         step = loop.begin(trainer.global_step, plan())
@@ -158,7 +165,8 @@ class Resuming:
 
     def _agree_on_start(self) -> None:
         """Checkpoints of the same step may still differ, such as in whether the epoch is over."""
-        trainer, start = self._trainer, self._position()
+        trainer = self._trainer
+        start = self._position()
         if session.current().own_job:
             mine: Any = [*start._replace(loader_states=[])], checkpoints.states_of(trainer)
             fields, states = ddp.broadcast(mine)
@@ -184,19 +192,23 @@ class Resuming:
         trainer = self._trainer
         epochs = trainer.fit_loop.epoch_progress.current
         progress = trainer.fit_loop.epoch_loop.batch_progress
-        epoch, batches = epochs.processed, progress.current.processed
+        epoch = epochs.processed
+        batches = progress.current.processed
         if epochs.started <= epoch:  # The count is that of the last epoch.
             batches = 0
         elif progress.is_last_batch and batches == progress.current.ready:
-            epoch, batches = epoch + 1, 0
+            epoch = epoch + 1
+            batches = 0
         accumulation = data.get("accumulation", trainer.accumulate_grad_batches)
         unused = batches % accumulation  # Their gradients are in no checkpoint.
         counts = batches - unused, progress.total.processed - unused, accumulation
         return Position(trainer.global_step, epoch, *counts, data.get("step size"), rounds, states)
 
     def _set_counters(self, start: Position) -> None:
-        trainer, epoch_loop = self._trainer, self._trainer.fit_loop.epoch_loop
-        epochs, is_automatic = trainer.fit_loop.epoch_progress, _is_automatic(trainer)
+        trainer = self._trainer
+        epoch_loop = self._trainer.fit_loop.epoch_loop
+        epochs = trainer.fit_loop.epoch_progress
+        is_automatic = _is_automatic(trainer)
         steps = epoch_loop.manual_optimization.optim_step_progress
         if is_automatic:
             steps = epoch_loop.automatic_optimization.optim_progress.optimizer.step
@@ -215,10 +227,12 @@ class Resuming:
     def _begin_epoch(self, begin: Callable[[Any], None], fetcher: Any) -> None:
         """In the first epoch of a resumed run, leave out the batches that are done."""
         begin(fetcher)
-        start, self._start = self._start, None
+        start = self._start
+        self._start = None
         if start is None or not start.step:
             return
-        steps, step_size = start.batches // start.accumulation, self._data.step_size
+        steps = start.batches // start.accumulation
+        step_size = self._data.step_size
         if start.step_size and step_size:  # The job may have other machines now.
             steps = steps * start.step_size // step_size
         index = steps * self._accumulation(start)
@@ -249,8 +263,12 @@ class _TrainerState(AttachedState):
         receive: Callable[[Position], None],
     ) -> None:
         super().__init__({f"{i}": one for i, one in enumerate(trainer.optimizers)})
-        self._trainer, self._key, self._position, self._receive = trainer, key, position, receive
-        self._loaded, self._left_out = loaded, set[str]()
+        self._trainer = trainer
+        self._key = key
+        self._position = position
+        self._receive = receive
+        self._loaded = loaded
+        self._left_out: set[str] = set()
 
     def require_whole(self) -> None:
         """The trainer knows all its parts."""
@@ -288,7 +306,8 @@ class _TrainerState(AttachedState):
 
     def load(self, values: Any) -> None:
         """Load what ``collect`` has returned; raises ConfigError if it does not fit."""
-        trainer, (position, checkpoint) = self._trainer, values
+        trainer = self._trainer
+        position, checkpoint = values
         connector = trainer._checkpoint_connector
         checkpoint["hyper_parameters"] = dict(trainer.lightning_module.hparams)
         checkpoints.localize(trainer, checkpoint["callbacks"])
@@ -312,7 +331,8 @@ class _TrainerState(AttachedState):
         self._receive(Position(*position))
 
     def _load_model(self, checkpoint: Any, strict: bool = True) -> None:
-        module, state = self._trainer.lightning_module, checkpoint["state_dict"]
+        module = self._trainer.lightning_module
+        state = checkpoint["state_dict"]
         if not strict:  # The module leaves something out of its checkpoints, such as a frozen base.
             state = _shards_of(module) | state
         load_part(module, state)
