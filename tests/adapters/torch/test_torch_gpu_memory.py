@@ -6,6 +6,7 @@ import os
 import socket
 import sys
 import tracemalloc
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -35,10 +36,16 @@ SMALL = Qwen(512, 64, 128, 64, tied=True, layers=1)
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "lora", "weights"), [("1.5 B", False, 1_543_714_304), ("7 B", True, 40_370_176)]
+    ("model", "lora", "weights"),
+    [
+        (MODELS["1.5 B"], False, 1_543_714_304),
+        (MODELS["7 B"], True, 40_370_176),
+        (replace(MODELS["7 B"], layers=1), False, 1_323_056_128),  # with its tables of 1.1 GB
+    ],
+    ids=["1.5 B", "7 B with LoRA", "7 B with one layer"],
 )
-def test_real_models_train_and_merge_with_one_gigabyte(name, lora, weights):
-    full, roomy = memory.measure(MODELS[name], lora=lora, traced=False)
+def test_real_models_train_and_merge_with_one_gigabyte(model, lora, weights):
+    full, roomy = memory.measure(model, lora=lora, traced=False)
     size = weights * (4 if lora else 2)
     assert full.trained == size
     assert full.kept < 1e6
