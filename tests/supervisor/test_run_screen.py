@@ -76,9 +76,10 @@ def test_the_lines_of_a_trainer_and_the_checkpoint_of_a_survivor(tmp_path):
         for one in (a, b):
             one.wait_for("% waiting")
             status = next(line for line in own_lines(one) if "% waiting" in line)
-            who, what, adds = [x for x in own_lines(one) if x[:12] != "The machines"][:3]
+            who, what, adds = own_lines(one)[:3]
             assert "reach each other" in who
-            assert what.startswith("Trainer trains 4,160 weights.")
+            assert what.startswith("Trainer trains 4,160 weights. ")
+            assert "16 " in what
             assert adds.startswith(
                 "run adds the sparse recipe, whose compression follows the link."
             )
