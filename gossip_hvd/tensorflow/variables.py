@@ -23,6 +23,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import digest_of_array, find_differing, gather_values
 from gossip_hvd.job.means import mean_over
+from gossip_hvd.job.screen import report_transfer_once
 from gossip_hvd.tensorflow.buffers import buffers_among
 
 
@@ -69,8 +70,7 @@ def broadcast_with_state(
         differing = find_differing(world, [*map(_digest_of, variables)], "broadcast_variables")
         # One variable is sent in any case, so that a wrong root_rank is always an error.
         smallest = sorted(range(len(variables)), key=lambda i: np.prod(variables[i].shape))[:1]
-        for i in differing or smallest:
-            _broadcast(variables[i], root_rank, "broadcast_variables")
+        _broadcast_with_progress([variables[i] for i in differing or smallest], root_rank)
     if differing:
         note_replaced(root_rank, partial(_digest_of, variables[differing[0]]))
     _renew_constants(variables)
@@ -82,6 +82,18 @@ def broadcast_with_state(
 
 def _digest_of(variable: Any) -> str:
     return digest_of_array(np.asarray(_values(variable)))
+
+
+def _broadcast_with_progress(variables: Sequence[Any], root_rank: int) -> None:
+    what = "copying the variables that differ between the machines"
+    sizes = [np.asarray(_values(variable)).nbytes for variable in variables]
+    total = sum(sizes)
+    done = 0
+    report_transfer_once(what, done, total)
+    for variable, size in zip(variables, sizes, strict=True):
+        _broadcast(variable, root_rank, "broadcast_variables")
+        done += size
+        report_transfer_once(what, done, total)
 
 
 def _broadcast(variable: Any, root_rank: int, what: str) -> None:
