@@ -249,7 +249,7 @@ def test_run_says_what_it_adds_and_does_not_restart_a_refused_program(check, mon
     ]
     with pytest.raises(SystemExit, match="2"):
         check(gpu=24, host=6)
-    folder.write.assert_called_once_with("refused.json")
+    folder.write.assert_called_once_with("refused.json", mock.ANY)
     assert "as with LoRA" in capfd.readouterr().err
 
 
