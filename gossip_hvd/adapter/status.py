@@ -22,7 +22,7 @@ from gossip_hvd.adapter.checks.slow_machines import TIMED_SECONDS, TIMED_STEPS
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.status_lines import StatusLines
 from gossip_hvd.adapter.totals import Totals
-from gossip_hvd.failures.output import say
+from gossip_hvd.failures.output import say, warn
 from gossip_hvd.failures.step_agreement import Wish
 from gossip_hvd.job.context import Session
 from gossip_hvd.quantities import counted
@@ -118,6 +118,14 @@ class JobStatus:
 
     def count_step(self, model: int) -> None:
         """Note that the gradients of a step of this model are complete."""
+        weight = self._session.sample_weight
+        if self._same_batch and not (weight.same_batch or weight.wants_same_batch):
+            self._same_batch = False
+            if self._is_first:
+                warn(
+                    "--same-batch has no effect on this program, so each machine keeps its batch. "
+                    "Keras and Horovod's interface do not have that option."
+                )
         times = self._session.step_times
         if times is not self._measured[0]:  # The previous step has ended a measurement.
             self._measured = (times, self._samples_of_timed_steps(times))

@@ -69,9 +69,12 @@ def test_with_the_same_batch_the_steps_are_those_of_one_machine(tmp_path):
     found = follow(tmp_path, LIBRARIES, [[sys.executable]] * 2, FOR_TORCH, "--same-batch")
     for library in LIBRARIES:
         assert_one_training(found[library], steps=12)
+    assert not any("has no effect" in one.read_text() for one in tmp_path.glob("*/output-*"))
 
 
 @pytest.mark.skipif(not find_spec("tensorflow"), reason="needs TensorFlow")
-def test_for_keras(tmp_path):
-    found = follow(tmp_path, ["keras"], [[sys.executable]] * 2, LEAN)
+def test_for_keras_which_keeps_its_batch_and_says_so(tmp_path):
+    found = follow(tmp_path, ["keras"], [[sys.executable]] * 2, LEAN, "--same-batch")
+    for output in tmp_path.glob("*/output-*"):
+        assert output.read_text().count("--same-batch has no effect") == 1
     assert_one_training(found["keras"], steps=6)
