@@ -37,6 +37,7 @@ from benchmarks.studies.scaling import SCALING
 from benchmarks.studies.sites import SITES
 from benchmarks.studies.skew import SKEW
 from benchmarks.studies.sparse import SPARSE_IMAGES, SPARSE_PRETRAINED, SPARSE_TEXT
+from benchmarks.studies.sparse_rates import RATES_IMAGES, RATES_PRETRAINED, RATES_TEXT
 from benchmarks.studies.sparse_scaling import SCALING_IMAGES, SCALING_PRETRAINED, SCALING_TEXT
 from benchmarks.studies.text import TEXT
 from benchmarks.studies.timings import TIMINGS
@@ -59,6 +60,9 @@ STUDIES: Mapping[str, Study] = {
     "machines_text": SCALING_TEXT,
     "machines_images": SCALING_IMAGES,
     "machines_pretrained": SCALING_PRETRAINED,
+    "rates_text": RATES_TEXT,
+    "rates_images": RATES_IMAGES,
+    "rates_pretrained": RATES_PRETRAINED,
     "speeds_text": SPEEDS_TEXT,
     "speeds_images": SPEEDS_IMAGES,
     "skew": SKEW,

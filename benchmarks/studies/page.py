@@ -27,6 +27,9 @@ QUESTIONS = {
     "Do more machines pay with 250 times fewer bytes?": (
         "machines_text machines_images machines_pretrained"
     ),
+    "Does one machine's learning rate suit the sparse recipe?": (
+        "rates_text rates_images rates_pretrained"
+    ),
     "Does a slower machine add its speed?": "speeds_text speeds_images",
     "What do skewed data and frequent merges cost?": "skew",
     "Does another rule do better with these bytes?": "sparse_text sparse_images sparse_pretrained",

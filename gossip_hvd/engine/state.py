@@ -290,15 +290,17 @@ def _with_sparse_version(plain: Mapping[str, Any], engine: Engine) -> Mapping[st
 
 
 def _with_sparse_defaults(plain: Mapping[str, Any], engine: Engine) -> Mapping[str, Any]:
-    """Accept a state that was saved with a fixed ratio under ``"auto"``; the run keeps that ratio.
+    """Accept a state from before ``"auto"`` or version 3 was chosen, as ``run`` may by default.
 
-    ``run`` had a fixed ratio by default until release 0.5.0.
+    The run keeps the ratio and the version that it had, which are in its state.
     """
     method, options = engine.method, plain.get("options")
     if not (isinstance(method, Sparse) and isinstance(options, Mapping)):
         return plain
     if method.compression_ratio == AUTO:
         options = {**options, "compression_ratio": AUTO}
+    if method.version == 3 and options.get("version") == 2:
+        options = {**options, "version": 3}
     return {**plain, "options": options}
 
 

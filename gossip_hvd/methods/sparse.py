@@ -26,6 +26,10 @@ Two nodes send c_i to each other, and both take the clipped sum without a second
   the gain there as far as 0.95.
 - It also oscillates, since momentum lags and the residual lags again. The lead cancels most of the
   first lag. Optimizers whose momentum is not known get no lead, and a lower gain.
+- These constants make Adam learn as all-reduce would at a higher rate than the user's. That pays if
+  each node keeps its batch, and overshoots if the rate is already the best for the batch of all
+  nodes. Version 3 is for that case: g = √n is all that Adam's noise explains, a slightly longer
+  local step makes up for the progress that decays unsent, and the lead is a third of the lag.
 - If the nodes' data differ, c_i − c̄ points the same way in every turn. δ moves the replica against
   it, as SCAFFOLD's control variate does, but without an array for it.
 - Nodes may have different numbers of samples in a step: node i has r_i times those of the largest,
@@ -101,6 +105,9 @@ RATE_OF_SGD = 0.8
 
 CANCELLED_LAG, LONGEST_LEAD = 0.9, 20
 """Which part of the momentum's lag the default lead cancels, and the largest default c."""
+
+SHORT_LEAD, LONGER_STEP = 1 / 3, 1.3
+"""Version 3 with Adam: which part of the lag its lead cancels, and its s from a ratio of 200 on."""
 
 LARGEST_WEIGHT = 1.15
 """The most that one node's message may count in θ with u; this bounds u g / n."""
@@ -180,8 +187,11 @@ class Sparse(Method):
             SGD, and 0 with other optimizers. It grows to this value as the momentum builds up.
         local_rate: s; None for 0.8 / ∛n with SGD unless ``gain`` is given, and otherwise 1.
         drift: δ; None for 0.7, falling to 0.55 with many nodes, and less below a ratio of 200.
-        version: 1 for the rule of release 0.3.0. It has no lead, clipping or δ, a gain of ∛n (1
-            with SGD), and a merge drops x − θ. It needs one copy of the model less.
+        version: 3 for one machine's batch and learning rate, divided among the nodes. It differs
+            with Adam and AdamW only, whose defaults are then g = √n, s = 1.3 (less below a ratio of
+            200) and c = ⅓ of the lag. 1 for the rule of release 0.3.0. It has no lead, clipping or
+            δ, a gain of ∛n (1 with SGD), and a merge drops x − θ. It needs one copy of the model
+            less.
         optimizer, momentum: the optimizer's name and its momentum; the adapters set them.
 
     Example:
@@ -220,9 +230,9 @@ class Sparse(Method):
                 "from 0 to 1."
             )
         newer = (self.lead, self.local_rate, self.drift) != (None, None, None)
-        if self.version not in (1, 2) or (self.version == 1 and newer):
+        if self.version not in (1, 2, 3) or (self.version == 1 and newer):
             raise ConfigError(
-                f"{self}: expected version 2, or 1 without lead, local_rate or drift."
+                f"{self}: expected version 2 or 3, or 1 without lead, local_rate or drift."
             )
         ratio: object = self.compression_ratio
         if ratio == "auto":
@@ -253,10 +263,16 @@ class Sparse(Method):
         turns = int(self.turns or min(5, max(min(3, ratio // 8), round(ratio / 40))))
         return turns, _codecs(ratio, turns, (1,) if nodes < 3 else (1, min(nodes, self.relayed)))
 
+    def _is_calibrated(self, state: SparseState) -> bool:
+        """Whether the defaults are those of version 3, which match all-reduce at the same rate."""
+        return state.version == 3 and bool(ADAM.fullmatch(self.optimizer))
+
     def gain_in(self, state: SparseState) -> float:
         """g for the nodes and the compression ratio of a run."""
         if self.gain:
             return self.gain
+        if self._is_calibrated(state):
+            return math.sqrt(state.nodes)
         strength = min(1, state.ratio / 200)
         if state.version > 1 and (self.optimizer == "SGD" or ADAM.fullmatch(self.optimizer)):
             full = min(GAIN * math.sqrt(state.nodes), CLIPPED_GAIN * state.nodes)
@@ -272,6 +288,8 @@ class Sparse(Method):
 
     def _local_rate_in(self, state: SparseState) -> float:
         """s for nodes with equally many samples."""
+        if self._is_calibrated(state) and not self.gain:
+            return self.local_rate or 1 + (LONGER_STEP - 1) * min(1, state.ratio / 200)
         shortens = self.optimizer == "SGD" and not self.gain
         return self.local_rate or (RATE_OF_SGD / state.nodes ** (1 / 3) if shortens else 1.0)
 
@@ -311,7 +329,8 @@ class Sparse(Method):
         longest: float = LONGEST_LEAD if ADAM.fullmatch(self.optimizer) else 0
         if sgd:  # The largest node's gradient has the factor n / w.
             longest = min(LONGEST_LEAD, (SGD_AMPLIFICATION / (scale / state.mean_share) - 1) / 2)
-        lead = min(longest, CANCELLED_LAG * lag) if self.lead is None else self.lead
+        cancelled = SHORT_LEAD if self._is_calibrated(state) else CANCELLED_LAG
+        lead = min(longest, cancelled * lag) if self.lead is None else self.lead
         # The mean age of the gradients in the momentum, which is 0 in the first step.
         age = lag - steps * beta**steps / (1 - beta**steps)
         return StepFactors(scale, lead * max(0.0, age) / lag)

@@ -65,10 +65,12 @@ def sent(run: Simulation) -> int:
 
 
 @pytest.mark.parametrize("timing", ["delayed", "blocking"])
-@pytest.mark.parametrize("nodes", [2, 5])
-def test_it_follows_its_equations(nodes: int, timing: str) -> None:
-    """With s = ½, c = 2, δ = ½ and g = 2, and the engine's order of operations."""
-    method = Sparse(gain=2, local_rate=0.5, lead=2, drift=0.5)
+@pytest.mark.parametrize(("nodes", "version"), [(2, 2), (5, 2), (4, 3)])
+def test_it_follows_its_equations(nodes: int, version: int, timing: str) -> None:
+    """With c = 2, δ = ½ and g = 2, and the engine's order of operations."""
+    method, s = Sparse(gain=2, local_rate=0.5, lead=2, drift=0.5), 0.5
+    if version == 3:
+        method, s = Sparse(lead=2, drift=0.5, version=3).fitted("AdamW"), 1.3
     run = simulation([1] * nodes, timing=timing, method=method)
     turns, codecs = method.budget(250, nodes)
     x = run.nodes()
@@ -89,8 +91,8 @@ def test_it_follows_its_equations(nodes: int, timing: str) -> None:
     for step in range(12):
         replica = x - lead
         stepped = replica - (x + [noise(step, node, SIZE) for node in range(nodes)]) / 64
-        lead = 0.5 * 2 * (stepped - replica)
-        x = stepped - 0.5 * (stepped - replica) + lead
+        lead = s * 2 * (stepped - replica)
+        x = stepped + (s - 1) * (stepped - replica) + lead
         if flying:
             merge(*flying.pop())
         due = np.arange(SIZE) // 4096 % turns == step % turns
@@ -326,6 +328,32 @@ def test_the_defaults_on_16_nodes_follow_the_optimizer(
     assert method.step_factors(state, 5000) == pytest.approx(factors, abs=1e-3)
 
 
+@pytest.mark.parametrize(("ratio", "scale"), [(50, 1.075), (250, 1.3), (1000, 1.3)])
+def test_version_3_changes_the_defaults_of_adam_only(ratio: int, scale: float) -> None:
+    def defaults(optimizer: str, version: int) -> tuple[float, ...]:
+        method = Sparse(ratio, version=version).fitted(optimizer).with_momentum(0.9)
+        state = method.start(4, 1, 0)
+        return method.gain_in(state), *method.step_factors(state, 5000)
+
+    assert defaults("AdamW", 3) == pytest.approx((2, scale, 3))
+    assert all(defaults(name, 3) == defaults(name, 2) for name in ("SGD", "Lion"))
+
+
+def test_a_run_keeps_version_2_when_it_resumes_under_version_3() -> None:
+    run, resumed = (
+        simulation((1, 1), method=Sparse(version=version).fitted("AdamW").with_momentum(0.9))
+        for version in (2, 3)
+    )
+    train(run, range(7))
+    resumed.fill(run.nodes())
+    for old, new in zip(run.engines, resumed.engines, strict=True):
+        set_state(new, checked(plain_state(old), new))
+        assert checked(plain_state(new), new).state.version == 2
+    for one in (run, resumed):
+        train(one, range(7, 14))
+    assert np.array_equal(run.nodes(), resumed.nodes())
+
+
 @pytest.mark.parametrize("change", ["start", "one node", "all nodes", "twice", "mask"])
 def test_nodes_that_begin_apart_get_one_model_again(change: str) -> None:
     run = simulation((1, 2, 1))
@@ -433,7 +461,7 @@ def test_the_recipe_is_delayed_and_has_one_option() -> None:
         {"lead": -1},
         {"local_rate": 0},
         {"drift": 2},
-        {"version": 3},
+        {"version": 4},
         {"lead": 4, "version": 1},
         {"timing": "blocking", "compression_ratio": "auto"},
         {"compression_ratio": 100, "recipe": "accurate"},
