@@ -246,7 +246,7 @@ def case_what_is_not_one_machines_step_is_refused():
     refused(partial(train, data=[Texts, partial(Texts, 46, 1)]), ["different rows", "seed"])
     refused(partial(train, data_seed=[1, 2]), ["seed"])
     streams = [partial(Stream, 48, seed) for seed in (1, 2)]
-    refused(partial(train, data=streams, max_steps=6), ["differed in all their fields"])
+    refused(partial(train, data=streams, max_steps=6), ["differ in all their fields"])
     streams = [partial(Stream, length, 1) for length in (8, 16)]
     refused(partial(train, data=streams, max_steps=6), ["have ended on machine 0"])
     how = {"per_device_train_batch_size": 1, "gradient_accumulation_steps": 1}
@@ -256,6 +256,7 @@ def case_what_is_not_one_machines_step_is_refused():
         ["On machine 1, set gradient_accumulation_steps to 8"],
         ranks=[2, 1],
     )
+    refused(partial(train, auto_find_batch_size=True), ["auto_find_batch_size would change"])
     refused(train, ["excludes data"], options={"same_batch": True, "data": "own"})
 
 

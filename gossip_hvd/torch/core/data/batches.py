@@ -47,8 +47,13 @@ def tokens_in(batch: Any) -> int | None:
 
 
 def hash_fields(batch: Any) -> list[int]:
-    """Return a hash of some values of each field."""
-    return [zlib.crc32(_sample_of(field)) for field in _fields_of(batch)]
+    """Return a hash of some values of each field; for tokens, also one of each row's start."""
+    parts = []
+    for field in _fields_of(batch):
+        parts.append(field)
+        if isinstance(field, torch.Tensor) and field.ndim == 2 and not field.is_floating_point():
+            parts.append(field[:, :2])
+    return [zlib.crc32(_sample_of(part)) for part in parts]
 
 
 def _sample_of(field: Any) -> bytes:

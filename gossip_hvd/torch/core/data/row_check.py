@@ -1,22 +1,23 @@
 """Checks that all machines have made the same batches for a step, from hashes that they exchange.
 
 Rows with indices are compared by these. Batches of a stream are compared field by field, since
-random augmentation may change one field of the same rows: they agree if any field agrees whose
-values change from step to step.
+random augmentation may change one field of the same rows: they agree if any field changes from
+step to step, and does so alike on both machines.
 """
 
 from __future__ import annotations
 
+import itertools
 import zlib
-from collections import Counter
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from gossip_hvd.torch.core.data.batches import hash_fields
 from gossip_hvd.torch.core.data.deferred import Indices
 
-STEPS_OF_EVIDENCE = 3
-"""Streams count as different after so many steps in a row, since floats may round differently."""
+REMEMBERED_STEPS, STEPS_OF_EVIDENCE = 8, 3
+"""Streams must differ in several of the last steps, since floats may round differently."""
 
 SEED_ADVICE = (
     "Give all machines the same data, and seed whatever splits, shuffles or samples them with the "
@@ -62,8 +63,9 @@ class RowCheck:
     """Compares each machine with the first one, step by step."""
 
     def __init__(self) -> None:
-        self._previous: list[int] = []
-        self._evidence = Counter[int]()
+        self._history: defaultdict[int, deque[tuple[list[int], list[int]]]] = defaultdict(
+            lambda: deque(maxlen=REMEMBERED_STEPS)
+        )
 
     def differences(
         self, hashes: Mapping[int, RowHashes], names: Mapping[int, str], *, compares: bool
@@ -76,9 +78,6 @@ class RowCheck:
             compares: whether to compare more than that all machines have a step.
         """
         (reference, first), *others = hashes.items()
-        previous = zip(first.fields, self._previous, strict=False)
-        changing = [place for place, (now, before) in enumerate(previous) if now != before]
-        self._previous = first.fields
         found = {}
         for machine, own in others:
             there = names[reference]
@@ -92,19 +91,23 @@ class RowCheck:
                 found[machine] = f"it has {first.rows} rows on {there}, and {own.rows} on {here}"
             elif own.rows and own.fields != first.fields:
                 found[machine] = f"the samplers of {there} and {here} have chosen different rows"
-            elif not own.rows and self._streams_differ(machine, first, own, changing):
+            elif not own.rows and self._streams_differ(machine, first, own):
                 found[machine] = (
-                    f"the batches of {there} and {here} have differed in all their fields for "
-                    f"{STEPS_OF_EVIDENCE} steps (if only a random augmentation does that, set "
+                    f"the batches of {there} and {here} differ in all their fields, as they did "
+                    "before (if only a random augmentation does that, set "
                     "GOSSIP_HVD_CHECKS=off)"
                 )
         return found
 
-    def _streams_differ(
-        self, machine: int, first: RowHashes, own: RowHashes, changing: list[int]
-    ) -> bool:
-        if any(own.fields[place : place + 1] == [first.fields[place]] for place in changing):
-            self._evidence[machine] = 0
-        elif changing:
-            self._evidence[machine] += 1
-        return self._evidence[machine] >= STEPS_OF_EVIDENCE
+    def _streams_differ(self, machine: int, first: RowHashes, own: RowHashes) -> bool:
+        history = self._history[machine]
+        history.append((first.fields, own.fields))
+        steps = (zip(theirs, mine, strict=False) for theirs, mine in history)
+        most = 0
+        for pairs in zip(*steps, strict=False):  # of one field, in each step
+            changes = sum(before != after for before, after in itertools.pairwise(pairs))
+            differences = sum(theirs != mine for theirs, mine in pairs)
+            if 2 * differences < changes:
+                return False
+            most = max(most, differences)
+        return most >= STEPS_OF_EVIDENCE

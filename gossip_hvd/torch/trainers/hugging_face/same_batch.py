@@ -262,6 +262,11 @@ def _require_divisible(trainer: Any, data: str) -> None:
             "from groups of completions that it generates. Leave the option out, and halve "
             "gradient_accumulation_steps for two machines to keep the size of a step."
         )
+    if trainer.args.auto_find_batch_size:
+        raise ConfigError(
+            f"{NAME} needs the same step on all machines, and auto_find_batch_size would change "
+            "it on those that run out of memory. Turn it off, and set a batch size that fits."
+        )
     if not hasattr(transformers.Trainer, "get_batch_samples"):
         raise ConfigError(
             f"{NAME} needs transformers 4.46 or newer, and this machine has "
