@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, replace
 from typing import Any, Literal
 
@@ -212,3 +212,18 @@ def require_reducible(hvd: Any, op: Any, predivide: float, passes: int, *, world
         raise ValueError("gradient_predivide_factor not supported with op != Average")
     if passes < 1:
         raise ValueError("backward_passes_per_step must be > 0")
+
+
+def following_the_link(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options with an automatic ratio, if they name the sparse recipe and no ratio."""
+    is_delayed = options.get("timing", "delayed") in ("delayed", "awc", "auto")
+    if options.get("recipe") == "sparse" and is_delayed:
+        return {"compression_ratio": "auto", **options}
+    return dict(options)
+
+
+def for_same_batch(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options with the sparse recipe's defaults for one machine's batch and rate."""
+    if options.get("recipe") == "sparse":
+        return following_the_link({"version": 3, **options})
+    return dict(options)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import Any
 
-from gossip_hvd.adapter.options import EngineOptions, choose
+from gossip_hvd.adapter.options import EngineOptions, choose, following_the_link
 from gossip_hvd.commands.arguments import home_path, whole
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.failures.output import say
@@ -256,9 +256,7 @@ def _options(given: argparse.Namespace) -> dict[str, Any]:
     options = _typed_options(given)
     if not (options.keys() & {"recipe", "method", "wire_dtype"} or is_set("METHOD")):
         options = {"recipe": "sparse"} | options
-    is_delayed = options.get("timing", "delayed") in ("delayed", "awc", "auto")
-    if options.get("recipe") == "sparse" and is_delayed:
-        options.setdefault("compression_ratio", "auto")
+    options = following_the_link(options)
     others = {name: v for name, v in options.items() if name not in (*OF_ATTACH, "method")}
     known = [*FLAGS_FOR_OPTIONS, *OF_ATTACH, *EngineOptions.names(), *Sparse().options()]
     if options.get("recipe") == "sparse" and (wrong := [n for n in options if n not in known]):

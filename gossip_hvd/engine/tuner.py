@@ -270,7 +270,7 @@ class MethodTuner(AutoTuner):
         yield from rounds.membership.transaction(_nothing())
         rounds.state, self._loads, self._rounds_to_probe = state, [], 1
         self._say(
-            f"{AUTO} has chosen {method.chosen(state)} from round {number} on: a step computes "
+            f"{AUTO} has chosen {method.chosen(state)} from step {number} on: a step computes "
             f"for {probe.compute:.3g} s, and at {method.chosen(before)} its bytes took "
             f"{max(0.0, probe.transfer):.3g} s."
         )

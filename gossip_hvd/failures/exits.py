@@ -89,7 +89,9 @@ class _Hook:
             # ``run`` ends with a line of its own, and speaks of machines.
             if UNDER_RUN in os.environ and issubclass(kind, NodeLostError):
                 say_fatal(f"\ngossip_hvd: {lines}")
-            elif not (UNDER_RUN in os.environ and issubclass(kind, KeyboardInterrupt)):
+            elif UNDER_RUN in os.environ:
+                say_fatal("" if issubclass(kind, KeyboardInterrupt) else f"\n{lines}")
+            else:
                 say_fatal(f"\ngossip_hvd: rank {self.rank} raised; {self.what} ends.\n{lines}")
             with suppress(AttributeError):  # ``supervisor/startup.py`` must not print it again.
                 error._gossip_hvd_printed = True  # type: ignore[union-attr]

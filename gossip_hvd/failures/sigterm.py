@@ -9,7 +9,9 @@ The program may say where an iteration ends; otherwise ``adapter.iterations`` fi
 
 from __future__ import annotations
 
+import os
 import signal
+import socket
 import threading
 from collections.abc import Callable, Mapping
 from types import FrameType
@@ -106,7 +108,8 @@ class Terminator:
             self.agreement.wishes.append(wish)
 
     def _signalled(self, number: int, frame: FrameType | None) -> None:
-        self.request(Wish(f"rank {self._rank} has received SIGTERM", save=True, leave=True))
+        who = socket.gethostname() if output.UNDER_RUN in os.environ else f"rank {self._rank}"
+        self.request(Wish(f"{who} has received SIGTERM", save=True, leave=True))
 
     # The training loop -------------------------------------------------------------------------
 

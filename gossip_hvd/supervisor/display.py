@@ -61,7 +61,8 @@ def end_line(totals: Status) -> str:
     if totals["same_model"] is None:
         return f"{line} The machines' models were not compared."
     if totals["same_model"]:
-        return f"{line} All {totals['machines']} machines hold the same model."
+        every = "Both" if totals["machines"] == 2 else f"All {totals['machines']}"
+        return f"{line} {every} machines hold the same model."
     return f"{line} The machines hold different models."
 
 

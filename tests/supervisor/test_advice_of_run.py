@@ -36,7 +36,7 @@ def follow(folder, libraries, launchers, hidden, *flags):
         ]
         for one in both:
             one.ends(limit=120)
-            assert "All 2 machines hold the same model" in one.text
+            assert "Both machines hold the same model" in one.text
     found = {}
     for line in (line for one in both for line in one.lines("result ")):
         result = json.loads(line.removeprefix("result "))

@@ -218,7 +218,7 @@ class SlowMachines:
         weight, machines = self._session.sample_weight, self._session.speeds
         slowest, cause = machines[imbalance.slowest], names[imbalance.slowest]
         is_smallest = slowest.samples is not None and slowest.samples <= LEAST * slowest.ranks
-        if is_smallest or getattr(weight, "same_batch", False):  # Then shares follow the speeds.
+        if is_smallest or weight.same_batch:  # Then shares follow the speeds.
             return (
                 f"Its batch cannot become smaller, so train without {cause}, or give the other "
                 "machines more samples in a step, by larger batches or by accumulation."
@@ -237,7 +237,7 @@ class SlowMachines:
         gain = f"With batches by speed it would be {figure(imbalance.possible, 2)} times."
         if slowest.samples is None:
             gain += " (This assumes that all ranks have the same batch size.)"
-        if getattr(weight, "offers_same_batch", False):
+        if weight.offers_same_batch:
             gain += " With --same-batch (same_batch=True) the machines' shares follow their speeds."
         if self._uses_keras:
             return f"{gain} {self._how_to_divide()}; {cause} needs {relative[imbalance.slowest]}."

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from gossip_hvd.adapter.options import choose, specified
+from gossip_hvd.adapter.options import choose, for_same_batch, specified
 from gossip_hvd.adapter.registry import running
 from gossip_hvd.adapter.speeds import wants_same_batch
 from gossip_hvd.buffer.blocks import Segments
@@ -106,6 +106,8 @@ def attach(
     named = named_of(optimizer, offered)
     unused = bool(options.pop("find_unused_parameters", False))
     options = specified(**options)
+    if current.sample_weight.wants_same_batch:
+        options = for_same_batch(options)
     chosen, engine, _ = choose(method, {**options}, partial(why_unpredicted, type(optimizer)))
     followers = [follower_of(one, overlaps=may_overlap(chosen, engine)) for one in wrappers]
     unused |= not followers or any(one.finds_unused for one in followers)

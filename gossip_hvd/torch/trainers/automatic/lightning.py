@@ -69,6 +69,7 @@ class _UnderRun(ScreenHooks):
         """Have a say in which checkpoint ``fit`` loads."""
         if stage == "fit" and not searches.is_tuning(trainer):
             _refuse_search_inside_fit(trainer)
+            self.collect_start_lines()
             connector = trainer._checkpoint_connector
             vars(connector).pop(RESTORE, None)
             vars(connector)[RESTORE] = partial(self._restore, trainer, getattr(connector, RESTORE))

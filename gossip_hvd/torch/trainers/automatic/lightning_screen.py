@@ -17,8 +17,8 @@ class ScreenHooks:
 
     _has_begun = False
 
-    def on_fit_start(self, trainer: Any, module: Any) -> None:
-        """Collect what other code says about this training."""
+    def collect_start_lines(self) -> None:
+        """Collect what other code says about this training; call it before gossip is attached."""
         self._has_begun = False
         screen.collect_start_lines()
 
