@@ -64,6 +64,7 @@ class RateStudy:
         steps, batch: of one machine.
         rate: its best learning rate.
         versions: of the rule that are run.
+        cautious: multiples of the steps for which two nodes run first, at the lowest rate.
     """
 
     title: str
@@ -73,6 +74,7 @@ class RateStudy:
     batch: int
     rate: float
     versions: Sequence[int] = (OLD, NEW)
+    cautious: Sequence[float] = ()
 
     def run(self, key: str) -> Any:
         """Make one run; only this needs PyTorch."""
@@ -84,10 +86,12 @@ class RateStudy:
         """The missing runs: those of the goals and the best rate for all seeds, then the others."""
         groups = self._first_runs(), self._later_runs()
         keys = (self._key(run, seed) for runs in groups for seed in SEEDS for run in runs)
-        return [key for key in keys if key not in found]
+        return [key for key in dict.fromkeys(keys) if key not in found]
 
     def _first_runs(self) -> list[Run]:
-        runs = [Run(factor=factor) for factor in (TOO_HIGH, *FACTORS)]
+        pairs = [(1, NEW), *((2, version) for version in self.versions)]
+        runs = [Run(*pair, FACTORS[-1], length) for length in self.cautious for pair in pairs]
+        runs += [Run(factor=factor) for factor in (TOO_HIGH, *FACTORS)]
         runs += [Run(nodes, version) for nodes in GOALS for version in self.versions]
         return runs + [Run(n, NEW, factor, goal) for factor in FACTORS for n, goal in GOALS.items()]
 
@@ -141,7 +145,7 @@ class RateStudy:
         rows: list[Sequence[str]] = [
             ("rule", "nodes", "batch of all", "rate", "steps", "test loss of each seed")
         ]
-        runs = self._first_runs() + self._later_runs()
+        runs = dict.fromkeys(self._first_runs() + self._later_runs())
         for run in sorted(runs, key=lambda r: (r.keeps_batch, -r.factor, r.nodes)):
             if losses := self._losses(found, run):
                 key = json.loads(self._key(run, 0))
@@ -193,9 +197,11 @@ RATES_IMAGES = RateStudy(
 RATES_PRETRAINED = RateStudy(
     title="One machine's rate in fine-tuning",
     about="The same for [the pretrained BERT](#more-machines-in-fine-tuning): 200 steps with 32 "
-    "pieces, and a best rate of 0.001. No constant was chosen on this task.",
+    "pieces, and a best rate that is taken as 0.001. Since fine-tuning is often short and "
+    "cautious, its table also has runs of 40 steps. No constant was chosen on this task.",
     keeping=SCALING_PRETRAINED,
     steps=200,
     batch=32,
     rate=1e-3,
+    cautious=(0.2, 1),
 )

@@ -115,7 +115,7 @@ def test_a_link_that_lets_bursts_pass_changes_the_ratio_ever_more_rarely(frequen
         board.network.bandwidth = AT_250 * (2.7 if said and "=125 from" in said[-1] else 100)
 
     replace(JOB, steps=55).step_ends(watch=watch, say=said.append)
-    changes = [re.search(r"=(\d+) from round (\d+)", text).groups() for text in said[::2]]
+    changes = [re.search(r"=(\d+) from step (\d+)", text).groups() for text in said[::2]]
     ratios, rounds = np.array(changes, int).T
     assert list(ratios[:3]) == [125, 250, 180]
     assert rounds[2] - rounds[1] > 2 * rounds[0]
