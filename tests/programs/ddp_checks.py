@@ -21,6 +21,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from gossip_hvd import ConfigError
+from gossip_hvd.engine.tuner import TIMED_STEPS
 from gossip_hvd.job import session
 from gossip_hvd.job.ranks import node, node_size, nodes
 from gossip_hvd.methods.registry import METHODS
@@ -381,14 +382,14 @@ def advice() -> None:
     torch.testing.assert_close(flat(net.buffers()), flat(expected.buffers()), atol=1e-6, rtol=0)
 
 
-def skipping_run(options: dict[str, Any], skip: str) -> list[str]:
+def skipping_run(options: dict[str, Any], skip: str, skipped: int = 2) -> list[str]:
     """Node 0 skips a step, and all ranks all-reduce their loss; returns the weights' digests."""
     model, optimizer = made()
     gossip = ddp.attach(model, optimizer, **options)
     scaler = torch.amp.GradScaler("cpu") if skip == "scaler" else None
-    for step in range(4):
+    for step in range(skipped + 2):
         optimizer.zero_grad()
-        loss, skips = model(batch(step)).square().mean(), (step, node()) == (2, 0)
+        loss, skips = model(batch(step)).square().mean(), (step, node()) == (skipped, 0)
         if scaler:
             scaler.scale(loss * torch.inf if skips else loss).backward()
             scaler.step(optimizer)
@@ -406,7 +407,7 @@ def skipping_run(options: dict[str, Any], skip: str) -> list[str]:
 
             allreduce(loss.detach())
     gossip.drain()
-    assert gossip.round == 4
+    assert gossip.round == skipped + 2
     assert flat(model.parameters()).isfinite().all()
     return of_ranks(model.parameters())
 
@@ -418,14 +419,14 @@ def skipped_steps() -> None:
         assert skipping_run({}, "silent") == skipping_run({}, "announced")
         if hasattr(torch.amp, "GradScaler"):  # Older versions scale on GPUs only.
             assert len(set(skipping_run({}, "scaler"))) <= nodes()
-            skipping_run({"recipe": "sparse", "compression_ratio": "auto"}, "scaler")
+            skipping_run({"recipe": "sparse", "compression_ratio": "auto"}, "scaler", TIMED_STEPS)
 
 
 @check
 def skipped_step_of_a_trial() -> None:
     """While ``"auto"`` measures the link, a delayed round is waited for at once."""
     with warned("the step counts as skipped"):
-        skipping_run({"recipe": "sparse", "compression_ratio": "auto"}, "silent")
+        skipping_run({"recipe": "sparse", "compression_ratio": "auto"}, "silent", TIMED_STEPS)
 
 
 @check
