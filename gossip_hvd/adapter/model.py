@@ -36,6 +36,7 @@ from gossip_hvd.failures.children import in_child
 from gossip_hvd.failures.interrupts import put_off
 from gossip_hvd.failures.waits import while_waiting
 from gossip_hvd.job.context import Session
+from gossip_hvd.job.screen import report_transfer_once
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import WEIGHTS, of_method
 from gossip_hvd.observe.waits import with_waits_marked
@@ -226,6 +227,7 @@ class Model:
                 record=self._record,
                 fp16=self._arguments.compression == "fp16",
                 sharded=cluster if self.sharded else None,
+                report_transfer=report_transfer_once,
             )
 
         asked, tuner = Choice(of_method(chosen.timing), chosen.wire_dtype), None

@@ -286,8 +286,14 @@ class KeepingNodes(ElasticNodes):
 
     def _catch_up(self) -> Steps:
         """Send all that is left now; the stall timeout counts from the last piece."""
-        while self.catching_up:
-            yield from self._transactions.wait_for_decision()  # A sibling may be in a new view.
-            self._send_piece(min(self._rounds_left, AT_ONCE))
-            for subject in self._take_piece():
-                yield Progressing(subject.facts, lambda: self._copied.nbytes)
+        if not self.catching_up:
+            return
+        before = self._copied.nbytes
+        what = "copying the shared model for a new machine"
+        with self._control.ctx.showing_transfer(what, self.engine.layout.nbytes - before) as show:
+            while self.catching_up:
+                show(self._copied.nbytes - before)
+                yield from self._transactions.wait_for_decision()  # A sibling may be in a new view.
+                self._send_piece(min(self._rounds_left, AT_ONCE))
+                for subject in self._take_piece():
+                    yield Progressing(subject.facts, lambda: self._copied.nbytes)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from copy import copy
 from dataclasses import InitVar, dataclass, field, replace
 from typing import Any
@@ -56,6 +57,7 @@ class RankContext:
             rank of each that holds the same shards as this one.
         striped: whether the ranks of a site carry several ranges each; see ``Layout.ranges``.
         shard_votes: those of all views, if rounds may be dropped; otherwise None.
+        report_transfer: shows the user a transfer's name, its bytes so far and all its bytes.
         node: this rank's node.
         index: its place in the node.
         ranks: the number of ranks in the node.
@@ -87,6 +89,7 @@ class RankContext:
     sharded: Cluster | None = None
     striped: bool = True
     shard_votes: ShardVotes | None = None
+    report_transfer: Callable[[str, int, int], None] = lambda what, done, total: None
 
     def __post_init__(self, memory: Memory) -> None:
         sizes = self.cluster.node_sizes
@@ -150,6 +153,17 @@ class RankContext:
         ctx = copy(self)
         ctx.values = Values(memory, self.layout, self.shard)
         return ctx
+
+    @contextmanager
+    def showing_transfer(self, what: str, total: int) -> Iterator[Callable[[int], None]]:
+        """Show a transfer of so many bytes while it lasts; yields a function for those done."""
+        self.report_transfer(what, 0, total)
+        try:
+            yield lambda done: self.report_transfer(what, max(0, min(done, total - 1)), total)
+        except BaseException:  # A fault-tolerant job has dropped it, or it has failed.
+            self.report_transfer(what, 0, 0)
+            raise
+        self.report_transfer(what, total, total)
 
     def grid(self, name: str) -> ChunkGrid:
         """The chunks of a ``Stage.grid`` that has been ``carried``, or of segments or parts."""

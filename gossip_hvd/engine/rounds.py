@@ -377,7 +377,10 @@ class RoundRunner:
         """Wait for each of these flights and apply it, at the time that the membership allows."""
         for flight in tuple(flights):
             update = Update(flight, self.progress)
-            yield from self.membership.apply_update(update, self._apply(flight))
+            steps = self._apply(flight)
+            if self.method.needs.shared and flight.spec.plan.blocking:  # It sends all weights.
+                steps = _with_progress(flight, steps)
+            yield from self.membership.apply_update(update, steps)
 
     def _apply(self, flight: Flight) -> Steps:
         if flight in self.flying:
@@ -421,8 +424,7 @@ class RoundRunner:
         """Replace a slot of the context's memory by its mean over nodes; drain first."""
         plan = exact_mean(self.number, ctx.node, len(ctx.cluster.nodes), slot)
         flight = self._start_mean(ctx, method, weighted(plan, ctx.cluster.shares, ctx.node))
-        while not flight.poll():
-            yield flight
+        yield from _with_progress(flight, _until_done(flight))
 
     def _start_mean(self, ctx: RankContext, method: Method, plan: Round) -> Flight:
         flight = self._start(plan, BLOCKING, on=(ctx, method))
@@ -457,3 +459,25 @@ class RoundRunner:
                 if self.number:
                     self._start_vector(vectors, key, self.number - 1)
                     self.progress.take(self.flying[-1])
+
+
+def _until_done(flight: Flight) -> Steps:
+    while not flight.poll():
+        yield flight
+
+
+def _with_progress(flight: Flight, steps: Steps) -> Steps:
+    """Run the steps of an exact mean, and show how many bytes this rank's node has received."""
+    ctx = flight.spec.ctx
+    of_rank = sum(
+        form.nbytes
+        for stage in flight.spec.plan.stages
+        for transfer in stage.receives
+        for form in ctx.carried(stage, transfer.unit, transfer.slot)
+    )
+    ranks = len(ctx.nodes[ctx.node])  # They receive equal parts at the same time.
+    before = ctx.record.bytes_received
+    with ctx.showing_transfer("averaging the weights of all machines", ranks * of_rank) as show:
+        for subject in steps:
+            show(ranks * (ctx.record.bytes_received - before))
+            yield subject

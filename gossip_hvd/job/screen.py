@@ -87,7 +87,7 @@ def report_transfer(what: str, done: int, total: int) -> None:
 
     Call it on one rank of each machine that sends or waits: first with ``done=0``, then as often
     as is convenient, and last with ``done=total``. It does not communicate, and most calls only
-    read the clock.
+    read the clock. With ``done=0`` and ``total=0`` a transfer is given up.
 
     Args:
         what: names the transfer, such as "receiving the model and the optimizer".
@@ -95,6 +95,8 @@ def report_transfer(what: str, done: int, total: int) -> None:
         total: all its bytes.
     """
     now = time.monotonic()
+    if done == 0 and what in _transfers and _transfers[what].was_shown:
+        _write_transfer(None)
     if done == 0 or what not in _transfers:
         _transfers[what] = _Transfer(now, done, now + QUIET_SECONDS, now + QUIET_SECONDS)
     transfer = _transfers[what]
@@ -120,6 +122,8 @@ def report_transfer(what: str, done: int, total: int) -> None:
 
 def report_transfer_once(what: str, done: int, total: int) -> None:
     """Call ``report_transfer`` on one rank of each machine; any rank may call this."""
+    if not session.is_initialized():
+        return
     current = session.current()
     if current.world.rank == current.reporting_rank:
         report_transfer(what, done, total)

@@ -37,7 +37,7 @@ def train(machine, **options):
             die()
         if steps.any(machine == 2 and step > steps.start):
             break
-    gossip.average_parameters()
+    gossip.average_parameters(exact=True)
     say("weights", [digest_of(weight) for weight in model.parameters()])
     say("moments", [digest_of(state["exp_avg"]) for state in optimizer.state.values()])
 
@@ -51,6 +51,8 @@ def case_every_transfer_shows_bytes_and_time_left_and_leaves_the_base_out():
         "copying the state of the furthest machine": (ends[0], "2.1 MB"),
         "sending the training state to a new machine": (ends[0], "6.3 MB"),
         "receiving the training state": (ends[2], "6.29 MB"),
+        "copying the shared model for a new machine": (ends[2], r"[\d.]+ MB"),
+        "averaging the weights of all machines": (ends[0], "2.1 MB"),
     }
     for what, (end, total) in shown.items():
         assert re.search(rf"{what}: [\d.]+ [KM]B of {total}, .* left", end.text), f"{what}\n{texts}"

@@ -110,6 +110,9 @@ def test_a_long_transfer_shows_in_the_terminal_and_in_status(monkeypatch, capsys
         screen.report_transfer("receiving the model", 10**9, 10**9)
         main(["status", "--json"])
         assert json.loads(capsys.readouterr().out)["transfer"] is None
+        for clock.now, done, total in ((10, 0, 100), (14, 50, 100), (15, 0, 0)):  # A peer is lost.
+            screen.report_transfer("averaging", done, total)
+            assert bool(folder.read("transfer.json")) == (done == 50)
 
 
 def test_no_line_is_glued_to_a_progress_bar(monkeypatch):
