@@ -13,11 +13,12 @@ nodes is correct.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import Layout
+from gossip_hvd.buffer.device import cut, cut_grains
+from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes, Memory, PlainMemory
 from gossip_hvd.buffer.mixing import accumulator, dtype_of, minus
 
@@ -67,29 +68,46 @@ class Deferred:
 
     def commit(self) -> None:
         """Copy the changes into the user's tensors."""
-        changed = [slot for slot in self.now if not np.array_equal(self.now[slot], self.then[slot])]
+        whole = [*cut_grains(self._layout)]
+        changed = [slot for slot in self.now if self._has_changed(slot, whole)]
         self.under.load(changed)
         for slot in changed:
-            for start, stop, dtype in self._layout.grains:
-                self._commit_grain(slot, start, stop, dtype)
+            for grain in self._layout.grains:
+                self._commit_grain(slot, [*cut(*grain)])
         self.under.save(changed)
 
-    def _commit_grain(self, slot: str, start: int, stop: int, dtype: str) -> None:
-        then, now = self.then[slot][start:stop], self.now[slot][start:stop]
-        if np.array_equal(then, now):
+    def _commit_grain(self, slot: str, chunks: Sequence[Chunk]) -> None:
+        """Work on one chunk at a time, so that the host needs no further copy of the model."""
+        if not self._has_changed(slot, chunks):
             return
-        here = self.under.stretch(slot, start, stop)
-        if here is None:
-            here = np.empty(stop - start, np.uint8)
-            self.under.read(slot, start, stop, here)
-        if np.array_equal(here, then):
-            self.under.write(slot, start, stop, now)
-            return
-        kind = dtype_of(dtype)
-        wide = accumulator(kind)
-        total = here.view(kind).astype(wide)
-        total += minus(now.view(kind), then.view(kind), wide)
-        self.under.write(slot, start, stop, total.astype(kind).view(np.uint8))
+        is_unedited = all(_are_equal(self.under, self.then, slot, chunk) for chunk in chunks)
+        for chunk in chunks:
+            values = _bytes_in(self.now, slot, chunk)
+            if not is_unedited:
+                kind = dtype_of(chunk.dtype)
+                wide = accumulator(kind)
+                total = _bytes_in(self.under, slot, chunk).view(kind).astype(wide)
+                total += minus(
+                    values.view(kind), _bytes_in(self.then, slot, chunk).view(kind), wide
+                )
+                values = total.astype(kind).view(np.uint8)
+            self.under.write(slot, chunk.start, chunk.stop, values)
+
+    def _has_changed(self, slot: str, chunks: Sequence[Chunk]) -> bool:
+        return not all(_are_equal(self.now, self.then, slot, chunk) for chunk in chunks)
 
     def _of(self, slot: str) -> Memory:
         return self.now if slot in self.now else self.under
+
+
+def _are_equal(one: Memory, other: Memory, slot: str, chunk: Chunk) -> bool:
+    return np.array_equal(_bytes_in(one, slot, chunk), _bytes_in(other, slot, chunk))
+
+
+def _bytes_in(memory: Memory, slot: str, chunk: Chunk) -> Bytes:
+    """Return a chunk's bytes, to be read; a copy unless they are one piece of host memory."""
+    found = memory.stretch(slot, chunk.start, chunk.stop)
+    if found is None:
+        found = np.empty(chunk.nbytes, np.uint8)
+        memory.read(slot, chunk.start, chunk.stop, found)
+    return found

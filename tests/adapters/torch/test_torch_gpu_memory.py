@@ -28,6 +28,7 @@ from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.torch.core.device import cuda, footprint
 from gossip_hvd.torch.core.device.tensor_memory import TorchMemory
+from gossip_hvd.torch.core.model.resuming import load_part, steps_of
 
 pytestmark = needs("torch", "2.4", "weak references to storages, and kernels for meta tensors")
 
@@ -154,6 +155,43 @@ def test_a_merge_and_a_broadcast_take_a_fixed_piece_of_the_host(monkeypatch):
         for engine in run.engines:
             assert engine.ctx.values.arrays["shared"].tobytes() == run.values(0).tobytes()
         run.step(lambda node, weights: np.add(weights, node + 1, out=weights))
+
+
+def test_the_commit_of_a_skipped_step_takes_a_fixed_piece_of_the_host(monkeypatch):
+    monkeypatch.setattr(device, "BATCH", 1 << 14)
+    for edit in (0, 4):
+        run = Simulation.of_vector(2, memory.METHOD, 1 << 20, slots=())
+        engine = run.engines[0]
+        run.values(0)[...] = 1
+        engine.defer()
+        engine.deferred.now[WEIGHTS].view(run.values(1).dtype)[...] = 3
+        weights = engine.memory[WEIGHTS].view(run.values(1).dtype)
+        weights[-1] += edit
+        tracemalloc.start()
+        engine.commit()
+        peak = tracemalloc.get_traced_memory()[1]
+        tracemalloc.stop()
+        assert peak < run.layout.nbytes / 10
+        assert (weights[:-1] == 3).all()
+        assert weights[-1] == 3 + edit
+
+
+def test_a_machine_that_returns_needs_no_room_for_a_second_state_of_its_optimizer():
+    card = GpuMemory()
+    with without_values(), memory.using(card):
+        weights = MODELS["1.5 B"].base()
+        optimizer = torch.optim.AdamW(weights)
+        card.limit = 4 * card.live + GB  # with gradients and two moments
+        for step in (7.0, 9.0):  # It loads the whole state, and then that of the step of its join.
+            state = {}
+            for i, weight in enumerate(weights):
+                moment = torch.zeros(1, dtype=weight.dtype).expand(weight.shape)
+                state[i] = {"step": torch.tensor(step), "exp_avg": moment, "exp_avg_sq": moment}
+            held = optimizer.state_dict()  # as the serializer holds it
+            with mock.patch.object(card, "up", 0):
+                load_part(optimizer, held | {"state": state})
+                assert card.up == 2 * sum(weight.nbytes for weight in weights)
+    assert steps_of(optimizer) == 9
 
 
 def test_the_simulated_gpu_refuses_what_exceeds_its_limit():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from copy import copy
 from typing import Any
 
 import torch
@@ -15,6 +16,7 @@ from gossip_hvd.torch.core.model.broadcasting import broadcast_differing
 from gossip_hvd.torch.core.model.saved import FORMAT
 from gossip_hvd.torch.core.operations import dtensors
 from gossip_hvd.torch.core.operations.digests import digest_of
+from gossip_hvd.torch.core.operations.pieces import is_wrapper
 from gossip_hvd.torch.core.step.events import trainings
 
 MARKS = ("_wrapped_by_lr_sched", "_with_counter")
@@ -100,10 +102,47 @@ def load_part(part: Any, state: Any) -> None:
         if same and own.keys() == state.keys():
             part.load_state_dict({n: v for n, v in state.items() if n not in same}, strict=False)
             return
+    if isinstance(part, torch.optim.Optimizer):
+        state = _in_own_tensors(part, state)
     if isinstance(part, torch.nn.Module | torch.optim.Optimizer):
         dtensors.load_shards(part, state)
     else:
         part.load_state_dict(state)
+
+
+@torch.no_grad()
+def _in_own_tensors(optimizer: torch.optim.Optimizer, saved: Any) -> Any:
+    """Copy a state from the host into the optimizer's tensors on a GPU, and return it with those.
+
+    ``load_state_dict`` would put a second state beside the old one, and a full GPU has no room.
+    """
+    if type(saved) is not dict or not isinstance(saved.get("state"), dict):
+        return saved  # The optimizer has a format of its own.
+    numbers = [number for group in saved.get("param_groups", ()) for number in group["params"]]
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    states = copy(saved["state"])
+    for number, parameter in zip(numbers, parameters, strict=False):
+        own = optimizer.state.get(parameter)
+        if not (isinstance(own, dict) and isinstance(states.get(number), dict)):
+            continue
+        loaded = {
+            key: own[key].copy_(value)
+            for key, value in states[number].items()
+            if _can_take(own.get(key), value)
+        }
+        if loaded:
+            states[number] = states[number] | loaded
+    return {**saved, "state": states}
+
+
+def _can_take(own: Any, value: Any) -> bool:
+    """Whether a tensor on a GPU can be overwritten with one from the host."""
+    if not (isinstance(own, torch.Tensor) and isinstance(value, torch.Tensor)):
+        return False
+    if own.is_cpu or not value.is_cpu or is_wrapper(own):
+        return False
+    is_dense = own.layout == value.layout == torch.strided and 0 not in own.stride()
+    return is_dense and own.shape == value.shape and own.dtype == value.dtype
 
 
 def _is_frozen_copy(own: Any, other: Any) -> bool:
