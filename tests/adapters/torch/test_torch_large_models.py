@@ -162,6 +162,37 @@ def test_a_machine_that_returns_compares_its_quantized_base_and_gets_none():
         resuming.load_part(four_bits(1), state)
 
 
+@needs_bitsandbytes
+@pytest.mark.skipif(not find_spec("lightning"), reason="no Lightning")
+@pytest.mark.parametrize("strict", [True, False])
+def test_lightning_sends_no_scales_of_a_quantized_base(strict):
+    import lightning
+    from lightning.fabric.plugins.environments import LightningEnvironment
+
+    from gossip_hvd.torch.trainers.lightning.resuming import Position, _TrainerState
+
+    def machine(seed, head):
+        module = lightning.LightningModule()
+        module.base = four_bits(seed)
+        module.head = nn.Parameter(torch.tensor(head))
+        module.strict_loading = strict
+        without_mpi = LightningEnvironment()
+        trainer = lightning.Trainer(accelerator="cpu", barebones=True, plugins=without_mpi)
+        trainer.strategy.connect(module)
+        module.trainer = trainer
+        position = Position(0, 0, 0, 0, 1, None, [], [])
+        return module, _TrainerState(trainer, "", {}, lambda: position, lambda _: None)
+
+    sent = machine(0, 1.0)[1].collect()
+    assert [n for n, v in sent[1]["state_dict"].items() if torch.is_tensor(v)] == ["head"]
+    module, state = machine(0, 2.0)
+    module.base[0].weight.quant_state.state2.absmax *= 1 + 1e-6
+    state.load(sent)
+    assert module.head == 1
+    with pytest.raises(ConfigError, match=r"quantized weight 'base\.0\.weight' has other values"):
+        machine(1, 2.0)[1].load(sent)
+
+
 @on_ranks([Job(2), Job(2, "node", 2)])
 def test_placement_is_compared_inside_a_node_only(me: Rank) -> None:
     placed = [torch.ones(1), torch.ones(1, device="meta" if me.rank else "cpu")]

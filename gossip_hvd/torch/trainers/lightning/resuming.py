@@ -21,8 +21,9 @@ from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.torch import ddp
+from gossip_hvd.torch.core.model import quantized
 from gossip_hvd.torch.core.model.buffers import broadcast_model
-from gossip_hvd.torch.core.model.resuming import TorchLoopState, load_part
+from gossip_hvd.torch.core.model.resuming import TorchLoopState, load_part, state_to_send
 from gossip_hvd.torch.core.model.saved import FORMAT
 from gossip_hvd.torch.core.operations import dtensors
 from gossip_hvd.torch.ddp.steps import AttachedState
@@ -288,6 +289,9 @@ class _TrainerState(AttachedState):
             checkpoint = trainer._checkpoint_connector.dump_checkpoint(False)
         callbacks = {k: self._loaded.get(k, v) for k, v in checkpoint.pop("callbacks").items()}
         callbacks |= checkpoints.states_of(trainer)
+        weights = checkpoint.get("state_dict")
+        if weights and not dtensors.has_shards(weights):
+            checkpoint["state_dict"] = quantized.with_fingerprints(weights)
         sent = self._sendable({k: v for k, v in checkpoint.items() if k not in OWN_KEYS})
         sent["callbacks"] = self._sendable({k: v for k, v in callbacks.items() if k != self._key})
         return [[*self._position()], sent]
@@ -334,7 +338,7 @@ class _TrainerState(AttachedState):
         module = self._trainer.lightning_module
         state = checkpoint["state_dict"]
         if not strict:  # The module leaves something out of its checkpoints, such as a frozen base.
-            state = _shards_of(module) | state
+            state = state_to_send(module) | state
         load_part(module, state)
 
 
