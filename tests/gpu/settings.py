@@ -33,6 +33,7 @@ class Setting(NamedTuple):
 SETTINGS = {
     "placement": Setting("device_map, an FP8 base and offloaded weights", (), 2),
     "data_parallel": Setting("DataParallel and auto_find_batch_size", ("transformers",), 2),
+    "device_map": Setting('Trainer with device_map="auto" and LoRA', ("transformers", "peft"), 2),
     "qlora": Setting(
         "QLoRA with an 8-bit optimizer; a machine returns",
         ("transformers", "peft", "bitsandbytes"),

@@ -45,6 +45,18 @@ class FrozenLayer(torch.nn.Module):
         return x @ weight.to(x.device).float()
 
 
+def second_device(machine, stack):
+    """The last GPU; without one ``strict_device`` on machine 1, or else the CPU."""
+    if GPUS:
+        return f"cuda:{GPUS - 1}"
+    if find_spec("horovod"):
+        from gpu import strict_device  # It imports Horovod, whose version machines compare.
+
+        if machine and strict_device.is_supported():
+            return stack.enter_context(strict_device.installed())
+    return "cpu"
+
+
 def placement(machine):
     """Machine 1 spreads its model over two devices. Each machine offloads another layer.
 
@@ -54,13 +66,8 @@ def placement(machine):
     from gossip_hvd.torch import ddp
 
     first = "cuda:0" if GPUS > 1 else "cpu"
-    second = f"cuda:{GPUS - 1}" if GPUS else "cpu"
     with ExitStack() as stack:
-        if not GPUS and find_spec("horovod"):
-            from gpu import strict_device  # It imports Horovod, whose version machines compare.
-
-            if machine and strict_device.is_supported():
-                second = stack.enter_context(strict_device.installed())
+        second = second_device(machine, stack)
         torch.manual_seed(0)
         base = torch.nn.Sequential(FrozenLayer(), FrozenLayer())
         torch.manual_seed(machine)
@@ -115,7 +122,7 @@ def data_parallel(machine):
     print(f"trained {hash_of(trained(model))}")
 
 
-def quantized_llama():
+def save_llama():
     import transformers
 
     torch.manual_seed(0)
@@ -127,6 +134,42 @@ def quantized_llama():
         num_attention_heads=2,
     )
     transformers.LlamaForCausalLM(config).save_pretrained("base")
+
+
+def device_map(machine):
+    """Machine 1 spreads its layers over two devices, as ``"auto"`` does with a large model."""
+    import accelerate
+    import peft
+    import transformers
+
+    with ExitStack() as stack:
+        second = second_device(machine, stack)
+        save_llama()
+        base = transformers.AutoModelForCausalLM.from_pretrained(
+            "base", device_map="auto", attn_implementation="eager"
+        )
+        if machine and second != "cpu":
+            rest = ("model.embed_tokens", "model.layers.0", "model.norm", "model.rotary_emb")
+            places = dict.fromkeys((*rest, "lm_head"), 0 if GPUS else "cpu")
+            places["model.layers.1"] = second
+            accelerate.hooks.remove_hook_from_module(base, recurse=True)
+            accelerate.dispatch_model(base, places, main_device=places["lm_head"])
+        torch.manual_seed(machine)
+        model = peft.get_peft_model(base, peft.LoraConfig(r=32, target_modules="all-linear"))
+        before = hash_of(trained(model))
+        torch.manual_seed(0)
+        data = [{"input_ids": row, "labels": row} for row in torch.randint(64, (400, 8))]
+        args = arguments(max_steps=4, per_device_train_batch_size=2, save_strategy="no")
+        transformers.Trainer(model, args, train_dataset=data).train()
+        assert hash_of(trained(model)) != before
+        print(f"devices {len({parameter.device for parameter in trained(model)})}")
+        print(f"trained {hash_of(trained(model))}")
+
+
+def quantized_llama():
+    import transformers
+
+    save_llama()
     four_bits = transformers.BitsAndBytesConfig(
         load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True
     )
@@ -190,5 +233,5 @@ def qlora(machine):
 
 
 if __name__ == "__main__":
-    PROGRAMS = {"placement": placement, "data_parallel": data_parallel, "qlora": qlora}
+    PROGRAMS = {one.__name__: one for one in (placement, data_parallel, device_map, qlora)}
     PROGRAMS[sys.argv[1]](int(sys.argv[2]))

@@ -47,6 +47,14 @@ def test_a_trainer_with_data_parallel_trains_beside_one_without(train):
         assert "auto_find_batch_size cannot lower the batch size" in output
 
 
+def test_a_trainer_whose_model_spans_two_devices_trains_beside_one_with_one(train):
+    from gpu import strict_device
+
+    first, second = train("device_map")
+    assert "devices 1" in first
+    assert "devices 2" in second or not strict_device.is_supported()
+
+
 def test_qlora_trains_on_bases_that_were_rounded_differently_and_a_machine_returns(train):
     first, second = train("qlora")
     lengths = [re.search(r"metadata of (\d+) bytes", text).group(1) for text in (first, second)]

@@ -2,7 +2,7 @@
 
 The method's arrays begin on the host and may stay there (``engine/method_arrays.py``), so a GPU
 needs only the scratch memory of one batch. Activations are not known before the first step, and
-are free again when a round needs that memory. So only what is sure to fail is refused.
+are free again when a round needs that memory. So they are not counted.
 """
 
 from __future__ import annotations
