@@ -77,6 +77,17 @@ def test_other_settings_neither_resume_nor_overwrite(run, capsys):
     assert start(run) == "step10"
 
 
+@pytest.mark.parametrize("same_batch", [False, True])
+def test_a_rerun_cannot_add_or_forget_same_batch(run, capsys, same_batch):
+    run.write(TASK, {"options": {"same_batch": same_batch}})
+    start(run, ["step10"])
+    assert start(run) == "step10"
+    run.write(TASK, {"options": {"same_batch": not same_batch}})
+    with pytest.raises(SystemExit, match="2"):
+        start(run)
+    assert f"--same-batch was {'on' if same_batch else 'off'}" in capsys.readouterr().err
+
+
 def test_each_training_of_a_program_has_its_own_checkpoints(run):
     start(run, ["step10"])
     assert start(run, ["step5"], number=1, rate=0.2) is None

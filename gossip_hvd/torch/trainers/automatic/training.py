@@ -23,6 +23,9 @@ from gossip_hvd.rendezvous.run_folder import TASK, UNFINISHED, current_run, read
 
 MARKER = "gossip_hvd_unfinished.json"
 
+SAME_BATCH = "the option --same-batch"
+"""A setting of every training, since it decides how many steps an epoch has."""
+
 _numbers = itertools.count()
 
 _listings: dict[str, tuple[int, dict[Path, float]]] = {}
@@ -82,6 +85,7 @@ class Training:
         self._number = next_number() if number is None else number
         self._is_local = "://" not in f"{output}"
         self._settings: dict[str, Any] = json.loads(json.dumps(settings, default=str))
+        self._settings[SAME_BATCH] = "on" if task().get("options", {}).get("same_batch") else "off"
         self._resumed: dict[str, Any] = {}  # the marker's entry for the checkpoint
 
     def look_for_checkpoint(self, find: Callable[[Path], Iterable[Path]], asked: Any) -> None:
@@ -97,6 +101,7 @@ class Training:
         entry = entries.get(f"{self._number}")
         if entry is None:
             return
+        entry["settings"].setdefault(SAME_BATCH, "off")  # Release 0.5.0 had no such option.
         if asked and (entry["asked"] != self.asked or entry["settings"] != self._settings):
             return
         later = [one["since"] for key, one in entries.items() if int(key) > self._number]
