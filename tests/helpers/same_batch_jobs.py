@@ -69,10 +69,12 @@ def shares_of(end):
 
 
 def refused(program, words, machines=2, ranks=1, options=EXACT):
-    """All machines end with an error that has these words."""
+    """All ranks fail, and each machine's first has these words; it may end the others early."""
     ends = run_job(lambda machine: program(machine, options), machines, ranks)
-    for end in ends:
-        assert end.code, end.text
+    assert all(end.code for end in ends), [end.text for end in ends]
+    counts = [ranks] * machines if isinstance(ranks, int) else ranks
+    for machine in range(machines):
+        end = ends[sum(counts[:machine])]
         assert all(one in end.text for one in words), end.text
 
 
