@@ -141,6 +141,29 @@ def case_machines_divide_the_rows():
         require_same_training(*plain_and_job(program), logs=["loss_step", "val"])
 
 
+def case_a_reloaded_loader_keeps_its_order():
+    program = partial(fit, loader=partial(shuffled, length=48), reload_dataloaders_every_n_epochs=1)
+    require_same_training(*plain_and_job(program))
+
+
+def case_batches_that_the_module_accumulates_have_noise_of_their_own():
+    class Accumulating(Manual):
+        def training_step(self, batch, index):
+            say("noise", torch.rand(()).item())
+            say("decision", random.random())
+            self.manual_backward(Module.training_step(self, batch, index))
+            if index % 3 == 2:
+                self.optimizers().step()
+                self.optimizers().zero_grad()
+
+    how = {"kind": Accumulating, "size": 8, "accumulate_grad_batches": 1}
+    job = run_job(lambda machine: fit(machine, EXACT, **how))
+    require(job, [0, 0])
+    assert len({value for end in job for value in end.said("noise")}) == 2 * 18
+    assert job[0].said("decision") == job[1].said("decision")
+    assert len(set(job[0].said("decision"))) == 18
+
+
 def case_a_stream_keeps_its_order():
     for size, passes in ((2, 4), (8, 1)):
         program = partial(fit, loader=streamed, size=size, accumulate_grad_batches=passes)
@@ -216,8 +239,12 @@ def case_what_is_not_one_machines_step_is_refused():
     def time_first(size):
         return DataLoader(Stream(), size, collate_fn=lambda rows: (POINTS, POINTS[:3], POINTS))
 
-    program = partial(fit, loader=time_first, accumulate_grad_batches=1)
-    refused(program, ["cannot divide the rows", "accumulate_grad_batches to at least 2"])
+    def short_time_first(size):
+        return DataLoader(Stream(), 8, collate_fn=lambda rows: [torch.zeros(5, len(rows))] * 3)
+
+    for loader in (time_first, short_time_first):
+        program = partial(fit, loader=loader, accumulate_grad_batches=1)
+        refused(program, ["cannot divide the rows", "accumulate_grad_batches to at least 2"])
 
 
 if __name__ == "__main__":

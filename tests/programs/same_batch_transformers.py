@@ -150,7 +150,7 @@ def require_same_training(plain, job, repeated=()):
 
 
 def case_machines_divide_the_passes_of_unequal_tokens():
-    plain, job = plain_and_job(train)
+    plain, job = plain_and_job(partial(train, logging_first_step=True))
     require_same_training(plain, job)
     torch.testing.assert_close(job[1].said("losses"), plain[0].said("losses"), atol=2e-4, rtol=0)
     assert job[0].said("tokens") == plain[0].said("tokens")

@@ -23,6 +23,12 @@ def rows_in(batch: Any) -> int | None:
     return lengths.pop() if len(lengths) == 1 else None
 
 
+def is_time_first(batch: Any, batch_size: int) -> bool:
+    """Return whether a field has the batch size in its second dimension, but not in its first."""
+    shapes = (list(getattr(field, "shape", [])) for field in _fields_of(batch))
+    return any(len(shape) > 1 and shape[0] != batch_size == shape[1] for shape in shapes)
+
+
 def select_rows(batch: Any, rows: Sequence[int]) -> Any:
     """Return a batch of the same form with these rows only."""
 

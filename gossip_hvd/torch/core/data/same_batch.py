@@ -21,10 +21,11 @@ from __future__ import annotations
 
 import itertools
 import json
+import random
 import statistics
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -46,7 +47,7 @@ from gossip_hvd.job.step_division import (
     require_same_step,
 )
 from gossip_hvd.settings import setting
-from gossip_hvd.torch.core.data.batches import rows_in, select_rows, tokens_in
+from gossip_hvd.torch.core.data.batches import is_time_first, rows_in, select_rows, tokens_in
 from gossip_hvd.torch.core.data.deferred import Indices, RowLoader
 from gossip_hvd.torch.core.data.fingerprint import Fingerprint, is_same_data
 from gossip_hvd.torch.core.data.random_state import LoaderRandomness, RandomState, seeded
@@ -153,7 +154,7 @@ class Step:
         parts: by machine, the fraction of the step's rows that it computes.
         machine: this rank's.
         is_last: whether the epoch ends with this step.
-        seed: differs between steps and between machines.
+        seed: differs between steps.
     """
 
     passes: int
@@ -178,9 +179,16 @@ class Step:
         computed = sum(part for machine, part in self.parts.items() if machine in ranks)
         return own.share * sum(ranks.values()) / ranks[self.machine] / computed
 
-    def noise(self, own: OwnPass) -> AbstractContextManager[None]:
-        """Within it, dropout and other noise differ from those of every other pass of the job."""
-        return seeded(*self.seed, own.number)
+    @contextmanager
+    def noise(self, own: OwnPass) -> Iterator[None]:
+        """Within it, dropout and other noise differ from those of every other pass of the job.
+
+        Python's generator is the same on machines that divide the rows of a pass. Programs decide
+        by it for the whole pass, for example which optimizer steps.
+        """
+        with seeded(*self.seed, self.machine, own.number):
+            random.seed(repr((*self.seed, own.number)))
+            yield
 
 
 class _LoadedStep(NamedTuple):
@@ -340,7 +348,7 @@ class SameBatch:
         """Return this rank's part of the next step, or None after the last; all ranks must call.
 
         Args:
-            number: the optimizer steps that are done, in all epochs.
+            number: the steps that are done, in all epochs; it seeds the step's noise.
 
         Raises:
             ConfigError: if the machines have made different batches.
@@ -371,7 +379,7 @@ class SameBatch:
             {machine: ranks[0].part / total for machine, ranks in reports.items()},
             self._machine,
             is_last=not self.has_step,
-            seed=(zlib.crc32(self.random_state.encode()), number, self._machine),
+            seed=(zlib.crc32(self.random_state.encode()), number),
         )
 
     def _agreed_step(self) -> tuple[_LoadedStep, dict[int, list[Report]]]:
@@ -439,7 +447,7 @@ class SameBatch:
         if isinstance(batch, Indices):
             return len(batch.rows)
         rows, limit = rows_in(batch), self._source.shape.batch_size
-        if rows is None or rows > (limit or rows) or (self._reader.position == 0 and rows < 2):
+        if rows is None or rows > (limit or rows) or self._begins_without_rows(batch, rows):
             raise ConfigError(
                 f"{NAME} cannot divide the rows of this loader's batches, since not all their "
                 "fields are tensors or lists with one entry for each row. Set "
@@ -447,6 +455,13 @@ class SameBatch:
                 "that machines take whole batches, or leave the option out."
             )
         return rows
+
+    def _begins_without_rows(self, batch: Any, rows: int) -> bool:
+        """Return whether an epoch's first batch is packed into one row, or has time as its rows."""
+        if self._reader.position:
+            return False
+        limit = self._source.shape.batch_size
+        return rows < 2 or bool(limit and is_time_first(batch, limit))
 
     def _load(self, position: int, index: int, piece: Piece) -> Any:
         batch = self._reader.passes(position)[piece.number]

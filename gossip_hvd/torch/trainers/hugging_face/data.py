@@ -60,7 +60,8 @@ class JobData:
 
     def __init__(self, trainer: Any, mine: dict[str, Any]) -> None:
         self._trainer = trainer
-        logging = f"{trainer.args.logging_strategy} {trainer.args.logging_steps}"
+        args = trainer.args
+        logging = f"{args.logging_strategy} {args.logging_steps} {args.logging_first_step}"
         self._every = session.current().gather_for_job(
             "the trainer's data", mine | {"logging": logging}
         )

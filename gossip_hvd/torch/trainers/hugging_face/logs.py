@@ -21,7 +21,7 @@ COUNTERS = ("num_input_tokens_seen", "total_flos")
 SUMMED = ("num_tokens",)
 """Logged values of derived trainers that count what one machine has seen."""
 
-AVERAGED_AT_THE_END = ("train_loss",)
+COMBINED_AT_THE_END = ("train_loss", *SUMMED)
 
 ROLE = "is_world_process_zero"
 
@@ -57,7 +57,7 @@ class TrainerLogs:
         state = self._trainer.state
         if not (is_last or ("loss" in logs and self._is_scheduled)):
             return
-        names = AVERAGED_AT_THE_END if is_last else [*logs]
+        names = COMBINED_AT_THE_END if is_last else [*logs]
         mine = {n: logs[n] for n in names if isinstance(logs.get(n), int | float)}
         row = {f"new {name}": count for name, count in self._take_new_counts().items()}
         row["samples"] = self._data.weight_in_logs
@@ -72,7 +72,8 @@ class TrainerLogs:
     def _is_scheduled(self) -> bool:
         state, strategy = self._trainer.state, self._trainer.args.logging_strategy
         by_steps = strategy == "steps" and state.global_step % state.logging_steps == 0
-        return self._data.logs_alike and (by_steps or strategy == "epoch")
+        is_first = state.global_step == 1 and self._trainer.args.logging_first_step
+        return self._data.logs_alike and (by_steps or is_first or strategy == "epoch")
 
     # Tokens and floating-point operations ------------------------------------------------------
 

@@ -114,7 +114,8 @@ class SameBatchData:
     def _set_up(self, set_up: Callable[[], None]) -> None:
         """Let Lightning make its loaders if they are due, as if it had not begun to read them."""
         fit_loop = self._trainer.fit_loop
-        if fit_loop._combined_loader is not None and not fit_loop._should_reload_train_dl:
+        reloads = fit_loop._combined_loader is not None
+        if reloads and not fit_loop._should_reload_train_dl:
             return
         self._generators.clear()
         set_up()
@@ -125,6 +126,8 @@ class SameBatchData:
                 f"{NAME} cannot divide the batches that training_step takes from dataloader_iter. "
                 "Let it take a batch, or leave the option out."
             )
+        if reloads:  # Lightning begins such a loader twice, and both times draw random numbers.
+            self._before_reading = RandomState.current(self._generators)
         loaders = combined.flattened
         reads = self._reads_samples
         prints = {f"{i}": fingerprint_of_loader(one, reads=reads) for i, one in enumerate(loaders)}
@@ -201,7 +204,8 @@ class SameBatchData:
         self._before_step()
         if self._epoch is None:
             self._begin_epoch(fetcher)
-        step = self._same_batch.next_step(self._trainer.global_step)
+        # Under manual optimization, ``global_step`` may stand still for many batches.
+        step = self._same_batch.next_step(self._trainer.fit_loop.epoch_loop._batches_that_stepped)
         if step is None:
             raise StopIteration
         self._step = step
