@@ -2,12 +2,14 @@
 
 import time
 from functools import partial
+from importlib.util import find_spec
 
 import torch
 from forked_machines import die, main, require, run_job, say
 from launch import SLOWER
 from same_batch_jobs import (
     VirtualClock,
+    plain_and_job,
     refused,
     require_same_rows,
     require_same_weights,
@@ -61,6 +63,35 @@ def case_machines_divide_each_batch():
     job = alone_and_job(train)
     assert job[0].said("noise") != job[1].said("noise")
     alone_and_job(partial(train, size=[8, 8], passes=[2, 1]), ranks=[1, 2])
+
+
+def case_accelerate_keeps_its_short_last_step():
+    if not find_spec("accelerate"):
+        return
+    from accelerate import Accelerator
+
+    from gossip_hvd.torch.accelerate import attach, prepare_divided
+
+    def program(machine, options):
+        accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
+        torch.manual_seed(0)
+        model = torch.nn.Linear(4, 1)
+        model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.05))
+        loader = DataLoader(DATA, 20)
+        if options:
+            loader = prepare_divided(accelerator, loader, same_batch=True)
+            attach(accelerator, model, optimizer, **options)
+        else:
+            loader = accelerator.prepare(loader)
+        assert len(loader) == 5
+        for points, targets, _ in loader:
+            with accelerator.accumulate(model):
+                accelerator.backward(torch.nn.functional.mse_loss(model(points), targets))
+                optimizer.step()
+                optimizer.zero_grad()
+        say_weights(model)
+
+    require_same_weights(*plain_and_job(program))
 
 
 def case_shares_follow_the_steps_although_workers_prefetch():

@@ -88,8 +88,8 @@ class SameBatchSampler(DividedBatchSampler):
         self._weight.use(SAMPLER, is_uneven=len(every) > 1)
         screen.tell_at_start(
             "batch",
-            f"A step has {self._shapes[0].rows} rows, as on one machine, and the machines divide "
-            "the rows of each batch, so batch norm and in-batch negatives see fewer.",
+            f"The machines divide each batch of {len(current.node_ranks) * limit.batch_size} rows, "
+            "so batch norm and in-batch negatives see fewer than on one machine.",
         )
         return self._division_after(0)
 

@@ -18,6 +18,7 @@ from accelerate import skip_first_batches
 from accelerate.data_loader import prepare_data_loader
 from torch.utils.data import BatchSampler, DistributedSampler, IterableDataset, Sampler
 
+from gossip_hvd.adapter.speeds import wants_same_batch
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.torch import ddp
@@ -135,10 +136,15 @@ def prepare_divided(
             f"of its {type(sampler).__name__}."
         )
     ddp.init()
+    accumulation = accelerator.gradient_accumulation_steps
+    if wants_same_batch(same_batch):
+        every = session.current().gather_for_job("the accumulation", accumulation)
+        if len(set(every)) == 1:  # Each batch is divided by itself, so a short step stays short.
+            accumulation = 1
     batches = batch_sampler_class(same_batch)(
         sampler,
         loader.batch_sampler.batch_size,
-        accumulation=accelerator.gradient_accumulation_steps,
+        accumulation=accumulation,
         seed=seed,
         drop_last=loader.batch_sampler.drop_last,
         speed=speed,
