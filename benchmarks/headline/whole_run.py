@@ -111,6 +111,8 @@ def whole_run(setting: Setting, seed: int, checks: Sequence[int], first_core: in
         for host in range(hosts):
             core = cores[(first_core + host) % len(cores)]
             command = ["taskset", "--cpu-list", f"{core}", *program, f"--host={host}"]
+            if entrant.slowness[host] > 1:
+                command = ["env", f"GOSSIP_HVD_SPEED=1/{entrant.slowness[host]}", *command]
             command = bed.command(command, bed.hosts[host]) if bed else command
             started.append(subprocess.Popen(command, env=env, cwd=ROOT, stdout=log, stderr=log))
             stack.callback(started[-1].kill)

@@ -50,6 +50,9 @@ ROUNDS, AT_ONCE = 100, 10
 SMALLEST_PIECE = 1 << 14
 """Bytes."""
 
+COPYING = "copying the shared model for a new machine"
+"""What the user reads while the pieces travel."""
+
 
 @dataclass(frozen=True)
 class Progressing:
@@ -134,6 +137,7 @@ class KeepingNodes(ElasticNodes):
             # New ranks have no pending rounds. A view without them may be missed, and drops none.
             self.engine.continue_at(self.reductions, begun=control.method_has_begun)
         self._copied = self._copied_before_round = self._confirmed
+        ctx.report_transfer(COPYING, 0, 0)  # The new machine may have been lost.
 
     # The points of a round ---------------------------------------------------------------------
 
@@ -268,6 +272,7 @@ class KeepingNodes(ElasticNodes):
     def _send_piece(self, rounds: int) -> None:
         """Start the next piece, of a size with which all is sent in so many rounds."""
         nbytes, start = self.engine.layout.nbytes, self._copied.nbytes
+        self._control.ctx.report_transfer(COPYING, start, nbytes)
         size = max(SMALLEST_PIECE, -(-(nbytes - start) // rounds))
         stop = min(nbytes, start + -(-size // ALIGN) * ALIGN)
         self._piece = Piece(self._control, self.engine.method.surviving, self._new, start, stop)
@@ -283,17 +288,13 @@ class KeepingNodes(ElasticNodes):
         if piece.is_applied:
             is_last = piece.stop == self.engine.layout.nbytes
             self._copied = Copied(self._view.ranks if is_last else self._copied.holders, piece.stop)
+            if is_last:
+                self._control.ctx.report_transfer(COPYING, piece.stop, piece.stop)
 
     def _catch_up(self) -> Steps:
         """Send all that is left now; the stall timeout counts from the last piece."""
-        if not self.catching_up:
-            return
-        before = self._copied.nbytes
-        what = "copying the shared model for a new machine"
-        with self._control.ctx.showing_transfer(what, self.engine.layout.nbytes - before) as show:
-            while self.catching_up:
-                show(self._copied.nbytes - before)
-                yield from self._transactions.wait_for_decision()  # A sibling may be in a new view.
-                self._send_piece(min(self._rounds_left, AT_ONCE))
-                for subject in self._take_piece():
-                    yield Progressing(subject.facts, lambda: self._copied.nbytes)
+        while self.catching_up:
+            yield from self._transactions.wait_for_decision()  # A sibling may be in a new view.
+            self._send_piece(min(self._rounds_left, AT_ONCE))
+            for subject in self._take_piece():
+                yield Progressing(subject.facts, lambda: self._copied.nbytes)

@@ -21,6 +21,7 @@ from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.flight import Flight
 from gossip_hvd.engine.progress import CallerProgress, Steps
 from gossip_hvd.engine.scheduler import Event, Scheduler
+from gossip_hvd.job.sample_weight import SampleWeight
 from gossip_hvd.methods import SGP, AllReduce, Crossover, Method, Schedule
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "rounds.json"
@@ -84,7 +85,7 @@ class Program(Model):
         self._aside = self._first = None
         self.first_meeting = FirstMeeting(keeps=False)
         terminator = SimpleNamespace(stepped=lambda: log.append("completed"))
-        equal = {"sample_weight": SimpleNamespace(shares=None), "data_rank_of": int}
+        equal = {"sample_weight": SampleWeight(), "data_rank_of": int, "status": None}
         self.session = SimpleNamespace(scope="node", terminator=terminator, **equal)  # type: ignore[assignment]
 
     def _keep_weights(self) -> None:

@@ -123,6 +123,7 @@ def test_a_program_that_names_its_checkpoint_may_have_loaded_its_weights(run):
     assert start(run, asked="last", model=layer(1)) == "last"
 
 
+@pytest.mark.filterwarnings("ignore:Lazy modules are a new feature")
 def test_weights_without_values_or_in_8_bits_are_no_obstacle(run):
     model = torch.nn.Sequential(layer(0).to("meta"), torch.nn.LazyLinear(2))
     for dtype in (torch.uint8, getattr(torch, "float8_e4m3fn", torch.int8)):

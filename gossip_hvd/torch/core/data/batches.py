@@ -64,7 +64,7 @@ def hash_fields(batch: Any) -> list[int]:
 
 def _sample_of(field: Any) -> bytes:
     if isinstance(field, np.ndarray) and field.dtype.kind in "biuf":
-        field = torch.tensor(field)
+        field = torch.tensor(field, device="cpu")
     if isinstance(field, list | tuple):
         return repr([one for one in field if isinstance(one, str | int)]).encode()
     if not isinstance(field, torch.Tensor) or field.layout != torch.strided:

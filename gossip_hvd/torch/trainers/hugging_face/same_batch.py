@@ -72,7 +72,7 @@ class SameBatchData(JobData):
         if data == "shared":
             self._fingerprint = {"length": self._fingerprint["length"]}
         self._count_items = count_items
-        self._items_like = torch.zeros(())
+        self._items_like = torch.zeros((), device="cpu")
         self._defers_next_loader = False
         self._loader: Any = None
         self._rows: RowLoader | None = None
@@ -163,7 +163,8 @@ class SameBatchData(JobData):
             interval.steps += 1
             interval.parts += step.part
         names = getattr(trainer.model, "main_input_name", "input_ids"), "attention_mask"
-        empty = EmptyPass(dict.fromkeys(names, torch.zeros(0, dtype=torch.int64)))
+        no_tokens = torch.zeros(0, dtype=torch.int64, device="cpu")
+        empty = EmptyPass(dict.fromkeys(names, no_tokens))
         return [empty] * (step.passes - len(step.own)) + [own.batch for own in step.own]
 
     def train_on(self, inputs: Any, training_step: Callable[[Any, Any], Any]) -> torch.Tensor:
@@ -189,7 +190,7 @@ class SameBatchData(JobData):
         items = self._count_items(batches)
         if items is None:
             return None
-        self._items_like = torch.as_tensor(items).float()
+        self._items_like = torch.as_tensor(items, device=self._trainer.args.device).float()
         return float(self._items_like.reshape(-1)[0])
 
     # Logs --------------------------------------------------------------------------------------
