@@ -142,7 +142,7 @@ def test_the_link_check_of_two_machines_and_every_command_that_it_prints(
 ) -> None:
     page = (ROOT / "docs" / "two-machines.md").read_text(encoding="utf-8")
     blocks = "".join(re.findall(r"(?s)```sh\n(.*?)```", page))
-    bench, *plans = (one for one in printed_commands(blocks) if one[0] in ("bench", "plan"))
+    bench, *plans = sorted(one for one in printed_commands(blocks) if one[0] in ("bench", "plan"))
     with Machines(tmp_path) as machines:
         program = sys.executable, "-m", "gossip_hvd"
         a = machines.start("a", *program, *bench)
