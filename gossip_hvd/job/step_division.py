@@ -136,6 +136,11 @@ class StepDivision:
         """The units of each machine in a full step."""
         return self._divided(self.units)
 
+    @property
+    def has_smallest_share(self) -> bool:
+        """Whether some machine's share cannot become smaller."""
+        return min(self.shares.values()) <= self._least
+
     def require_divisible(self) -> None:
         """Raise ConfigError if a full step has fewer units than there are machines."""
         if self.units < len(self.shapes):

@@ -81,3 +81,9 @@ def follow(speeds, noise, steps=60):
 def test_shares_reach_the_speeds_in_two_steps_and_ignore_noise():
     assert set(follow((1, 1 / 3), noise=0.1)[2:]) == {(12, 4)}
     assert set(follow((1, 1), noise=0.3)) == {(8, 8)}
+
+
+def test_a_share_is_the_smallest_at_one_pass():
+    shapes = dict.fromkeys((0, 1), StepShape(1, 4, 4))
+    assert not StepDivision(shapes, {0: 1, 1: 1}).has_smallest_share
+    assert StepDivision(shapes, {0: 3, 1: 1}).has_smallest_share

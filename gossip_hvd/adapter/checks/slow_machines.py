@@ -218,7 +218,7 @@ class SlowMachines:
         weight, machines = self._session.sample_weight, self._session.speeds
         slowest, cause = machines[imbalance.slowest], names[imbalance.slowest]
         is_smallest = slowest.samples is not None and slowest.samples <= LEAST * slowest.ranks
-        if is_smallest or weight.same_batch:  # Then shares follow the speeds.
+        if is_smallest or (weight.same_batch and not weight.follows_speeds):
             return (
                 f"Its batch cannot become smaller, so train without {cause}, or give the other "
                 "machines more samples in a step, by larger batches or by accumulation."

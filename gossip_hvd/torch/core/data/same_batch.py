@@ -240,6 +240,7 @@ class SameBatch:
         """End the training."""
         weight = self._session.sample_weight
         weight.same_batch = False
+        weight.follows_speeds = False
         weight.declared = None
         weight.timers.discard(self)
 
@@ -553,6 +554,8 @@ class SameBatch:
                 for rank in node:
                     samples[rank] = max(1, rows // len(node))
         declare_shares(samples)
+        may_shrink = self._measured is not None and not division.has_smallest_share
+        self._session.sample_weight.follows_speeds = may_shrink
         if (status := self._session.status) is not None:
             status.samples = samples[self._session.data_shard[0]]
 
