@@ -29,10 +29,11 @@ from gossip_hvd.adapter.trainer_settings import describe_differences
 from gossip_hvd.checkpoint.format import Format
 from gossip_hvd.checkpoint.serializer import StateSerializer
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.failures.output import say, warn
+from gossip_hvd.failures.output import warn
 from gossip_hvd.job import session, stopping
 from gossip_hvd.job.agreement import Gatherer, gather_if_different, gather_values
 from gossip_hvd.job.context import Commits, ProgramState
+from gossip_hvd.job.screen import say_on_each_machine
 
 EVALUATE, SAVE, STOP = "evaluate", "save", "stop"
 """The wishes that all trainers have. An adapter may use further ones."""
@@ -141,7 +142,7 @@ class TrainingLoop:
         for adapter in running():
             adapter.model.check_start = None
         if self.has_joined:
-            _say_on_each_machine(
+            say_on_each_machine(
                 f"this machine has joined the running job at step {self.step}, with the model and "
                 "the optimizer of the others."
             )
@@ -175,7 +176,7 @@ class TrainingLoop:
         state.require_whole()
         require_own_weights(ranks, standings)
         steps = [step for step, _ in standings.progress]
-        _say_on_each_machine(
+        say_on_each_machine(
             f"{names[root]} has trained for {steps[root]} steps, and {names[behind[0]]} for "
             f"{steps[behind[0]]}. All machines go on with the model and the optimizer of "
             f"{names[root]}."
@@ -291,9 +292,3 @@ def _name_differences(settings: Mapping[str, Mapping[str, str]]) -> None:
     text = describe_differences(settings)
     if text and current.world.rank == current.reporting_rank:
         warn(text)
-
-
-def _say_on_each_machine(text: str) -> None:
-    current = session.current()
-    if current.world.rank == current.reporting_rank:
-        say(f"gossip_hvd: {text}\n")

@@ -35,7 +35,7 @@ from gossip_hvd.job.shares import (
     is_worthwhile,
 )
 from gossip_hvd.job.step_division import NAME
-from gossip_hvd.rendezvous.run_folder import TASK, current_run
+from gossip_hvd.rendezvous.run_folder import current_run, current_task
 from gossip_hvd.settings import setting
 
 log = logging.getLogger("gossip_hvd")
@@ -172,9 +172,7 @@ def wants_same_batch(option: bool | None) -> bool:
     """Return a script's option ``same_batch``; if it gives none, that of ``run``."""
     if option is not None:
         return bool(option)
-    folder = current_run()
-    task = (folder and folder.read(TASK)) or {}
-    return bool(task.get("options", {}).get("same_batch"))
+    return bool(current_task().get("options", {}).get("same_batch"))
 
 
 def require_own_launch(ranks: int) -> None:

@@ -81,6 +81,15 @@ def require_same_step(shapes: Mapping[str, StepShape], setting: str) -> None:
         )
 
 
+def require_one_data_set(data: str) -> None:
+    """Raise `ConfigError` if a trainer's ``data`` option gives each machine data of its own."""
+    if data == "own":
+        raise ConfigError(
+            f"{NAME} divides the batches of one data set, so it excludes data of each machine's "
+            "own. Leave out one of the two options."
+        )
+
+
 class Piece(NamedTuple):
     """What a rank computes of one of its program's passes.
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import NoReturn
 
 from gossip_hvd.failures.output import say
-from gossip_hvd.rendezvous.run_folder import REFUSED, TASK, current_run
+from gossip_hvd.rendezvous.run_folder import REFUSED, current_run, current_task
 
 MERGE = """\
     # After the loop, in all processes, before you evaluate or save:
@@ -84,8 +84,7 @@ def stop_unattached(optimizer: str, lines: str = "") -> NoReturn:
 
 def _lines_for_this_loop() -> str:
     """Return the advice that fits the library on which a PyTorch training loop is written."""
-    folder = current_run()
-    same_batch = ((folder and folder.read(TASK)) or {}).get("options", {}).get("same_batch")
+    same_batch = current_task().get("options", {}).get("same_batch")
     accelerate = sys.modules.get("accelerate.state")
     if accelerate is not None and accelerate.is_initialized():
         return FOR_ACCELERATE_WITH_SAME_BATCH if same_batch else FOR_ACCELERATE

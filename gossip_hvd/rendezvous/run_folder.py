@@ -101,6 +101,12 @@ def current_run() -> RunFolder | None:
     return None if path is None else RunFolder(Path(path))
 
 
+def current_task() -> dict[str, Any]:
+    """Return what ``gossip_hvd run`` asks of this process, which is nothing outside ``run``."""
+    folder = current_run()
+    return (folder and folder.read(TASK)) or {}
+
+
 @contextmanager
 def new_run_folder() -> Iterator[RunFolder]:
     """Make and lock a folder, and delete those that killed commands have left."""

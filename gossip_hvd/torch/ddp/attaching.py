@@ -20,7 +20,7 @@ from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.horovod import counterparts
 from gossip_hvd.methods import Method
-from gossip_hvd.rendezvous.run_folder import TASK, current_run
+from gossip_hvd.rendezvous.run_folder import current_task
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch.core.groups import torchrun
@@ -140,8 +140,7 @@ def attach(
 
 def _warn_of_unused_options(given: Mapping[str, Any]) -> None:
     """Under ``run``, name the options of its command line that the script's own call overrules."""
-    folder = current_run()
-    typed = ((folder and folder.read(TASK)) or {}).get("typed options", {})
+    typed = current_task().get("typed options", {})
     names = typed.keys() - {"node_size", "sites", "on_node_loss", "backward_passes_per_step"}
     names.discard("same_batch")
     if unused := sorted(name for name in names if given.get(name) != typed[name]):

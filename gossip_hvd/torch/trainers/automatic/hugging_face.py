@@ -11,9 +11,10 @@ import transformers
 from gossip_hvd.failures.output import warn
 from gossip_hvd.job.unattached import stop_program
 from gossip_hvd.minimum_versions import release
+from gossip_hvd.rendezvous.run_folder import current_task
 from gossip_hvd.torch.trainers.automatic.beginning import begin_training
 from gossip_hvd.torch.trainers.automatic.hugging_face_screen import shown_on_screen
-from gossip_hvd.torch.trainers.automatic.training import Training, task
+from gossip_hvd.torch.trainers.automatic.training import Training
 from gossip_hvd.torch.trainers.hugging_face.resuming import complete_checkpoints, step_in
 from gossip_hvd.torch.trainers.hugging_face.trainer import Setup, extend
 
@@ -44,7 +45,7 @@ SETTINGS = (
 
 def adopt(trainer: Any) -> None:
     """Prepare a trainer that has just been made. It meets the others only if it trains."""
-    if task() and not isinstance(trainer, _UnderRun):
+    if current_task() and not isinstance(trainer, _UnderRun):
         require_supported_version()
         kind: type = type(extend(trainer))
         trainer.__class__ = _subclass_of(kind)
@@ -121,7 +122,7 @@ class _UnderRun(_Trainer):  # type: ignore[misc]
 
 @cache
 def _setup_of_run() -> Setup:
-    return Setup(task()["options"], task()["data"])
+    return Setup(current_task()["options"], current_task()["data"])
 
 
 def _settings_of(trainer: Any) -> dict[str, object]:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip_hvd.job.unattached import stop_program
+from gossip_hvd.rendezvous.run_folder import current_task
 from gossip_hvd.torch.trainers.automatic import training
 from gossip_hvd.torch.trainers.automatic.beginning import begin_training
 from gossip_hvd.torch.trainers.automatic.lightning_launch import prepare_launch, spawns
@@ -37,7 +38,7 @@ ENDED_BY_STOP = 143
 
 def callbacks(package: str) -> list[Any]:
     """Return the callbacks for a new trainer of this package."""
-    if not (task := training.task()):
+    if not (task := current_task()):
         return []
     prepare_launch()
     gossip = import_module(MODULES[package]).GossipCallback(data=task["data"], **task["options"])

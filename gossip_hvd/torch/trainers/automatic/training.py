@@ -19,7 +19,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gossip_hvd.failures.output import say
-from gossip_hvd.rendezvous.run_folder import TASK, UNFINISHED, current_run, read_json, write_json
+from gossip_hvd.rendezvous.run_folder import (
+    UNFINISHED,
+    current_run,
+    current_task,
+    read_json,
+    write_json,
+)
 
 MARKER = "gossip_hvd_unfinished.json"
 
@@ -42,12 +48,6 @@ class Ended(NamedTuple):
 
 ended: list[Ended] = []
 """Those of this process."""
-
-
-def task() -> dict[str, Any]:
-    """Return what ``run`` was asked for; empty in a process that it has not started."""
-    folder = current_run()
-    return dict((folder and folder.read(TASK)) or {})
 
 
 def is_first_local_rank() -> bool:
@@ -85,7 +85,9 @@ class Training:
         self._number = next_number() if number is None else number
         self._is_local = "://" not in f"{output}"
         self._settings: dict[str, Any] = json.loads(json.dumps(settings, default=str))
-        self._settings[SAME_BATCH] = "on" if task().get("options", {}).get("same_batch") else "off"
+        self._settings[SAME_BATCH] = (
+            "on" if current_task().get("options", {}).get("same_batch") else "off"
+        )
         self._resumed: dict[str, Any] = {}  # the marker's entry for the checkpoint
 
     def look_for_checkpoint(self, find: Callable[[Path], Iterable[Path]], asked: Any) -> None:
@@ -97,7 +99,7 @@ class Training:
                 the earlier start, training has gone beyond it since.
         """
         self.asked = f"{asked}" if asked else None
-        entries = {} if task().get("fresh") else self._read_marker()
+        entries = {} if current_task().get("fresh") else self._read_marker()
         entry = entries.get(f"{self._number}")
         if entry is None:
             return

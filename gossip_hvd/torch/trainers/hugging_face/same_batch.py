@@ -20,7 +20,7 @@ from transformers.trainer_utils import has_length
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import screen
-from gossip_hvd.job.step_division import NAME, StepShape
+from gossip_hvd.job.step_division import NAME, StepShape, require_one_data_set
 from gossip_hvd.torch.core.data.deferred import RowLoader, can_defer, defer_loading
 from gossip_hvd.torch.core.data.fingerprint import fingerprint_of
 from gossip_hvd.torch.core.data.random_state import generators_of
@@ -252,11 +252,7 @@ def _batch_size_of(loader: Any) -> int | None:
 
 
 def _require_divisible(trainer: Any, data: str) -> None:
-    if data == "own":
-        raise ConfigError(
-            f"{NAME} divides the batches of one data set, so it excludes data of each machine's "
-            "own. Leave out one of the two options."
-        )
+    require_one_data_set(data)
     if getattr(trainer.args, GENERATED, None):
         raise ConfigError(
             f"{NAME} cannot divide the steps of {type(trainer).__name__}, which makes its batches "

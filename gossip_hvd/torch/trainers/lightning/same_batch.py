@@ -17,7 +17,7 @@ from torch.utils.data import DistributedSampler
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import screen, session
-from gossip_hvd.job.step_division import NAME, StepShape
+from gossip_hvd.job.step_division import NAME, StepShape, require_one_data_set
 from gossip_hvd.torch.core.data.deferred import RowLoader, can_defer, defer_loading
 from gossip_hvd.torch.core.data.fingerprint import Fingerprint
 from gossip_hvd.torch.core.data.random_state import RandomState, generators_of
@@ -59,11 +59,7 @@ class SameBatchData:
     _own: OwnPass
 
     def __init__(self, trainer: Any, patches: Patches, kind: str, saved: Mapping[str, Any]) -> None:
-        if kind == "own":
-            raise ConfigError(
-                f"{NAME} divides the batches of one data set, so it excludes data of each "
-                "machine's own. Leave out one of the two options."
-            )
+        require_one_data_set(kind)
         self._trainer = trainer
         self._patches = patches
         self._reads_samples = kind == "auto"
