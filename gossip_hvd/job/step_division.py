@@ -13,6 +13,7 @@ import statistics
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import NamedTuple
 
 from gossip_hvd.errors import ConfigError
@@ -21,7 +22,7 @@ from gossip_hvd.job.shares import LEAST, divide, duration
 TIMED_STEPS = 15
 """A machine's speed is the median over at most so many steps, since the last change of shares."""
 
-LEAST_GAIN, NOISE = 0.05, 0.5
+LEAST_GAIN, NOISE = 0.05, 0.4
 """New shares must shorten a step by ``LEAST_GAIN + NOISE / timed steps`` of its time."""
 
 ASSUMED_BATCH_SIZE = 64
@@ -140,7 +141,7 @@ class StepDivision:
         """The number of units in a full step."""
         return self._units_of_passes if self.divides_passes else self._units_of_rows
 
-    @property
+    @cached_property
     def shares(self) -> dict[int, int]:
         """The units of each machine in a full step."""
         return self._divided(self.units)
@@ -248,8 +249,6 @@ class MeasuredSpeeds:
         """Return a division that is clearly faster, if there is one, and then begin anew."""
         shares = present.shares
         steps = min(len(self._seconds[machine]) for machine in shares)
-        if steps < 2:
-            return None
         speeds = {m: share / statistics.median(self._seconds[m]) for m, share in shares.items()}
         better = StepDivision(present.shapes, speeds, present.interleaved)
         before = duration([*shares.values()], [*speeds.values()])

@@ -80,6 +80,8 @@ def follow(speeds, noise, steps=60):
 
 def test_shares_reach_the_speeds_in_two_steps_and_ignore_noise():
     assert set(follow((1, 1 / 3), noise=0.1)[2:]) == {(12, 4)}
+    assert follow((1, 1 / 3), noise=0)[1] == (12, 4)
+    assert follow((1, 1 / 2), noise=0)[1:3] == [(8, 8), (11, 5)]
     assert set(follow((1, 1), noise=0.3)) == {(8, 8)}
 
 

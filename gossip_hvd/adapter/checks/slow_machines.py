@@ -124,6 +124,7 @@ class SlowMachines:
         self._bytes_sent, self._fewer_bytes = bytes_sent, _advice_on_bytes(method)
         self._window_began = Totals(0, 0, seconds_of_arithmetic())
         self._link_is_suspect = False
+        self._shares_of_window: Sequence[int] = ()  # when it began
         self._session, self._send, self._warn = current, send, warn
         self._timer, self._reductions = StepTimer(), 0
         self._heard: dict[int, dict[str, Any]] = {}  # by data rank, since the last verdict
@@ -140,6 +141,8 @@ class SlowMachines:
                 f"GOSSIP_HVD_SPEED is set on {socket.gethostname()}, but it has no effect, since "
                 f"this library does not make the program's batches. {self._how_to_divide()}.",
             )
+        if not before:
+            self._shares_of_window = weight.shares
         self._reductions, measured = reductions, self._timer.step()
         (weight.timers.add if self._timer.is_timing else weight.timers.discard)(self._timer)
         if measured:
@@ -150,7 +153,9 @@ class SlowMachines:
             steps = max(1, now.reductions - self._window_began.reductions)
             about["bytes"] = (now.nbytes - self._window_began.nbytes) / steps
             about["arithmetic"] = (now.arithmetic - self._window_began.arithmetic) / steps
+            about["shares"] = [*self._shares_of_window]
             self._window_began = now
+            self._shares_of_window = weight.shares
             self._send(about | {"samples": weight.shares[rank] if weight.shares else None})
 
     def hear(self, message: dict[str, Any]) -> None:
@@ -163,6 +168,8 @@ class SlowMachines:
         current.speeds = [self._speed_of(node) for node in nodes]
         nbytes = max(sum(self._heard[rank]["bytes"] for rank in node) for node in nodes)
         arithmetic = max(message["arithmetic"] for message in self._heard.values())
+        # Shares that have changed since the windows began may have been the remedy.
+        is_current = all(one["shares"] == [*weight.shares] for one in self._heard.values())
         self._heard.clear()
         is_known = all(one.samples is not None for one in current.speeds)
         shares = [max(1, one.samples or 0) if is_known else one.ranks for one in current.speeds]
@@ -170,7 +177,7 @@ class SlowMachines:
         imbalance = Imbalance(shares, speeds)
         slowest, before = current.speeds[imbalance.slowest], self._suspect
         is_cause = slowest.compute_seconds >= SHORTEST_STEP and slowest.waiting <= MOST_WAITING
-        is_slower = is_cause and imbalance.is_slower_than_alone
+        is_slower = is_cause and is_current and imbalance.is_slower_than_alone
         self._suspect = nodes[imbalance.slowest] if is_slower else ()
         if is_slower and self._suspect == before:  # in two windows in a row
             names = [f"machine {i} ({one.host})" for i, one in enumerate(current.speeds)]

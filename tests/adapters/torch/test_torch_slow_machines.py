@@ -15,6 +15,7 @@ from ranks import Job, on_ranks
 from warned import warned
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.adapter.speeds import declare_shares
 from gossip_hvd.job import session
 from gossip_hvd.torch import ddp
 
@@ -72,6 +73,22 @@ def test_nothing_is_said_if_the_job_gains(me: Rank) -> None:
             optimizer = train_for_a_minute(me, [6, 6], 6, 8, recipe="sparse")
     state = optimizer.gossip._model.engine.state
     assert (state.share, state.mean_share) == ((1, 0.25)[me.rank], 0.625)
+
+
+@on_ranks([Job(2)])
+def test_a_machine_is_not_named_while_its_share_shrinks(me: Rank) -> None:
+    model = mlp()
+    with warned(me), paced([5, 15][me.rank], 15) as pass_step:
+        optimizer = hvd.DistributedOptimizer(sgd(model), method="crossover")
+        for share in (16, 15, 14, 13, 12, 11):
+            declare_shares([16, share])
+            pass_step()
+            model(torch.ones(4, 5, dtype=torch.float64)).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            me.settle()
+    session.current().sample_weight.declared = None
+    hvd.average_parameters(model)
 
 
 @on_ranks([Job(2)])

@@ -368,7 +368,6 @@ class SameBatch:
         if not passes:
             reader.has_ended = True
             return None
-        self._follow_speeds(reports)
         reader.advance()
         self._next = self._load_step(seconds)
         self._timed_shares = [*loaded.division.shares.values()]
@@ -384,7 +383,7 @@ class SameBatch:
         )
 
     def _agreed_step(self) -> tuple[_LoadedStep, dict[int, list[Report]]]:
-        """Return the next step, divided among the machines that have reported on it."""
+        """Return the next step; it is loaded again if its reports change the machines or shares."""
         loaded = self._next
         self._next = None
         while True:
@@ -393,10 +392,13 @@ class SameBatch:
                 reports = self._read_reports(loaded)
             if len(self._session.sample_weight.nodes) == 1:  # Nobody else has to agree.
                 reports = {self._machine: reports[self._machine]}
-            if reports.keys() == loaded.division.shapes.keys():
+            if reports.keys() != loaded.division.shapes.keys():
+                shapes = {machine: loaded.division.shapes[machine] for machine in reports}
+                self._divide(replace(self._division, shapes=shapes))
+            elif self.has_step and (faster := self._faster_division(reports)):
+                self._divide(faster)
+            else:
                 return loaded, reports
-            shapes = {machine: loaded.division.shapes[machine] for machine in reports}
-            self._divide(replace(self._division, shapes=shapes))
             loaded = None
 
     def _load_step(self, seconds: float) -> _LoadedStep:
@@ -535,14 +537,14 @@ class SameBatch:
 
     # Speeds ------------------------------------------------------------------------------------
 
-    def _follow_speeds(self, reports: Mapping[int, list[Report]]) -> None:
+    def _faster_division(self, reports: Mapping[int, list[Report]]) -> StepDivision | None:
+        """Note the machines' times, and return other shares if those are clearly faster."""
         shares = [*self._division.shares.values()]
         is_timed = all(one.timed_shares == shares for ranks in reports.values() for one in ranks)
         if self._measured is None or not is_timed:
-            return
+            return None
         self._measured.add({m: max(one.seconds for one in ranks) for m, ranks in reports.items()})
-        if better := self._measured.better_division(self._division):
-            self._divide(better)
+        return self._measured.better_division(self._division)
 
     def _declare(self, division: StepDivision) -> None:
         """Tell the method and the job's status how many rows each rank has."""
