@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from typing import Any, Literal
 
+from benchmarks.testbed import BURST
 from gossip_hvd.methods.choices import CHOICES
 from gossip_hvd.methods.plan import DELAYED
 
@@ -102,13 +103,15 @@ def _packet_loss() -> Iterator[Row]:
 
 def _thin_links() -> Iterator[Row]:
     """BERT needs 110 Mbit/s at a ratio of 250, and has 55; this model needs 2.56, and has half."""
-    thin = Job("sparse", (1, 1), link(20, rate="1280kbit"), layers=10, width=1000, steps=100)
-    thin = replace(thin, warm_up=20)
-    halving = replace(thin, link=link(20, rate="2560kbit"), later_rate="1280kbit")
+    scaled = link(20, rate="1280kbit", burst=BURST * 10 // 110)  # It has 10 M weights of 110 M.
+    thin = Job("sparse", (1, 1), scaled, layers=10, width=1000, warm_up=20, steps=100)
+    halving = replace(thin, link=scaled | {"rate": "2560kbit"}, later_rate="1280kbit")
+    bursts = replace(halving, link=link(20, rate="2560kbit"))
     labels = "with `compression_ratio='auto'`", "with 250"
     for group, situation, job in (
         ("thin", "2 machines, half of the bandwidth that a ratio of 250 needs", thin),
-        ("halving", "2 machines, the 100 steps after the bandwidth has halved to that", halving),
+        ("halving", "2 machines, the minute after the bandwidth has halved to that", halving),
+        ("bursts", "the same on a link that lets a whole round pass in a burst", bursts),
     ):
         yield Row(group, situation, "waiting", replace(job, compression_ratio="auto"), job, labels)
 

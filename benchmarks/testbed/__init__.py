@@ -127,6 +127,7 @@ class Testbed:
             sites for CUBIC, which most machines have.
         congestion_locked: whether programs may not choose another, as without root on most hosts.
         sites: None for a flat network.
+        burst: the bytes that an idle link lets pass at once, whatever its rate.
     """
 
     __test__ = False
@@ -143,7 +144,9 @@ class Testbed:
         congestion: str | None = None,
         congestion_locked: bool = False,
         sites: Sites | None = None,
+        burst: int = BURST,
     ) -> None:
+        self._burst = burst
         if sites:
             if hosts not in (None, sum(sites.sizes)):
                 raise TestbedError(f"{hosts} hosts, but the sites have {sum(sites.sizes)}.")
@@ -344,8 +347,8 @@ class Testbed:
     def rate(self, host: str, rate: str | None) -> None:
         """Set the rate of a host's link, in both directions; None for no limit."""
         self._require(host)
-        _shape(host, LINK, rate)
-        _shape(self._switch, self._port(host), rate)
+        _shape(host, LINK, rate, self._burst)
+        _shape(self._switch, self._port(host), rate, self._burst)
 
     def latency(self, host: str, milliseconds: float) -> None:
         """Set how much a host's link adds to every round trip; that of two hosts is their sum."""
@@ -359,7 +362,7 @@ class Testbed:
     def uplink_rate(self, site: int, rate: str | None) -> None:
         """Set the rate of a site's uplink, in both directions; None for no limit."""
         for end in self._uplink(site):
-            _shape(self._switch, end, rate)
+            _shape(self._switch, end, rate, self._burst)
 
     def cut_uplink(self, site: int) -> None:
         """Switch off the uplink of a site; its hosts still reach each other."""
@@ -437,8 +440,8 @@ class Testbed:
             _ip("-n", space, "link", "set", link, "up")
         _ip("-n", switch, "link", "set", port, "master", bridge)
         if self._rate:
-            _shape(host, LINK, self._rate)
-            _shape(switch, port, self._rate)
+            _shape(host, LINK, self._rate, self._burst)
+            _shape(switch, port, self._rate, self._burst)
         if self._congestion:
             route = "route", "change", self.subnet, "dev", LINK
             _ip("-n", host, *route, "congctl", *self._lock, self._congestion)
@@ -461,14 +464,14 @@ def _set_cable(settings: Path, milliseconds: float, loss: float) -> None:
     written.replace(settings)
 
 
-def _shape(space: str, link: str, rate: str | None) -> None:
+def _shape(space: str, link: str, rate: str | None, burst: int) -> None:
     if rate is None:
         if "tbf" in _tc(space, "qdisc", "show", "dev", link):
             _tc(space, "qdisc", "del", "dev", link, "root")
         return
     _tc(
         *(space, "qdisc", "replace", "dev", link, "root", "tbf", "rate", rate),
-        *("burst", str(BURST), "limit", str(QUEUE)),
+        *("burst", str(burst), "limit", str(QUEUE)),
     )
 
 

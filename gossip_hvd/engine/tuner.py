@@ -34,7 +34,7 @@ TIMED_STEPS = 3
 OVERLOADED, CONFIRMING = 1.1, 3
 """A method sends less after so many probes in a row have found a higher ``LinkProbe.load``."""
 
-PATIENCE, MOST_PATIENCE = 2, 32
+PROBES_WITH_ROOM, MOST_PROBES_WITH_ROOM = 2, 32
 """It sends more after so many probes in a row have found room: at first, and at most."""
 
 SLOWED = 1.2
@@ -186,7 +186,7 @@ class MethodTuner(AutoTuner):
         self._steps: deque[float] = deque(maxlen=TIMED_STEPS)
         self._loads: list[float] = []  # of the probes since the last change
         self._probed: LinkProbe | None = None  # this rank's times, until it has voted
-        self._patience = PATIENCE
+        self._probes_needed = PROBES_WITH_ROOM
         self._starts: deque[float] = deque(maxlen=TIMED_STEPS + 1)  # of rounds since a probe
         self._usual_step = math.inf
         self._last_round: Flight | None = None
@@ -277,7 +277,7 @@ class MethodTuner(AutoTuner):
 
     def _followed(self, method: Method, state: State, probe: LinkProbe) -> State:
         """Return the state that the probes so far call for, and choose the next probe's round."""
-        self._loads = [*self._loads[-MOST_PATIENCE:], probe.load]
+        self._loads = [*self._loads[-MOST_PROBES_WITH_ROOM:], probe.load]
         work = probe.work / max(probe.compute, BRIEF)
         explains_alarm = self._alarmed and probe.step > probe.compute + probe.work
         self._usual_step = max(probe.step, self._usual_step) if self._alarmed else probe.step
@@ -287,13 +287,13 @@ class MethodTuner(AutoTuner):
             load = min(self._loads[-needed:])
             if len(self._loads) < needed or load <= OVERLOADED:
                 return state  # This round is the next probe.
-            self._patience = min(2 * self._patience, MOST_PATIENCE)
+            self._probes_needed = min(2 * self._probes_needed, MOST_PROBES_WITH_ROOM)
             return method.tuned(state, load, work)
         self._rounds_to_probe = probe.rounds_to_next
-        load = max(self._loads[-self._patience :])
-        if self._patience > PATIENCE:
+        load = max(self._loads[-self._probes_needed :])
+        if self._probes_needed > PROBES_WITH_ROOM:
             load = max(load, LOAD_AFTER_OVERLOAD)
-        has_room = len(self._loads) >= self._patience and load < 1
+        has_room = len(self._loads) >= self._probes_needed and load < 1
         return method.tuned(state, load, work) if has_room else state
 
 
