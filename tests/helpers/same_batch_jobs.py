@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import socket
 from collections import defaultdict
@@ -9,6 +10,10 @@ from collections import defaultdict
 import torch
 import torch._dynamo  # An optimizer imports it, which each fork would repeat.
 from forked_machines import require, run_job, say
+
+from gossip_hvd.adapter import job_logs
+
+job_logs.TIMEOUT = math.inf  # A row of logs that is dropped must fail a case, and not only slow it.
 
 EXACT = {"method": "allreduce", "same_batch": True}
 

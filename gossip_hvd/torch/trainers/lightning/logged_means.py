@@ -59,7 +59,8 @@ class LoggedMeans:
         for result in trainer._results.values():
             if reduction := REDUCTIONS.get(result.meta.reduce_fx):
                 reductions[result.meta.forked_name(on_step=False)] = reduction
-        step = trainer.fit_loop.epoch_loop._batches_that_stepped + 0.5
+        # The numbers must rise, and Lightning lowers its count by one for this log.
+        step = trainer.fit_loop.epoch_loop._batches_that_stepped + 1.5
         with Patches() as patches:
             self._combine(patches, step, self._part_of_epoch, reductions)
             log(*args, **kwargs)
