@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from gossip_hvd.adapter.furthest import compare_progress, send_state
 from gossip_hvd.adapter.registry import running
-from gossip_hvd.adapter.replaced_weights import require_own_weights
+from gossip_hvd.adapter.replaced_weights import recover_own_weights
 from gossip_hvd.checkpoint.serializer import StateSerializer
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
@@ -133,7 +133,7 @@ class JoiningState(_Base):  # type: ignore[misc]
         standings = compare_progress(ranks, [mine.get(name, 0) for name in names], "state.sync")
         if 0 not in standings.behind:
             return
-        require_own_weights(ranks, standings)
+        recover_own_weights(ranks, standings)
 
         def position_of(rank: int) -> str:
             theirs = zip(names, standings.progress[rank], strict=True)

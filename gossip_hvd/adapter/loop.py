@@ -24,7 +24,7 @@ from typing import Any
 
 from gossip_hvd.adapter.furthest import compare_progress, send_state
 from gossip_hvd.adapter.registry import everywhere, run_all_pending, running
-from gossip_hvd.adapter.replaced_weights import require_own_weights
+from gossip_hvd.adapter.replaced_weights import recover_own_weights
 from gossip_hvd.adapter.trainer_settings import describe_differences
 from gossip_hvd.checkpoint.format import Format
 from gossip_hvd.checkpoint.serializer import StateSerializer
@@ -174,7 +174,7 @@ class TrainingLoop:
         if not behind:
             return
         state.require_whole()
-        require_own_weights(ranks, standings)
+        recover_own_weights(ranks, standings)
         steps = [step for step, _ in standings.progress]
         say_on_each_machine(
             f"{names[root]} has trained for {steps[root]} steps, and {names[behind[0]]} for "

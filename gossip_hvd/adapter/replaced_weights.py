@@ -2,14 +2,17 @@
 
 Machines that meet by address have their own disks, so the root of a script's broadcast may be the
 one without the newest checkpoint. Weights do not show how far they are trained. So the machine
-says that its own were replaced. If it then turns out to be furthest, the job is refused, since it
-would pass the root's weights off as those of its checkpoint.
+says that its own were replaced, and keeps them if it can. If it then turns out to be furthest, it
+takes them back. If it has not kept them, the job is refused, since the machine would pass the
+root's weights off as those of its checkpoint.
 """
 
 from __future__ import annotations
 
 import logging
+import weakref
 from collections.abc import Callable
+from typing import Protocol
 
 from gossip_hvd.adapter.furthest import Standings
 from gossip_hvd.adapter.registry import running
@@ -21,6 +24,17 @@ ADVICE = (
     "Copy the newest checkpoint to all machines, or resume in a way that finds the furthest one "
     "(docs/checkpoints.md), without a broadcast after loading."
 )
+
+
+class KeptWeights(Protocol):
+    """The values that broadcasts have replaced on this rank."""
+
+    def take_back(self) -> None:
+        """Write them back."""
+
+
+kept_weights: weakref.WeakSet[KeptWeights] = weakref.WeakSet()
+"""Those of the models that have not begun to train."""
 
 
 def has_trained() -> bool:
@@ -57,11 +71,24 @@ def warn_of_replaced(root: int, advice: str) -> None:
         )
 
 
-def require_own_weights(ranks: Gatherer, standings: Standings) -> None:
-    """Check the rank that is about to give its state to those behind it; all ranks must call.
+def warn_of_older_optimizer(standings: Standings, rank: int, advice: str) -> None:
+    """Say once if this rank has a lower first counter, its optimizer's steps, than the furthest."""
+    most = standings.progress[standings.furthest][0]
+    steps = standings.progress[rank][0]
+    current = session.current()
+    if most > steps and current.world.rank == current.reporting_rank:
+        logging.getLogger("gossip_hvd").warning(
+            f"gossip_hvd: the optimizer of {standings.name_of(standings.furthest)} has taken "
+            f"{most} steps, and that of {standings.name_of(rank)} only {steps}. Unless a loss "
+            f"scaler has skipped some, that checkpoint is older. {advice}"
+        )
+
+
+def recover_own_weights(ranks: Gatherer, standings: Standings) -> None:
+    """Undo broadcasts on the ranks that are about to give their state; all ranks must call.
 
     Raises:
-        ConfigError: on every rank, if it still holds weights that it has got from one of them.
+        ConfigError: on every rank, if the furthest has lost its weights to one that is behind.
     """
     current = session.current()
     mine = current.replaced_by and current.replaced_by()
@@ -74,3 +101,6 @@ def require_own_weights(ranks: Gatherer, standings: Standings) -> None:
             f"from rank {root} has discarded its weights. Nothing has been trained or saved yet. "
             "Leave that broadcast out: all machines get the weights of the furthest here."
         )
+    if ranks.rank not in standings.behind:
+        for kept in kept_weights:
+            kept.take_back()

@@ -28,7 +28,7 @@ from gossip_hvd.torch.core.groups.torchrun import warn
 from gossip_hvd.torch.core.hooks.compiler import keep_compiler_out
 from gossip_hvd.torch.core.model import averaging, checkpoint
 from gossip_hvd.torch.core.model.broadcasting import broadcast_differing
-from gossip_hvd.torch.core.model.resuming import has_state
+from gossip_hvd.torch.core.model.resuming import TorchLoopState, has_state
 from gossip_hvd.torch.core.operations import dtensors
 from gossip_hvd.torch.core.operations.backend import horovod
 from gossip_hvd.torch.core.reduction.reducers import ReductionOptions, may_overlap
@@ -39,7 +39,7 @@ from gossip_hvd.torch.core.step.torch_front import TorchGossip
 from gossip_hvd.torch.ddp.equal_data import EqualDataCheck
 from gossip_hvd.torch.ddp.first_weights import FirstWeights
 from gossip_hvd.torch.ddp.job import init
-from gossip_hvd.torch.ddp.steps import AttachedState, Steps
+from gossip_hvd.torch.ddp.steps import Steps
 from gossip_hvd.torch.ddp.wrappers import Follower, follower_of
 
 Module = torch.nn.Module
@@ -207,7 +207,7 @@ class Attached(TorchGossip):
         for i, other in enumerate(one for one in others if isinstance(one, Attached)):
             known = [*map(id, parts.values())]
             parts |= {f"{name} {i}": v for name, v in other._saved().items() if id(v) not in known}
-        return Steps(start, stop, AttachedState(parts | self._more_parts(state)))
+        return Steps(start, stop, TorchLoopState(parts | self._more_parts(state)))
 
     def broadcast_parameters(self, root_rank: int = 0) -> None:
         """Give all ranks the weights and buffers of one; all ranks must call.

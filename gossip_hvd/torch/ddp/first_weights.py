@@ -20,11 +20,14 @@ from typing import IO
 import torch
 
 from gossip_hvd.adapter.furthest import compare_progress
-from gossip_hvd.adapter.replaced_weights import warn_of_replaced
+from gossip_hvd.adapter.replaced_weights import (
+    kept_weights,
+    warn_of_older_optimizer,
+    warn_of_replaced,
+)
 from gossip_hvd.buffer.pieces import PIECE
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.torch.core.groups.torchrun import warn
 from gossip_hvd.torch.core.model.broadcasting import broadcast_differing, send_tensors
 from gossip_hvd.torch.core.model.loaded_weights import find_loaded, writes_of
 from gossip_hvd.torch.core.model.resuming import steps_of
@@ -36,15 +39,6 @@ ADVICE = (
     "all machines get the state and the step of the furthest. Or copy the newest checkpoint to "
     "all machines."
 )
-
-
-_waiting: weakref.WeakSet[FirstWeights] = weakref.WeakSet()
-
-
-def take_back_own_weights() -> None:
-    """Undo the broadcasts before training on this rank, whose machine turns out to be furthest."""
-    for one in _waiting:
-        one.take_back()
 
 
 class _KeptValues:
@@ -99,7 +93,7 @@ class FirstWeights:
         self._writes_by_broadcasts: Counter[int] = Counter()  # by the index of a parameter
         self._replacing_root: int | None = None
         self._discarded = ""  # says whose loaded weights a broadcast has replaced
-        _waiting.add(self)
+        kept_weights.add(self)
 
     def broadcast(self, model: torch.nn.Module, root_rank: int = 0) -> None:
         """Give all ranks the root's weights, or those of one that is further; all must call."""
@@ -149,11 +143,7 @@ class FirstWeights:
             raise ConfigError(f"{self._discarded} {ADVICE}")
         if self._replacing_root is not None:
             warn_of_replaced(self._replacing_root, ADVICE)
-        if steps != fewest:
-            warn(
-                f"the optimizer on {host} has taken {steps} steps, and that on {other} {fewest}. "
-                f"Unless a loss scaler has skipped some, one checkpoint is older. {ADVICE}"
-            )
+        warn_of_older_optimizer(standings, standings.last, ADVICE)
 
     @property
     def _writes_by_script(self) -> list[int]:

@@ -6,15 +6,6 @@ from collections.abc import Iterator
 
 from gossip_hvd.adapter.loop import TrainingLoop
 from gossip_hvd.torch.core.model.resuming import TorchLoopState
-from gossip_hvd.torch.ddp.first_weights import take_back_own_weights
-
-
-class AttachedState(TorchLoopState):
-    """The state of a loop whose optimizers were given to ``attach``."""
-
-    def before_giving(self) -> None:
-        """Get back the weights that this machine had before ``attach``."""
-        take_back_own_weights()
 
 
 class Steps:

@@ -214,6 +214,21 @@ def test_the_furthest_machine_passes_on_what_it_has_loaded_after_a_broadcast(tmp
             assert one.ends().lines("begins") == ["begins: [7.0]"]
 
 
+ATTACHED_AND_ELASTIC = f"""{OWN_SEED}
+import gossip_hvd.torch as hvd
+hvd.init()
+load()
+{ATTACH}
+hvd.elastic.TorchState(model, optimizer, epoch=2 * (name == "b")).sync()
+"""
+
+
+def test_an_elastic_state_gets_the_weights_that_attach_has_replaced(tmp_path):
+    with Machines(tmp_path) as machines:
+        for one in start_by(machines, ATTACHED_AND_ELASTIC, "b"):
+            assert one.ends().lines("begins") == ["begins: [7.0]"]
+
+
 OPTIMIZER_OF_RANK_0 = """
 import gossip_hvd.torch as hvd, pytest
 hvd.init()
@@ -229,7 +244,8 @@ hvd.broadcast_optimizer_state(optimizer, root_rank=0)
 def test_a_broadcast_of_an_optimizer_that_is_behind_is_refused_or_named(tmp_path):
     with Machines(tmp_path) as machines:
         a, _ = [one.ends() for one in start_by(machines, OPTIMIZER_OF_RANK_0, "")]
-    assert "has taken 4 steps, and is replaced by that of rank 0" in a.text
+    assert "has taken 4 steps, and that of rank 0 on " in a.text
+    assert "It replaces the newer one." in a.text
 
 
 UNEQUAL_BATCHES = """

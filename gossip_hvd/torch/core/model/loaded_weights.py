@@ -8,14 +8,13 @@ calls ``load_state_dict``.
 
 from __future__ import annotations
 
-import logging
 import operator
 from collections.abc import Iterable
 
 import torch
 
 from gossip_hvd.adapter.furthest import Standings, compare_progress
-from gossip_hvd.adapter.replaced_weights import ADVICE, has_trained
+from gossip_hvd.adapter.replaced_weights import ADVICE, has_trained, warn_of_older_optimizer
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import Gatherer
@@ -72,12 +71,7 @@ def refuse_to_discard_steps(ranks: Gatherer, optimizer: torch.optim.Optimizer, r
             f"broadcast_optimizer_state would discard the training that {name} has resumed, "
             f"because {roots_name} begins anew. {ADVICE}"
         )
-    if most > steps and session.current().world.rank == session.current().reporting_rank:
-        logging.getLogger("gossip_hvd").warning(
-            f"gossip_hvd: the optimizer of {name} has taken {most} steps, and is replaced by that "
-            f"of {roots_name} with {steps}. Unless a loss scaler has skipped some, that checkpoint "
-            f"is older. {ADVICE}"
-        )
+    warn_of_older_optimizer(standings, root, f"It replaces the newer one. {ADVICE}")
 
 
 def _compare_before_training(

@@ -23,7 +23,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.rendezvous.run_folder import read_json
-from gossip_hvd.torch.ddp.steps import AttachedState
+from gossip_hvd.torch.core.model.resuming import TorchLoopState
 from gossip_hvd.torch.trainers.accelerate.attaching import plain
 from gossip_hvd.torch.trainers.hugging_face.settings import settings_of
 
@@ -37,7 +37,7 @@ class OtherStepError(BaseException):
     """The trainer must begin again at another step; a callback's ``except`` must not catch it."""
 
 
-class TrainerLoopState(AttachedState):
+class TrainerLoopState(TorchLoopState):
     """A trainer's model, optimizer, schedule, loss scaler and counters.
 
     Args:
@@ -76,7 +76,6 @@ class TrainerLoopState(AttachedState):
 
     def before_giving(self) -> None:
         """Under one torchrun, DDP has replaced the checkpoint's weights by those of rank 0."""
-        super().before_giving()
         if self._resumed_from and not session.current().own_job:
             self._trainer._load_from_checkpoint(self._resumed_from)
 

@@ -26,7 +26,6 @@ from gossip_hvd.torch.core.model.buffers import broadcast_model
 from gossip_hvd.torch.core.model.resuming import TorchLoopState, load_part, state_to_send
 from gossip_hvd.torch.core.model.saved import FORMAT
 from gossip_hvd.torch.core.operations import dtensors
-from gossip_hvd.torch.ddp.steps import AttachedState
 from gossip_hvd.torch.trainers.lightning import checkpoints
 from gossip_hvd.torch.trainers.lightning.data import TrainingData
 from gossip_hvd.torch.trainers.lightning.patches import Patches
@@ -241,7 +240,7 @@ class Resuming:
         self._data.begin_at(index, start.loader_states)
 
 
-class _TrainerState(AttachedState):
+class _TrainerState(TorchLoopState):
     """Lightning's checkpoint of a trainer, with the shards of this rank and with a ``Position``.
 
     So the hooks of the module and of all callbacks add and load their own entries, as in a resume.
