@@ -165,7 +165,8 @@ def _run_other_sitecustomize() -> None:
     others = [folder for folder in sys.path if os.path.abspath(folder) != here]
     spec = importlib.machinery.PathFinder.find_spec("sitecustomize", others)
     if spec is not None and spec.loader is not None:
-        sys.modules["sitecustomize"] = module = importlib.util.module_from_spec(spec)
+        module = importlib.util.module_from_spec(spec)
+        sys.modules["sitecustomize"] = module
         spec.loader.exec_module(module)
 
 
@@ -177,7 +178,8 @@ def _start() -> None:
         "transformers.trainer": _patch_trainer,
     }
     if os.path.exists(os.path.join(os.path.dirname(os.path.abspath(__file__)), SEEDED)):
-        actions["random"] = actions["numpy.random"] = lambda module: module.seed(SEED)
+        actions["numpy.random"] = lambda module: module.seed(SEED)
+        actions["random"] = actions["numpy.random"]
         actions["torch"] = _seed_and_watch_torch
     for name in [name for name in actions if sys.modules.get(name)]:  # by a .pth file
         actions.pop(name)(sys.modules[name])

@@ -13,6 +13,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.torch.core.data import balanced
 from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler
 from gossip_hvd.torch.core.data.divided_twice import refuse_second_division
+from gossip_hvd.torch.core.data.epochs import epochs_from
 from gossip_hvd.torch.core.data.same_batch_sampler import batch_sampler_class
 from gossip_hvd.torch.ddp.job import rank, size
 
@@ -97,7 +98,6 @@ def endless(sampler: data.DistributedSampler[Any], skip: int = 0) -> Iterator[in
     if isinstance(cast(object, sampler), DividedBatchSampler):
         raise ConfigError("endless counts samples. For a batch sampler, call its endless(step).")
     sampler = copy.copy(sampler)
-    first, offset = divmod(skip, len(sampler))
-    for epoch in itertools.count(first):
+    for epoch, done in epochs_from(skip, len(sampler)):
         sampler.set_epoch(epoch)
-        yield from itertools.islice(sampler, offset if epoch == first else 0, None)
+        yield from itertools.islice(sampler, done, None)

@@ -1,13 +1,14 @@
 """Divides each step's samples among ranks that differ in batch size or speed.
 
-Each machine keeps its batch:
+Samplers divide an epoch of indices, all by the functions of ``epochs.py``:
 
-- ``batch_sampler.py`` divides epochs by declared speeds, and ``balanced.py`` by measured ones.
+- ``batch_sampler.py`` keeps each machine's batch, and ``balanced.py`` and ``same_batch_sampler.py``
+  a global one, whose shares follow measured speeds.
 - ``job/shares.py`` has the arithmetic, and ``adapter/speeds.py`` lets the ranks agree on it.
 
-The machines divide the steps of one machine (``same_batch``):
+Under a trainer, ``same_batch`` divides the batches that any loader makes for one machine:
 
-- ``same_batch.py`` does so for trainers, and ``same_batch_sampler.py`` for a program's own loop.
+- ``same_batch.py`` has the protocol, ``step_reader.py`` loads, and ``step_weights.py`` weighs.
 - ``job/step_division.py`` has the arithmetic, and ``row_check.py`` compares the machines' rows.
 - ``deferred.py`` loads only a machine's own rows, and ``batches.py`` selects them from a stream.
 - ``random_state.py`` gives all machines one order of data, and each its own noise.

@@ -7,7 +7,6 @@ which batch the program has, and with it the weight of the gradients.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Iterator, Mapping, Sized
 from typing import Any, cast
 
@@ -21,14 +20,14 @@ from gossip_hvd.adapter.speeds import (
     gather_settings,
     is_count,
     is_speed,
+    working_seconds,
 )
 from gossip_hvd.errors import CheckpointError, ConfigError
-from gossip_hvd.failures.waits import seconds_waited
 from gossip_hvd.job import session
 from gossip_hvd.job.sample_weight import LOADER, Position
 from gossip_hvd.job.shares import Division
 from gossip_hvd.settings import setting
-from gossip_hvd.torch.core.data.batch_sampler import epoch_order, rows_of
+from gossip_hvd.torch.core.data.epochs import epoch_order, micro_batches
 
 
 class BalancedBatchSampler:
@@ -43,9 +42,14 @@ class BalancedBatchSampler:
     follower: SpeedFollower
 
     def __init__(self, length: int, batch_size: int, shuffle: bool, drop_last: bool, seed: int):
-        self.length, self.batch_size, self.drop_last = length, batch_size, drop_last
-        self.shuffle, self.seed, self.rank = shuffle, seed, session.current().data_shard[0]
-        self.epoch = self.start = 0
+        self.length = length
+        self.batch_size = batch_size
+        self.drop_last = drop_last
+        self.shuffle = shuffle
+        self.seed = seed
+        self.rank = session.current().data_shard[0]
+        self.start = 0
+        self.epoch = 0
         self.first: int | None = None
 
     def __len__(self) -> int:
@@ -69,9 +73,11 @@ class BalancedBatchSampler:
 
     def _batches(self, epoch: int, start: int, first: int) -> Iterator[list[int]]:
         order = epoch_order(self.length, self.shuffle, self.seed, epoch)[start:]
+        steps = range(self.division(first, start).steps)
         cap = self.follower.caps[self.rank]
-        for step in range(self.division(first, start).steps):
-            yield from rows_of(order, self.division(first + step, start), step, self.rank, cap)
+        yield from micro_batches(
+            order, steps, lambda step: self.division(first + step, start), self.rank, cap
+        )
 
 
 class BalancedDataLoader(DataLoader[Any]):
@@ -121,14 +127,16 @@ class BalancedDataLoader(DataLoader[Any]):
         seed: int = 0,
         **options: Any,
     ) -> None:
-        current = self._session = session.current()
+        current = session.current()
+        self._session = current
         if isinstance(dataset, IterableDataset) or not isinstance(dataset, Sized):
             raise ConfigError(f"{LOADER} needs a data set with a length and indices.")
         if {"sampler", "batch_sampler"} & options.keys() or not options.get("in_order", True):
             raise ConfigError(f"{LOADER} orders the samples itself: no sampler, no in_order=False.")
         common = len(dataset), batch_size, bool(shuffle), bool(drop_last), seed
         names = "the length of the data set", "batch_size", "shuffle", "drop_last", "seed"
-        sampler = self._sampler = BalancedBatchSampler(*common)
+        sampler = BalancedBatchSampler(*common)
+        self._sampler = sampler
         # With the global generator a resumed loop would draw one number more than the first run.
         self._generator = torch.Generator()
         options["generator"] = options.get("generator") or self._generator
@@ -136,9 +144,11 @@ class BalancedDataLoader(DataLoader[Any]):
         ahead = self.num_workers * (self.prefetch_factor or 0)
         settings = dict(zip(names, common, strict=True))
         sampler.follower = _agree_on_follower(settings, speed, max_batch_size, ahead)
-        self.shares, self.weight = _shares(sampler.division(0, 0), 0) if len(dataset) else (), 1.0
+        self.shares = _shares(sampler.division(0, 0), 0) if len(dataset) else ()
+        self.weight = 1.0
         self._holds_batch = False  # whether the program has one that the follower has not counted
-        self._done, self._begun = 0, False  # samples handed out; whether a batch is complete
+        self._done = 0  # samples handed out
+        self._begun = False  # whether a batch is complete
         self._loop = object()  # identifies the newest one
         current.sample_weight.follows_speeds |= sampler.follower.measures
         current.sample_weight.divides_data = True
@@ -170,7 +180,9 @@ class BalancedDataLoader(DataLoader[Any]):
             CheckpointError: if it is no such state, or one of another order of samples.
         """
         try:
-            epoch, done, speeds = int(state["epoch"]), int(state["samples"]), list(state["speeds"])
+            epoch = int(state["epoch"])
+            done = int(state["samples"])
+            speeds = list(state["speeds"])
             changes = [(int(delay), [*one]) for delay, one in state.get("changes", [(0, speeds)])]
             order = {name: state[name] for name in self._order}
         except (KeyError, TypeError, ValueError):
@@ -188,19 +200,25 @@ class BalancedDataLoader(DataLoader[Any]):
 
     def _move_to(self, epoch: int, done: int) -> None:
         self._session.sample_weight.end_loop(self._loop)
-        self._sampler.epoch, self._sampler.start = epoch, done
-        self._done, self._begun, self._loop = done, False, object()
+        self._sampler.epoch = epoch
+        self._sampler.start = done
+        self._done = done
+        self._begun = False
+        self._loop = object()
         self._holds_batch = False
 
     def __iter__(self) -> Any:
         """Yield this rank's part of each batch of an epoch."""
-        sampler, weight = self._sampler, self._session.sample_weight
+        sampler = self._sampler
+        weight = self._session.sample_weight
         self._end(self._loop)
         if self._begun:  # The last loop was left early.
             self._move_to(sampler.epoch + 1, 0)
-        loop = self._loop = object()
+        loop = object()
+        self._loop = loop
         self._generator.manual_seed(hash((sampler.seed, sampler.epoch, sampler.rank)))
-        follower, start = sampler.follower, sampler.start
+        follower = sampler.follower
+        start = sampler.start
         sampler.first = follower.batches
         try:
             batches = super().__iter__()
@@ -212,8 +230,10 @@ class BalancedDataLoader(DataLoader[Any]):
                 follower.notice_joins()
                 division = sampler.division(follower.batches, start)
                 position = Position(division, sampler.rank, step)
-                self.shares, self.weight = _shares(division, step), position.weight(weight.nodes)
-                self._done, self._holds_batch = start + division.span(step).stop, True
+                self.shares = _shares(division, step)
+                self.weight = position.weight(weight.nodes)
+                self._done = start + division.span(step).stop
+                self._holds_batch = True
                 weight.begin_batch(loop, position)
                 yield batch
                 if loop is not self._loop:
@@ -221,11 +241,13 @@ class BalancedDataLoader(DataLoader[Any]):
                         f"{LOADER}: another loop, set_epoch or load_state_dict has changed the "
                         "position during this loop. Make a second loader for a second loop."
                     )
-                now, self._begun = time.monotonic() - seconds_waited(), True
+                now = working_seconds()
+                self._begun = True
                 usual = now > since and sum(self.shares) == sampler.batch_size
                 speed = max(1, self.shares[sampler.rank]) / (now - since) if usual else None
                 follower.complete(speed, (sampler.epoch, self._done))
-                since, self._holds_batch = now, False
+                since = now
+                self._holds_batch = False
         finally:
             self._end(loop)
         self._move_to(sampler.epoch + 1, 0)
@@ -250,7 +272,9 @@ def _shares(division: Division, step: int) -> tuple[int, ...]:
 
 def _agree_on_follower(common: dict[str, Any], speed: Any, cap: Any, ahead: int) -> SpeedFollower:
     """Gather what all ranks say of themselves; all must call, and all raise an error."""
-    current, batch_size, mistake = session.current(), common["batch_size"], ""
+    current = session.current()
+    batch_size = common["batch_size"]
+    mistake = ""
     if not (speed is None or is_speed(speed)):
         mistake = f"speed={speed!r}: expected a positive number, or None to measure it"
     for name, value in (("max_batch_size", 1 if cap is None else cap), ("batch_size", batch_size)):

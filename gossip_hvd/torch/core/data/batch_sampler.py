@@ -2,61 +2,19 @@
 
 from __future__ import annotations
 
-import itertools
 import weakref
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack
+from functools import partial
 from typing import Any
-
-import numpy as np
-import torch
-from numpy.typing import NDArray
 
 from gossip_hvd.adapter.speeds import agree_on_division
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import digest
 from gossip_hvd.job.sample_weight import SAMPLER, CountedPosition
-from gossip_hvd.job.shares import LEAST, Batching, Division, LossMean
+from gossip_hvd.job.shares import Batching, Division, LossMean
 from gossip_hvd.torch.core.data.divided_twice import refuse_second_division
-
-Order = NDArray[np.int64]
-"""The indices of an epoch's samples, in the order in which all ranks together read them."""
-
-
-def epoch_order(source: int | Iterable[int], shuffle: bool, seed: int, epoch: int) -> Order:
-    """Return the order of an epoch, which depends on these arguments only.
-
-    Args:
-        source: the number of samples, or a sampler that yields the indices of all ranks.
-        shuffle: whether a number of samples is shuffled; a sampler has its own order.
-        seed: also replaces the seeds of PyTorch's generators from which a sampler draws.
-        epoch: its number.
-    """
-    # NumPy keeps the stream of this generator in all versions.
-    random = np.random.RandomState([seed % 2**32, epoch])
-    if isinstance(source, int | np.integer):
-        order = np.arange(source, dtype=np.int64)
-        if shuffle:
-            random.shuffle(order)
-        return order
-    if hasattr(source, "set_epoch"):
-        source.set_epoch(epoch)
-    with ExitStack() as restore:
-        for generator in (torch.default_generator, getattr(source, "generator", None)):
-            if isinstance(generator, torch.Generator):
-                restore.callback(generator.set_state, generator.get_state())
-                generator.manual_seed(int(random.randint(2**31)))
-        return np.fromiter(source, np.int64)
-
-
-def rows_of(order: Order, division: Division, step: int, rank: int, limit: int) -> list[list[int]]:
-    """Return the indices of each micro-batch that a rank has in a step.
-
-    An empty one is filled with another rank's sample, at most ``limit`` times; it has the weight 0.
-    """
-    filler = [int(order[division.span(step).start])] * min(LEAST, limit)
-    return [order[p.start : p.stop].tolist() or filler for p in division.micro_batches(step, rank)]
+from gossip_hvd.torch.core.data.epochs import Order, epoch_order, epochs_from, micro_batches
 
 
 class DividedBatchSampler:
@@ -108,8 +66,11 @@ class DividedBatchSampler:
         resumed: Sequence[Sequence[int]] | None = None,
     ) -> None:
         current = session.current()
-        self._source, self._shuffle, self._seed = source, bool(shuffle), int(seed)
-        self._rank, self._weight = current.data_shard[0], current.sample_weight
+        self._source = source
+        self._shuffle = bool(shuffle)
+        self._seed = int(seed)
+        self._rank = current.data_shard[0]
+        self._weight = current.sample_weight
         self.drop_last = bool(drop_last)
         self.loss_mean = loss_mean
         order = self._order(0)
@@ -123,7 +84,8 @@ class DividedBatchSampler:
         )
         self.batch_size, self.accumulation = self.division.ranks[self._rank]
         self.steps = self.division.steps
-        self.epoch = self._first_step = 0
+        self._first_step = 0
+        self.epoch = 0
         self._position: CountedPosition | None = None
         self._loop = object()  # stands for this sampler in the session, which must not keep it
         weakref.finalize(self, self._weight.end_loop, self._loop).atexit = False
@@ -153,7 +115,8 @@ class DividedBatchSampler:
     def set_epoch(self, epoch: int) -> None:
         """Say which epoch the next loop yields. A step that ``begin_at`` has set in it is kept."""
         if epoch != self.epoch:
-            self.epoch, self._first_step = int(epoch), 0
+            self.epoch = int(epoch)
+            self._first_step = 0
 
     def begin_at(self, step: int) -> None:
         """Let loops begin at this optimizer step, counted over all epochs, until the next epoch."""
@@ -167,7 +130,7 @@ class DividedBatchSampler:
 
     def __iter__(self) -> Iterator[list[int]]:
         """Yield the indices of each micro-batch of the epoch."""
-        return self._micro_batches([self.epoch], self._first_step)
+        return self._micro_batches([(self.epoch, self._first_step)], self._first_step)
 
     def endless(self, step: int = 0) -> Iterator[list[int]]:
         """Yield micro-batches epoch after epoch, from this optimizer step on."""
@@ -176,14 +139,15 @@ class DividedBatchSampler:
                 f"an epoch of {self.division.length} samples has no step of "
                 f"{self.division.step_size}. Use smaller batches, or drop_last=False."
             )
-        epoch, first_step = divmod(step, self.steps)
-        return self._micro_batches(itertools.count(epoch), first_step)
+        return self._micro_batches(epochs_from(step, self.steps), step % self.steps)
 
-    def _micro_batches(self, epochs: Iterable[int], first_step: int) -> Iterator[list[int]]:
+    def _micro_batches(
+        self, epochs: Iterable[tuple[int, int]], first_step: int
+    ) -> Iterator[list[int]]:
         refuse_second_division("this batch sampler")
         position = self._new_position(first_step * self.accumulation)
         self._position = position
-        for epoch in epochs:
+        for epoch, done in epochs:
             order = self._order(epoch)
             if len(order) != self.division.length:
                 raise ConfigError(
@@ -191,13 +155,12 @@ class DividedBatchSampler:
                     f"{self.division.length} when the steps were planned. Keep its length, or "
                     "make a new loader for each epoch."
                 )
-            for step in range(first_step, self.steps):
-                division = self._division_of(position, order, step)
-                for rows in rows_of(order, division, step, self._rank, self.batch_size):
-                    position.fetched += 1
-                    self._weight.move(self._loop, position)
-                    yield rows
-            first_step = 0
+            steps = range(done, self.steps)
+            division_of = partial(self._division_of, position, order)
+            for rows in micro_batches(order, steps, division_of, self._rank, self.batch_size):
+                position.fetched += 1
+                self._weight.move(self._loop, position)
+                yield rows
         position.is_exhausted = True
 
     def _order(self, epoch: int) -> Order:

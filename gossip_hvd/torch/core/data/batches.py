@@ -45,7 +45,8 @@ def tokens_in(batch: Any) -> int | None:
     labels = batch.get("labels") if isinstance(batch, Mapping) else None
     if not isinstance(labels, torch.Tensor) or labels.ndim < 2 or labels.is_floating_point():
         return None
-    counted, inputs = labels != IGNORED, batch.get("input_ids")
+    counted = labels != IGNORED
+    inputs = batch.get("input_ids")
     is_alike = isinstance(inputs, torch.Tensor) and inputs.shape == labels.shape
     if is_alike and torch.equal(inputs[counted], labels[counted]):
         counted = counted[..., 1:]  # A causal model predicts each token but the first.

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch.utils.data import Dataset, IterableDataset
 
+from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.agreement import digest
 
 Fingerprint = dict[str, Any]
@@ -58,6 +59,26 @@ def is_same_data(fingerprints: Sequence[Fingerprint]) -> bool:
     return len({one["length"] for one in fingerprints}) == 1 and all(
         len(found) == 1 or None in found for found in hashes
     )
+
+
+def is_shared(kind: str, fingerprints: Sequence[Fingerprint], own_option: str) -> bool:
+    """Return whether the machines have one data set, which they are to divide.
+
+    Args:
+        kind: the trainer's option ``data``: ``"shared"``, ``"own"`` or ``"auto"``.
+        fingerprints: of all ranks.
+        own_option: how the user says under this trainer that each machine has its own data.
+
+    Raises:
+        ConfigError: if data that are said to be shared differ in length.
+    """
+    lengths = [one["length"] for one in fingerprints]
+    if kind == "shared" and len(set(lengths)) > 1:
+        raise ConfigError(
+            f"the machines are to divide one data set, but their ranks have {lengths} samples. "
+            f"Give them the same data. If each has data of its own, use {own_option}."
+        )
+    return kind == "shared" or (kind == "auto" and is_same_data(fingerprints))
 
 
 def _is_dictionary_of_data_sets(value: Any) -> bool:

@@ -41,7 +41,8 @@ class RowHashes(NamedTuple):
 
 def hash_rows(passes: Sequence[Any], unit_of: Callable[[int, int], int]) -> RowHashes:
     """Hash a rank's passes; the result depends on the unit of each row, but on no other order."""
-    fields, rows = Counter[int](), 0
+    fields = Counter[int]()
+    rows = 0
     for number, batch in enumerate(passes):
         if isinstance(batch, Indices):
             rows += len(batch.rows)

@@ -14,24 +14,21 @@ A trainer's adapter calls:
 
 When step t begins, each rank loads its part of step t + 1, and sends all others a ``Report`` on it.
 The reports travel while step t computes, so no step begins with a barrier. They are an operation of
-all ranks, so that all survivors of a loss read the same ones, and divide later steps alike.
+all ranks, so that all survivors of a loss read the same ones, and divide later steps alike. This
+file has that protocol; ``step_reader.py`` loads a step, and ``step_weights.py`` weighs its passes.
 """
 
 from __future__ import annotations
 
-import itertools
 import json
-import random
 import statistics
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
-from functools import partial
+from contextlib import suppress
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
-import torch
 
 from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.adapter.speeds import declare_shares, is_speed, working_seconds
@@ -41,49 +38,21 @@ from gossip_hvd.job import screen, session
 from gossip_hvd.job.step_division import (
     NAME,
     MeasuredSpeeds,
-    Piece,
     StepDivision,
     StepShape,
     require_same_step,
 )
 from gossip_hvd.settings import setting
-from gossip_hvd.torch.core.data.batches import is_time_first, rows_in, select_rows, tokens_in
-from gossip_hvd.torch.core.data.deferred import Indices, RowLoader
 from gossip_hvd.torch.core.data.fingerprint import Fingerprint, is_same_data
-from gossip_hvd.torch.core.data.random_state import LoaderRandomness, RandomState, seeded
+from gossip_hvd.torch.core.data.random_state import RandomState
 from gossip_hvd.torch.core.data.row_check import (
     SEED_ADVICE,
     RowCheck,
     RowHashes,
-    hash_rows,
     sum_hashes,
 )
-
-
-@dataclass(frozen=True)
-class Source:
-    """What a trainer knows of its training data in an epoch.
-
-    Attributes:
-        shape: this machine's step.
-        fingerprint: of the data set.
-        generators: those that the loader and its samplers have of their own.
-        rows: loads the ``Indices`` that the loader yields; None if it yields batches.
-        accumulation_name: the trainer's setting for the accumulation.
-        interleaved: see ``StepDivision``.
-        count_items: returns the number by which the trainer would divide the summed loss of these
-            batches, or None if it takes a mean in each pass.
-        sums_items: whether that number covers all ranks of the machine.
-    """
-
-    shape: StepShape
-    fingerprint: Fingerprint
-    generators: Sequence[torch.Generator]
-    rows: RowLoader | None
-    accumulation_name: str
-    interleaved: bool = False
-    count_items: Callable[[list[Any]], float | None] = lambda _: None
-    sums_items: bool = False
+from gossip_hvd.torch.core.data.step_reader import Source, StepReader
+from gossip_hvd.torch.core.data.step_weights import LoadedStep, Report, Step, own_passes
 
 
 class Introduction(NamedTuple):
@@ -107,96 +76,10 @@ class Introduction(NamedTuple):
     is_within_epoch: bool
 
 
-class Report(NamedTuple):
-    """What a rank tells the others of a step that it has loaded.
-
-    Attributes:
-        machine: as in ``Introduction``.
-        hashes: the ``RowHashes`` of all batches of the step.
-        part: the fraction of the step's rows that it computes.
-        counts: the tokens, or else the rows, of each of its pieces.
-        items: the result of ``Source.count_items``.
-        seconds, timed_shares: how long it has computed in its last step, and with which shares.
-    """
-
-    machine: int
-    hashes: list[Any]
-    part: float
-    counts: list[int]
-    items: float | None
-    seconds: float
-    timed_shares: list[int]
-
-
-class OwnPass(NamedTuple):
-    """A pass that this rank computes.
-
-    Attributes:
-        number: of the program's pass from which it is taken.
-        batch: its rows.
-        share: the factor of its loss. With it, the losses of all machines add up to one machine's.
-        items: what the trainer is to divide its summed loss by; None if it takes a mean.
-    """
-
-    number: int
-    batch: Any
-    share: float
-    items: float | None
-
-
-@dataclass(frozen=True)
-class Step:
-    """This rank's part of one optimizer step.
-
-    Attributes:
-        passes: how many the program has made.
-        own: those that this rank computes; at least one.
-        parts: by machine, the fraction of the step's rows that it computes.
-        machine: this rank's.
-        is_last: whether the epoch ends with this step.
-        seed: differs between steps.
-    """
-
-    passes: int
-    own: list[OwnPass]
-    parts: Mapping[int, float]
-    machine: int
-    is_last: bool
-    seed: tuple[int, ...]
-
-    @property
-    def part(self) -> float:
-        """The fraction of the step's rows that this machine computes."""
-        return self.parts[self.machine]
-
-    def gradient_weight(self, own: OwnPass) -> float:
-        """Return the factor with which the mean gradient of all ranks is that of one machine.
-
-        If a machine is lost during the step, the rows of the others stand for the whole step.
-        """
-        nodes = session.current().sample_weight.nodes
-        ranks = {min(node): len(node) for node in nodes}
-        computed = sum(part for machine, part in self.parts.items() if machine in ranks)
-        return own.share * sum(ranks.values()) / ranks[self.machine] / computed
-
-    @contextmanager
-    def noise(self, own: OwnPass) -> Iterator[None]:
-        """Within it, dropout and other noise differ from those of every other pass of the job.
-
-        Python's generator is the same on machines that divide the rows of a pass. Programs decide
-        by it for the whole pass, for example which optimizer steps.
-        """
-        with seeded(*self.seed, self.machine, own.number):
-            random.seed(repr((*self.seed, own.number)))
-            yield
-
-
-class _LoadedStep(NamedTuple):
+class _ReportedStep(NamedTuple):
     """A step whose reports are on their way."""
 
-    division: StepDivision
-    pieces: list[Piece]
-    batches: list[Any]
+    step: LoadedStep
     reports: Handle
 
 
@@ -209,6 +92,7 @@ class SameBatch:
 
     _source: Source
     _division: StepDivision
+    _reader: StepReader
 
     def __init__(self) -> None:
         self._session = session.current()
@@ -225,15 +109,15 @@ class SameBatch:
         self._check = RowCheck()
         self._clock = 0.0
         self._timed_shares: list[int] = []
-        self._next: _LoadedStep | None = None
-        self._reader = _StepReader(iter(()), 1)
+        self._next: _ReportedStep | None = None
         weight = self._session.sample_weight
         if weight.user:
             raise ConfigError(
                 f"{NAME} divides the batches of one machine by itself, so the program must not "
                 f"use {weight.user} as well. Give the trainer an ordinary loader."
             )
-        weight.same_batch = weight.divides_data = True
+        weight.divides_data = True
+        weight.same_batch = True
         weight.timers.add(self)  # Backward waits for the GPU, so that steps can be timed.
 
     def close(self) -> None:
@@ -264,7 +148,7 @@ class SameBatch:
 
     def read_from(self, batches: Iterator[Any]) -> None:
         """Take the steps of the epoch from this iterator of the program's loader."""
-        self._reader = _StepReader(batches, self._source.shape.passes)
+        self._reader = StepReader(batches, self._source, self._machine)
 
     def end_epoch(self) -> None:
         """Check the last reports of an epoch; further calls do nothing."""
@@ -277,7 +161,8 @@ class SameBatch:
 
     def _meet(self, *, is_within_epoch: bool) -> str:
         """Find out which machines take part; returns the epoch's random state."""
-        source, speed = self._source, setting("SPEED")
+        source = self._source
+        speed = setting("SPEED")
         mine = Introduction(
             self._machine,
             [*source.shape],
@@ -329,7 +214,8 @@ class SameBatch:
 
     def describe(self) -> str:
         """Say how the machines divide a step, for the lines at the start."""
-        division, shape = self._division, self._source.shape
+        division = self._division
+        shape = self._source.shape
         step = f"{shape.rows} rows" if shape.batch_size else "the loader's batches"
         if len(division.shapes) == 1:
             return f"A step has {step}."
@@ -370,19 +256,19 @@ class SameBatch:
             return None
         reader.advance()
         self._next = self._load_step(seconds)
-        self._timed_shares = [*loaded.division.shares.values()]
-        self._declare(loaded.division)
+        self._timed_shares = [*loaded.step.division.shares.values()]
+        self._declare(loaded.step.division)
         total = sum(ranks[0].part for ranks in reports.values())
         return Step(
             passes,
-            self._own_passes(loaded, reports),
+            own_passes(loaded.step, reports, self._local_rank, self._source.sums_items),
             {machine: ranks[0].part / total for machine, ranks in reports.items()},
             self._machine,
             is_last=not self.has_step,
             seed=(zlib.crc32(self.random_state.encode()), number),
         )
 
-    def _agreed_step(self) -> tuple[_LoadedStep, dict[int, list[Report]]]:
+    def _agreed_step(self) -> tuple[_ReportedStep, dict[int, list[Report]]]:
         """Return the next step; it is loaded again if its reports change the machines or shares."""
         loaded = self._next
         self._next = None
@@ -392,8 +278,8 @@ class SameBatch:
                 reports = self._read_reports(loaded)
             if len(self._session.sample_weight.nodes) == 1:  # Nobody else has to agree.
                 reports = {self._machine: reports[self._machine]}
-            if reports.keys() != loaded.division.shapes.keys():
-                shapes = {machine: loaded.division.shapes[machine] for machine in reports}
+            if reports.keys() != loaded.step.division.shapes.keys():
+                shapes = {machine: loaded.step.division.shapes[machine] for machine in reports}
                 self._divide(replace(self._division, shapes=shapes))
             elif self.has_step and (faster := self._faster_division(reports)):
                 self._divide(faster)
@@ -401,96 +287,21 @@ class SameBatch:
                 return loaded, reports
             loaded = None
 
-    def _load_step(self, seconds: float) -> _LoadedStep:
+    def _load_step(self, seconds: float) -> _ReportedStep:
         """Load this rank's part of the reader's step, and begin to exchange the reports on it."""
-        division, position = self._division, self._reader.position
-        passes, pieces = self._reader.passes(position), self._pieces(position)
-        with seeded(self.random_state, position, self._machine):  # for random augmentation
-            batches = [self._load(position, index, piece) for index, piece in enumerate(pieces)]
-        counts = []
-        part = 0.0
-        for piece, batch in zip(pieces, batches, strict=True):
-            if piece.rows is None:
-                counts.append(0)
-                part += 1 / len(division.shapes) if piece.is_repeated else 1
-            else:
-                tokens = tokens_in(batch)
-                counts.append(len(piece.rows) if tokens is None else tokens)
-                part += len(piece.rows) / self._size_of(passes[piece.number])
-        report = Report(
-            self._machine,
-            [*hash_rows(passes, partial(division.unit_of, self._machine))],
-            part / max(1, len(passes)),
-            counts,
-            self._count_items(pieces, batches),
-            seconds,
-            self._timed_shares if seconds else [],
-        )
-        return _LoadedStep(division, pieces, batches, self._send(report))
+        step = self._reader.load(self._division, self.random_state)
+        report = self._reader.report_on(step, seconds, self._timed_shares if seconds else [])
+        return _ReportedStep(step, self._send(report))
 
-    def _count_items(self, pieces: list[Piece], batches: list[Any]) -> float | None:
-        """Count this rank's items; the machines share those of a pass that all of them compute."""
-        total = None
-        for is_repeated, machines in ((False, 1), (True, len(self._division.shapes))):
-            pairs = zip(pieces, batches, strict=True)
-            chosen = [batch for piece, batch in pairs if piece.is_repeated == is_repeated]
-            if chosen and (items := self._source.count_items(chosen)) is not None:
-                total = (total or 0.0) + items / machines
-        return total
-
-    def _pieces(self, position: int) -> list[Piece]:
-        division, passes = self._division, self._reader.passes(position)
-        # Each machine pads an epoch's last step for its own ranks.
-        whole = not division.has_equal_shapes and not self._reader.passes(position + 1)
-        divides_rows = not (whole or division.divides_passes)
-        sizes = [self._size_of(batch) if divides_rows else 0 for batch in passes]
-        return division.pieces(self._machine, sizes, whole=whole)
-
-    def _size_of(self, batch: Any) -> int:
-        if isinstance(batch, Indices):
-            return len(batch.rows)
-        rows, limit = rows_in(batch), self._source.shape.batch_size
-        if rows is None or rows > (limit or rows) or self._begins_without_rows(batch, rows):
-            raise ConfigError(
-                f"{NAME} cannot divide the rows of this loader's batches, since not all their "
-                "fields are tensors or lists with one entry for each row. Set "
-                f"{self._source.accumulation_name} to at least {len(self._division.shapes)}, so "
-                "that machines take whole batches, or leave the option out."
-            )
-        return rows
-
-    def _begins_without_rows(self, batch: Any, rows: int) -> bool:
-        """Return whether an epoch's first batch is packed into one row, or has time as its rows."""
-        if self._reader.position:
-            return False
-        limit = self._source.shape.batch_size
-        return rows < 2 or bool(limit and is_time_first(batch, limit))
-
-    def _load(self, position: int, index: int, piece: Piece) -> Any:
-        batch = self._reader.passes(position)[piece.number]
-        if not isinstance(batch, Indices):
-            return batch if piece.rows is None else select_rows(batch, piece.rows)
-        assert self._source.rows is not None
-        rows = itertools.islice(self._own_indices(position), index, None)
-        return self._source.rows.load(next(rows), rows)
-
-    def _own_indices(self, first: int) -> Iterator[list[Any]]:
-        """Yield the indices of this rank's pieces from a step on, by the shares of the moment."""
-        for position in itertools.takewhile(self._reader.passes, itertools.count(first)):
-            passes = self._reader.passes(position)
-            for piece in self._pieces(position):
-                indices = passes[piece.number].rows
-                yield indices if piece.rows is None else [indices[row] for row in piece.rows]
-
-    def _read_reports(self, loaded: _LoadedStep) -> dict[int, list[Report]]:
+    def _read_reports(self, loaded: _ReportedStep) -> dict[int, list[Report]]:
         """Return the reports of the machines that take part, which have made the same batches."""
         every = _by_machine(Report, self._received(loaded.reports))
-        reports = {m: ranks for m, ranks in every.items() if m in loaded.division.shapes}
+        reports = {m: ranks for m, ranks in every.items() if m in loaded.step.division.shapes}
         hashes = {
             machine: sum_hashes(RowHashes(*one.hashes) for one in ranks)
             for machine, ranks in reports.items()
         }
-        is_padded = not loaded.division.has_equal_shapes and _is_whole(loaded)
+        is_padded = not loaded.step.division.has_equal_shapes and loaded.step.is_whole
         compares = setting("CHECKS") == "on" and not is_padded
         differences = self._check.differences(hashes, self._names, compares=compares)
         start = f"with {NAME}, all machines must make the same batches, but in this step"
@@ -498,42 +309,6 @@ class SameBatch:
             {m: f"{start} {how}. {SEED_ADVICE}" for m, how in differences.items()}
         )
         return {machine: ranks for machine, ranks in reports.items() if machine not in refused}
-
-    def _own_passes(
-        self, loaded: _LoadedStep, reports: Mapping[int, list[Report]]
-    ) -> list[OwnPass]:
-        mine = reports[self._machine]
-        of_step = self._items_of_step(loaded, reports)
-        own = []
-        for index, (piece, batch) in enumerate(zip(loaded.pieces, loaded.batches, strict=True)):
-            if piece.rows is None:
-                count, total = 1, len(reports) if piece.is_repeated else 1
-            elif loaded.division.has_equal_shapes:
-                count = mine[self._local_rank].counts[index]
-                total = sum(ranks[self._local_rank].counts[index] for ranks in reports.values())
-            else:
-                count = sum(sum(one.counts) for one in mine)
-                total = sum(sum(one.counts) for ranks in reports.values() for one in ranks)
-            share = count / total if total else 0.0
-            items = of_step
-            if of_step is not None and piece.rows is not None and share:
-                items = of_step * share  # The share cancels in a sum, and weighs a mean.
-            own.append(OwnPass(piece.number, batch, share, items))
-        return own
-
-    def _items_of_step(
-        self, loaded: _LoadedStep, reports: Mapping[int, list[Report]]
-    ) -> float | None:
-        mine = reports[self._machine]
-        items = mine[self._local_rank].items
-        if items is None:
-            return None
-        if _is_whole(loaded):
-            return items * len(reports)
-        if self._source.sums_items or loaded.division.has_equal_shapes:
-            rank = 0 if self._source.sums_items else self._local_rank
-            return sum(ranks[rank].items or 0.0 for ranks in reports.values())
-        return sum(one.items or 0.0 for ranks in reports.values() for one in ranks) / len(mine)
 
     # Speeds ------------------------------------------------------------------------------------
 
@@ -576,44 +351,6 @@ class SameBatch:
         if not handle.done:  # Peers may wait for the round of a step that a loss scaler skipped.
             run_all_pending()
         return [json.loads(line) for line in handle.wait()[0].tobytes().splitlines()]
-
-
-class _StepReader:
-    """Reads the program's batches ahead, and groups them into steps.
-
-    Attributes:
-        position: the number of steps that have been taken.
-        has_ended: whether all machines know that no step is left.
-    """
-
-    def __init__(self, batches: Iterator[Any], passes: int) -> None:
-        self._batches = batches
-        self._passes = passes
-        self._randomness = LoaderRandomness()
-        self._steps: dict[int, list[Any]] = {}
-        self._read = 0
-        self._is_exhausted = False
-        self.position = 0
-        self.has_ended = False
-
-    def passes(self, position: int) -> list[Any]:
-        """Return the batches of a step that has not been taken; none after the last step."""
-        while self._read <= position and not self._is_exhausted:
-            with self._randomness.in_use():
-                batches = [*itertools.islice(self._batches, self._passes)]
-            self._steps[self._read] = batches
-            self._read += 1
-            self._is_exhausted = len(batches) < self._passes
-        return self._steps.get(position, [])
-
-    def advance(self) -> None:
-        """Take a step."""
-        del self._steps[self.position]
-        self.position += 1
-
-
-def _is_whole(loaded: _LoadedStep) -> bool:
-    return all(piece.is_repeated for piece in loaded.pieces)
 
 
 def _by_machine(kind: Callable[..., Any], values: list[list[Any]]) -> dict[int, list[Any]]:

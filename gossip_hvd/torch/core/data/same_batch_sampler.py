@@ -28,7 +28,8 @@ from gossip_hvd.job.sample_weight import SAMPLER, CountedPosition
 from gossip_hvd.job.shares import LEAST, Batching, Division, Nodes, divide
 from gossip_hvd.job.step_division import NAME, OTHER_WAY, StepShape, require_same_step
 from gossip_hvd.settings import setting
-from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler, Order
+from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler
+from gossip_hvd.torch.core.data.epochs import Order
 from gossip_hvd.torch.core.data.random_state import seed_all
 
 WINDOW_SECONDS = 10.0
@@ -83,7 +84,8 @@ class SameBatchSampler(DividedBatchSampler):
         self._clock = math.inf
         self._passes = 0
         self._has_own_noise = not own["machine"]
-        self._weight.same_batch = self._weight.divides_data = True
+        self._weight.divides_data = True
+        self._weight.same_batch = True
         self._weight.follows_speeds |= self._follower.measures
         self._weight.use(SAMPLER, is_uneven=len(every) > 1)
         screen.tell_at_start(

@@ -122,7 +122,8 @@ def _follow_checkpoints(accelerator: Any, optimizer: Any, file: str) -> None:
 
     def load(_: Any, folder: str) -> None:
         if (one := alive()) is not None and is_distributed(one):
-            path, model = Path(folder, file), one.gossip._model
+            path = Path(folder, file)
+            model = one.gossip._model
             number = int(path.read_text()) if path.is_file() else 0  # Plain DDP writes none.
             # Other machines may have no checkpoint to load. They are compared when training begins.
             (model if model.check_start else one.gossip).begin_at(number)
@@ -138,9 +139,11 @@ class _JobTrackers:
     """
 
     def __init__(self, accelerator: Any) -> None:
-        self._start, self._log = accelerator.init_trackers, accelerator.log
+        self._start = accelerator.init_trackers
+        self._log = accelerator.log
         self._postponed: Callable[[], None] | None = None
-        accelerator.init_trackers, accelerator.log = self.init_trackers, self.log
+        accelerator.init_trackers = self.init_trackers
+        accelerator.log = self.log
 
     def init_trackers(self, *args: Any, **kwargs: Any) -> None:
         self._postponed = partial(self._start, *args, **kwargs)
@@ -152,5 +155,6 @@ class _JobTrackers:
 
     def _start_if_main(self) -> None:
         if self._postponed is not None and session.is_initialized() and ddp.is_main_process():
-            start, self._postponed = self._postponed, None
+            start = self._postponed
+            self._postponed = None
             start()

@@ -7,26 +7,23 @@ and Accelerate divides that share as always. Whatever a script computes from ``l
 
 from __future__ import annotations
 
-import copy
-import itertools
-import math
 from collections.abc import Iterator, Sized
 from typing import Any
 
-import numpy as np
 from accelerate import skip_first_batches
 from accelerate.data_loader import prepare_data_loader
-from torch.utils.data import BatchSampler, DistributedSampler, IterableDataset, Sampler
+from torch.utils.data import BatchSampler, DistributedSampler, IterableDataset
 
 from gossip_hvd.adapter.speeds import wants_same_batch
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.torch import ddp
-from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler, epoch_order
+from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler
+from gossip_hvd.torch.core.data.epochs import PartOfEpoch, epochs_from, with_batch_sampler
 from gossip_hvd.torch.core.data.same_batch_sampler import batch_sampler_class
 
 
-class MachineSampler(Sampler[int]):
+class MachineSampler(PartOfEpoch):
     """Yields this machine's share of each epoch, for a loader that the accelerator prepares.
 
     Create it on all ranks, after the ``Accelerator``. Machines with more ranks get more samples,
@@ -45,25 +42,14 @@ class MachineSampler(Sampler[int]):
     """
 
     def __init__(self, dataset: Sized, *, shuffle: bool = True, seed: int = 0) -> None:
-        self._length, self._shuffle, self._seed, self.epoch = len(dataset), shuffle, seed, 0
         facts = f"{len(dataset)} samples, shuffle={shuffle}, seed={seed}"
-        rank, self._size, current = ddp.rank(), ddp.size(), session.current()
+        rank = ddp.rank()
+        size = ddp.size()
+        current = session.current()
         current.require_equal({"the data of MachineSampler": facts})
         current.sample_weight.how_to_divide = "Prepare the loader by prepare_divided instead"
         own = current.siblings.allgather(f"{rank}".encode(), "MachineSampler")
-        self._ranks = [*map(int, own)]
-
-    def set_epoch(self, epoch: int) -> None:
-        """Say which epoch the next loop yields; a prepared loader calls this itself."""
-        self.epoch = epoch
-
-    def __len__(self) -> int:
-        return math.ceil(self._length / self._size) * len(self._ranks)
-
-    def __iter__(self) -> Iterator[int]:
-        order = epoch_order(self._length, self._shuffle, self._seed, self.epoch)
-        table = np.resize(order, (math.ceil(self._length / self._size), self._size))
-        return iter(table[:, self._ranks].reshape(-1).tolist())
+        super().__init__(len(dataset), shuffle, seed, [*map(int, own)], size)
 
 
 def require_equal_batches(accelerator: Any) -> None:
@@ -79,7 +65,7 @@ def require_equal_batches(accelerator: Any) -> None:
     ours: list[Any] = [
         b for b in batches if type(b) is BatchSampler and isinstance(b.sampler, MachineSampler)
     ]
-    ours.sort(key=lambda one: not one.sampler._shuffle)
+    ours.sort(key=lambda one: not one.sampler.shuffles)
     mine = ours[0].batch_size * accelerator.gradient_accumulation_steps if ours else 0
     every = session.current().gather_for_job("the batches of MachineSampler", mine)
     if len(set(every)) > 1:
@@ -149,8 +135,7 @@ def prepare_divided(
         drop_last=loader.batch_sampler.drop_last,
         speed=speed,
     )
-    divided = copy.copy(loader)  # A loader refuses to be given another batch sampler.
-    vars(divided).update(batch_sampler=batches, batch_size=None, _iterator=None)
+    divided = with_batch_sampler(loader, batches, batch_size=None)
     how = {"num_processes": 1, "process_index": 0, "dispatch_batches": False}
     prepared = prepare_data_loader(
         divided, accelerator.device, put_on_device=accelerator.device_placement, **how
@@ -176,13 +161,12 @@ def endless(loader: Any, skip: int = 0) -> Iterator[Any]:
         ...     for step, batch in zip(steps, endless(loader, skip=steps.start)):
         ...         pass
     """
-    first, offset = divmod(skip, len(loader))
-    for epoch in itertools.count(first):
+    for epoch, done in epochs_from(skip, len(loader)):
         loader.set_epoch(epoch)
-        if not (epoch == first and offset):
+        if not done:
             yield from loader
             continue
-        for index, batch in enumerate(skip_first_batches(loader, offset), offset):
+        for index, batch in enumerate(skip_first_batches(loader, done), done):
             if isinstance(loader.batch_sampler, DividedBatchSampler):
                 loader.batch_sampler.training_on(index)
             yield batch

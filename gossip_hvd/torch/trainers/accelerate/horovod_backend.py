@@ -163,7 +163,8 @@ def job_in_states() -> Iterator[None]:
 
 def tell_ranks(state: Any) -> None:
     """Give this job's ranks, this rank's GPU and a process group to a state of Accelerate."""
-    state.num_processes, state.process_index = hvd.size(), hvd.rank()
+    state.num_processes = hvd.size()
+    state.process_index = hvd.rank()
     state.local_process_index = hvd.local_rank()
     on_gpu = state.device.type == "cuda"
     if on_gpu:  # A batch system may show each rank its own GPU only.

@@ -18,7 +18,8 @@ class RepeatedSchedule:
     """
 
     def __init__(self, schedule: Any, calls: int) -> None:
-        self._schedule, self._calls = schedule, calls
+        self._schedule = schedule
+        self._calls = calls
         self.optimizer = schedule.optimizer
         self._own_groups = [
             {name: value for name, value in group.items() if name != "params"}

@@ -31,7 +31,8 @@ class UnpreparedOptimizers:
     """
 
     def __init__(self, accelerator: Any, found: Callable[[torch.optim.Optimizer], None]) -> None:
-        self._accelerator, self._found = weakref.proxy(accelerator), weakly(found)
+        self._accelerator = weakref.proxy(accelerator)
+        self._found = weakly(found)
         self._foreign: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
         self._has_new_model = False
         weakref.finalize(self, register_optimizer_step_pre_hook(weakly(self._before_step)).remove)
@@ -44,7 +45,8 @@ class UnpreparedOptimizers:
     def search(self) -> None:
         """Look for the optimizers of a new model, unless the program prepares its optimizers."""
         accelerator = self._accelerator
-        due, self._has_new_model = self._has_new_model and not accelerator._optimizers, False
+        due = self._has_new_model and not accelerator._optimizers
+        self._has_new_model = False
         if due and _lack_gossip(every := [p for m in accelerator._models for p in m.parameters()]):
             gc.collect()  # All ranks must find the same ones.
             found = [one for one in all_optimizers() if hasattr(one, "_optimizer_step_pre_hooks")]
@@ -71,7 +73,8 @@ def prepared_parameters(
     accelerator: Any, optimizer: torch.optim.Optimizer
 ) -> list[tuple[str, torch.Tensor]]:
     """Return the optimizer's parameters that belong to prepared models, with their names."""
-    trained, models = set(parameters_of(optimizer)), enumerate(accelerator._models)
+    trained = set(parameters_of(optimizer))
+    models = enumerate(accelerator._models)
     return [(f"{i}.{n}", p) for i, m in models for n, p in m.named_parameters() if p in trained]
 
 

@@ -9,10 +9,10 @@ batch size, accumulation or speed does a ``DividedBatchSampler`` cut the same or
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sized
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any
 
 from accelerate.data_loader import BatchSamplerShard, DataLoaderShard, SeedableRandomSampler
 from torch.utils.data import BatchSampler, DistributedSampler, IterableDataset
@@ -25,8 +25,9 @@ from gossip_hvd.job.shares import Batching, LossMean
 from gossip_hvd.job.step_division import NAME, describe_grown_batch
 from gossip_hvd.settings import setting
 from gossip_hvd.torch import ddp
-from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler, epoch_order
-from gossip_hvd.torch.core.data.fingerprint import fingerprint_of, is_same_data
+from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler
+from gossip_hvd.torch.core.data.epochs import PartOfEpoch
+from gossip_hvd.torch.core.data.fingerprint import fingerprint_of, is_shared
 from gossip_hvd.torch.core.groups.torchrun import warn
 from gossip_hvd.torch.trainers.hugging_face.speeds import TrainerBatching
 
@@ -153,30 +154,28 @@ class TrainingData(JobData):
         }
         super().__init__(trainer, mine)
         every = self._every
-        lengths = [one["fingerprint"]["length"] for one in every]
-        self.is_shared = data == "shared" or (
-            data == "auto"
-            and is_same_data([one["fingerprint"] for one in every])
-            and (divides_streams or lengths[0] is not None)
-        )
-        self._require_fit(mine, lengths)
+        fingerprints = [one["fingerprint"] for one in every]
+        is_stream = fingerprints[0]["length"] is None
+        self.is_shared = is_shared(data, fingerprints, 'attach(trainer, data="own")')
+        if data == "auto" and is_stream and not divides_streams:
+            self.is_shared = False
+        if self.is_shared:
+            self._require_fit(mine)
         self._is_even = not any(
             one["batching"] != mine["batching"] or one["has speed"] for one in every
         )
         self.step_size = sum(math.prod(one["batching"]) for one in every)
         self._loader: Any = None
-        self._order: _SeededOrder | None = None
+        self._order: PartOfEpoch | None = None
         self._divided: DividedBatchSampler | None = None
 
-    def _require_fit(self, mine: dict[str, Any], lengths: list[int | None]) -> None:
+    def _require_fit(self, mine: dict[str, Any]) -> None:
         expected = self._every[ddp.rank()]  # On a machine that returns, that of the lost one.
-        if not self.is_shared:
-            return
-        if len({*lengths, mine["fingerprint"]["length"]}) > 1:
+        if expected["fingerprint"]["length"] != mine["fingerprint"]["length"]:
             raise ConfigError(
-                f"the machines are to divide one data set, but their ranks have {lengths} samples, "
-                f"and this one has {mine['fingerprint']['length']}. Give them the same data. If "
-                'each has data of its own, use attach(trainer, data="own").'
+                "this machine cannot join: the machines are to divide one data set of "
+                f"{expected['fingerprint']['length']} samples, and this one has "
+                f"{mine['fingerprint']['length']}. Give it the same data."
             )
         if expected["batching"] != mine["batching"]:
             raise ConfigError(
@@ -250,7 +249,9 @@ class TrainingData(JobData):
         # Under ``run`` a checkpoint may hold an uneven division of equal machines.
         may_resume_uneven = is_plain and all(one["under run"] for one in self._every)
         if self._is_even and (self._trainer.is_fsdp_enabled or not may_resume_uneven):
-            shard.sampler = batches.sampler = self._order = _SeededOrder(sampler, seed)
+            self._order = PartOfEpoch(sampler, False, seed)  # Accelerate divides its batches.
+            shard.sampler = self._order
+            batches.sampler = self._order
             return
         self._divided = DividedBatchSampler(
             sampler,
@@ -341,31 +342,18 @@ def _require_equal_lengths(loader: Any) -> None:
         )
 
 
-class _SeededOrder:
-    """A sampler whose order depends on the seed and the epoch only, and so is equal everywhere."""
-
-    def __init__(self, sampler: Any, seed: int) -> None:
-        self._sampler, self._seed, self._epoch = sampler, seed, 0
-
-    def set_epoch(self, epoch: int) -> None:
-        self._epoch = epoch
-
-    def __len__(self) -> int:
-        return len(cast(Sized, self._sampler))
-
-    def __iter__(self) -> Iterator[int]:
-        return iter(epoch_order(self._sampler, False, self._seed, self._epoch).tolist())
-
-
 @contextmanager
 def _as_rank_of_the_job(trainer: Any) -> Iterator[None]:
     """Within it, loaders are prepared for the ranks of all machines, which each read for itself."""
-    accelerator, args = trainer.accelerator, trainer.args
-    state, config = accelerator.state, accelerator.dataloader_config
+    accelerator = trainer.accelerator
+    args = trainer.args
+    state = accelerator.state
+    config = accelerator.dataloader_config
     local = state.num_processes, state.process_index
     if generated := getattr(args, GENERATED, None):
         setattr(args, GENERATED, generated // state.num_processes * ddp.size())
-    state.num_processes, state.process_index = ddp.size(), ddp.rank()
+    state.num_processes = ddp.size()
+    state.process_index = ddp.rank()
     accelerator.dataloader_config = replace(config, dispatch_batches=False)
     try:
         yield

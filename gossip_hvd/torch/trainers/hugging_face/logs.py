@@ -70,7 +70,8 @@ class TrainerLogs:
 
     @property
     def _is_scheduled(self) -> bool:
-        state, strategy = self._trainer.state, self._trainer.args.logging_strategy
+        state = self._trainer.state
+        strategy = self._trainer.args.logging_strategy
         by_steps = strategy == "steps" and state.global_step % state.logging_steps == 0
         is_first = state.global_step == 1 and self._trainer.args.logging_first_step
         return self._data.logs_alike and (by_steps or is_first or strategy == "epoch")
@@ -83,11 +84,13 @@ class TrainerLogs:
 
     def _take_new_counts(self) -> dict[str, float]:
         """Return what this machine has counted since it has last told the main process."""
-        before, self._shared = self._shared, self._counters
+        before = self._shared
+        self._shared = self._counters
         return {name: self._shared[name] - before[name] for name in COUNTERS}
 
     def _add_counts(self, rows: list[Row], logs: dict[str, Any]) -> None:
-        trainer, before = self._trainer, self._counters
+        trainer = self._trainer
+        before = self._counters
         for name in COUNTERS:
             total = before[name] + sum(row[f"new {name}"] for row in rows)
             setattr(trainer.state, name, total)
@@ -102,7 +105,8 @@ class TrainerLogs:
 
     def meet(self, gather: Callable[[object], list[Any]], *, has_new_main: bool) -> None:
         """Give all ranks the job's counters, so that every checkpoint holds them; all must call."""
-        current, trainer = session.current(), self._trainer
+        current = session.current()
+        trainer = self._trainer
         trainer.store_flos()
         is_first = current.world.rank == current.node_ranks[0]
         new = self._take_new_counts()
@@ -122,7 +126,8 @@ class TrainerLogs:
     def _pass_role_on(self) -> None:
         """Begin training again for the callbacks that act on the main process, as on a resume."""
         trainer = self._trainer
-        handler, becomes_main = trainer.callback_handler, self.has_become_main
+        handler = trainer.callback_handler
+        becomes_main = self.has_become_main
         trainer.state.is_world_process_zero = ddp.is_main_process()
         every = handler.callbacks
         handler.callbacks = [one for one in every if one not in self._bars and _asks_for_role(one)]

@@ -72,7 +72,8 @@ class TrainingArguments(transformers.TrainingArguments):  # type: ignore[misc]
         with job_in_states():
             device: torch.device = super()._setup_devices
         if device.type == "cuda":  # one GPU for each rank, not DataParallel over all
-            device, self._n_gpu = self.distributed_state.device, 1
+            device = self.distributed_state.device
+            self._n_gpu = 1
             torch.cuda.set_device(device)
         return device
 
@@ -111,7 +112,8 @@ class GossipCallback(transformers.TrainerCallback):  # type: ignore[misc]
             return
         extend(trainer)._start_job(self.gossip_setup)
         run = TrainerRun(trainer, self.gossip_setup.options, None, None)
-        trainer._gossip_run = self._late_run = run
+        self._late_run = run
+        trainer._gossip_run = run
         try:
             run.begin()
         except OtherStepError:
@@ -250,7 +252,8 @@ class Trainer(GossipTrainer, transformers.Trainer):  # type: ignore[misc]
     def _own_gpu_only(self) -> Iterator[None]:
         """Within it, a checkpoint has the random state of this rank's GPU, not a list of all."""
         state = self.args.distributed_state
-        before, state.distributed_type = state.distributed_type, DistributedType.NO
+        before = state.distributed_type
+        state.distributed_type = DistributedType.NO
         try:
             yield
         finally:

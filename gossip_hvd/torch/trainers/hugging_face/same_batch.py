@@ -24,7 +24,9 @@ from gossip_hvd.job.step_division import NAME, StepShape, require_one_data_set
 from gossip_hvd.torch.core.data.deferred import RowLoader, can_defer, defer_loading
 from gossip_hvd.torch.core.data.fingerprint import fingerprint_of
 from gossip_hvd.torch.core.data.random_state import generators_of
-from gossip_hvd.torch.core.data.same_batch import OwnPass, SameBatch, Source, Step
+from gossip_hvd.torch.core.data.same_batch import SameBatch
+from gossip_hvd.torch.core.data.step_reader import Source
+from gossip_hvd.torch.core.data.step_weights import OwnPass, Step
 from gossip_hvd.torch.trainers.hugging_face.data import GENERATED, JobData
 
 CountItems = Callable[[list[Any]], Any]

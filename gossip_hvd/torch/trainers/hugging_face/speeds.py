@@ -28,10 +28,10 @@ class TrainerBatching:
     """
 
     def __init__(self, trainer: Any) -> None:
-        self._trainer, args = trainer, trainer.args
-        self.limit = self._current = Batching(
-            args.train_batch_size, args.gradient_accumulation_steps
-        )
+        self._trainer = trainer
+        args = trainer.args
+        self._current = Batching(args.train_batch_size, args.gradient_accumulation_steps)
+        self.limit = self._current
         self.resumed_from: str | None = None
         self._ranks: Sequence[Batching] = ()
         # Older trainers let the accelerator divide the loss.
@@ -53,7 +53,8 @@ class TrainerBatching:
 
     def save(self) -> None:
         """Add the division to the checkpoint that the trainer has just saved on this machine."""
-        args, step = self._trainer.args, self._trainer.state.global_step
+        args = self._trainer.args
+        step = self._trainer.state.global_step
         folder = Path(args.output_dir, f"{PREFIX_CHECKPOINT_DIR}-{step}")
         if self._ranks and args.should_save and folder.is_dir():
             (folder / FILE).write_text(json.dumps(self._ranks), encoding="utf-8")
@@ -68,7 +69,9 @@ class TrainerBatching:
             return None
 
     def _set(self, batching: Batching) -> None:
-        trainer, before, self._current = self._trainer, self._current, batching
+        trainer = self._trainer
+        before = self._current
+        self._current = batching
         if {batching.batch_size, before.batch_size} != {self.limit.batch_size}:
             trainer._train_batch_size = batching.batch_size
         if batching.accumulation != before.accumulation:

@@ -167,7 +167,8 @@ class GossipTrainer(_Trainer):  # type: ignore[misc]
         if (setup := self._find_setup()) is None:
             return super()._inner_training_loop(*args, **kwargs)
         resumed_from = kwargs.get("resume_from_checkpoint")
-        run = self._gossip_run = TrainerRun(self, setup.options, self._gossip_data, resumed_from)
+        run = TrainerRun(self, setup.options, self._gossip_data, resumed_from)
+        self._gossip_run = run
         try:
             try:
                 return self._run_own_loop(*args, **kwargs)
@@ -279,7 +280,8 @@ def _refuse_smaller_batch(args: Any, error: RuntimeError) -> None:
 
 def _require_supported(trainer: Any) -> None:
     """Raise ConfigError unless the trainer averages inside a machine in a way that gossip knows."""
-    args, state = trainer.args, trainer.accelerator.state
+    args = trainer.args
+    state = trainer.accelerator.state
     sharding = getattr(state, "fsdp_plugin", None)
     if trainer.is_deepspeed_enabled or args.deepspeed:
         raise ConfigError(

@@ -40,7 +40,8 @@ class Attaching:
     def __init__(self, *, data: Literal["auto", "shared", "own"] = "auto", **options: Any) -> None:
         if data not in DATA:
             raise unknown("data", data, DATA)
-        self._data, self._options = data, options
+        self._data = data
+        self._options = options
         self._fit: Fit | None = None
         self._state: dict[str, Any] = {}
         self._log: Any = None
@@ -130,7 +131,8 @@ class Attaching:
     def teardown(self, *_: Any, **__: Any) -> None:
         """Leave the trainer as it was."""
         if (fit := self._fit) is not None:
-            self._state, self._fit = fit.state_dict(), None
+            self._state = fit.state_dict()
+            self._fit = None
             fit.close()
 
     on_exception = teardown

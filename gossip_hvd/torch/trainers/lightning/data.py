@@ -30,8 +30,14 @@ from gossip_hvd.job.agreement import digest
 from gossip_hvd.job.step_division import describe_grown_batch
 from gossip_hvd.settings import setting
 from gossip_hvd.torch import ddp
-from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler, epoch_order
-from gossip_hvd.torch.core.data.fingerprint import Fingerprint, fingerprint_of, is_same_data
+from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler
+from gossip_hvd.torch.core.data.epochs import PartOfEpoch, epoch_order, with_batch_sampler
+from gossip_hvd.torch.core.data.fingerprint import (
+    Fingerprint,
+    fingerprint_of,
+    is_same_data,
+    is_shared,
+)
 from gossip_hvd.torch.core.groups.torchrun import warn
 from gossip_hvd.torch.trainers.lightning.patches import Patches, callbacks_of, module_of
 
@@ -62,8 +68,11 @@ class TrainingData:
     def __init__(
         self, trainer: Any, patches: Patches, kind: str, saved: Mapping[str, Any], spans_job: bool
     ) -> None:
-        self._trainer, self._patches, self._kind = trainer, patches, kind
-        self._saved, self._spans_job = saved, spans_job
+        self._trainer = trainer
+        self._patches = patches
+        self._kind = kind
+        self._saved = saved
+        self._spans_job = spans_job
         self.follows_schedule = bool(callbacks_of(trainer, "GradientAccumulationScheduler"))
         self._accumulation = trainer.accumulate_grad_batches  # as the user has set them
         self._val_interval = trainer.val_check_interval
@@ -82,7 +91,8 @@ class TrainingData:
 
     def _request(self, request: Callable[[], Any]) -> Any:
         """Return the script's loaders, with this rank's part of those that all machines share."""
-        given, kind = request(), module_of(self._trainer, "utilities").CombinedLoader
+        given = request()
+        kind = module_of(self._trainer, "utilities").CombinedLoader
         combined = copy.copy(given) if isinstance(given, kind) else kind(given, "max_size_cycle")
         loaders = combined.flattened
         every = session.current().gather_for_job(WHAT_IS_GATHERED, self._describe(loaders))
@@ -93,7 +103,8 @@ class TrainingData:
                 f"{sorted(differing)}."
             )
         seeds = [one["saved seed"] for one in every if one["saved seed"] is not None]
-        self._seed, self._batches = [*seeds, every[0]["seed"]][0], None
+        self._seed = [*seeds, every[0]["seed"]][0]
+        self._batches = None
         has_speed = any(one["has speed"] for one in every)
         is_even = not has_speed and all(one["batching"] == every[0]["batching"] for one in every)
         found = [
@@ -116,7 +127,8 @@ class TrainingData:
     def _describe(self, loaders: list[Any]) -> dict[str, Any]:
         trainer = self._trainer
         compares = self._kind == "auto" and not self._spans_job
-        interval, limit = self._val_interval, trainer.limit_train_batches
+        interval = self._val_interval
+        limit = trainer.limit_train_batches
         counts_steps = (
             interval % self._accumulation == 0 if type(interval) is int else interval == 1
         )
@@ -139,7 +151,8 @@ class TrainingData:
             return None
         if isinstance(loader.batch_sampler, DividedBatchSampler):
             return self._with_batches(loader, loader.batch_sampler)
-        is_plain, sampler = type(loader.batch_sampler) is BatchSampler, _sampler_of(loader)
+        is_plain = type(loader.batch_sampler) is BatchSampler
+        sampler = _sampler_of(loader)
         if (self._spans_job and is_even) or not self._is_shared(sampler, prints):
             return None
         assert self._seed is not None
@@ -162,13 +175,7 @@ class TrainingData:
         return module_of(self._trainer, "utilities.data")._update_dataloader(loader, part)
 
     def _is_shared(self, sampler: Any, prints: list[Fingerprint]) -> bool:
-        lengths = [one["length"] for one in prints]
-        if self._kind == "shared" and len(set(lengths)) > 1:
-            raise ConfigError(
-                f"the machines are to divide one data set, but their ranks have {lengths} samples. "
-                'Give them the same data, or use GossipCallback(data="own").'
-            )
-        if self._kind == "own" or sampler is None or not is_same_data(prints):
+        if not is_shared(self._kind, prints, 'GossipCallback(data="own")') or sampler is None:
             return False
         if len({one.get("order") for one in prints}) > 1:  # The script's samplers divide it.
             return False
@@ -186,7 +193,8 @@ class TrainingData:
 
     def _cut(self, part: _PartOfEpoch, loader: Any, may_lower: bool) -> DividedBatchSampler:
         """Return this rank's batches, and let the trainer accumulate as many as a step has."""
-        trainer, batches = self._trainer, loader.batch_sampler
+        trainer = self._trainer
+        batches = loader.batch_sampler
         divided = DividedBatchSampler(
             part.source,
             batches.batch_size,
@@ -207,11 +215,9 @@ class TrainingData:
 
     def _with_batches(self, loader: Any, batches: DividedBatchSampler) -> Any:
         sampler = ddp.DistributedSampler(loader.dataset)  # Lightning tells this one the epoch.
-        self._batches = sampler._batches = batches
-        loader = copy.copy(loader)  # Also a subclass keeps all its settings.
-        vars(loader).update(sampler=sampler, batch_sampler=batches, _iterator=None)
-        vars(loader)["batch_size"] = batches.batch_size
-        return loader
+        sampler._batches = batches
+        self._batches = batches
+        return with_batch_sampler(loader, batches, sampler=sampler, batch_size=batches.batch_size)
 
     def _weigh_own_data(self, every: list[Any]) -> None:
         batchings = [one["batching"] for one in every]
@@ -238,12 +244,14 @@ class TrainingData:
 
     def _set_up(self, set_up: Callable[[], None]) -> None:
         """Let Lightning make its loaders if they are due, and compare the machines' epochs."""
-        trainer, before = self._trainer, self._trainer.fit_loop._combined_loader
+        trainer = self._trainer
+        before = self._trainer.fit_loop._combined_loader
         is_due = before is None or trainer.fit_loop._should_reload_train_dl
         set_up()
         if not is_due:
             return
-        batches, accumulation = trainer.num_training_batches, trainer.accumulate_grad_batches
+        batches = trainer.num_training_batches
+        accumulation = trainer.accumulate_grad_batches
         steps = f"a stream, with {accumulation} batches in a step"
         mine = steps if math.isinf(batches) else math.ceil(batches / accumulation)
         every = [*session.current().gather_for_job("the length of an epoch", mine), mine]
@@ -264,7 +272,8 @@ class TrainingData:
         screen.tell_at_start("batch", f"{text} {describe_remaining(self._trainer)}")
 
     def _shorten_epochs(self, every: list[Any]) -> None:
-        trainer, fit_loop = self._trainer, self._trainer.fit_loop
+        trainer = self._trainer
+        fit_loop = self._trainer.fit_loop
         if trainer.max_steps == -1 or self._divided or not all(type(n) is int and n for n in every):
             raise ConfigError(
                 "the machines cannot train together, because they differ in the number of steps of "
@@ -278,7 +287,8 @@ class TrainingData:
                 f"{min(every)}. A machine with more data reads all of it only if it shuffles."
             )
         batches = min(fit_loop.max_batches, min(every) * trainer.accumulate_grad_batches)
-        loaders, fit_loop.max_batches = fit_loop._combined_loader, batches
+        loaders = fit_loop._combined_loader
+        fit_loop.max_batches = batches
         loaders.limits = [min(limit, batches) for limit in loaders.limits]
         if isinstance(interval := trainer.val_check_interval, float):
             trainer.val_check_batch = max(1, int(batches * interval))
@@ -312,8 +322,10 @@ class TrainingData:
             index: of the batch.
             loader_states: those of the loaders that have a ``state_dict``.
         """
-        fit_loop, skipped = self._trainer.fit_loop, 0
-        combined, fetcher = fit_loop._combined_loader, fit_loop._data_fetcher
+        fit_loop = self._trainer.fit_loop
+        skipped = 0
+        combined = fit_loop._combined_loader
+        fetcher = fit_loop._data_fetcher
         combined.reset()  # It ends persistent workers, which have prefetched.
         with Patches() as patches:
             if (batches := self._batches) is not None:
@@ -332,8 +344,8 @@ class TrainingData:
             next(fetcher, None)
 
 
-class _PartOfEpoch(DistributedSampler):  # type: ignore[type-arg]
-    """This rank's part of the order that a sampler of the script has; all parts are equally long.
+class _PartOfEpoch(PartOfEpoch, DistributedSampler):  # type: ignore[type-arg]
+    """This rank's part of the order of a script's sampler; Lightning does not divide it again.
 
     Args:
         sampler: the script's.
@@ -341,43 +353,42 @@ class _PartOfEpoch(DistributedSampler):  # type: ignore[type-arg]
         shuffles: whether to shuffle also what a ``SequentialSampler`` yields.
         seed: equal on all ranks; a ``DistributedSampler`` keeps its own.
         group_size: how many ranks in a row read the same samples.
-
-    Attributes:
-        source, shuffles: the arguments of ``epoch_order``.
     """
 
     def __init__(
         self, sampler: Any, dataset: Sized, shuffles: bool, seed: int, group_size: int
     ) -> None:
-        self.source: Any = len(dataset)
-        self.shuffles, drop_last = shuffles, False
+        source: Any = len(dataset)
+        drop_last = False
         if isinstance(sampler, DistributedSampler):
-            self.source = len(cast(Sized, sampler.dataset))
-            self.shuffles, seed, drop_last = sampler.shuffle, sampler.seed, sampler.drop_last
+            source = len(cast(Sized, sampler.dataset))
+            shuffles = sampler.shuffle
+            seed = sampler.seed
+            drop_last = sampler.drop_last
         elif type(sampler) is RandomSampler and len(sampler) == len(dataset):
-            self.shuffles = True
+            shuffles = True
         elif type(sampler) is not SequentialSampler or len(sampler) != len(dataset):
-            self.source = sampler
-        places: Any = range(self.source if isinstance(self.source, int) else len(sampler))
-        size, rank = ddp.size() // group_size, ddp.rank() // group_size
-        super().__init__(places, size, rank, shuffle=False, seed=seed, drop_last=drop_last)
-
-    def __iter__(self) -> Iterator[int]:
-        order = epoch_order(self.source, self.shuffles, self.seed, self.epoch)
-        return iter(order[[*super().__iter__()]].tolist())
+            source = sampler
+        places: Any = range(source if isinstance(source, int) else len(sampler))
+        size = ddp.size() // group_size
+        rank = ddp.rank() // group_size
+        DistributedSampler.__init__(self, places, size, rank, False, seed, drop_last)
+        PartOfEpoch.__init__(self, source, shuffles, seed, [rank], size, drop_last)
 
 
 class _Skipping:
     """A sampler whose first pass leaves out some items; persistent workers keep it for the next."""
 
     def __init__(self, sampler: Iterable[Any], count: int) -> None:
-        self._sampler, self._count = sampler, count
+        self._sampler = sampler
+        self._count = count
 
     def __len__(self) -> int:
         return len(cast(Sized, self._sampler))
 
     def __iter__(self) -> Iterator[Any]:
-        count, self._count = self._count, 0
+        count = self._count
+        self._count = 0
         yield from itertools.islice(self._sampler, count, None)
 
 

@@ -21,7 +21,9 @@ from gossip_hvd.job.step_division import NAME, StepShape, require_one_data_set
 from gossip_hvd.torch.core.data.deferred import RowLoader, can_defer, defer_loading
 from gossip_hvd.torch.core.data.fingerprint import Fingerprint
 from gossip_hvd.torch.core.data.random_state import RandomState, generators_of
-from gossip_hvd.torch.core.data.same_batch import OwnPass, SameBatch, Source, Step
+from gossip_hvd.torch.core.data.same_batch import SameBatch
+from gossip_hvd.torch.core.data.step_reader import Source
+from gossip_hvd.torch.core.data.step_weights import OwnPass, Step
 from gossip_hvd.torch.trainers.lightning.data import (
     WHAT_IS_GATHERED,
     batch_size_of,
@@ -145,7 +147,8 @@ class SameBatchData:
         Args:
             before_step: lets machines join.
         """
-        trainer, wrap = self._trainer, self._patches.wrap
+        trainer = self._trainer
+        wrap = self._patches.wrap
         epoch_loop = trainer.fit_loop.epoch_loop
         self._before_step = before_step
         self._same_batch = SameBatch()

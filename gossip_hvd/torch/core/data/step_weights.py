@@ -1,0 +1,174 @@
+"""Weighs the passes of a divided step, so that the job's gradient is that of one machine."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from gossip_hvd.job import session
+from gossip_hvd.job.step_division import (
+    Piece,
+    StepDivision,
+)
+from gossip_hvd.torch.core.data.random_state import seeded
+
+
+class LoadedStep(NamedTuple):
+    """What a rank has loaded of a step.
+
+    Attributes:
+        division: of the step.
+        machine: the rank's.
+        pieces, batches: what it computes of the program's passes, and their rows.
+    """
+
+    division: StepDivision
+    machine: int
+    pieces: list[Piece]
+    batches: list[Any]
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether every machine computes the whole step."""
+        return all(piece.is_repeated for piece in self.pieces)
+
+
+class Report(NamedTuple):
+    """What a rank tells the others of a step that it has loaded.
+
+    Attributes:
+        machine: as in ``Introduction``.
+        hashes: the ``RowHashes`` of all batches of the step.
+        part: the fraction of the step's rows that it computes.
+        counts: the tokens, or else the rows, of each of its pieces.
+        items: the result of ``Source.count_items``.
+        seconds, timed_shares: how long it has computed in its last step, and with which shares.
+    """
+
+    machine: int
+    hashes: list[Any]
+    part: float
+    counts: list[int]
+    items: float | None
+    seconds: float
+    timed_shares: list[int]
+
+
+class OwnPass(NamedTuple):
+    """A pass that this rank computes.
+
+    Attributes:
+        number: of the program's pass from which it is taken.
+        batch: its rows.
+        share: the factor of its loss. With it, the losses of all machines add up to one machine's.
+        items: what the trainer is to divide its summed loss by; None if it takes a mean.
+    """
+
+    number: int
+    batch: Any
+    share: float
+    items: float | None
+
+
+@dataclass(frozen=True)
+class Step:
+    """This rank's part of one optimizer step.
+
+    Attributes:
+        passes: how many the program has made.
+        own: those that this rank computes; at least one.
+        parts: by machine, the fraction of the step's rows that it computes.
+        machine: this rank's.
+        is_last: whether the epoch ends with this step.
+        seed: differs between steps.
+    """
+
+    passes: int
+    own: list[OwnPass]
+    parts: Mapping[int, float]
+    machine: int
+    is_last: bool
+    seed: tuple[int, ...]
+
+    @property
+    def part(self) -> float:
+        """The fraction of the step's rows that this machine computes."""
+        return self.parts[self.machine]
+
+    def gradient_weight(self, own: OwnPass) -> float:
+        """Return the factor with which the mean gradient of all ranks is that of one machine.
+
+        If a machine is lost during the step, the rows of the others stand for the whole step.
+        """
+        nodes = session.current().sample_weight.nodes
+        ranks = {min(node): len(node) for node in nodes}
+        computed = sum(part for machine, part in self.parts.items() if machine in ranks)
+        return own.share * sum(ranks.values()) / ranks[self.machine] / computed
+
+    @contextmanager
+    def noise(self, own: OwnPass) -> Iterator[None]:
+        """Within it, dropout and other noise differ from those of every other pass of the job.
+
+        Python's generator is the same on machines that divide the rows of a pass. Programs decide
+        by it for the whole pass, for example which optimizer steps.
+        """
+        with seeded(*self.seed, self.machine, own.number):
+            random.seed(repr((*self.seed, own.number)))
+            yield
+
+
+def own_passes(
+    step: LoadedStep, reports: Mapping[int, list[Report]], local_rank: int, sums_items: bool
+) -> list[OwnPass]:
+    """Return this rank's passes with their weights.
+
+    Args:
+        step: what this rank has loaded.
+        reports: on that step, by machine and local rank.
+        local_rank: this rank's place in its machine.
+        sums_items: whether the trainer's count of items covers all ranks of the machine.
+    """
+    of_step = _items_of_step(step, reports, local_rank, sums_items)
+    own = []
+    for index, (piece, batch) in enumerate(zip(step.pieces, step.batches, strict=True)):
+        share = _share_of(step, index, reports, local_rank)
+        items = of_step
+        if of_step is not None and piece.rows is not None and share:
+            items = of_step * share  # The share cancels in a sum, and weighs a mean.
+        own.append(OwnPass(piece.number, batch, share, items))
+    return own
+
+
+def _share_of(
+    step: LoadedStep, index: int, reports: Mapping[int, list[Report]], local_rank: int
+) -> float:
+    """Return which part of its pass the rank's piece of this index is, by tokens or else rows."""
+    piece = step.pieces[index]
+    mine = reports[step.machine]
+    if piece.rows is None:
+        return 1 / len(reports) if piece.is_repeated else 1.0
+    if step.division.has_equal_shapes:
+        count = mine[local_rank].counts[index]
+        total = sum(ranks[local_rank].counts[index] for ranks in reports.values())
+    else:
+        count = sum(sum(one.counts) for one in mine)
+        total = sum(sum(one.counts) for ranks in reports.values() for one in ranks)
+    return count / total if total else 0.0
+
+
+def _items_of_step(
+    step: LoadedStep, reports: Mapping[int, list[Report]], local_rank: int, sums_items: bool
+) -> float | None:
+    mine = reports[step.machine]
+    items = mine[local_rank].items
+    if items is None:
+        return None
+    if step.is_whole:
+        return items * len(reports)
+    if sums_items or step.division.has_equal_shapes:
+        rank = 0 if sums_items else local_rank
+        return sum(ranks[rank].items or 0.0 for ranks in reports.values())
+    return sum(one.items or 0.0 for ranks in reports.values() for one in ranks) / len(mine)
