@@ -14,6 +14,7 @@ import math
 import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
+from functools import cache
 from pathlib import Path
 
 from gossip_hvd.engine.backward import why_it_blocks
@@ -115,6 +116,7 @@ def features_of(method: Method, delayed: Method | None = None) -> dict[str, str]
     }
 
 
+@cache
 def features() -> str:
     """The feature matrix: methods and recipes with equal features share a row."""
     rows = {}

@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import lru_cache
 
 import numpy as np
 from numpy.typing import NDArray
@@ -59,6 +60,7 @@ class Agreement:
     equal: float
 
 
+@lru_cache(maxsize=64)
 def agreement(course: Course) -> Agreement:
     """How fast nodes agree by the rounds of a method, without local steps.
 

@@ -16,7 +16,7 @@ from gossip_hvd.analysis.costs.footprint import memory
 from gossip_hvd.analysis.costs.job import SAMPLE, Job, sampled
 from gossip_hvd.analysis.costs.loads import Load, loads_of
 from gossip_hvd.analysis.costs.pace import Beat, Times, pace
-from gossip_hvd.analysis.costs.rounds import Course
+from gossip_hvd.analysis.costs.rounds import course_of
 from gossip_hvd.analysis.costs.speeds import (
     Speeds,
     exchange_seconds,
@@ -99,7 +99,7 @@ class Study:
 
     def __init__(self, method: Method, job: Job) -> None:
         self.method, self.job = method, job
-        self._course = Course(method, job.nodes, min(SAMPLE, len(job.layout.segments)))
+        self._course = course_of(method, job.nodes, min(SAMPLE, len(job.layout.segments)))
         self._known: dict[tuple[Beat, ...], float] = {}
         self._counted: dict[int, list[list[Load]]] = {}
 
@@ -211,7 +211,7 @@ class Study:
         """The nodes from which node 0 receives, and to which it sends; empty for an exact mean."""
         count = len(self._plans) * 2 * math.ceil(STEPS / 2 / len(self._plans))
         nodes = min(self.job.nodes, DRAWS)
-        course = Course(self.method, nodes, self._course.segments)
+        course = course_of(self.method, nodes, self._course.segments)
         stages = [() if p.blocking else p.stages for _, p in course.first(count)]
         return [
             (

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Iterator
-from functools import cached_property
+from functools import cached_property, lru_cache
 
 import numpy as np
 
@@ -67,6 +67,17 @@ class Course:
         found = [_kind(plan) for _, plan in few.first(2 * LONGEST)]
         periods = range(1, LONGEST + 1)
         return next((p for p in periods if found[p:] == found[:-p]), 2 * LONGEST)
+
+
+def course_of(method: Method, nodes: int, segments: int) -> Course:
+    """Return a course that all predictions for this method share, since planning takes long."""
+    try:
+        return _shared_course(method, nodes, segments)
+    except TypeError:  # A user's method has an option that cannot be hashed.
+        return Course(method, nodes, segments)
+
+
+_shared_course = lru_cache(maxsize=64)(Course)
 
 
 def _kind(plan: Round) -> tuple[tuple[str, int], ...]:

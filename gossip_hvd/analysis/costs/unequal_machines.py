@@ -7,10 +7,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-import numpy as np
-
 from gossip_hvd.job.machine_speeds import Imbalance
-from gossip_hvd.job.shares import Batching, balanced
+from gossip_hvd.job.shares import Batching, balanced, divide, duration
 from gossip_hvd.quantities import figure
 
 NAMED = 8
@@ -56,11 +54,9 @@ class UnequalMachines:
             return top / sum(self.speeds)
         if self.batch_size < len(self.speeds):
             return None
-        speeds = np.array(self.speeds)
-        samples = np.ones(len(speeds))
-        for _ in range(self.batch_size - len(speeds)):
-            samples[np.argmin((samples + 1) / speeds)] += 1
-        return float(np.max(samples / speeds)) * top / self.batch_size
+        caps = [self.batch_size] * len(self.speeds)
+        samples = divide(self.batch_size, self.speeds, caps, least=1)
+        return duration(samples, self.speeds) * top / self.batch_size
 
     def with_batch_times(self, factor: int) -> UnequalMachines:
         """Return the same machines with a larger batch; a very large one is divided at will."""
