@@ -148,7 +148,8 @@ class RateStudy:
                 warns = [
                     "yes" if one.get("reversed", 0) > MOST_REVERSED else "no" for one in results
                 ]
-                rows.append((rule, *setting, losses, ", ".join(warns) if run.nodes > 1 else ""))
+                is_checked = run.nodes > 1 and OLD in self.versions  # That is, with Adam.
+                rows.append((rule, *setting, losses, ", ".join(warns) if is_checked else ""))
         return rows
 
     def plot(self, found: Found, path: Path) -> None:
@@ -175,7 +176,7 @@ RATES_TEXT = RateStudy(
     "rate is taken as 0.02; the table of the study also has twice that. Two nodes take 1.1 "
     "times the steps, and four 1.25 times. The two seeds were fixed beforehand. Version 3 was "
     "chosen with another seed, from about twenty sets of constants, on similar transformers. The "
-    "threshold of the warning was chosen on eleven runs of the first seed, on all three tasks.",
+    "threshold of the warning was chosen after these runs, so they do not validate it.",
     task=SCALING_TEXT.task,
     steps=600,
     batch=48,

@@ -23,7 +23,7 @@ from gossip_hvd.adapter.model import Model
 from gossip_hvd.advice import either
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.context import Session
-from gossip_hvd.methods.sparse import SparseState
+from gossip_hvd.methods.sparse import ADAM, Sparse, SparseState
 from gossip_hvd.settings import setting
 
 log = logging.getLogger("gossip_hvd")
@@ -175,7 +175,9 @@ class Checks:
         if (model := self._model()) is None or model.ended or model.engine.alone:
             return
         engine = model.engine
-        if isinstance(engine.state, SparseState):
+        has_adam = isinstance(engine.method, Sparse) and ADAM.fullmatch(engine.method.optimizer)
+        # With SGD the sign has appeared at a low learning rate, and not at a high one.
+        if isinstance(engine.state, SparseState) and has_adam:
             self._overshoot.add_sample(
                 engine.number, engine.sample_of_shared(), engine.state.version
             )

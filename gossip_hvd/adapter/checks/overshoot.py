@@ -2,7 +2,8 @@
 
 While a longer step would help, a weight that has moved in one stretch of steps tends to move the
 same way in the next. If the learning rate, the gain and the lead together are too much, it tends to
-move back. All nodes have the same shared model, so rank 0 reads its own copy and sends nothing.
+move back. That costs loss at a tuned learning rate, but hardly at a cautious one, and the sign does
+not tell which the user has. All nodes have the same shared model, so rank 0 reads only its own.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ WINDOW = 5
 FEWEST_MOVED = 1000
 """With fewer sampled weights that have moved in both stretches, a pair says too little."""
 
-MOST_REVERSED = 0.555
+MOST_REVERSED = 0.57
 """The largest part of these weights that may move back; chance gives a half."""
 
 
@@ -68,14 +69,11 @@ class Overshoot:
 
 
 def _describe(step: int, part: float, version: int) -> str:
-    text = (
-        f"the sparse recipe overshoots: before step {step}, {part:.0%} of the weights that moved "
-        f"in {STRETCH} steps moved back in the next {STRETCH}. Unless the loss has stopped falling "
-        "anyway, the job learns more slowly than it could. Halve the learning rate."
-    )
+    remedy = "lower the rate"
     if version == 2:
-        text += (
-            " If the machines divide the batch for which the rate was tuned, you can instead use "
-            "--same-batch or version=3 with Adam."
-        )
-    return text
+        remedy = "use version=3 of the rule, as --same-batch does, or lower the rate"
+    return (
+        f"the sparse recipe overshoots: before step {step}, {part:.0%} of the weights that moved "
+        f"in {STRETCH} steps moved back in the next {STRETCH}. With a cautious learning rate that "
+        f"does no harm. If yours is tuned for the batch of all machines, {remedy}."
+    )

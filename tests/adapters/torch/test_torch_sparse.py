@@ -251,7 +251,7 @@ def test_a_rate_that_overshoots_is_named_and_a_steady_descent_is_not(me: Rank) -
 
     with warned(me):
         descend(1e-3)
-    with warned(me, "overshoots: before step 1", "Halve the learning rate", "version=3"):
+    with warned(me, "overshoots: before step 1", "lower the rate", "version=3"):
         descend(0.3)
 
 
