@@ -19,6 +19,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+import cryptography.x509  # noqa: F401  Each fork would import it for its key.
 from launch import SLOWER
 
 from gossip_hvd.elastic.job import MEMBERSHIP

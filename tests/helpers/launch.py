@@ -163,6 +163,15 @@ def launch(
     return Outcome(code, time.monotonic() - started, out, err, _left(mark, patience * SLOWER))
 
 
+def run_cases(program: str, hidden: str = "", limit: float = 300.0) -> None:
+    """Run all cases of a program on ``forked_machines``, with some further packages hidden."""
+    file = PROGRAMS / program
+    environ = {"GOSSIP_TESTS_HIDDEN": f"{warm.FOR_TRANSFORMERS['GOSSIP_TESTS_HIDDEN']} {hidden}"}
+    outcome = launch(file, 1, launcher="python", limit=limit, environ=environ, cold=True)
+    assert outcome.code == 0, outcome.text
+    assert outcome.out.count("passed: ") == file.read_text().count("def case_") > 0
+
+
 def _run(
     command: list[str], environ: dict[str, str], cores: set[int], limit: float
 ) -> tuple[int | None, str, str]:

@@ -11,9 +11,12 @@ from contextlib import suppress
 from pathlib import Path
 
 import psutil
-from launch import ROOT, SLOWER
+from launch import HELPERS, ROOT, SLOWER
 
 from gossip_hvd.transport.sockets.secret import new_secret
+
+UNUSED = "matplotlib pandas scipy sklearn datasets"
+"""Frameworks import these if they are installed, which would double the time of a start."""
 
 
 def torchrun(ranks):
@@ -78,8 +81,10 @@ class Machines:
         self._folder, self._net, self._started = folder, net, []
 
     def start(self, name, *command, environ=None, **settings):
-        paths = os.pathsep.join(map(str, (ROOT, ROOT / "tests" / "helpers")))
-        variables = {**os.environ, "PYTHONPATH": paths, "OMP_NUM_THREADS": "1", **(environ or {})}
+        paths = os.pathsep.join(map(str, (ROOT, HELPERS, HELPERS / "lean")))
+        variables = {**os.environ, "PYTHONPATH": paths, "OMP_NUM_THREADS": "1"}
+        variables.setdefault("GOSSIP_TESTS_HIDDEN", "" if self._net else UNUSED)
+        variables |= environ or {}
         variables["GLOO_SOCKET_IFNAME"] = "lo"
         variables |= {f"GOSSIP_HVD_{key}": v for key, v in (self.settings | settings).items()}
         words = [f"{word}" for word in command]

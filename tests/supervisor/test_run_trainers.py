@@ -10,7 +10,7 @@ from importlib.util import find_spec
 import pytest
 import warm
 from installed import needs
-from launch import HELPERS, PROGRAMS, ROOT, launch
+from launch import HELPERS, PROGRAMS, ROOT, run_cases
 from run_commands import RunMachines
 
 from gossip_hvd.torch.trainers.automatic.training import MARKER
@@ -66,15 +66,6 @@ def test_lightning_with_a_data_loader_worker(tmp_path):
     assert f"the checkpoint of step {last_step(a) + 1} is" in a.text
     logs = tmp_path / "a" / "out" / "lightning_logs" / "version_1" / "metrics.csv"
     assert "gossip/speedup" in logs.read_text()
-
-
-def run_cases(program):
-    environ = warm.FOR_TRANSFORMERS
-    outcome = launch(
-        PROGRAMS / program, 1, launcher="python", limit=180, environ=environ, cold=True
-    )
-    assert outcome.code == 0, outcome.text
-    assert "passed: " in outcome.out
 
 
 @needs("torch", "2.6", "FSDP2")

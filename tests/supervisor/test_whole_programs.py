@@ -3,20 +3,10 @@
 from __future__ import annotations
 
 import pytest
-import warm
 from installed import needs
-from launch import PROGRAMS, launch
+from launch import run_cases
 
 pytestmark = pytest.mark.slow
-
-
-def run_cases(program, hidden):
-    environ = {"GOSSIP_TESTS_HIDDEN": f"{warm.FOR_TRANSFORMERS['GOSSIP_TESTS_HIDDEN']} {hidden}"}
-    outcome = launch(
-        PROGRAMS / program, 1, launcher="python", limit=180, environ=environ, cold=True
-    )
-    assert outcome.code == 0, outcome.text
-    assert "passed: " in outcome.out
 
 
 @needs("transformers", "4.48", "to plan no epoch for a finished stage, run")

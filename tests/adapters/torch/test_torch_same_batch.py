@@ -2,22 +2,11 @@
 
 from __future__ import annotations
 
-import re
-
 import pytest
-import warm
 from installed import needs
-from launch import PROGRAMS, launch
+from launch import run_cases
 
 pytestmark = pytest.mark.slow
-
-
-def run_cases(name):
-    program = PROGRAMS / name
-    environ = warm.FOR_TRANSFORMERS
-    outcome = launch(program, 1, launcher="python", limit=300, environ=environ, cold=True)
-    assert outcome.code == 0, outcome.text
-    assert outcome.out.count("passed: ") == len(re.findall("def case_", program.read_text()))
 
 
 @needs("transformers", "5.0", "the optimizer and the token counts of the cases")
@@ -27,7 +16,7 @@ def test_hugging_faces_trainer():
 
 @needs("lightning", "2.2", "the logger of the cases")
 def test_lightning():
-    run_cases("same_batch_lightning.py")
+    run_cases("same_batch_lightning.py", hidden="transformers")
 
 
 def test_a_loop_of_ones_own():

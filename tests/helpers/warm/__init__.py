@@ -28,8 +28,8 @@ IMPORTS = {
     ),
     "tensorflow": ("gossip_hvd.keras", "gossip_hvd.tensorflow.api"),
     "keras-torch": ("torch", "gossip_hvd.keras", "tensorflow"),  # Keras imports it to set a seed.
-    "transformers": ("torch", "torch._dynamo", "transformers.trainer"),
-    "lightning": ("torch", "torch._dynamo", "lightning.pytorch"),
+    "transformers": ("torch", "torch._dynamo", "transformers.trainer", "gossip_hvd.torch.ddp"),
+    "lightning": ("torch", "torch._dynamo", "lightning.pytorch", "gossip_hvd.torch.ddp"),
 }
 """What the servers of each adapter import."""
 
