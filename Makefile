@@ -33,7 +33,7 @@ SETUP = $(ANY_PYTHON) tools/setup_env.py --python "$(PYTHON)" --frameworks "$(FR
 	--device "$(DEVICE)" --versions "$(VERSIONS)" --mpi "$(MPI)"
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-keras test test-quick test-floor test-ddp test-programs test-gpu bundle test-links soak churn rough headline results matrix lint docs clean
+.PHONY: help setup demo demo-keras test test-quick test-rest test-all test-floor test-ddp test-programs test-gpu bundle test-links soak churn rough headline results matrix lint docs clean
 
 help:  ## show this list
 	@sed -n 's/^\([a-z-]*\):.*  ## /\1\t/p' $(MAKEFILE_LIST) | expand -t 12
@@ -49,15 +49,22 @@ demo-keras:  ## the same with Keras on TensorFlow
 	@$(SETUP) --demo tensorflow
 	@$(IN_VENV) .venv/bin/python examples/demo.py keras_digits.py
 
-test: setup  ## run the tests, three at a time; WORKERS= ARGS=
-	$(IN_VENV) GOSSIP_TESTS_SLOWER=$(SLOWER) .venv/bin/python -m pytest \
-		-n $(WORKERS) --dist loadscope --durations 10 $(ARGS)
+PYTEST = $(IN_VENV) GOSSIP_TESTS_SLOWER=$(SLOWER) .venv/bin/python -m pytest \
+	-n $(WORKERS) --dist loadscope
 
-test-quick: setup  ## what finds most mistakes in a few minutes; WORKERS= ARGS=
-	$(IN_VENV) GOSSIP_TESTS_SLOWER=$(SLOWER) .venv/bin/python -m pytest -m "not slow" \
-		-n $(WORKERS) --dist loadscope $(ARGS)
+test: setup  ## run the tests that fit into a quarter of an hour, three at a time; WORKERS= ARGS=
+	$(PYTEST) --part main --durations 10 $(ARGS)
 
-test-floor:  ## the quick tests on the oldest Python, NumPy, PyTorch and Keras; needs micromamba; ARGS=
+test-quick: setup  ## what finds most mistakes within two minutes; WORKERS= ARGS=
+	$(PYTEST) --part quick $(ARGS)
+
+test-rest: setup  ## the rows of matrices and the long runs that `make test` leaves out; ARGS=
+	$(PYTEST) --part rest --durations 10 $(ARGS)
+
+test-all: setup  ## both of these together, with their times in build/tests.xml; ARGS=
+	$(PYTEST) --durations 10 --junitxml build/tests.xml $(ARGS)
+
+test-floor:  ## all tests not marked slow, on the oldest Python, NumPy, PyTorch and Keras; needs micromamba; ARGS=
 	@GOSSIP_TESTS_SLOWER=$(SLOWER) WORKERS=$(WORKERS) python3 tools/matrix.py floor --keep \
 		--tests quick $(ARGS)
 

@@ -13,6 +13,7 @@ from importlib.util import find_spec
 from typing import Any
 
 import numpy as np
+import parts
 import pytest
 import warm
 from hypothesis import settings
@@ -48,6 +49,10 @@ JOB = re.compile(r"(\d+)x\w+-(?:node|world)(-tensorflow|-keras-torch)?(?:-sites-
 """Matches the end of a test's id. Its groups, the ranks and the adapter, identify a launch."""
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--part", choices=parts.PARTS, help="see tests/helpers/parts.py; default: all")
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Run the servers of warm starts as long as pytest runs. All workers use the same ones."""
     if hasattr(config, "workerinput") or os.environ.get("GOSSIP_TESTS_COLD") == "1":
@@ -79,7 +84,7 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out the tests of the other Keras; skipped ones would still join a shared launch."""
+    """Leave out the tests of the other Keras and other parts; skipped ones would still launch."""
 
     def of_the_other(item: pytest.Item) -> bool:
         job = item.callspec.params.get("job") if hasattr(item, "callspec") else None
@@ -87,8 +92,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         marked = item.get_closest_marker("keras3" if KERAS_2 else "keras2") is not None
         return marked or (KERAS_2 and on_torch)
 
-    config.hook.pytest_deselected(items=[item for item in items if of_the_other(item)])
-    items[:] = [item for item in items if not of_the_other(item)]
+    is_slow = {
+        item.nodeid: item.get_closest_marker("slow") is not None
+        for item in items
+        if not of_the_other(item)
+    }
+    part = config.getoption("part")
+    chosen = parts.choose(part, is_slow, parts.stored_durations()) if part else is_slow.keys()
+    config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in chosen])
+    items[:] = [item for item in items if item.nodeid in chosen]
 
 
 def pytest_collection_finish() -> None:

@@ -65,7 +65,7 @@ def try_out(stack: Stack, environment: Environment, tests: str, source: str = ""
     Args:
         stack: its description.
         environment: where it was made.
-        tests: ``none``, ``few``, ``quick`` (those of ``make test-quick``) or ``all``.
+        tests: ``none``, ``few``, ``quick`` (those not marked ``slow``) or ``all``.
         source: a wheel or a URL for pip to install; by default this checkout.
     """
     trial = Trial(stack.name)

@@ -11,7 +11,6 @@ import json
 import os
 import random
 import signal
-import socket
 import sys
 import tempfile
 import time
@@ -21,6 +20,7 @@ from pathlib import Path
 
 import cryptography.x509  # noqa: F401  Each fork would import it for its key.
 from launch import SLOWER
+from ports import free_port
 
 from gossip_hvd.elastic.job import MEMBERSHIP
 from gossip_hvd.transport.sockets.links import Links
@@ -86,7 +86,7 @@ def run_job(function, machines=2, ranks=1, limit=30, returning=(), **settings):
     ``ranks`` is one number for all machines, or a list with one for each.
     The ``returning`` machines are started again, with the next numbers, when a rank has ended.
     """
-    ports = _free_ports(machines)
+    ports = [free_port() for _ in range(machines)]
     settings = {
         "MEET": f"127.0.0.1:{ports[0]}",
         "SECRET": new_secret(),
@@ -109,14 +109,6 @@ def run_job(function, machines=2, ranks=1, limit=30, returning=(), **settings):
                 started[pid] = home / f"output-{rank}"
         codes = _wait(started, limit * SLOWER)
         return [Ended(codes[pid], file.read_text()) for pid, file in started.items()]
-
-
-def _free_ports(count):
-    servers = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [server.getsockname()[1] for server in servers]
-    for server in servers:
-        server.close()
-    return ports
 
 
 def _be_rank(function, machine, rank, ranks, home, settings):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 import subprocess
 import sys
 import time
@@ -12,6 +11,7 @@ from pathlib import Path
 
 import psutil
 from launch import HELPERS, ROOT, SLOWER
+from ports import free_port
 
 from gossip_hvd.transport.sockets.secret import new_secret
 
@@ -74,8 +74,7 @@ class Machines:
     """The machines of one job: on this host, or on the hosts of an ``Internet``."""
 
     def __init__(self, folder: Path, net=None, **settings):
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            address = f"127.0.0.1:{free.getsockname()[1]}"
+        address = f"127.0.0.1:{free_port()}"
         self.settings = {"MEET": address, "SECRET": new_secret(), "LOSS_PATIENCE": f"{5 * SLOWER}"}
         self.settings |= settings
         self._folder, self._net, self._started = folder, net, []

@@ -217,7 +217,8 @@ def test_the_furthest_machine_passes_on_what_it_has_loaded_after_a_broadcast(tmp
 ATTACHED_AND_ELASTIC = f"""{OWN_SEED}
 import gossip_hvd.torch as hvd
 hvd.init()
-load()
+if name == "b":
+    torch.nn.init.constant_(model.weight, 7.0)
 {ATTACH}
 hvd.elastic.TorchState(model, optimizer, epoch=2 * (name == "b")).sync()
 """
