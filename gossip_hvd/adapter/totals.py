@@ -71,11 +71,12 @@ class Totals:
         return True
 
     def as_json(self) -> dict[str, Any]:
-        """Return the totals; ``seconds_alone`` is None while there are steps without a speed."""
+        """Return the totals; ``seconds_alone`` is None while it cannot be estimated."""
+        is_known = not self._unmeasured_steps and self._seconds_alone >= 0
         return {
             "steps": self._earlier_steps + self._steps,
             "seconds": self._seconds,
-            "seconds_alone": None if self._unmeasured_steps else self._seconds_alone,
+            "seconds_alone": self._seconds_alone if is_known else None,
             "seconds_alone_so_far": self._seconds_alone,
             "unmeasured_steps": self._unmeasured_steps,
         }

@@ -239,6 +239,7 @@ class MeasuredSpeeds:
         self._seconds: defaultdict[int, deque[float]] = defaultdict(
             lambda: deque(maxlen=TIMED_STEPS)
         )
+        self._fewest_steps = 1
 
     def add(self, seconds: Mapping[int, float]) -> None:
         """Note how long each machine has computed in a step with the present shares."""
@@ -249,6 +250,8 @@ class MeasuredSpeeds:
         """Return a division that is clearly faster, if there is one, and then begin anew."""
         shares = present.shares
         steps = min(len(self._seconds[machine]) for machine in shares)
+        if steps < self._fewest_steps:
+            return None
         speeds = {m: share / statistics.median(self._seconds[m]) for m, share in shares.items()}
         better = StepDivision(present.shapes, speeds, present.interleaved)
         before = duration([*shares.values()], [*speeds.values()])
@@ -256,6 +259,7 @@ class MeasuredSpeeds:
         if after > before * (1 - LEAST_GAIN - NOISE / steps):
             return None
         self._seconds.clear()
+        self._fewest_steps = 3  # A new batch size may slow one step, which a median ignores.
         return better
 
 

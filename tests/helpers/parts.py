@@ -34,6 +34,7 @@ WHOLE_PROGRAMS = (
     "test_keras_meeting.py::test_two_machines_learn_the_mean_of_their_targets",
     "test_torch_ddp.py::test_nodes_of_two_ranks",
     "test_torch_same_batch.py::test_hugging_faces_trainer",
+    "test_torch_same_batch.py::test_lightning",
     "test_examples.py::test_the_script_of_getting_started_gossips_and_learns",
     "test_run_trainers.py::test_lightning_with_a_data_loader_worker",
 )

@@ -85,6 +85,16 @@ def test_shares_reach_the_speeds_in_two_steps_and_ignore_noise():
     assert set(follow((1, 1), noise=0.3)) == {(8, 8)}
 
 
+def test_one_slow_step_after_a_change_does_not_change_the_shares_again():
+    measured = MeasuredSpeeds()
+    measured.add({0: 1, 1: 3})
+    division = StepDivision(dict.fromkeys((0, 1), StepShape(1, 1, 16)), {0: 1, 1: 1})
+    division = measured.better_division(division)
+    for seconds in (30, 1.5, 1.5, 1.5):
+        measured.add({0: 1.5, 1: seconds})
+        assert measured.better_division(division) is None
+
+
 def test_a_share_is_the_smallest_at_one_pass():
     shapes = dict.fromkeys((0, 1), StepShape(1, 4, 4))
     assert not StepDivision(shapes, {0: 1, 1: 1}).has_smallest_share

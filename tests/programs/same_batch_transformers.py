@@ -26,7 +26,7 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from gossip_hvd.job import session
-from gossip_hvd.torch.core.data import same_batch
+from gossip_hvd.torch.core.data import deferred, same_batch
 from gossip_hvd.torch.transformers import attach
 
 
@@ -198,6 +198,11 @@ def case_shares_follow_the_steps_also_with_workers_that_prefetch():
         def compute(machine, step, rows):
             clock.now += 3 if machine == (step >= 10) else 1
 
+        def start_workers(*arguments, begin=deferred._Requests.begin):
+            clock.now += 100 * machine  # This is no sign of a slow machine.
+            begin(*arguments)
+
+        deferred._Requests.begin = start_workers
         train(machine, EXACT, each_pass=compute, **how)
 
     how = {"data": partial(Texts, 64), "dataloader_num_workers": 1, "max_steps": 26}
@@ -205,7 +210,7 @@ def case_shares_follow_the_steps_also_with_workers_that_prefetch():
     job = run_job(program)
     require(job, [0, 0])
     require_same_training(plain, job)
-    assert [shares_of(job[0])[step] for step in (0, 5, 25)] == [4, 2, 6], shares_of(job[0])
+    assert [shares_of(job[0])[step] for step in (0, 2, 25)] == [4, 2, 6], shares_of(job[0])
 
 
 def case_a_declared_speed_holds_and_noise_differs():

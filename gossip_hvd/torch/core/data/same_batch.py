@@ -243,13 +243,12 @@ class SameBatch:
         reader = self._reader
         if reader.has_ended:
             return None
-        now = working_seconds()
-        seconds = now - self._clock
-        self._clock = now
+        seconds = working_seconds() - self._clock
         if self._joins != self._session.joins:
             self._next = None
             self._meet(is_within_epoch=True)
         loaded, reports = self._agreed_step()
+        self._clock = working_seconds()  # A start of the loader's workers is no part of a step.
         passes = len(reader.passes(reader.position))
         if not passes:
             reader.has_ended = True
