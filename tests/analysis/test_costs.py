@@ -33,6 +33,7 @@ from gossip_hvd.methods import METHODS, Crossover, DecentLaM, Gossip, GossipPGA,
 from gossip_hvd.methods.plan import TIMINGS
 from gossip_hvd.quantities import bits_per_second, in_words, seconds
 from gossip_hvd.simulate import Simulation
+from gossip_hvd.topology import Custom
 from gossip_hvd.topology.nodes import Cluster
 
 NODES, RANKS = 4, 2
@@ -365,3 +366,11 @@ def test_plan_refuses_by_name(
 def test_units_are_converted() -> None:
     assert (bits_per_second("200mbit"), seconds("1.5 ms")) == (2e8, 1.5e-3)
     assert [in_words(t) for t in (3e-5, 0.12, 2.5)] == ["30 µs", "120 ms", "2.5 s"]
+
+
+def test_a_method_that_cannot_be_planned_is_refused_again_although_courses_are_shared() -> None:
+    method = Gossip(Custom.from_matrix(np.full((4, 4), 0.25)))
+    job = Job.of(nodes=6, ranks=1, nbytes=34_000_000, compute=1.0)
+    for _ in range(2):
+        with pytest.raises(ConfigError):
+            Study(method, job).predict(Speeds.of_link(200e6))

@@ -48,12 +48,20 @@ class Course:
 
     def __init__(self, method: Method, nodes: int, segments: int = 1, seed: int = 0) -> None:
         self.method, self.nodes, self.segments = method, nodes, segments
-        self._coming = planned(method, nodes, segments, seed)
+        self._seed = seed
+        self._begin()
+
+    def _begin(self) -> None:
+        self._coming = planned(self.method, self.nodes, self.segments, self._seed)
         self._past: list[tuple[State, Round]] = []
 
     def first(self, count: int) -> list[tuple[State, Round]]:
         """The first rounds, each with the method's state before it."""
-        self._past += itertools.islice(self._coming, max(0, count - len(self._past)))
+        try:
+            self._past += itertools.islice(self._coming, max(0, count - len(self._past)))
+        except BaseException:  # It has ended the generator, and the course may be used again.
+            self._begin()
+            raise
         return self._past[:count]
 
     @cached_property
