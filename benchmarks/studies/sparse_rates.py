@@ -22,7 +22,6 @@ from benchmarks.studies.sparse_scaling import (
     difference_of,
     finding_of,
 )
-from gossip_hvd.adapter.checks.overshoot import MOST_REVERSED
 
 GOALS = {2: 1.1, 4: 1.25}
 """For each number of nodes, the multiple of one machine's steps that should give its loss."""
@@ -46,12 +45,14 @@ class Run:
         version: of the rule; it means nothing for one node.
         factor: the multiple of the best rate.
         length: the multiple of the steps.
+        ratio: of compression.
     """
 
     nodes: int = 1
     version: int = NEW
     factor: float = 1
     length: float = 1
+    ratio: float = RATIO
 
 
 @dataclass(frozen=True)
@@ -66,6 +67,7 @@ class RateStudy:
         rate: its best learning rate.
         versions: of the rule that are run.
         cautious: multiples of the steps for which two nodes also run, at the lowest rate.
+        milder: ratios with which four nodes also run, at the best rate.
     """
 
     title: str
@@ -76,6 +78,7 @@ class RateStudy:
     rate: float
     versions: Sequence[int] = (OLD, NEW)
     cautious: Sequence[float] = ()
+    milder: Sequence[float] = ()
 
     def run(self, key: str) -> Any:
         """Make one run; only this needs PyTorch."""
@@ -96,22 +99,19 @@ class RateStudy:
         for length in self.cautious:
             runs.append(Run(1, NEW, FACTORS[-1], length))
             runs += [Run(2, version, FACTORS[-1], length) for version in self.versions]
-        return runs
+        return runs + [Run(4, NEW, 1, GOALS[4], ratio) for ratio in self.milder]
 
     def _key(self, run: Run, seed: int) -> str:
         key = {"task": self.task, "rule": ALLREDUCE, "nodes": run.nodes, "batch": self.batch}
         if run.nodes > 1:
-            key |= {"rule": SPARSE, "ratio": RATIO, "version": run.version}
+            key |= {"rule": SPARSE, "ratio": run.ratio, "version": run.version}
         steps = round(run.length * self.steps)
         return json.dumps({**key, "steps": steps, "rate": run.factor * self.rate, "seed": seed})
 
-    def _results(self, found: Found, run: Run) -> list[Any]:
-        """The result of each seed, as far as the seeds have run."""
-        keys = itertools.takewhile(found.__contains__, (self._key(run, seed) for seed in SEEDS))
-        return [found[key] for key in keys]
-
     def _losses(self, found: Found, run: Run) -> list[float]:
-        return [result["loss"] for result in self._results(found, run)]
+        """The loss of each seed, as far as the seeds have run."""
+        keys = itertools.takewhile(found.__contains__, (self._key(run, seed) for seed in SEEDS))
+        return [found[key]["loss"] for key in keys]
 
     def findings(self, found: Found) -> list[Finding]:
         """The goals, and which version is better at the best rate."""
@@ -136,20 +136,15 @@ class RateStudy:
         return findings
 
     def table(self, found: Found) -> list[Sequence[str]]:
-        """The loss of every seed, and whether a job would have warned of overshoot."""
-        head = "rule", "nodes", "rate", "steps", "test loss of each seed", "warns of overshoot"
-        rows: list[Sequence[str]] = [head]
+        """The loss of every seed."""
+        rows: list[Sequence[str]] = [("rule", "nodes", "rate", "steps", "test loss of each seed")]
         for run in sorted(self._runs(), key=lambda run: (-run.factor, run.nodes)):
-            if results := self._results(found, run):
+            if losses := self._losses(found, run):
                 key = json.loads(self._key(run, 0))
-                rule = f"version {run.version}" if run.nodes > 1 else "one machine"
+                rule = f"version {run.version}, ratio {run.ratio}"
                 setting = (f"{key[name]:g}" for name in ("nodes", "rate", "steps"))
-                losses = ", ".join(f"{result['loss']:.3f}" for result in results)
-                warns = [
-                    "yes" if one.get("reversed", 0) > MOST_REVERSED else "no" for one in results
-                ]
-                is_checked = run.nodes > 1 and OLD in self.versions  # That is, with Adam.
-                rows.append((rule, *setting, losses, ", ".join(warns) if is_checked else ""))
+                texts = ", ".join(f"{loss:.3f}" for loss in losses)
+                rows.append((rule if run.nodes > 1 else "one machine", *setting, texts))
         return rows
 
     def plot(self, found: Found, path: Path) -> None:
@@ -175,8 +170,7 @@ RATES_TEXT = RateStudy(
     "48 pieces, on one machine or divided among the nodes, at a ratio of 250. One machine's best "
     "rate is taken as 0.02; the table of the study also has twice that. Two nodes take 1.1 "
     "times the steps, and four 1.25 times. The two seeds were fixed beforehand. Version 3 was "
-    "chosen with another seed, from about twenty sets of constants, on similar transformers. The "
-    "threshold of the warning was chosen after these runs, so they do not validate it.",
+    "chosen with another seed, from about twenty sets of constants, on similar transformers.",
     task=SCALING_TEXT.task,
     steps=600,
     batch=48,
@@ -198,10 +192,12 @@ RATES_PRETRAINED = RateStudy(
     title="One machine's rate in fine-tuning",
     about="The same for [the pretrained BERT](#more-machines-in-fine-tuning): 200 steps with 32 "
     "pieces, and a best rate that is taken as 0.001. Since fine-tuning is often short and "
-    "cautious, its table also has runs of 40 steps. No constant was chosen on this task.",
+    "cautious, its table also has runs of 40 steps. No constant was chosen on this task. The "
+    "ratio of 50 was added after four nodes had missed one machine's loss at 250.",
     task=SCALING_PRETRAINED.task,
     steps=200,
     batch=32,
     rate=1e-3,
     cautious=(0.2,),
+    milder=(50,),
 )

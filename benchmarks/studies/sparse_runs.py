@@ -18,7 +18,6 @@ from torch.nn.functional import cross_entropy
 
 from benchmarks.studies.sparse_rivals import PowerSGD, SparseLoCo
 from gossip_hvd.adapter.checks.data_skew import DataSkew
-from gossip_hvd.adapter.checks.overshoot import STRETCH, Overshoot
 from gossip_hvd.adapter.checks.sampling import is_sampled
 from gossip_hvd.adapter.checks.shared_updates import sampled
 from gossip_hvd.analysis.simulation.optimizers import SGD, Optimizer
@@ -29,7 +28,6 @@ from gossip_hvd.analysis.simulation.problems.samples import Samples, Shards
 from gossip_hvd.analysis.simulation.study import SimulatedTraining
 from gossip_hvd.analysis.simulation.vector import VectorSimulation
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.values import SAMPLED_RUN, SAMPLED_RUNS
 from gossip_hvd.methods import Sparse, method_of
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.methods.recipes import take_recipe
@@ -145,11 +143,6 @@ class SkewProbe:
         self.warned = self.warned or self._step
 
 
-def _sampled_runs(values: Array) -> Array:
-    """Return the values that a job's check for overshoot reads."""
-    return np.concatenate([part[:SAMPLED_RUN] for part in np.array_split(values, SAMPLED_RUNS)])
-
-
 def _dense() -> nn.Module:
     layers = nn.Linear(784, 128), nn.ReLU(), nn.Linear(128, 128), nn.ReLU(), nn.Linear(128, 10)
     return nn.Sequential(nn.Flatten(), *layers)
@@ -228,14 +221,11 @@ def trained(run: Mapping[str, Any]) -> dict[str, Any]:
         return float(run["rate"] * min(rising, 1 - step / steps))
 
     training, probe = SimulatedTraining(simulation, problem, optimizer, rate), SkewProbe(problem)
-    overshoot = Overshoot(lambda topic, text: None)
     with np.errstate(all="ignore"):
         # It tests nothing, since it stops before its last step.
         for step, _ in zip(range(1, steps + 1), training.run(steps + 1, steps + 1), strict=False):
             if method.needs.drifts:
                 probe.read(step, split(simulation.values(GRADIENTS)))
-            if isinstance(method, Sparse) and step % STRETCH == 0:
-                overshoot.add_sample(step, _sampled_runs(simulation.values("shared")[0]), 0)
             if step % run.get("merge_every", math.inf) == 0:
                 simulation.average()
         simulation.drain()
@@ -247,7 +237,6 @@ def trained(run: Mapping[str, Any]) -> dict[str, Any]:
         "accuracy": round(100 * float(score.accuracies[0]), 2),
         "ratio": round(dense / 8 * weights.shape[1] * steps / sent, 1) if sent else None,
         "warned": probe.warned,
-        "reversed": round(overshoot.most_reversed, 3),
         "seconds": round(time.process_time() - began),
         "python": [platform.python_version()],
     }

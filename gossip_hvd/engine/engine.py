@@ -24,7 +24,6 @@ from functools import partial
 from gossip_hvd.buffer.device import Device
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Memory
-from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.backward import Source
 from gossip_hvd.engine.choice import Choice
 from gossip_hvd.engine.control import EngineControl
@@ -500,10 +499,6 @@ class Engine:
     def defers(self) -> bool:
         """Whether rounds change a copy of the weights, as they do from ``defer`` to ``commit``."""
         return self.ctx.values.deferred is not None
-
-    def sample_of_shared(self) -> Array:
-        """Return some values of this rank's shard of the shared model; the method must have one."""
-        return self.ctx.values.sample(self.method.needs.shared)
 
     @property
     def edits(self) -> Edits | None:

@@ -51,16 +51,6 @@ class MethodArrays:
         """Return these parts of each array, wherever it is, as inputs of ``Device.call``."""
         return {name: [array[place] for place in places] for name, array in self._arrays.items()}
 
-    def read(self, name: str, place: slice) -> Bytes:
-        """Return a copy on the host of a part of one array, which stays where it is."""
-        part = self._arrays[name][place]
-        if name not in self._uploaded:
-            return np.array(part)
-        assert self._device is not None
-        copy = np.empty(place.stop - place.start, np.uint8)
-        self._device.download(part, copy)
-        return copy
-
     def place(self, room: int) -> int:
         """Let the GPU have as many arrays as fit into so many bytes; return the bytes left.
 

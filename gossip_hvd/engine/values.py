@@ -21,9 +21,6 @@ from gossip_hvd.engine.method_arrays import MethodArrays
 from gossip_hvd.methods.contract import RATE, Arrival, Context, Method, Slots, State
 from gossip_hvd.methods.plan import WEIGHTS, Stage
 
-SAMPLED_RUNS, SAMPLED_RUN = 16, 2048
-"""A sample of an array has so many runs of consecutive values, of at most this length."""
-
 
 class Views(dict[str, Array]):
     """One range of addresses of every slot and array, by name.
@@ -271,24 +268,6 @@ class Values:
                 a, b = max(start, span.start), min(stop, span.stop)
                 if a < b:
                     yield from cut(a, b, dtype)
-
-    def sample(self, name: str) -> Array:
-        """Return evenly spread runs of one of the method's arrays, as float32."""
-        chunks = [*self.shard_chunks()]
-        ends = [*accumulate(chunk.nbytes for chunk in chunks)]
-        runs = [np.empty(0, np.float32)]
-        for run in range(SAMPLED_RUNS if chunks else 0):
-            first = run * ends[-1] // SAMPLED_RUNS
-            index = bisect_right(ends, first)
-            chunk = chunks[index]
-            dtype = dtype_of(chunk.dtype)
-            start = chunk.stop - (ends[index] - first)
-            start -= (start - chunk.start) % dtype.itemsize
-            size = min(SAMPLED_RUN, ends[-1] // SAMPLED_RUNS // dtype.itemsize)
-            place = self.in_arrays(start, min(chunk.stop, start + size * dtype.itemsize))
-            with np.errstate(over="ignore"):
-                runs.append(self._arrays.read(name, place).view(dtype).astype(np.float32))
-        return np.concatenate(runs)
 
     def in_arrays(self, start: int, stop: int) -> slice:
         """Where ``arrays`` have these addresses, which lie in one range of this rank's shard."""

@@ -35,7 +35,6 @@ SURFACE = {
     # How far it is.
     *("state", "plan", "number", "pending", "reductions", "overdue", "in_step", "in_flight"),
     *("alone", "defers", "weights_pending", "warming_up", "edits", "edited"),
-    "sample_of_shared",
 }
 
 EXCEPTIONS = {"observe/": {"ctx", "scheduler"}}

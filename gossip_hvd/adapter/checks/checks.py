@@ -13,7 +13,6 @@ from gossip_hvd.adapter.checks import replicas
 from gossip_hvd.adapter.checks.data_skew import DataSkew
 from gossip_hvd.adapter.checks.hyperparameters import Hyperparameters, Reading
 from gossip_hvd.adapter.checks.overlap import Overlap
-from gossip_hvd.adapter.checks.overshoot import STRETCH, Overshoot
 from gossip_hvd.adapter.checks.rare_rows import RareRows
 from gossip_hvd.adapter.checks.replicas import START, Replicas, Sketch
 from gossip_hvd.adapter.checks.sampling import Sample, is_sampled
@@ -23,7 +22,6 @@ from gossip_hvd.adapter.model import Model
 from gossip_hvd.advice import either
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.context import Session
-from gossip_hvd.methods.sparse import ADAM, Sparse, SparseState
 from gossip_hvd.settings import setting
 
 log = logging.getLogger("gossip_hvd")
@@ -69,7 +67,6 @@ class Checks:
         )
         self._updates = SharedUpdates(method.name, self.warn)
         self._skew = DataSkew(method.name, self.warn)
-        self._overshoot = Overshoot(self.warn)
         watches_rows = self._on and exchanges and current.world.rank == 0
         self.rows = RareRows(method.name, self.warn, enabled=watches_rows, gossips=self._gossips)
         self.overlap = Overlap(self.warn)
@@ -168,19 +165,6 @@ class Checks:
             self._speeds.stepping(self.count)
         if reading is not None and self.count >= FIRST:
             self._hyperparameters.stepping(self.count, reading)
-        if self._on and self._steps % STRETCH == 0 and self._session.world.rank == 0:
-            self._sample_shared_model()
-
-    def _sample_shared_model(self) -> None:
-        if (model := self._model()) is None or model.ended or model.engine.alone:
-            return
-        engine = model.engine
-        has_adam = isinstance(engine.method, Sparse) and ADAM.fullmatch(engine.method.optimizer)
-        # With SGD the sign has appeared at a low learning rate, and not at a high one.
-        if isinstance(engine.state, SparseState) and has_adam:
-            self._overshoot.add_sample(
-                engine.number, engine.sample_of_shared(), engine.state.version
-            )
 
     def stepped(self, probe: Probe) -> None:
         """Send the sample of a step to rank 0."""

@@ -150,7 +150,6 @@ def test_no_bit_depends_on_where_the_arrays_are(dtype: torch.dtype, monkeypatch:
         nodes.sim.run([engine.average() for engine in engines])
         found = [nodes.train(2).view(torch.uint8).numpy()]
         values = [engine.ctx.values for engine in engines]
-        found += [engine.sample_of_shared() for engine in engines]
         on_gpu = sum(one._bytes_placed > 0 for one in values)
         found += [array for one in values for array in (one.arrays | one.replicas).values()]
         assert all(array.any() for array in found)

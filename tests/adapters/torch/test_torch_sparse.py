@@ -235,26 +235,6 @@ def test_nodes_with_data_of_their_own_are_named(me: Rank) -> None:
         optimizer.gossip.drain()
 
 
-@on_ranks(JOBS[:1])
-def test_a_rate_that_overshoots_is_named_and_a_steady_descent_is_not(me: Rank) -> None:
-    def descend(rate: float) -> None:
-        torch.manual_seed(0)
-        weights = torch.nn.Parameter(torch.randn(128, 128))
-        adam = torch.optim.Adam([weights], rate)
-        optimizer = hvd.DistributedOptimizer(adam, recipe="sparse")
-        torch.manual_seed(1 + me.rank)
-        for _ in range(145):
-            optimizer.zero_grad()
-            (weights - torch.randn(128, 128)).square().sum().backward()
-            optimizer.step()
-        optimizer.gossip.drain()
-
-    with warned(me):
-        descend(1e-3)
-    with warned(me, "overshoots: before step 1", "lower the rate", "version=3"):
-        descend(0.3)
-
-
 @on_ranks(JOBS[2:3])
 def test_the_report_reads_an_observed_run(me: Rank) -> None:
     with a_folder(me) as folder:
