@@ -124,7 +124,7 @@ class SlowMachines:
         self._bytes_sent, self._fewer_bytes = bytes_sent, _advice_on_bytes(method)
         self._window_began = Totals(0, 0, seconds_of_arithmetic())
         self._link_is_suspect = False
-        self._shares_of_window: Sequence[int] = ()  # when it began
+        self._first_samples: int | None = None  # of this rank, when the window began
         self._session, self._send, self._warn = current, send, warn
         self._timer, self._reductions = StepTimer(), 0
         self._heard: dict[int, dict[str, Any]] = {}  # by data rank, since the last verdict
@@ -142,7 +142,7 @@ class SlowMachines:
                 f"this library does not make the program's batches. {self._how_to_divide()}.",
             )
         if not before:
-            self._shares_of_window = weight.shares
+            self._first_samples = self._samples_of(self._session.data_shard[0])
         self._reductions, measured = reductions, self._timer.step()
         (weight.timers.add if self._timer.is_timing else weight.timers.discard)(self._timer)
         if measured:
@@ -153,10 +153,14 @@ class SlowMachines:
             steps = max(1, now.reductions - self._window_began.reductions)
             about["bytes"] = (now.nbytes - self._window_began.nbytes) / steps
             about["arithmetic"] = (now.arithmetic - self._window_began.arithmetic) / steps
-            about["shares"] = [*self._shares_of_window]
+            about["first samples"] = self._first_samples
             self._window_began = now
-            self._shares_of_window = weight.shares
-            self._send(about | {"samples": weight.shares[rank] if weight.shares else None})
+            self._first_samples = self._samples_of(rank)
+            self._send(about | {"samples": self._samples_of(rank)})
+
+    def _samples_of(self, rank: int) -> int | None:
+        shares = self._session.sample_weight.shares
+        return shares[rank] if rank < len(shares) else None
 
     def hear(self, message: dict[str, Any]) -> None:
         """On rank 0: keep a rank's measurement, and judge once all ranks have sent a new one."""
@@ -169,7 +173,9 @@ class SlowMachines:
         nbytes = max(sum(self._heard[rank]["bytes"] for rank in node) for node in nodes)
         arithmetic = max(message["arithmetic"] for message in self._heard.values())
         # Shares that have changed since the windows began may have been the remedy.
-        is_current = all(one["shares"] == [*weight.shares] for one in self._heard.values())
+        is_current = all(
+            one["first samples"] == self._samples_of(rank) for rank, one in self._heard.items()
+        )
         self._heard.clear()
         is_known = all(one.samples is not None for one in current.speeds)
         shares = [max(1, one.samples or 0) if is_known else one.ranks for one in current.speeds]

@@ -45,12 +45,7 @@ from gossip_hvd.job.step_division import (
 from gossip_hvd.settings import setting
 from gossip_hvd.torch.core.data.fingerprint import Fingerprint, is_same_data
 from gossip_hvd.torch.core.data.random_state import RandomState
-from gossip_hvd.torch.core.data.row_check import (
-    SEED_ADVICE,
-    RowCheck,
-    RowHashes,
-    sum_hashes,
-)
+from gossip_hvd.torch.core.data.row_check import SEED_ADVICE, RowCheck, RowHashes, sum_hashes
 from gossip_hvd.torch.core.data.step_reader import Source, StepReader
 from gossip_hvd.torch.core.data.step_weights import LoadedStep, Report, Step, own_passes
 

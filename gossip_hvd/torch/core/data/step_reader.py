@@ -11,19 +11,12 @@ from typing import Any
 import torch
 
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.job.step_division import (
-    NAME,
-    Piece,
-    StepDivision,
-    StepShape,
-)
+from gossip_hvd.job.step_division import NAME, Piece, StepDivision, StepShape
 from gossip_hvd.torch.core.data.batches import is_time_first, rows_in, select_rows, tokens_in
 from gossip_hvd.torch.core.data.deferred import Indices, RowLoader
 from gossip_hvd.torch.core.data.fingerprint import Fingerprint
 from gossip_hvd.torch.core.data.random_state import LoaderRandomness, seeded
-from gossip_hvd.torch.core.data.row_check import (
-    hash_rows,
-)
+from gossip_hvd.torch.core.data.row_check import hash_rows
 from gossip_hvd.torch.core.data.step_weights import LoadedStep, Report
 
 

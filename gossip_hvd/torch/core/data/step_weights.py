@@ -9,10 +9,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from gossip_hvd.job import session
-from gossip_hvd.job.step_division import (
-    Piece,
-    StepDivision,
-)
+from gossip_hvd.job.step_division import Piece, StepDivision
 from gossip_hvd.torch.core.data.random_state import seeded
 
 
