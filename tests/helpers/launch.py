@@ -163,7 +163,7 @@ def launch(
     return Outcome(code, time.monotonic() - started, out, err, _left(mark, patience * SLOWER))
 
 
-def run_cases(program: str, hidden: str = "", limit: float = 300.0) -> None:
+def run_cases(program: str, hidden: str = "", limit: float = 180.0) -> None:
     """Run all cases of a program on ``forked_machines``, with some further packages hidden."""
     file = PROGRAMS / program
     environ = {"GOSSIP_TESTS_HIDDEN": f"{warm.FOR_TRANSFORMERS['GOSSIP_TESTS_HIDDEN']} {hidden}"}

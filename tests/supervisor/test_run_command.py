@@ -17,6 +17,7 @@ from importlib.util import find_spec
 
 import pytest
 from launch import MARK, ROOT, SLOWER, processes
+from ports import free_port
 from run_commands import RUN, RunMachines
 
 from gossip_hvd.cli import main
@@ -224,10 +225,6 @@ def test_with_the_same_batch_an_unseeded_program_draws_equal_numbers(tmp_path):
         found.append(subprocess.check_output([sys.executable, "-c", draws], env=environ).split())
     assert found[0] == found[1]
     assert all(seeded != unseeded for seeded, unseeded in zip(found[0], found[2], strict=True))
-
-
-def free_port():
-    return RunMachines(ROOT).settings["MEET"].partition(":")[2]
 
 
 @slow
