@@ -27,6 +27,7 @@
 #define LONGEST_FRAME 66000
 #define IP_AT (sizeof(struct virtio_net_hdr) + 14)
 #define REREAD 0.02
+#define IDLE 0.25 /* seconds; waking takes processor time from the hosts */
 
 typedef struct Frame {
     struct Frame *later;
@@ -129,7 +130,7 @@ static double advance(Direction *way, double chance) {
         deliver(way->to, frame, chance);
         if (!(way->oldest = frame->later)) way->end = &way->oldest;
     }
-    return now + REREAD;
+    return now + IDLE;
 }
 
 int main(int count, char **words) {
@@ -145,10 +146,11 @@ int main(int count, char **words) {
         if (seconds() > read_at + REREAD) read_settings(words[3]), read_at = seconds();
         double first = advance(&out, loss), second = advance(&in, 0);
         double left = (first < second ? first : second) - seconds();
-        left = left < 0 ? 0 : left < REREAD ? left : REREAD;
+        left = left < 0 ? 0 : left < IDLE ? left : IDLE;
         struct timespec timeout = {0, (long)(left * 1e9)};
         struct pollfd devices[] = {{host, POLLIN, 0}, {port, POLLIN, 0}};
         ppoll(devices, 2, &timeout, NULL);
-        if ((devices[0].revents | devices[1].revents) & POLLERR) nanosleep(&timeout, NULL);
+        if ((devices[0].revents | devices[1].revents) & POLLERR)
+            usleep((useconds_t)(1e6 * (left < REREAD ? left : REREAD)));
     }
 }

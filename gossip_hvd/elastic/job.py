@@ -56,7 +56,11 @@ SHUFFLES = 1 << 40
 """The epochs of sample shuffles have the channels after this one."""
 
 BUSY_PAUSE, IDLE_PAUSE = 1e-3, 2e-2
-"""Seconds between two polls of the thread, while operations are under way and otherwise."""
+"""The least seconds between two polls of the thread, while messages are awaited and otherwise."""
+
+LONGEST_PAUSE = 0.125
+"""Seconds between two polls while nothing arrives: half of the time between two heartbeats. Each
+poll takes the GIL and the processor's cache from the program."""
 
 
 class LastingJob:
@@ -132,15 +136,21 @@ class LastingJob:
         self._thread.join()
 
     @property
-    def _busy(self) -> bool:
-        """Whether this rank or others wait for messages."""
+    def _is_voting(self) -> bool:
         followers = (reference() for reference, _ in self._followers)
-        voting = self.membership.busy or any(one and one.busy for one in followers)
-        return self.operations.pending or voting or self.links.busy
+        return self.membership.busy or any(one and one.busy for one in followers)
+
+    def _sleep_until_due(self) -> bool:
+        """Sleep until there may be something to do; returns False once the job has stopped."""
+        is_busy = self.operations.pending or self._is_voting or self.links.busy
+        earliest = time.monotonic() + (BUSY_PAUSE if is_busy else IDLE_PAUSE)
+        if not self._is_voting:  # A vote also depends on timers and on the program's progress.
+            self.links.wait_for_traffic(LONGEST_PAUSE)
+        return not self._closed.wait(earliest - time.monotonic())
 
     def _run(self) -> None:
         previous = self.membership.view
-        while not self._closed.wait(BUSY_PAUSE if self._busy else IDLE_PAUSE):
+        while self._sleep_until_due():
             self.membership.report_moved(self.links.moved(OPERATIONS) + self.links.moved(STATES))
             self.connector.poll()
             self.membership.poll()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -119,10 +118,8 @@ class Supervisor:
     def _run_once(self) -> int:
         warn_at = time.monotonic() + LONG_START
         with Attended(self._command, self._variables, reads=True) as program:
-            while True:
-                with suppress(subprocess.TimeoutExpired):
-                    code = program.process.wait(POLL)
-                    break
+            while (code := program.process.poll()) is None:
+                time.sleep(POLL)  # ``Popen.wait`` would wake seven times as often.
                 while self._pending:
                     self._pass_on(self._pending.pop(0), program)
                 self._show_news()

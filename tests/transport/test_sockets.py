@@ -225,3 +225,41 @@ def test_a_message_that_its_socket_does_not_take_wakes_an_idle_thread() -> None:
         links.send(5, 1, 7, np.zeros(1 << 22, np.uint8))
         idle.join(30)
         assert not idle.is_alive()
+
+
+def waiting_for_traffic(links: Links) -> threading.Thread:
+    """Return a thread that sleeps in ``wait_for_traffic``."""
+    links.wait_for_traffic(0)
+    thread = threading.Thread(target=links.wait_for_traffic, args=[1000], daemon=True)
+    thread.start()
+    thread.join(0.1)
+    assert thread.is_alive()
+    return thread
+
+
+@pytest.mark.parametrize("event", ["arrival", "unsent bytes", "confirmed end"])
+def test_a_thread_that_waits_for_traffic_sleeps_until_there_is_some(event: str) -> None:
+    ours, theirs = socket.socketpair()
+    with closing(Links(0, {1: ours})) as links, closing(Links(1, {0: theirs})) as peer:
+        thread = waiting_for_traffic(links)
+        if event == "arrival":
+            peer.send(5, 0, 0, np.zeros(3, np.uint8))
+        elif event == "unsent bytes":
+            links.send(5, 1, 0, np.zeros(1 << 22, np.uint8))
+        else:
+            links.confirm_end(1)
+        thread.join(30)
+        assert not thread.is_alive()
+
+
+def test_a_message_that_another_thread_has_read_counts_as_traffic() -> None:
+    ours, theirs = socket.socketpair()
+    with closing(Links(0, {1: ours})) as links, closing(Links(1, {0: theirs})) as peer:
+        links.wait_for_traffic(0)
+        peer.send(5, 0, 0, np.zeros(3, np.uint8))
+        links.poll()
+        thread = threading.Thread(target=links.wait_for_traffic, args=[1000], daemon=True)
+        thread.start()
+        thread.join(30)
+        assert not thread.is_alive()
+        assert links.next_message(5) == (1, bytes(3))

@@ -157,6 +157,28 @@ class _Stored(bytearray):
     """The data of a frame that has come before its receive."""
 
 
+class _Wakeup:
+    """A flag for which a selector can wait: ``reader`` is readable while the flag is set."""
+
+    def __init__(self) -> None:
+        self.reader, self._writer = socket.socketpair()
+        self._is_set = False
+
+    def set(self) -> None:
+        if not self._is_set:
+            self._writer.send(b"!")
+        self._is_set = True
+
+    def clear(self) -> None:
+        if self._is_set:
+            self.reader.recv(1)
+        self._is_set = False
+
+    def close(self) -> None:
+        self.reader.close()
+        self._writer.close()
+
+
 _open: weakref.WeakSet[Links] = weakref.WeakSet()
 
 
@@ -202,6 +224,7 @@ class Links:
         self._closed, self._has_unsent = threading.Event(), threading.Event()
         self._moved_at, self._checked_at = float("-inf"), time.monotonic()
         self._running: set[int] = set()  # the peers of which a beat has arrived
+        self._wakeup: _Wakeup | None = None  # from the first ``wait_for_traffic`` on
         for peer, connection in sockets.items():
             self.add(peer, connection)
         _open.add(self)
@@ -216,8 +239,34 @@ class Links:
     def busy(self) -> bool:
         """Whether messages wait for a socket, or a long one is arriving."""
         with self._lock:
-            writes = not self._writing <= self._excluded.keys()
-            return writes or time.monotonic() < self._moved_at + RECENT
+            return self._must_write or time.monotonic() < self._moved_at + RECENT
+
+    @property
+    def _must_write(self) -> bool:
+        return not self._writing <= self._excluded.keys()
+
+    def wait_for_traffic(self, seconds: float) -> None:
+        """Sleep, at most so long, unless there is something to read or to write; then poll.
+
+        What any thread has read since the last call counts too, since it may be a message for the
+        caller. Only one thread may call this.
+        """
+        with self._lock:
+            if self._wakeup is None:
+                self._wakeup = _Wakeup()
+                self._selector.register(self._wakeup.reader, selectors.EVENT_READ)
+                self._wakeup.set()
+            wakeup = self._wakeup
+            timeout = 0 if self._must_write else seconds
+        self._selector.select(timeout)
+        with self._lock:
+            self.poll()
+            wakeup.clear()
+
+    def _wake(self) -> None:
+        """End ``wait_for_traffic``; call it with the lock."""
+        if self._wakeup is not None:
+            self._wakeup.set()
 
     def wait_until_busy(self, seconds: float) -> None:
         """Sleep until a message has to wait for its socket, but at most so long."""
@@ -280,6 +329,7 @@ class Links:
             if peer not in self._excluded and (trip := tcp_info(channel.socket).round_trip):
                 self._round_trips[peer] = min(trip, self._round_trips.get(peer, trip))
             self._writing.add(peer)
+            self._wake()
             self._connections_changed(peer)
             if channel.has_buffered:  # Frames have come together with the answer.
                 self._read(connections[stream])
@@ -288,6 +338,7 @@ class Links:
         """Note that the process of a rank has certainly ended."""
         with self._lock:
             self._confirmed.add(peer)
+            self._wake()
 
     def exclude(self, peer: int) -> None:
         """Note that this rank continues without another; only heartbeats are still sent to it."""
@@ -339,6 +390,9 @@ class Links:
         for peer in self._peers.values():
             for connection in peer.connections.values():
                 connection.socket.close()
+        if self._wakeup is not None:
+            self._wakeup.close()
+            self._wakeup = None
 
     # Messages --------------------------------------------------------------------------------
 
@@ -354,6 +408,7 @@ class Links:
                 if self._peers[peer].write():
                     self._writing.add(peer)
                     self._has_unsent.set()
+                    self._wake()
         return transfer
 
     def receive(self, channel: int, peer: int, tag: int, data: Bytes) -> SocketMessage:
@@ -373,7 +428,8 @@ class Links:
         """Send and receive as much as is possible without waiting."""
         with self._lock:
             for event, _ in self._selector.select(0):
-                self._read(event.data)
+                if event.data is not None:
+                    self._read(event.data)
             if (now := time.monotonic()) > self._checked_at + CHECK_INTERVAL:
                 # A time in which this rank has not polled says nothing about a connection.
                 seconds, self._checked_at = min(now - self._checked_at, 2 * CHECK_INTERVAL), now
@@ -414,6 +470,7 @@ class Links:
 
     def _read(self, connection: Connection) -> None:
         self._writing.add(connection.peer)  # An acknowledgment, or frames to send again.
+        self._wake()
         try:
             if connection.read(self):
                 return
