@@ -60,6 +60,29 @@ FAST int gossip_finite(long n, const float *x) {
     RESULTS(x[i]);
 }
 
+/* `_unsent` and the merge of methods/sparse.py. */
+static inline float unsent(float x, float theta, float e) {
+    return value_of(bits_of(x - theta) & -(uint32_t)(x != theta)) + e;
+}
+
+FAST int gossip_unsent(long n, const float *x, const float *theta, const float *e, float *d) {
+    RESULTS(d[i] = unsent(x[i], theta[i], e[i]));
+}
+
+FAST int gossip_sparse_merge(long n, float u, float drift, float gain, float decayed, float kept,
+                             const float *sent, const float *mean, float *x, float *theta,
+                             float *e) {
+    uint32_t largest = 0;
+    EACH {
+        float own = sent[i] * value_of(bits_of(1) & -(uint32_t)(mean[i] != 0));
+        float d = unsent(x[i], theta[i], e[i]) - own / u - (own - mean[i]) * drift;
+        theta[i] += mean[i] * gain;
+        e[i] = decayed * d;
+        largest = larger(largest, x[i] = d * kept + theta[i]);
+    }
+    return largest < 0x7f800000;
+}
+
 /* Sums in double precision, block by block; `out` may be one of the values. */
 WIDE void gossip_mean(long n, long count, const float *const *values, float *out) {
     enum { BLOCK = 256 };

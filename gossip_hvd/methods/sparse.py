@@ -63,6 +63,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from gossip_hvd.buffer import mixing
 from gossip_hvd.buffer.mixing import Array, accumulator
 from gossip_hvd.buffer.turns import BLOCK
 from gossip_hvd.compression.sparse import TopK
@@ -90,6 +91,9 @@ bytes: a link may let a few bytes pass in a burst, faster than it carries many."
 
 WORTH_OF_BYTES = 0.07
 """Which part of the steps is saved by e times as many bytes: a tenth from a ratio of 250 to 50."""
+
+WORTH_FOR_A_PAIR = 0.01
+"""The same for two nodes with version 3, which reach one machine's loss at the usual ratio."""
 
 ADAM = re.compile(r"(Fused|Paged)?AdamW?(\d+bit)?")
 """The names of optimizers whose step is Adam's."""
@@ -140,9 +144,18 @@ def _widened(x: Any) -> Array:
     return wide
 
 
+def _has_compiled_loop(*arrays: Any) -> bool:
+    """Whether ``buffer/mixing.c`` can take these arrays; it computes the same bits in one pass."""
+    return isinstance(arrays[0], np.ndarray) and mixing.fit(*arrays)
+
+
 def _unsent(slots: Slots) -> Array:
     """d = x − θ + e."""
     x = slots[WEIGHTS]
+    if _has_compiled_loop(x, slots[SHARED], slots[RESIDUAL]):
+        d = np.empty_like(x)
+        mixing.run("unsent", (), x, slots[SHARED], slots[RESIDUAL], d)
+        return d
     d = _widened(x)
     d -= slots[SHARED]
     d[x == slots[SHARED]] = 0  # Equal infinities do not differ.
@@ -358,13 +371,14 @@ class Sparse(Method):
         """The mildest ratio whose bytes fit, and whose further arithmetic pays."""
         assert isinstance(state, SparseState)
         turns, _ = self.budget(state.ratio, state.nodes)
+        worth = WORTH_FOR_A_PAIR if (state.version, state.nodes) == (3, 2) else WORTH_OF_BYTES
 
         def suits(ratio: float) -> bool:
             fewer_bytes = ratio / state.ratio
             if load / fewer_bytes > (1 if ratio == state.ratio else SPARE):
                 return False
             more_work = work * (turns / self.budget(ratio, state.nodes)[0] - 1)
-            pays = more_work <= -WORTH_OF_BYTES * math.log(fewer_bytes)
+            pays = more_work <= -worth * math.log(fewer_bytes)
             return fewer_bytes >= 1 or (pays and fewer_bytes >= 1 / LARGEST_RISE)
 
         return replace(state, ratio=min(filter(suits, (*RATIOS, state.ratio)), default=STRONGEST))
@@ -410,16 +424,23 @@ class Sparse(Method):
         assert isinstance(state, SparseState)
         x, theta, e = slots[WEIGHTS], slots[SHARED], slots[RESIDUAL]
         own, (mean,) = arrival.sent, arrival.received
-        d, factor = _unsent(slots), self.message_factor_in(state)
+        factor = self.message_factor_in(state)
+        drift = self.drift_in(state) / factor
+        decayed = self.decay * (1 - self.kept)
+        if state.version > 1 and _has_compiled_loop(own, mean, x, theta, e):
+            constants = factor, drift, self.gain_in(state), decayed, self.kept
+            mixing.run("sparse_merge", constants, own, mean, x, theta, e)
+            return
+        d = _unsent(slots)
         own *= mean != 0  # What the owner has left out stays unsent.
         d -= own if factor == 1 else own / factor
         if state.version > 1:
             own -= mean
-            own *= self.drift_in(state) / factor
+            own *= drift
             d -= own
         mean *= self.gain_in(state)
         theta += mean
-        e[...] = self.decay * (1 - self.kept) * d
+        e[...] = decayed * d
         d *= self.kept
         d += theta
         x[...] = d

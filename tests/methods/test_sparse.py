@@ -12,12 +12,13 @@ from rows import cluster_of
 
 from gossip_hvd.adapter.options import choose
 from gossip_hvd.analysis.simulation.optimizers import SGD
+from gossip_hvd.buffer import mixing
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.engine.state import checked, plain_state, set_state
 from gossip_hvd.errors import ConfigError, NotFiniteError
 from gossip_hvd.methods import Pull, Schedule, Sparse
-from gossip_hvd.methods.contract import Context
+from gossip_hvd.methods.contract import Arrival, Context
 from gossip_hvd.simulate import Simulation, VectorSimulation
 from gossip_hvd.transport.traffic import Traffic
 
@@ -424,6 +425,35 @@ def test_the_vectorised_simulation_has_the_same_bits(sites: Any, timing: str) ->
 def test_auto_takes_the_mildest_ratio_that_fits_and_pays(ratio, load, work, chosen) -> None:
     method = Sparse(ratio)
     assert method.tuned(method.start(2, 1, 0), load, work).ratio == chosen
+
+
+@pytest.mark.parametrize(("nodes", "version", "chosen"), [(2, 3, 250), (4, 3, 125), (2, 2, 125)])
+def test_a_pair_with_one_machines_batch_spends_less_time_on_bytes(nodes, version, chosen) -> None:
+    method = Sparse(version=version)
+    assert method.tuned(method.start(nodes, 1, 0), load=0.01, work=0.04).ratio == chosen
+
+
+@pytest.mark.parametrize("mean_share", [1.0, 0.6])
+def test_the_compiled_loops_give_the_bits_of_numpy(monkeypatch, mean_share) -> None:
+    method = Sparse(version=3).fitted("AdamW")
+    state = method.observe(method.start(2, 1, 0), 0, Context(mean_share=mean_share))
+    stage = method.plan(state, 0, 0).stages[0]
+
+    def message_and_merged() -> bytes:
+        x, theta, e, sent, mean = np.random.default_rng(0).standard_normal((5, 999), np.float32)
+        x[:2] = theta[:2] = np.inf, 0.0
+        e[1], sent[1], mean[1::3] = -0.0, -1.0, 0.0
+        slots = {"weights": x, "shared": theta, "residual": e}
+        with np.errstate(invalid="ignore"):
+            message = method.message(state, 0, "weights", 0, slots)
+            arrival = Arrival(stage, "weights", 0, (), (), sent, [mean], {}, np.zeros(1), 0)
+            method.apply(state, arrival, slots)
+        return np.stack([message, x, theta, e]).tobytes()
+
+    assert mixing.fit(np.zeros(999, np.float32))
+    compiled = message_and_merged()
+    monkeypatch.setattr(mixing, "_library", lambda: None)
+    assert compiled == message_and_merged()
 
 
 def test_a_run_with_a_fixed_ratio_keeps_it_when_it_resumes_under_auto() -> None:
