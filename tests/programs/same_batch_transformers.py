@@ -210,7 +210,7 @@ def case_shares_follow_the_steps_also_with_workers_that_prefetch():
     job = run_job(program)
     require(job, [0, 0])
     require_same_training(plain, job)
-    assert [shares_of(job[0])[step] for step in (0, 2, 5, 25)] == [4, 2, 2, 6], shares_of(job[0])
+    assert [shares_of(job[0])[step] for step in (0, 1, 5, 25)] == [4, 2, 2, 6], shares_of(job[0])
 
 
 def case_a_declared_speed_holds_and_noise_differs():

@@ -68,11 +68,12 @@ class EqualDataCheck:
         while self._hooks:
             self._hooks.pop().remove()
         samples = [self._samples.pop(index).cpu() for index in sorted(self._samples)]
+        if self._session.sample_weight.same_batch:  # Then equal loaders are as intended.
+            return
         found = {"samplers": self._local_samplers()}
         if any(one.any() for one in samples) and all(one.isfinite().all() for one in samples):
             found["gradients"] = digest(one.numpy().tobytes() for one in samples)
-        if not self._session.sample_weight.same_batch:  # Then equal loaders are as intended.
-            self._reports.send([0], self._key, "data", hashes=found)
+        self._reports.send([0], self._key, "data", hashes=found)
 
     def _local_samplers(self) -> str:
         """Hash the program's samplers; empty if it has none, or one that knows the whole job."""

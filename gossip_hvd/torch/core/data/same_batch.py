@@ -13,9 +13,11 @@ A trainer's adapter calls:
         optimizer.step()
 
 When step t begins, each rank loads its part of step t + 1, and sends all others a ``Report`` on it.
-The reports travel while step t computes, so no step begins with a barrier. They are an operation of
-all ranks, so that all survivors of a loss read the same ones, and divide later steps alike. This
-file has that protocol; ``step_reader.py`` loads a step, and ``step_weights.py`` weighs its passes.
+The reports travel while step t computes, so no step begins with a barrier, except the second: it
+waits for the times of the first, since equal shares may be far from right. The reports are an
+operation of all ranks, so that all survivors of a loss read the same ones, and divide later steps
+alike. This file has that protocol; ``step_reader.py`` loads a step, and ``step_weights.py`` weighs
+its passes.
 """
 
 from __future__ import annotations
@@ -103,6 +105,7 @@ class SameBatch:
         self._newcomers: set[int] = set()
         self._check = RowCheck()
         self._clock = 0.0
+        self._steps_together = 0  # of the present machines
         self._timed_shares: list[int] = []
         self._next: _ReportedStep | None = None
         weight = self._session.sample_weight
@@ -177,6 +180,7 @@ class SameBatch:
             self._check = RowCheck()
             is_declared = any(ranks[0].declared_speed for ranks in machines.values())
             self._measured = None if is_declared else MeasuredSpeeds()
+            self._steps_together = 0
         self._newcomers = {
             m for m, ranks in machines.items() if first.speeds and not ranks[0].speeds
         }
@@ -242,6 +246,10 @@ class SameBatch:
         if self._joins != self._session.joins:
             self._next = None
             self._meet(is_within_epoch=True)
+        if self._next is not None and self._measured is not None and self._steps_together == 1:
+            self._next = self._report(self._next.step, seconds)
+            seconds = 0.0  # They have been reported.
+        self._steps_together += 1
         loaded, reports = self._agreed_step()
         self._clock = working_seconds()  # A start of the loader's workers is no part of a step.
         passes = len(reader.passes(reader.position))
@@ -283,7 +291,9 @@ class SameBatch:
 
     def _load_step(self, seconds: float) -> _ReportedStep:
         """Load this rank's part of the reader's step, and begin to exchange the reports on it."""
-        step = self._reader.load(self._division, self.random_state)
+        return self._report(self._reader.load(self._division, self.random_state), seconds)
+
+    def _report(self, step: LoadedStep, seconds: float) -> _ReportedStep:
         report = self._reader.report_on(step, seconds, self._timed_shares if seconds else [])
         return _ReportedStep(step, self._send(report))
 
