@@ -32,6 +32,9 @@ FACTORS, TOO_HIGH = (1, 0.5, 0.25), 2
 OLD, NEW = 2, 3
 """Versions of the rule."""
 
+MILDEST = 50
+"""The ratio that ``"auto"`` takes if the link has room; it runs at the best and the lowest rate."""
+
 RATES = {NEW: (TOO_HIGH, *FACTORS), OLD: (FACTORS[0], FACTORS[-1])}
 """The multiples of the best rate at which each version runs."""
 
@@ -67,7 +70,6 @@ class RateStudy:
         rate: its best learning rate.
         versions: of the rule that are run.
         cautious: multiples of the steps for which two nodes also run, at the lowest rate.
-        milder: ratios with which four nodes also run, at the best rate.
     """
 
     title: str
@@ -78,7 +80,6 @@ class RateStudy:
     rate: float
     versions: Sequence[int] = (OLD, NEW)
     cautious: Sequence[float] = ()
-    milder: Sequence[float] = ()
 
     def run(self, key: str) -> Any:
         """Make one run; only this needs PyTorch."""
@@ -99,7 +100,9 @@ class RateStudy:
         for length in self.cautious:
             runs.append(Run(1, NEW, FACTORS[-1], length))
             runs += [Run(2, version, FACTORS[-1], length) for version in self.versions]
-        return runs + [Run(4, NEW, 1, GOALS[4], ratio) for ratio in self.milder]
+        for (nodes, goal), factor in itertools.product(GOALS.items(), (FACTORS[0], FACTORS[-1])):
+            runs.append(Run(nodes, NEW, factor, goal, MILDEST))
+        return runs
 
     def _key(self, run: Run, seed: int) -> str:
         key = {"task": self.task, "rule": ALLREDUCE, "nodes": run.nodes, "batch": self.batch}
@@ -193,11 +196,10 @@ RATES_PRETRAINED = RateStudy(
     about="The same for [the pretrained BERT](#more-machines-in-fine-tuning): 200 steps with 32 "
     "pieces, and a best rate that is taken as 0.001. Since fine-tuning is often short and "
     "cautious, its table also has runs of 40 steps. No constant was chosen on this task. The "
-    "ratio of 50 was added after four nodes had missed one machine's loss at 250.",
+    "ratio of 50 was added to all three tasks after four nodes had missed one machine's loss here.",
     task=SCALING_PRETRAINED.task,
     steps=200,
     batch=32,
     rate=1e-3,
     cautious=(0.2,),
-    milder=(50,),
 )
