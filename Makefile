@@ -116,7 +116,7 @@ churn: setup  ## train on hosts that are killed, stopped, cut off and come back;
 rough: setup  ## time long links, uneven steps, unequal machines and packet loss; needs root; ARGS=
 	@$(IN_VENV) .venv/bin/python -m benchmarks.rough $(ARGS)
 
-headline: setup  ## time fine-tuning on two hosts, against one machine and rivals; needs root; ARGS=
+headline: setup  ## time whole runs on two hosts, against one machine and rivals; takes hours; needs root; ARGS=
 	@$(IN_VENV) .venv/bin/python -m benchmarks.headline $(ARGS)
 
 results: setup  ## measure the other times in docs/results.md, and write its tables; needs root; ARGS=

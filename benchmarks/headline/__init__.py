@@ -1,7 +1,7 @@
-"""The headline of README: whole fine-tunings of distilgpt2 on two simulated hosts.
+"""The headline of README: whole runs on two simulated hosts, against one machine and rivals.
 
-- ``task.py`` has the data, the schedule and the steps at which the model is checked.
-- ``entrants.py`` says who takes part, and ``tuning.py`` chooses their settings.
-- ``fine_tune.py`` is the program of every host, and ``baselines.py`` what the others add to it.
-- ``whole_run.py`` starts one run, and ``report.py`` writes the table and the picture.
+- ``tasks.py`` has the models, data and links, and ``entrants.py`` who trains them, and how.
+- ``program.py`` is the program of every host, and ``baselines.py`` what the rivals add to it.
+- ``launch.py`` starts one run, and ``runs.py`` stores the runs and decides which ones count.
+- ``report.py`` writes the tables, README's sentences and the picture.
 """

@@ -1,73 +1,142 @@
-"""Repeats the headline of README: whole runs on two simulated hosts, timed by the wall clock.
+"""Measures the headline of README: whole runs on two simulated hosts, timed by the wall clock.
 
-    python -m benchmarks.headline                                        # about an hour; needs root
-    python -m benchmarks.headline --entrants run alone lead --seeds 1    # six minutes
+    python -m benchmarks.headline                                   # several hours; needs root
+    python -m benchmarks.headline --task fine-tuning --seeds 1      # about 40 minutes
+    python -m benchmarks.headline --trial "Llama, one machine" batch=8 rate=1e-3
 
-With --save it writes its results, the tables of README and Results, and the picture.
-benchmarks/README.md has the method.
+Each run is stored when it ends, and the command goes on with those that are missing. With --save
+they are stored in benchmarks/results, and README, Results and the picture are rewritten. A trial
+has a seed of its own, and serves to choose a setting. benchmarks/README.md has the method.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import sys
-import time
-from collections.abc import Sequence
-from dataclasses import asdict
-from typing import Any
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from queue import SimpleQueue
 
 from benchmarks.headline import report
-from benchmarks.headline.entrants import ENTRANTS, IN_HEADLINE, SEEDS
-from benchmarks.headline.task import TARGET
-from benchmarks.headline.tuning import chosen
-from benchmarks.headline.whole_run import whole_runs
+from benchmarks.headline.entrants import ALONE, ENTRANTS, SEEDS, TUNING_SEED, Setting
+from benchmarks.headline.launch import run_once
+from benchmarks.headline.runs import ATTEMPTS, append_run, as_json, missing, read_runs
+from benchmarks.headline.tasks import FOLDER, TASKS, data_file
 from benchmarks.race.launch import ContenderError
-from benchmarks.race.saving import ResultFile, about
+from benchmarks.race.saving import about
 from benchmarks.testbed import TestbedError, exit_on_sigterm, refusal
-from tools.tables import outdated
+
+Planned = tuple[str, Setting]
+"""An entrant's name, and the setting with which it is to run."""
 
 
-def measure(entrants: Sequence[str], seeds: Sequence[int]) -> dict[str, Any]:
-    """Run the entrants one after the other, seed by seed, so that a drift meets all alike."""
-    settings = [*map(chosen, entrants)]
-    by_seed = [whole_runs(settings, seed) for seed in seeds]
-    found = {
-        setting.entrant: {**asdict(setting), "runs": [runs[i] for runs in by_seed]}
-        for i, setting in enumerate(settings)
-    }
-    return {"target": TARGET, "entrants": found}
+def run_and_store(file: Path, seed: int, attempt: int, planned: Planned, core: int = 0) -> None:
+    """Make one run, and add it to a file."""
+    name, setting = planned
+    run = {"entrant": name, "seed": seed, "attempt": attempt, "about": about("headline")}
+    result = run_once(setting, seed, core)
+    append_run(file, {**run, "setting": as_json(setting), **result})
+    print(f"{name}, seed {seed}: {result['seconds']:.0f} s, loss {result['loss']:.3f}", flush=True)
 
 
-def main() -> str | None:
-    """Measure and print; returns why it cannot."""
+def two_at_a_time(work: Callable[[Planned, int], None], runs: Sequence[Planned]) -> None:
+    """Make runs of one machine on a core each, so that they share the computer as two hosts do."""
+    free_cores: SimpleQueue[int] = SimpleQueue()
+    free_cores.put(0)
+    free_cores.put(1)
+
+    def on_free_core(planned: Planned) -> None:
+        core = free_cores.get()
+        try:
+            work(planned, core)
+        finally:
+            free_cores.put(core)
+
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(on_free_core, runs))
+
+
+def measure(file: Path, runs: Sequence[Planned], seed: int, attempt: int) -> None:
+    """Make some runs; those of one machine come first or last, in turn with seeds and attempts."""
+    work = partial(run_and_store, file, seed, attempt)
+    alone = [planned for planned in runs if planned[1].way == ALONE]
+    alone_first = (seed + attempt) % 2 == 0
+    two_at_a_time(work, alone if alone_first else [])
+    for planned in runs:
+        if planned not in alone:
+            work(planned)
+    two_at_a_time(work, [] if alone_first else alone)
+
+
+def measure_missing(file: Path, asked: argparse.Namespace) -> None:
+    """Make a first attempt with all seeds, and then repeat the pairs whose gauges differ."""
+    entrants = ENTRANTS.items()
+    names = [name for name, one in entrants if one.against and one.setting.task in asked.task]
+    for attempt in range(1, asked.attempts + 1):
+        for seed in asked.seeds:
+            due = missing(read_runs(file), names, seed, attempt)
+            measure(file, [(name, ENTRANTS[name].setting) for name in due], seed, attempt)
+
+
+def trial_of(words: Sequence[str]) -> Planned:
+    """Return the run that an entrant's name and some words like ``rate=1e-3`` describe."""
+    name, *changes = words
+    values = {key: json.loads(value) for key, _, value in (one.partition("=") for one in changes)}
+    return name, replace(ENTRANTS[name].setting, **values)
+
+
+def parsed_arguments() -> argparse.Namespace:
+    """Return the command's arguments, with each trial as a ``Planned``."""
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.headline",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--entrants", nargs="+", choices=ENTRANTS, default=list(IN_HEADLINE))
-    parser.add_argument("--seeds", nargs="+", type=int, default=list(SEEDS))
+    parser.add_argument("--task", nargs="+", choices=TASKS, default=list(TASKS))
+    parser.add_argument("--seeds", nargs="+", type=int, choices=SEEDS, default=SEEDS)
+    parser.add_argument("--attempts", type=int, choices=range(1, ATTEMPTS + 1), default=ATTEMPTS)
+    parser.add_argument("--trial", nargs="+", action="append", default=[], help="may be repeated")
     parser.add_argument("--save", action="store_true", help="needs a clean commit")
-    asked, began = parser.parse_args(), time.monotonic()
+    asked = parser.parse_args()
+    try:
+        asked.trial = [trial_of(words) for words in asked.trial]
+    except (KeyError, TypeError, ValueError) as error:
+        names = "; ".join(ENTRANTS)
+        parser.error(f"--trial takes an entrant ({names}) and words like rate=1e-3: {error}")
+    return asked
+
+
+def main() -> str | None:
+    """Measure and print; returns why it cannot."""
+    asked = parsed_arguments()
+    commit = about("headline")["commit"]
     if reason := refusal():
         return reason
-    if asked.save and sys.argv[1:] != ["--save"]:
-        return "--save is for the whole headline, without other options."
-    if asked.save and about("headline")["commit"].endswith("-dirty"):
+    if asked.save and commit.endswith("-dirty"):
         return "commit your changes first, since the results name their commit."
-    file = ResultFile("headline", report.STEM)
+    saved = report.TRIALS if asked.trial else report.RUNS
+    file = saved if asked.save else FOLDER / f"{commit}-{saved.name}"
+    for name in asked.task:  # Two runs at a time must not both write these files.
+        TASKS[name].model()
+        data_file(TASKS[name])
     try:
-        found = measure(asked.entrants, asked.seeds)
+        if asked.trial:
+            measure(file, asked.trial, TUNING_SEED, attempt=1)
+        else:
+            measure_missing(file, asked)
     except (ContenderError, TestbedError) as error:
         return f"{error}"
-    minutes = round((time.monotonic() - began) / 60)
+    runs = read_runs(file)
+    if asked.trial:
+        print(report.table_of_trials(runs))
+        return None
+    print(*(report.table(runs, task) for task in asked.task), sep="\n")
     if asked.save:
-        file.write({"minutes": minutes, **found})
-    print(f"\n{report.table(found)}\nIt took {minutes} minutes.")
-    if asked.save:
-        report.plot()
-        for page, text in outdated(report.TABLES).items():
-            page.write_text(text, encoding="utf-8")
+        report.rewrite_pages()
     return None
 
 

@@ -1,65 +1,97 @@
-"""Who takes part in the headline, on which link, and what describes one run."""
+"""Who takes part in the headline, with which settings, and against whom."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
-MEGABITS, ROUND_TRIP = 100, 50
-"""The link between the two hosts: Mbit/s in each direction, and milliseconds."""
+from benchmarks.headline.tasks import FINE_TUNING, FROM_SCRATCH
 
 SEEDS, TUNING_SEED = (1, 2, 3), 0
 
-
-@dataclass(frozen=True)
-class Entrant:
-    """A way to train.
-
-    Attributes:
-        title: for tables and pictures.
-        slowness: for each host, how many times as long it needs for any computation.
-        limited: whether its link is the slow one.
-    """
-
-    title: str
-    slowness: tuple[int, ...] = (1, 1)
-    limited: bool = True
-
-
-OURS, UNEQUAL, ALONE, LEAD, UNLIMITED = "run", "run-unequal", "alone", "lead", "unlimited"
-
-POWERSGD, DILOCO, AVERAGE = "powersgd", "diloco", "average"
-
-IN_HEADLINE = OURS, UNEQUAL, ALONE, LEAD, UNLIMITED, DILOCO, AVERAGE
-"""PowerSGD was far behind the other two rivals in tuning."""
-
-ENTRANTS = {
-    OURS: Entrant("gossip_hvd run"),
-    UNEQUAL: Entrant("gossip_hvd run, one host at ⅓ speed", slowness=(1, 3)),
-    ALONE: Entrant("one machine", slowness=(1,), limited=False),
-    LEAD: Entrant("one machine with the lead", slowness=(1,), limited=False),
-    UNLIMITED: Entrant("DDP, unlimited link", limited=False),
-    POWERSGD: Entrant("DDP with PowerSGD"),
-    DILOCO: Entrant("Streaming DiLoCo"),
-    AVERAGE: Entrant("one average at the end"),
-}
+ALONE, RUN, DDP, DILOCO, AVERAGE = "alone", "run", "ddp", "diloco", "average"
+"""The ways to train. ``RUN`` is ``gossip_hvd run --same-batch``; ``baselines.py`` has the last
+three."""
 
 
 @dataclass(frozen=True)
 class Setting:
-    """The hyperparameters of a run.
+    """All that decides a run, apart from its seed.
 
     Attributes:
-        entrant: a key of ``ENTRANTS``.
-        batch: rows of each host in a step; ``run`` gives a slower host fewer.
+        task: a key of ``TASKS``.
+        steps: of the optimizer.
+        batch: the rows of a pass in the program's configuration. Each host of a rival has so many.
+        accumulation: the passes of a step.
         rate: the peak learning rate.
-        steps: the planned length of the schedule.
-        options: of the entrant's function in ``baselines.py``, or flags of ``run``.
+        lora: whether only an adapter is trained.
+        way: how the hosts train together.
+        options: of the way's function in ``baselines.py``.
+        slowness: for each host, how many times as long it needs for any computation.
+        limited: whether the link is the task's, and not an unlimited one.
     """
 
-    entrant: str
-    batch: int
-    rate: float
+    task: str
     steps: int
+    batch: int
+    accumulation: int
+    rate: float
+    lora: bool = False
+    way: str = ALONE
     options: Mapping[str, Any] = field(default_factory=dict)
+    slowness: tuple[int, ...] = (1,)
+    limited: bool = True
+
+    def on_two_hosts(self, way: str, **changes: Any) -> Setting:
+        """Return this setting for two hosts, which are equally fast unless ``changes`` say so."""
+        return replace(self, **{"way": way, "slowness": (1, 1), **changes})
+
+
+@dataclass(frozen=True)
+class Entrant:
+    """A row of the results.
+
+    Attributes:
+        setting: of its runs.
+        against: the entrant on one machine with which each of its runs forms a pair; empty if it
+            is such an entrant itself.
+        seeds: of its runs.
+    """
+
+    setting: Setting
+    against: str = ""
+    seeds: tuple[int, ...] = SEEDS
+
+
+_ALL_WEIGHTS = Setting(FINE_TUNING, steps=100, batch=4, accumulation=4, rate=1e-4)
+_LORA = replace(_ALL_WEIGHTS, rate=1e-3, lora=True)
+_LLAMA = Setting(FROM_SCRATCH, steps=1000, batch=16, accumulation=1, rate=2e-3)
+_DILOCO = {"period": 20, "outer_momentum": 0.9, "outer_rate": 0.7, "delay": 5, "local_part": 0.5}
+
+ALL_ALONE, ALL_OURS = "all weights, one machine", "all weights, two hosts"
+LORA_ALONE, LORA_OURS = "LoRA, one machine", "LoRA, two hosts"
+LORA_UNEQUAL = "LoRA, two hosts, one at ⅓ speed"
+LLAMA_ALONE, LLAMA_OURS = "Llama, one machine", "Llama, two hosts"
+UNLIMITED, LIMITED = "Llama, DDP on an unlimited link", "Llama, DDP on this link"
+
+
+def _rival(way: str, **changes: Any) -> Entrant:
+    """Return an entrant whose hosts have half of the Llama's batch each, with one seed."""
+    setting = _LLAMA.on_two_hosts(way, batch=_LLAMA.batch // 2, **changes)
+    return Entrant(setting, LLAMA_ALONE, SEEDS[:1])
+
+
+ENTRANTS = {
+    ALL_ALONE: Entrant(_ALL_WEIGHTS),
+    ALL_OURS: Entrant(_ALL_WEIGHTS.on_two_hosts(RUN), ALL_ALONE),
+    LORA_ALONE: Entrant(_LORA),
+    LORA_OURS: Entrant(_LORA.on_two_hosts(RUN), LORA_ALONE),
+    LORA_UNEQUAL: Entrant(_LORA.on_two_hosts(RUN, slowness=(1, 3)), LORA_ALONE),
+    LLAMA_ALONE: Entrant(_LLAMA),
+    LLAMA_OURS: Entrant(_LLAMA.on_two_hosts(RUN), LLAMA_ALONE),
+    UNLIMITED: _rival(DDP, limited=False),
+    LIMITED: _rival(DDP, steps=20, options={"hook": "fp16"}),
+    "Llama, Streaming DiLoCo": _rival(DILOCO, options=_DILOCO),
+    "Llama, one average at the end": _rival(AVERAGE),
+}

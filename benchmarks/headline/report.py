@@ -2,183 +2,163 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
 from statistics import fmean
-from typing import Any, NamedTuple
+
+import numpy as np
 
 from benchmarks.headline.entrants import (
-    ALONE,
+    ALL_ALONE,
+    ALL_OURS,
     ENTRANTS,
-    LEAD,
-    MEGABITS,
-    OURS,
-    ROUND_TRIP,
+    LIMITED,
+    LORA_ALONE,
+    LORA_OURS,
+    LORA_UNEQUAL,
     UNLIMITED,
 )
-from benchmarks.headline.whole_run import Run, seconds_to_one_model, transfer_seconds
-from benchmarks.race.saving import RESULTS, load
-from benchmarks.studies.pictures import COLOURS, MARKERS, picture
-from tools.tables import Tables, markdown
+from benchmarks.headline.runs import GAUGE_LIMIT, Pair, Run, counted_pairs, pairs_of, read_runs
+from benchmarks.headline.tasks import FINE_TUNING, ROUND_TRIP, TASKS
+from benchmarks.race.saving import RESULTS
+from benchmarks.studies.pictures import COLOURS, picture
+from tools.tables import Tables, markdown, outdated
 
-STEM = "headline/runs"
+RUNS, TRIALS = RESULTS / "headline" / "runs.jsonl", RESULTS / "headline" / "trials.jsonl"
 
-LIMITED = "DDP in fp16 on this link, extrapolated"
+SHORT_RUN = 40
+"""The steps of a shorter fine-tuning, whose time is read from the same runs."""
 
-Measured = Mapping[str, Any]
-"""What the command has measured: the ``target``, and the ``entrants`` with their ``runs``."""
-
-
-class Result(NamedTuple):
-    """An entrant's way to the target with each seed.
-
-    Attributes:
-        seconds: to one model at the target; a lower bound where a run has ended above it.
-        steps: the same in steps.
-        reached: whether all runs have reached it.
-    """
-
-    seconds: list[float]
-    steps: list[float]
-    reached: bool = True
-
-    @property
-    def mean(self) -> float:
-        """The mean of the seconds."""
-        return fmean(self.seconds)
-
-    def __str__(self) -> str:
-        spread = f"{min(self.seconds):.0f} to {max(self.seconds):.0f}"
-        spread = spread if len(self.seconds) > 1 else "one seed"
-        return f"{'' if self.reached else 'over '}{self.mean:.0f} ({spread})"
+LINES = {
+    ALL_ALONE: ("all weights, one machine", COLOURS[0], ":"),
+    ALL_OURS: ("all weights, two machines", COLOURS[0], "-"),
+    LORA_ALONE: ("LoRA, one machine", COLOURS[1], ":"),
+    LORA_OURS: ("LoRA, two machines", COLOURS[1], "-"),
+}
+"""The entrants in the picture, with their labels, colours and styles."""
 
 
-def crossing(run: Run, target: float) -> tuple[float, float]:
-    """Return seconds and step at which the loss passes the target, between the last two checks."""
-    before, last = run["checks"][-2:][0], run["checks"][-1]
-    falls = before["loss"] > target >= last["loss"]
-    back = (target - last["loss"]) / (before["loss"] - last["loss"]) if falls else 0.0
-    early, late = (seconds_to_one_model(run, check) for check in (before, last))
-    return late - back * (late - early), last["step"] - back * (last["step"] - before["step"])
+def seconds_of(run: Run) -> float:
+    """Return the seconds of a run; those of DDP on the slow link are extrapolated."""
+    if run["entrant"] != LIMITED:
+        return float(run["seconds"])
+    further_steps = ENTRANTS[UNLIMITED].setting.steps - run["setting"]["steps"]
+    return float(run["seconds"] + further_steps * run["step_seconds"])
 
 
-def results(measured: Measured) -> dict[str, Result]:
-    """Return the result of each entrant that has run, and DDP's estimate for the slow link."""
-    found, target = {}, measured["target"]
-    for name, entrant in measured["entrants"].items():
-        seconds, steps = zip(*(crossing(run, target) for run in entrant["runs"]), strict=True)
-        reached = all(run["checks"][-1]["loss"] <= target for run in entrant["runs"])
-        found[name] = Result([*seconds], [*steps], reached)
-    if exact := found.get(UNLIMITED):
-        runs = zip(measured["entrants"][UNLIMITED]["runs"], exact.steps, strict=True)
-        found[LIMITED] = exact._replace(
-            seconds=[run["start"] + steps * transfer_seconds(run) for run, steps in runs]
-        )
-    return found
+def seconds_of_short_run(run: Run) -> float:
+    """Return the seconds of a run without its steps after the first ``SHORT_RUN``."""
+    step_ends = {step: seconds for step, seconds, _ in run["curve"]}
+    return float(run["seconds"] - step_ends[max(step_ends)] + step_ends[SHORT_RUN])
 
 
-def better_machine(found: Mapping[str, Result]) -> Result | None:
-    """Return the faster of one machine with and without the lead."""
-    own = [found[name] for name in (ALONE, LEAD) if name in found]
-    return min(own, key=lambda one: one.mean, default=None)
+def speedup(pairs: Sequence[Pair], seconds: Callable[[Run], float] = seconds_of) -> float:
+    """Return the mean seconds of one machine over those of two hosts."""
+    return fmean(seconds(pair.alone) for pair in pairs) / fmean(seconds(pair.run) for pair in pairs)
 
 
-def speedup(one: Result, over: Result) -> str:
-    """Return the ratio of the means, and the range of the ratios of equal seeds."""
-    ratios = [theirs / own for own, theirs in zip(one.seconds, over.seconds, strict=True)]
-    return f"{over.mean / one.mean:.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+def _speedups(pairs: Sequence[Pair], seconds: Callable[[Run], float]) -> str:
+    """Return the speed-up and that of each seed, with † if its gauges differ too much."""
+    if not pairs:
+        return ""
+    each = (f"{speedup([one], seconds):.2f}{'†' * (one.drift > GAUGE_LIMIT)}" for one in pairs)
+    return f"**{speedup(pairs, seconds):.2f}** ({', '.join(each)})"
 
 
-def step_seconds(runs: Sequence[Run]) -> float:
-    """Return the mean seconds of a step, with all that happens on the clock between steps."""
-    ends = ((run["start"], run["checks"][-1]) for run in runs)
-    return fmean((end["seconds"] - start) / end["step"] for start, end in ends)
+def counted_runs(runs: Sequence[Run], name: str) -> list[Run]:
+    """Return an entrant's runs that belong to a pair that counts."""
+    if ENTRANTS[name].against:
+        return [pair.run for pair in counted_pairs(runs, name)]
+    partners = (other for other, entrant in ENTRANTS.items() if entrant.against == name)
+    paired = [pair.alone for other in partners for pair in counted_pairs(runs, other)]
+    return [run for run in runs if run in paired]
 
 
-def throughput(measured: Measured) -> float:
-    """Return our rows a second on two equal hosts, as a multiple of one machine's."""
-    ours, alone = (measured["entrants"][name] for name in (OURS, ALONE))
-    speeds = [one["batch"] / step_seconds(one["runs"]) for one in (ours, alone)]
-    return float(2 * speeds[0] / speeds[1])
-
-
-def table(measured: Measured) -> str:
-    """Return the seconds of all entrants, and their speed-up over one machine, in Markdown."""
-    found = results(measured)
-    alone, rows = better_machine(found), []
-    for name, one in found.items():
-        ratio = "" if alone is None else "1" if one is alone else speedup(one, alone)
-        if (entrant := measured["entrants"].get(name)) is None:
-            rows.append([f"*{name}*", f"*{one}*", f"*{ratio}*" if ratio else "", "", "", "", ""])
+def table(runs: Sequence[Run], task: str) -> str:
+    """Return the results of a task's entrants in Markdown, and which pairs do not count."""
+    clocks = {"speed-up (by seed)": seconds_of}
+    if task == FINE_TUNING:
+        clocks[f"in the first {SHORT_RUN} steps"] = seconds_of_short_run
+    names = [name for name, entrant in ENTRANTS.items() if entrant.setting.task == task]
+    rows = []
+    for name in names:
+        if not (own := counted_runs(runs, name)):
             continue
-        start, step = fmean(run["start"] for run in entrant["runs"]), step_seconds(entrant["runs"])
-        parts = f"{entrant['batch']}", f"{start:.0f}", f"{fmean(one.steps):.0f}", f"{step:.2f}"
-        rows.append([ENTRANTS[name].title, f"{one}", ratio, *parts])
-    head = f"seconds to loss {measured['target']:g}", "speed-up over the better one machine"
-    return markdown(("", *head, "batch", "start: s", "steps", "a step: s"), rows)
+        pairs = counted_pairs(runs, name) if ENTRANTS[name].against else []
+        losses = ", ".join(f"{run['loss']:.3f}" for run in own)
+        rows.append(
+            [
+                f"*{name}, extrapolated*" if name == LIMITED else name,
+                f"{fmean(map(seconds_of, own)):.0f}",
+                *(_speedups(pairs, seconds) for seconds in clocks.values()),
+                "" if name == LIMITED else losses,
+                f"{fmean(run['step_seconds'] for run in own):.2f}",
+                ", ".join(f"{1e3 * run['gauge']:.1f}" for run in own),
+            ]
+        )
+    head = "", "seconds", *clocks, "test loss, by seed", "a step: s", "gauge: ms"
+    return markdown(head, rows) + _discarded(runs, names)
 
 
-def curve(runs: Sequence[Run], target: float) -> list[tuple[float, float, float]]:
-    """Return the means of seconds, loss and step of the checks that no run has ended with."""
-    common = zip(*(run["checks"][:-1] for run in runs), strict=False)
-    points = [
-        [(seconds_to_one_model(runs[0], one), one["loss"], one["step"]) for one in checks]
-        for checks in common
+def _discarded(runs: Sequence[Run], names: Sequence[str]) -> str:
+    found = [
+        f"{speedup([pair]):.2f} ({name}, seed {seed})"
+        for name in names
+        if ENTRANTS[name].against
+        for seed in ENTRANTS[name].seeds
+        for pair in pairs_of(runs, name, seed)[1:]
     ]
-    ends = ((*crossing(run, target), max(target, run["checks"][-1]["loss"])) for run in runs)
-    points.append([(seconds, loss, step) for seconds, step, loss in ends])
-    columns = (zip(*point, strict=True) for point in points)
-    return [(fmean(seconds), fmean(losses), fmean(steps)) for seconds, losses, steps in columns]
+    return f"\nThe pairs that were discarded had speed-ups of {', '.join(found)}.\n" * bool(found)
+
+
+def table_of_trials(trials: Sequence[Run]) -> str:
+    """Return the settings and results of trials in Markdown."""
+    settings = "steps", "batch", "accumulation", "rate", "options"
+    rows = (
+        [
+            run["entrant"],
+            *(f"{run['setting'][key]}" for key in settings),
+            f"{run['loss']:.3f}",
+            f"{run['seconds']:.0f}",
+        ]
+        for run in trials
+    )
+    return markdown(("", *settings, "test loss", "seconds"), rows)
 
 
 def plot() -> None:
-    """Draw the test loss against the seconds since the start of the processes."""
-    measured = load(STEM)
-    entrants, target = measured["entrants"], measured["target"]
-    curves = {name: curve(one["runs"], target) for name, one in entrants.items()}
-    with picture(RESULTS / "headline" / "loss.png", (9.5, 4)) as axes:
-        for (name, points), colour, marker in zip(curves.items(), COLOURS, MARKERS, strict=True):
-            seconds, losses, _ = zip(*points, strict=True)
-            style = {"color": colour, "marker": marker, "linewidth": 1.3}
-            style |= {"linewidth": 3, "zorder": 3} if name == OURS else {}
-            axes.plot(seconds, losses, label=ENTRANTS[name].title, **style)
-        run, (_, losses, steps) = (
-            entrants[UNLIMITED]["runs"][0],
-            zip(*curves[UNLIMITED], strict=True),
-        )
-        slow = [run["start"] + step * transfer_seconds(run) for step in steps]
-        axes.plot(slow, losses, ":", color="grey", label=LIMITED.replace(", ", ",\n"))
-        axes.axhline(target, color="grey", linewidth=0.8)
-        axes.set(xlabel="seconds from the start of the processes", ylabel="test loss")
-        axes.set_xlim(0, None)
-        axes.set_title(f"distilgpt2 on two hosts, {MEGABITS} Mbit/s and {ROUND_TRIP} ms")
-        axes.figure.legend(loc="outside right center", frameon=False, fontsize=10.5)
+    """Draw the training loss of the fine-tuning against the seconds, as means of the seeds."""
+    runs = read_runs(RUNS)
+    with picture(RESULTS / "headline" / "loss.png", (8, 3.6)) as axes:
+        for name, (label, colour, style) in LINES.items():
+            _, seconds, losses = np.mean([run["curve"] for run in counted_runs(runs, name)], 0).T
+            axes.plot(seconds, losses, style, color=colour, linewidth=2.5, label=label)
+        axes.set(xlabel="seconds since the start", ylabel="training loss", xlim=(0, None))
+        axes.set_title("The same fine-tuning of distilgpt2, on one machine and on two")
+        axes.legend(frameon=False)
 
 
 def headline() -> str:
-    """Return README's result."""
-    measured = load(STEM)
-    found, weights = results(measured), measured["entrants"][OURS]["runs"][0]["weights"]
-    ours, alone = found[OURS].mean, better_machine(found)
-    assert alone is not None
+    """Return README's sentences."""
+    runs = read_runs(RUNS)
+    lora, whole, unequal = (counted_pairs(runs, one) for one in (LORA_OURS, ALL_OURS, LORA_UNEQUAL))
     return (
-        f"On two simulated hosts of one CPU core, with {MEGABITS} Mbit/s and {ROUND_TRIP} ms "
-        f"between them, `gossip_hvd run` fine-tunes all {weights / 1e6:.0f} million weights of "
-        f"distilgpt2 to a target loss in **{ours:.0f} s, against {alone.mean:.0f} s for one "
-        f"machine alone and an estimated {round(found[LIMITED].mean, -1):.0f} s for DDP on that "
-        "link** ([all figures](docs/results.md#whole-runs-on-two-hosts)).\n"
+        f"Two simulated machines with {TASKS[FINE_TUNING].megabits} Mbit/s and {ROUND_TRIP} ms "
+        f"between them fine-tune distilgpt2, which has {whole[0].run['weights'] / 1e6:.0f} million "
+        f"weights, **{speedup(lora):.1f} times as fast as one machine with LoRA, and "
+        f"{speedup(whole):.1f} times with all weights**. With LoRA and a second machine at a third "
+        f"of the speed, it is {speedup(unequal):.1f} times "
+        "([figures and losses](docs/results.md#one-configuration-on-two-hosts)).\n"
     )
 
 
-def whole_runs() -> str:
-    """Return the table of Results, and our run against the unlimited link."""
-    measured = load(STEM)
-    found = results(measured)
-    return (
-        f"{table(measured)}\nOur run takes {found[OURS].mean / found[UNLIMITED].mean:.2f} times "
-        "the seconds of DDP on the unlimited link. "
-        f"Our two hosts compute {throughput(measured):.1f} times as many samples in a second as "
-        "one machine.\n"
-    )
+TABLES: Tables = {
+    "headline": headline,
+    "fine_tuning": lambda: table(read_runs(RUNS), FINE_TUNING),
+}
 
 
-TABLES: Tables = {"headline": headline, "whole_runs": whole_runs}
+def rewrite_pages() -> None:
+    """Write the picture, and the tables in README and Results, from the saved runs."""
+    plot()
+    for page, text in outdated(TABLES).items():
+        page.write_text(text, encoding="utf-8")

@@ -4,111 +4,104 @@ import json
 import subprocess
 import sys
 import time
-from dataclasses import asdict
+from dataclasses import replace
 
 import numpy as np
 import pytest
 
 from benchmarks.headline import report
 from benchmarks.headline.entrants import (
-    ALONE,
-    AVERAGE,
-    IN_HEADLINE,
-    LEAD,
-    OURS,
-    SEEDS,
-    UNEQUAL,
+    ENTRANTS,
+    LIMITED,
+    LLAMA_ALONE,
+    LORA_ALONE,
+    LORA_OURS,
+    LORA_UNEQUAL,
     UNLIMITED,
-    Setting,
 )
-from benchmarks.headline.task import TARGET, rate_factor
-from benchmarks.headline.tuning import LOSS_PER_DOUBLING, Trial, chosen
+from benchmarks.headline.runs import append_run, as_json, counted_pairs, missing, read_runs
+from benchmarks.headline.tasks import FINE_TUNING, FROM_SCRATCH
 from benchmarks.race.saving import ROOT, load
 from tools.tables import outdated
 
 
-def test_the_pages_show_the_saved_runs_of_one_clean_commit():
+def test_the_pages_show_the_saved_runs_of_clean_commits():
     assert not outdated(report.TABLES), "run: make results ARGS=--only"
     assert "<!-- table: headline -->" in (ROOT / "README.md").read_text()
-    assert "<!-- table: whole_runs -->" in (ROOT / "docs" / "results.md").read_text()
-    for stem in (report.STEM, "headline/footprint"):
-        assert len(load(stem)["about"]["commit"]) == 12
+    assert "<!-- table: fine_tuning -->" in (ROOT / "docs" / "results.md").read_text()
+    for saved in (*read_runs(report.RUNS), load("headline/footprint")):
+        assert len(saved["about"]["commit"]) == 12
 
 
-def test_the_saved_runs_have_the_tuned_settings_and_end_in_one_model_at_the_target():
-    saved = load(report.STEM)
-
-    assert (saved["target"], tuple(saved["entrants"])) == (TARGET, IN_HEADLINE)
-    for name, entrant in saved["entrants"].items():
-        assert {**entrant, "runs": None} == {**asdict(chosen(name)), "runs": None}
-        assert [run["weights"] >= 80e6 for run in entrant["runs"]] == [True] * len(SEEDS)
-    for name in (OURS, UNEQUAL, UNLIMITED):
-        runs = saved["entrants"][name]["runs"]
-        assert all(check["equal"] for run in runs for check in run["checks"])
-    assert all(report.results(saved)[name].reached for name in (OURS, ALONE, LEAD, UNLIMITED))
+def run_of(name, seconds, gauge=0.010, attempt=1, seed=1):
+    """Return a stored run whose start takes 10 s, and whose steps take equally long."""
+    setting = ENTRANTS[name].setting
+    step = (seconds - 10) / setting.steps
+    curve = [[number, 10 + number * step, 2.0] for number in range(10, setting.steps + 1, 10)]
+    about = {"entrant": name, "seed": seed, "attempt": attempt, "setting": as_json(setting)}
+    return dict(about, seconds=seconds, gauge=gauge, loss=1.0, step_seconds=step, curve=curve)
 
 
-def run_of(*checks, equal=True):
-    """Return a run of a model that the link carries in 8 s; a check is step, seconds and loss."""
-    names = "step", "seconds", "loss"
-    found = [dict(zip(names, check, strict=True), equal=equal) for check in checks]
-    return {"start": 5, "weights": 50e6, "checks": found}
+def test_an_interrupted_command_goes_on_with_the_missing_runs(tmp_path):
+    file, names = tmp_path / "new" / "runs.jsonl", [LORA_OURS, LORA_UNEQUAL]
+    assert missing(read_runs(file), names, 1, 1) == [LORA_ALONE, *names]
+
+    append_run(file, run_of(LORA_ALONE, 600))
+    append_run(file, run_of(LORA_UNEQUAL, 500))
+
+    assert missing(read_runs(file), names, 1, 1) == [LORA_OURS]
+    assert missing(read_runs(file), names, 2, 1) == [LORA_ALONE, *names]
+    assert missing([], [UNLIMITED], 2, 1) == []
 
 
-def test_seconds_are_interpolated_and_include_what_is_missing_for_one_model():
-    checks = (10, 50, 2.0), (20, 100, 1.3), (30, 140, 0.9)
-    runs = {UNLIMITED: [run_of(*checks)], AVERAGE: [run_of(*checks, equal=False)]}
-    runs[ALONE] = [run_of(*checks[:2]), run_of((10, 60, 0.5))]
+def test_a_run_of_an_earlier_setting_does_not_count():
+    runs = [run_of(LORA_ALONE, 600), run_of(LORA_OURS, 300)]
+    runs[1]["setting"]["rate"] *= 2
 
-    found = report.results({"target": 1.0, "entrants": {k: {"runs": v} for k, v in runs.items()}})
-
-    assert {name: f"{one}" for name, one in found.items()} == {
-        UNLIMITED: "130 (one seed)",
-        AVERAGE: "138 (one seed)",
-        ALONE: "over 80 (60 to 100)",
-        report.LIMITED: "225 (one seed)",
-    }
+    assert counted_pairs(runs, LORA_OURS) == []
+    assert missing(runs, [LORA_OURS], 1, 1) == [LORA_OURS]
 
 
-def test_a_trial_above_the_target_plans_more_steps():
-    trial = Trial(Setting(ALONE, 4, 0.01, 50), TARGET + LOSS_PER_DOUBLING, training=100, fixed=10)
+def test_a_pair_whose_gauges_differ_is_repeated_and_kept():
+    names = [LORA_OURS, LORA_UNEQUAL]
+    runs = [run_of(LORA_ALONE, 900), run_of(LORA_OURS, 300, 0.0089), run_of(LORA_UNEQUAL, 750)]
 
-    assert (trial.seconds, trial.planned.steps) == (pytest.approx(210), 115)
+    assert missing(runs, names, 1, 2) == [LORA_ALONE, LORA_OURS]
+    assert "| **3.00** (3.00†) |" in report.table(runs, FINE_TUNING)
+
+    runs += [run_of(LORA_ALONE, 610, attempt=2), run_of(LORA_OURS, 310, 0.0109, attempt=2)]
+
+    assert missing(runs, names, 1, 3) == []
+    table = report.table(runs, FINE_TUNING)
+    assert f"| {LORA_OURS} | 310 | **1.97** (1.97) | **1.92** (1.92) |" in table
+    assert f"| {LORA_UNEQUAL} | 750 | **1.20** (1.20) |" in table
+    assert f"speed-ups of 3.00 ({LORA_OURS}, seed 1)." in table
 
 
-def test_the_rate_rises_falls_and_stays():
-    assert [rate_factor(step, 100) for step in (0, 4, 50, 95, 150)] == [0.1, 0.5, 0.5, 0.1, 0.1]
+def test_ddp_on_the_slow_link_is_extrapolated_and_marked():
+    table = report.table([run_of(LLAMA_ALONE, 602), run_of(LIMITED, 70)], FROM_SCRATCH)
 
-
-def test_the_lead_is_the_replica_plus_a_multiple_of_its_last_step():
-    torch = pytest.importorskip("torch")
-    from benchmarks.headline.baselines import Parts, with_lead
-
-    model = torch.nn.ParameterList([torch.zeros(1)])
-    optimizer = torch.optim.AdamW(model.parameters(), 1.0, (0.5, 0.999), weight_decay=0)
-    baseline = with_lead(Parts(0, 1, model, optimizer, None))
-    for _ in range(30):
-        model[0].grad = -torch.ones(1)
-        optimizer.step()
-
-    assert (baseline.weights()[0].item(), model[0].item()) == pytest.approx((30, 30.9), abs=1e-3)
+    assert f"| *{LIMITED}, extrapolated* | 3010 | **0.20** (0.20) |  |" in table
 
 
 @pytest.mark.slow
-def test_the_program_ends_at_the_first_check_that_reaches_the_target(tmp_path):
+def test_the_program_trains_and_reports_its_times(tmp_path):
     transformers = pytest.importorskip("transformers", "5.27")
     config = transformers.GPT2Config(vocab_size=4, n_positions=16, n_embd=16, n_layer=1, n_head=1)
-    transformers.GPT2LMHeadModel(config).save_pretrained(tmp_path)
+    config.save_pretrained(tmp_path)
     rows = np.resize([0, 1, 2, 3], (40, 16))
     np.savez(tmp_path / "data.npz", train=rows, test=rows[:4])
-    setting, began = Setting(ALONE, 4, 0.02, 60), time.monotonic()
-    script = [sys.executable, "-m", "benchmarks.headline.fine_tune", json.dumps(asdict(setting))]
-    script += [f"--model={tmp_path}", f"--data={tmp_path / 'data.npz'}", "--seed=0", "--target=0.5"]
-    script += [f"--folder={tmp_path}", f"--began={began}", "--checks", "1", "50", "60"]
+    setting = replace(ENTRANTS[LLAMA_ALONE].setting, steps=60, batch=4, rate=0.02)
+    began = time.monotonic()
+    script = [sys.executable, "-m", "benchmarks.headline.program", json.dumps(as_json(setting))]
+    script += [f"--model={tmp_path}", f"--data={tmp_path / 'data.npz'}", "--seed=0"]
+    script += [f"--output={tmp_path}", f"--began={began}"]
 
     subprocess.run(script, cwd=ROOT, check=True)
 
     result = json.loads((tmp_path / "result.json").read_text())
-    first, last = result["checks"]
-    assert first["loss"] > 0.5 >= last["loss"]
-    assert 0 < result["start"] < first["seconds"] < last["seconds"] < time.monotonic() - began
+    steps, seconds, losses = zip(*result["curve"], strict=True)
+    assert steps == tuple(range(6, 61, 6))
+    assert losses[0] > 0.5 > result["loss"]
+    assert 0 < seconds[0] < seconds[-1] <= result["seconds"] + 0.01 < time.monotonic() - began
+    assert result["gauge"] > 0
