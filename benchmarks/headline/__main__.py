@@ -5,8 +5,9 @@
     python -m benchmarks.headline --trial "Llama, one machine" batch=8 rate=1e-3
 
 Each run is stored when it ends, and the command goes on with those that are missing. With --save
-they are stored in benchmarks/results, and README, Results and the picture are rewritten. A trial
-has a seed of its own, and serves to choose a setting. benchmarks/README.md has the method.
+they are stored in benchmarks/results/headline/runs.jsonl, and README, Results and the picture are
+rewritten. Runs of earlier commits in that file count, so delete it to measure anew. A trial has a
+seed of its own, and serves to choose a setting. benchmarks/README.md has the method.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from benchmarks.headline import report
 from benchmarks.headline.entrants import ALONE, ENTRANTS, SEEDS, TUNING_SEED, Setting
 from benchmarks.headline.launch import run_once
 from benchmarks.headline.runs import ATTEMPTS, append_run, as_json, missing, read_runs
-from benchmarks.headline.tasks import FOLDER, TASKS, data_file
+from benchmarks.headline.tasks import FINE_TUNING, FOLDER, TASKS, data_file
 from benchmarks.race.launch import ContenderError
 from benchmarks.race.saving import about
 from benchmarks.testbed import TestbedError, exit_on_sigterm, refusal
@@ -62,6 +63,9 @@ def two_at_a_time(work: Callable[[Planned, int], None], runs: Sequence[Planned])
 
 def measure(file: Path, runs: Sequence[Planned], seed: int, attempt: int) -> None:
     """Make some runs; those of one machine come first or last, in turn with seeds and attempts."""
+    for _, setting in runs:  # Two runs at a time must not both write these files.
+        TASKS[setting.task].model()
+        data_file(TASKS[setting.task])
     work = partial(run_and_store, file, seed, attempt)
     alone = [planned for planned in runs if planned[1].way == ALONE]
     alone_first = (seed + attempt) % 2 == 0
@@ -120,9 +124,8 @@ def main() -> str | None:
         return "commit your changes first, since the results name their commit."
     saved = report.TRIALS if asked.trial else report.RUNS
     file = saved if asked.save else FOLDER / f"{commit}-{saved.name}"
-    for name in asked.task:  # Two runs at a time must not both write these files.
-        TASKS[name].model()
-        data_file(TASKS[name])
+    if earlier := sorted({run["about"]["commit"] for run in read_runs(file)} - {commit}):
+        print(f"{file} has runs of {', '.join(earlier)}. Delete it to measure them anew.")
     try:
         if asked.trial:
             measure(file, asked.trial, TUNING_SEED, attempt=1)
@@ -135,7 +138,7 @@ def main() -> str | None:
         print(report.table_of_trials(runs))
         return None
     print(*(report.table(runs, task) for task in asked.task), sep="\n")
-    if asked.save:
+    if asked.save and FINE_TUNING in asked.task:  # The pages show no other task.
         report.rewrite_pages()
     return None
 

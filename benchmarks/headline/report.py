@@ -65,12 +65,12 @@ def _speedups(pairs: Sequence[Pair], seconds: Callable[[Run], float]) -> str:
 
 
 def counted_runs(runs: Sequence[Run], name: str) -> list[Run]:
-    """Return an entrant's runs that belong to a pair that counts."""
+    """Return an entrant's run for each seed; one machine's are those of its first partner."""
     if ENTRANTS[name].against:
         return [pair.run for pair in counted_pairs(runs, name)]
     partners = (other for other, entrant in ENTRANTS.items() if entrant.against == name)
-    paired = [pair.alone for other in partners for pair in counted_pairs(runs, other)]
-    return [run for run in runs if run in paired]
+    pairs = next(filter(None, (counted_pairs(runs, other) for other in partners)), [])
+    return [pair.alone for pair in pairs]
 
 
 def table(runs: Sequence[Run], task: str) -> str:

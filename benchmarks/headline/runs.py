@@ -1,8 +1,8 @@
 """Stores the runs, and decides which ones count and which are still to be made.
 
 This computer's speed drifts, so a run on two hosts is compared only with its *pair*: the run of one
-machine with the same seed and attempt. If their gauges differ by more than a tenth, both are
-repeated, at most twice. The pair with the closest gauges counts, and the others stay in the file.
+machine with the same seed, attempt and commit. If their gauges differ by more than a tenth, both
+are repeated, at most twice. The pair with the closest gauges counts; the others stay in the file.
 """
 
 from __future__ import annotations
@@ -63,7 +63,8 @@ def pairs_of(runs: Sequence[Run], name: str, seed: int) -> list[Pair]:
     own = _by_attempt(runs, name, seed)
     alone = _by_attempt(runs, ENTRANTS[name].against, seed)
     pairs = (Pair(run, alone[attempt]) for attempt, run in own.items() if attempt in alone)
-    return sorted(pairs, key=lambda pair: pair.drift)
+    of_one_commit = (p for p in pairs if p.run["about"]["commit"] == p.alone["about"]["commit"])
+    return sorted(of_one_commit, key=lambda pair: pair.drift)
 
 
 def counted_pairs(runs: Sequence[Run], name: str) -> list[Pair]:

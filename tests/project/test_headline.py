@@ -38,8 +38,9 @@ def run_of(name, seconds, gauge=0.010, attempt=1, seed=1):
     setting = ENTRANTS[name].setting
     step = (seconds - 10) / setting.steps
     curve = [[number, 10 + number * step, 2.0] for number in range(10, setting.steps + 1, 10)]
-    about = {"entrant": name, "seed": seed, "attempt": attempt, "setting": as_json(setting)}
-    return dict(about, seconds=seconds, gauge=gauge, loss=1.0, step_seconds=step, curve=curve)
+    run = {"entrant": name, "seed": seed, "attempt": attempt, "setting": as_json(setting)}
+    run["about"] = {"commit": "a"}
+    return dict(run, seconds=seconds, gauge=gauge, loss=1.0, step_seconds=step, curve=curve)
 
 
 def test_an_interrupted_command_goes_on_with_the_missing_runs(tmp_path):
@@ -62,6 +63,13 @@ def test_a_run_of_an_earlier_setting_does_not_count():
     assert missing(runs, [LORA_OURS], 1, 1) == [LORA_OURS]
 
 
+def test_runs_of_two_commits_are_no_pair():
+    runs = [run_of(LORA_ALONE, 600), run_of(LORA_OURS, 300) | {"about": {"commit": "b"}}]
+
+    assert counted_pairs(runs, LORA_OURS) == []
+    assert missing(runs, [LORA_OURS], 1, 2) == [LORA_ALONE, LORA_OURS]
+
+
 def test_a_pair_whose_gauges_differ_is_repeated_and_kept():
     names = [LORA_OURS, LORA_UNEQUAL]
     runs = [run_of(LORA_ALONE, 900), run_of(LORA_OURS, 300, 0.0089), run_of(LORA_UNEQUAL, 750)]
@@ -73,6 +81,7 @@ def test_a_pair_whose_gauges_differ_is_repeated_and_kept():
 
     assert missing(runs, names, 1, 3) == []
     table = report.table(runs, FINE_TUNING)
+    assert f"| {LORA_ALONE} | 610 |  |  | 1.000 |" in table
     assert f"| {LORA_OURS} | 310 | **1.97** (1.97) | **1.92** (1.92) |" in table
     assert f"| {LORA_UNEQUAL} | 750 | **1.20** (1.20) |" in table
     assert f"speed-ups of 3.00 ({LORA_OURS}, seed 1)." in table
