@@ -16,6 +16,9 @@ int gossip_difference(long, float, const float *, const float *, float *);
 int gossip_add_difference(long, float, const float *, const float *, const float *, float *);
 int gossip_add_twice(long, const float *, float *, float *);
 int gossip_finite(long, const float *);
+int gossip_unsent(long, const float *, const float *, const float *, float *);
+int gossip_sparse_merge(long, float, float, float, float, float, const float *, const float *,
+                        float *, float *, float *);
 void gossip_mean(long, long, const float *const *, float *);
 int gossip_usable(void);
 void gossip_sgd(long, float *, const float *, const float *, const float *, float, float, float,
@@ -75,6 +78,11 @@ static void mix(void) {
     floats("finite", gossip_finite(N, x), x, N);
     gossip_mean(N, 3, (const float *[]){x, r, s}, out);
     floats("mean", 3, out, N);
+    float residual[N];
+    floats("unsent", gossip_unsent(N, x, r, s, residual), residual, N);
+    int is_finite = gossip_sparse_merge(N, 1.2f, 0.7f, 1.4f, 0.475f, 0.5f, r, s, out, copy, residual);
+    floats("merged", is_finite, out, N), floats("shared", 0, copy, N);
+    floats("residual", 0, residual, N);
 }
 
 static void lead(void) {
