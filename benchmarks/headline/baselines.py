@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
-from benchmarks.headline.entrants import AVERAGE, DDP, DILOCO
+from benchmarks.headline.entrants import APART, AVERAGE, DDP, DILOCO
 from benchmarks.race.ddp_hooks import data_parallel
 
 
@@ -68,9 +68,15 @@ def streaming_diloco(host: Host, **options: Any) -> Any:
     return host.model
 
 
+def apart(host: Host) -> Any:
+    """Return the model as it is; hosts that exchange nothing show the limit of any speed-up."""
+    return host.model
+
+
 RIVALS: dict[str, Callable[..., Any]] = {
     DDP: ddp,
     AVERAGE: average_at_the_end,
     DILOCO: streaming_diloco,
+    APART: apart,
 }
 """By way of training: takes a ``Host`` and options, and returns what computes the loss."""

@@ -6,13 +6,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from benchmarks.headline.tasks import FINE_TUNING, FROM_SCRATCH
+from benchmarks.headline.tasks import FINE_TUNING, FROM_SCRATCH, SHORT
 
 SEEDS, TUNING_SEED = (1, 2, 3), 0
 
-ALONE, RUN, DDP, DILOCO, AVERAGE = "alone", "run", "ddp", "diloco", "average"
-"""The ways to train. ``RUN`` is ``gossip_hvd run --same-batch``; ``baselines.py`` has the last
-three."""
+ALONE, RUN = "alone", "run"
+"""One machine, and ``gossip_hvd run --same-batch``."""
+
+DDP, DILOCO, AVERAGE, APART = "ddp", "diloco", "average", "apart"
+"""The other ways to train, which are in ``baselines.py``."""
 
 
 @dataclass(frozen=True)
@@ -23,7 +25,7 @@ class Setting:
         task: a key of ``TASKS``.
         steps: of the optimizer.
         batch: the rows of a pass in the program's configuration. Each host of a rival has so many.
-        accumulation: the passes of a step.
+        accumulation: the passes of a step. Hosts that train ``APART`` divide them by their speeds.
         rate: the peak learning rate.
         lora: whether only an adapter is trained.
         way: how the hosts train together.
@@ -46,6 +48,13 @@ class Setting:
     def on_two_hosts(self, way: str, **changes: Any) -> Setting:
         """Return this setting for two hosts, which are equally fast unless ``changes`` say so."""
         return replace(self, **{"way": way, "slowness": (1, 1), **changes})
+
+    def passes_of(self, host: int) -> int:
+        """Return the accumulation in a host's configuration."""
+        if self.way != APART:
+            return self.accumulation
+        speeds = [1 / slowness for slowness in self.slowness]
+        return round(self.accumulation * speeds[host] / sum(speeds))
 
 
 @dataclass(frozen=True)
@@ -73,6 +82,7 @@ ALL_ALONE, ALL_OURS = "all weights, one machine", "all weights, two hosts"
 LORA_ALONE, LORA_OURS = "LoRA, one machine", "LoRA, two hosts"
 LORA_UNEQUAL = "LoRA, two hosts, one at ⅓ speed"
 LLAMA_ALONE, LLAMA_OURS = "Llama, one machine", "Llama, two hosts"
+NO_EXCHANGE = "LoRA, two hosts that exchange nothing, one at ⅓ speed"
 UNLIMITED, LIMITED = "Llama, DDP on an unlimited link", "Llama, DDP on this link"
 
 
@@ -82,12 +92,29 @@ def _rival(way: str, **changes: Any) -> Entrant:
     return Entrant(setting, LLAMA_ALONE, SEEDS[:1])
 
 
-ENTRANTS = {
+def _shortened(entrants: Mapping[str, Entrant]) -> dict[str, Entrant]:
+    """Return the same entrants with 40 steps, under names that say so."""
+    return {
+        f"{name}, 40 steps": Entrant(
+            replace(entrant.setting, task=SHORT, steps=40),
+            against=entrant.against and f"{entrant.against}, 40 steps",
+        )
+        for name, entrant in entrants.items()
+    }
+
+
+_FINE_TUNING = {
     ALL_ALONE: Entrant(_ALL_WEIGHTS),
     ALL_OURS: Entrant(_ALL_WEIGHTS.on_two_hosts(RUN), ALL_ALONE),
     LORA_ALONE: Entrant(_LORA),
     LORA_OURS: Entrant(_LORA.on_two_hosts(RUN), LORA_ALONE),
     LORA_UNEQUAL: Entrant(_LORA.on_two_hosts(RUN, slowness=(1, 3)), LORA_ALONE),
+}
+_CONTROL = {NO_EXCHANGE: Entrant(_LORA.on_two_hosts(APART, slowness=(1, 3)), LORA_ALONE)}
+
+ENTRANTS = {
+    **_FINE_TUNING,
+    **_shortened(_FINE_TUNING | _CONTROL),
     LLAMA_ALONE: Entrant(_LLAMA),
     LLAMA_OURS: Entrant(_LLAMA.on_two_hosts(RUN), LLAMA_ALONE),
     UNLIMITED: _rival(DDP, limited=False),

@@ -31,8 +31,8 @@ from benchmarks.headline.entrants import Setting
 GAUGE_SECONDS = 3.0
 """The least time between two readings of the gauge."""
 
-LOGS = 10
-"""How often a run logs its training loss."""
+LOGGING_STEPS = 10
+"""The steps between two logs of the training loss, as by TRL's default."""
 
 
 def slow_down(factor: int) -> None:
@@ -119,11 +119,11 @@ def trainer_of(asked: argparse.Namespace, rows: np.ndarray, stack: ExitStack) ->
     arguments = TrainingArguments(
         f"{asked.output}",
         per_device_train_batch_size=setting.batch,
-        gradient_accumulation_steps=setting.accumulation,
+        gradient_accumulation_steps=setting.passes_of(asked.host),
         learning_rate=setting.rate,
         max_steps=setting.steps,
         warmup_steps=max(1, setting.steps // 10),
-        logging_steps=max(1, setting.steps // LOGS),
+        logging_steps=LOGGING_STEPS,
         save_strategy="no",
         seed=asked.seed,
         use_cpu=True,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from statistics import fmean
 
 import numpy as np
@@ -25,9 +25,6 @@ from tools.tables import Tables, markdown, outdated
 
 RUNS, TRIALS = RESULTS / "headline" / "runs.jsonl", RESULTS / "headline" / "trials.jsonl"
 
-SHORT_RUN = 40
-"""The steps of a shorter fine-tuning, whose time is read from the same runs."""
-
 LINES = {
     ALL_ALONE: ("all weights, one machine", COLOURS[0], ":"),
     ALL_OURS: ("all weights, two machines", COLOURS[0], "-"),
@@ -45,23 +42,18 @@ def seconds_of(run: Run) -> float:
     return float(run["seconds"] + further_steps * run["step_seconds"])
 
 
-def seconds_of_short_run(run: Run) -> float:
-    """Return the seconds of a run without its steps after the first ``SHORT_RUN``."""
-    step_ends = {step: seconds for step, seconds, _ in run["curve"]}
-    return float(run["seconds"] - step_ends[max(step_ends)] + step_ends[SHORT_RUN])
-
-
-def speedup(pairs: Sequence[Pair], seconds: Callable[[Run], float] = seconds_of) -> float:
+def speedup(pairs: Sequence[Pair]) -> float:
     """Return the mean seconds of one machine over those of two hosts."""
-    return fmean(seconds(pair.alone) for pair in pairs) / fmean(seconds(pair.run) for pair in pairs)
+    alone = fmean(seconds_of(pair.alone) for pair in pairs)
+    return alone / fmean(seconds_of(pair.run) for pair in pairs)
 
 
-def _speedups(pairs: Sequence[Pair], seconds: Callable[[Run], float]) -> str:
+def _speedups(pairs: Sequence[Pair]) -> str:
     """Return the speed-up and that of each seed, with † if its gauges differ too much."""
     if not pairs:
         return ""
-    each = (f"{speedup([one], seconds):.2f}{'†' * (one.drift > GAUGE_LIMIT)}" for one in pairs)
-    return f"**{speedup(pairs, seconds):.2f}** ({', '.join(each)})"
+    each = (f"{speedup([one]):.2f}{'†' * (one.drift > GAUGE_LIMIT)}" for one in pairs)
+    return f"**{speedup(pairs):.2f}** ({', '.join(each)})"
 
 
 def counted_runs(runs: Sequence[Run], name: str) -> list[Run]:
@@ -75,9 +67,6 @@ def counted_runs(runs: Sequence[Run], name: str) -> list[Run]:
 
 def table(runs: Sequence[Run], task: str) -> str:
     """Return the results of a task's entrants in Markdown, and which pairs do not count."""
-    clocks = {"speed-up (by seed)": seconds_of}
-    if task == FINE_TUNING:
-        clocks[f"in the first {SHORT_RUN} steps"] = seconds_of_short_run
     names = [name for name, entrant in ENTRANTS.items() if entrant.setting.task == task]
     rows = []
     for name in names:
@@ -89,13 +78,13 @@ def table(runs: Sequence[Run], task: str) -> str:
             [
                 f"*{name}, extrapolated*" if name == LIMITED else name,
                 f"{fmean(map(seconds_of, own)):.0f}",
-                *(_speedups(pairs, seconds) for seconds in clocks.values()),
+                _speedups(pairs),
                 "" if name == LIMITED else losses,
                 f"{fmean(run['step_seconds'] for run in own):.2f}",
                 ", ".join(f"{1e3 * run['gauge']:.1f}" for run in own),
             ]
         )
-    head = "", "seconds", *clocks, "test loss, by seed", "a step: s", "gauge: ms"
+    head = "", "seconds", "speed-up (by seed)", "test loss, by seed", "a step: s", "gauge: ms"
     return markdown(head, rows) + _discarded(runs, names)
 
 

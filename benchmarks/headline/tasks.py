@@ -21,7 +21,7 @@ FOLDER = ROOT / "build" / "headline"
 ROUND_TRIP = 50
 """Milliseconds between the two hosts."""
 
-FINE_TUNING, FROM_SCRATCH = "fine-tuning", "from scratch"
+FINE_TUNING, SHORT, FROM_SCRATCH = "fine-tuning", "short fine-tuning", "from scratch"
 
 Rows = tuple[np.ndarray, np.ndarray]
 """The tokens for training and those for the test, with one sequence in each row."""
@@ -87,6 +87,7 @@ def _cut(tokens: np.ndarray, length: int) -> np.ndarray:
 
 TASKS = {
     FINE_TUNING: Task(distilgpt2, language_reference, megabits=100),
+    SHORT: Task(distilgpt2, language_reference, megabits=100),
     FROM_SCRATCH: Task(small_llama, standard_library, megabits=20),
 }
 

@@ -17,6 +17,7 @@ from benchmarks.headline.entrants import (
     LORA_ALONE,
     LORA_OURS,
     LORA_UNEQUAL,
+    NO_EXCHANGE,
     UNLIMITED,
 )
 from benchmarks.headline.runs import append_run, as_json, counted_pairs, missing, read_runs
@@ -81,8 +82,8 @@ def test_a_pair_whose_gauges_differ_is_repeated_and_kept():
 
     assert missing(runs, names, 1, 3) == []
     table = report.table(runs, FINE_TUNING)
-    assert f"| {LORA_ALONE} | 610 |  |  | 1.000 |" in table
-    assert f"| {LORA_OURS} | 310 | **1.97** (1.97) | **1.92** (1.92) |" in table
+    assert f"| {LORA_ALONE} | 610 |  | 1.000 |" in table
+    assert f"| {LORA_OURS} | 310 | **1.97** (1.97) |" in table
     assert f"| {LORA_UNEQUAL} | 750 | **1.20** (1.20) |" in table
     assert f"speed-ups of 3.00 ({LORA_OURS}, seed 1)." in table
 
@@ -91,6 +92,14 @@ def test_ddp_on_the_slow_link_is_extrapolated_and_marked():
     table = report.table([run_of(LLAMA_ALONE, 602), run_of(LIMITED, 70)], FROM_SCRATCH)
 
     assert f"| *{LIMITED}, extrapolated* | 3010 | **0.20** (0.20) |  |" in table
+
+
+def test_only_hosts_that_exchange_nothing_divide_the_passes_themselves():
+    apart = ENTRANTS[f"{NO_EXCHANGE}, 40 steps"].setting
+    ours = ENTRANTS[f"{LORA_UNEQUAL}, 40 steps"].setting
+
+    assert [apart.passes_of(host) for host in (0, 1)] == [3, 1]
+    assert [ours.passes_of(host) for host in (0, 1)] == [4, 4]
 
 
 @pytest.mark.slow
@@ -110,7 +119,7 @@ def test_the_program_trains_and_reports_its_times(tmp_path):
 
     result = json.loads((tmp_path / "result.json").read_text())
     steps, seconds, losses = zip(*result["curve"], strict=True)
-    assert steps == tuple(range(6, 61, 6))
+    assert steps == tuple(range(10, 61, 10))
     assert losses[0] > 0.5 > result["loss"]
     assert 0 < seconds[0] < seconds[-1] <= result["seconds"] + 0.01 < time.monotonic() - began
     assert result["gauge"] > 0
