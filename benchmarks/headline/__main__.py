@@ -76,13 +76,13 @@ def measure(file: Path, runs: Sequence[Planned], seed: int, attempt: int) -> Non
     two_at_a_time(work, [] if alone_first else alone)
 
 
-def measure_missing(file: Path, asked: argparse.Namespace) -> None:
+def measure_missing(file: Path, asked: argparse.Namespace, commit: str) -> None:
     """Make a first attempt with all seeds, and then repeat the pairs whose gauges differ."""
     entrants = ENTRANTS.items()
     names = [name for name, one in entrants if one.against and one.setting.task in asked.task]
     for attempt in range(1, asked.attempts + 1):
         for seed in asked.seeds:
-            due = missing(read_runs(file), names, seed, attempt)
+            due = missing(read_runs(file), names, seed, attempt, commit)
             measure(file, [(name, ENTRANTS[name].setting) for name in due], seed, attempt)
 
 
@@ -130,7 +130,7 @@ def main() -> str | None:
         if asked.trial:
             measure(file, asked.trial, TUNING_SEED, attempt=1)
         else:
-            measure_missing(file, asked)
+            measure_missing(file, asked, commit)
     except (ContenderError, TestbedError) as error:
         return f"{error}"
     runs = read_runs(file)

@@ -82,7 +82,8 @@ ALL_ALONE, ALL_OURS = "all weights, one machine", "all weights, two hosts"
 LORA_ALONE, LORA_OURS = "LoRA, one machine", "LoRA, two hosts"
 LORA_UNEQUAL = "LoRA, two hosts, one at ⅓ speed"
 LLAMA_ALONE, LLAMA_OURS = "Llama, one machine", "Llama, two hosts"
-NO_EXCHANGE = "LoRA, two hosts that exchange nothing, one at ⅓ speed"
+ALL_APART = "all weights, two hosts that exchange nothing"
+UNEQUAL_APART = "LoRA, two hosts that exchange nothing, one at ⅓ speed"
 UNLIMITED, LIMITED = "Llama, DDP on an unlimited link", "Llama, DDP on this link"
 
 
@@ -110,11 +111,14 @@ _FINE_TUNING = {
     LORA_OURS: Entrant(_LORA.on_two_hosts(RUN), LORA_ALONE),
     LORA_UNEQUAL: Entrant(_LORA.on_two_hosts(RUN, slowness=(1, 3)), LORA_ALONE),
 }
-_CONTROL = {NO_EXCHANGE: Entrant(_LORA.on_two_hosts(APART, slowness=(1, 3)), LORA_ALONE)}
+_CONTROLS = {
+    ALL_APART: Entrant(_ALL_WEIGHTS.on_two_hosts(APART), ALL_ALONE),
+    UNEQUAL_APART: Entrant(_LORA.on_two_hosts(APART, slowness=(1, 3)), LORA_ALONE),
+}
 
 ENTRANTS = {
     **_FINE_TUNING,
-    **_shortened(_FINE_TUNING | _CONTROL),
+    **_shortened(_FINE_TUNING | _CONTROLS),
     LLAMA_ALONE: Entrant(_LLAMA),
     LLAMA_OURS: Entrant(_LLAMA.on_two_hosts(RUN), LLAMA_ALONE),
     UNLIMITED: _rival(DDP, limited=False),

@@ -72,12 +72,19 @@ def counted_pairs(runs: Sequence[Run], name: str) -> list[Pair]:
     return [pair for seed in ENTRANTS[name].seeds for pair in pairs_of(runs, name, seed)[:1]]
 
 
-def missing(runs: Sequence[Run], names: Iterable[str], seed: int, attempt: int) -> list[str]:
-    """Return the entrants to run in an attempt, so that these on two hosts get a close pair."""
+def missing(
+    runs: Sequence[Run], names: Iterable[str], seed: int, attempt: int, commit: str
+) -> list[str]:
+    """Return the entrants to run in an attempt, so that these on two hosts get a close pair.
+
+    An entrant is left to a later attempt if another commit has made one run of its pair.
+    """
     wanted = []
     for name in names:
         entrant = ENTRANTS[name]
         is_close = any(pair.drift <= GAUGE_LIMIT for pair in pairs_of(runs, name, seed))
-        if seed in entrant.seeds and not is_close:
-            wanted += [entrant.against, name]
-    return [name for name in dict.fromkeys(wanted) if attempt not in _by_attempt(runs, name, seed)]
+        both = {one: _by_attempt(runs, one, seed).get(attempt) for one in (entrant.against, name)}
+        can_pair = all(run["about"]["commit"] == commit for run in both.values() if run)
+        if seed in entrant.seeds and can_pair and not is_close:
+            wanted += [one for one, run in both.items() if run is None]
+    return list(dict.fromkeys(wanted))

@@ -17,7 +17,7 @@ from benchmarks.headline.entrants import (
     LORA_ALONE,
     LORA_OURS,
     LORA_UNEQUAL,
-    NO_EXCHANGE,
+    UNEQUAL_APART,
     UNLIMITED,
 )
 from benchmarks.headline.runs import append_run, as_json, counted_pairs, missing, read_runs
@@ -46,14 +46,14 @@ def run_of(name, seconds, gauge=0.010, attempt=1, seed=1):
 
 def test_an_interrupted_command_goes_on_with_the_missing_runs(tmp_path):
     file, names = tmp_path / "new" / "runs.jsonl", [LORA_OURS, LORA_UNEQUAL]
-    assert missing(read_runs(file), names, 1, 1) == [LORA_ALONE, *names]
+    assert missing(read_runs(file), names, 1, 1, "a") == [LORA_ALONE, *names]
 
     append_run(file, run_of(LORA_ALONE, 600))
     append_run(file, run_of(LORA_UNEQUAL, 500))
 
-    assert missing(read_runs(file), names, 1, 1) == [LORA_OURS]
-    assert missing(read_runs(file), names, 2, 1) == [LORA_ALONE, *names]
-    assert missing([], [UNLIMITED], 2, 1) == []
+    assert missing(read_runs(file), names, 1, 1, "a") == [LORA_OURS]
+    assert missing(read_runs(file), names, 2, 1, "a") == [LORA_ALONE, *names]
+    assert missing([], [UNLIMITED], 2, 1, "a") == []
 
 
 def test_a_run_of_an_earlier_setting_does_not_count():
@@ -61,26 +61,33 @@ def test_a_run_of_an_earlier_setting_does_not_count():
     runs[1]["setting"]["rate"] *= 2
 
     assert counted_pairs(runs, LORA_OURS) == []
-    assert missing(runs, [LORA_OURS], 1, 1) == [LORA_OURS]
+    assert missing(runs, [LORA_OURS], 1, 1, "a") == [LORA_OURS]
 
 
 def test_runs_of_two_commits_are_no_pair():
     runs = [run_of(LORA_ALONE, 600), run_of(LORA_OURS, 300) | {"about": {"commit": "b"}}]
 
     assert counted_pairs(runs, LORA_OURS) == []
-    assert missing(runs, [LORA_OURS], 1, 2) == [LORA_ALONE, LORA_OURS]
+    assert missing(runs, [LORA_OURS], 1, 2, "a") == [LORA_ALONE, LORA_OURS]
+
+
+def test_no_run_is_made_for_a_partner_of_another_commit():
+    runs = [run_of(LORA_ALONE, 600)]
+
+    assert missing(runs, [LORA_OURS], 1, 1, "b") == []
+    assert missing(runs, [LORA_OURS], 1, 2, "b") == [LORA_ALONE, LORA_OURS]
 
 
 def test_a_pair_whose_gauges_differ_is_repeated_and_kept():
     names = [LORA_OURS, LORA_UNEQUAL]
     runs = [run_of(LORA_ALONE, 900), run_of(LORA_OURS, 300, 0.0089), run_of(LORA_UNEQUAL, 750)]
 
-    assert missing(runs, names, 1, 2) == [LORA_ALONE, LORA_OURS]
+    assert missing(runs, names, 1, 2, "a") == [LORA_ALONE, LORA_OURS]
     assert "| **3.00** (3.00†) |" in report.table(runs, FINE_TUNING)
 
     runs += [run_of(LORA_ALONE, 610, attempt=2), run_of(LORA_OURS, 310, 0.0109, attempt=2)]
 
-    assert missing(runs, names, 1, 3) == []
+    assert missing(runs, names, 1, 3, "a") == []
     table = report.table(runs, FINE_TUNING)
     assert f"| {LORA_ALONE} | 610 |  | 1.000 |" in table
     assert f"| {LORA_OURS} | 310 | **1.97** (1.97) |" in table
@@ -95,7 +102,7 @@ def test_ddp_on_the_slow_link_is_extrapolated_and_marked():
 
 
 def test_only_hosts_that_exchange_nothing_divide_the_passes_themselves():
-    apart = ENTRANTS[f"{NO_EXCHANGE}, 40 steps"].setting
+    apart = ENTRANTS[f"{UNEQUAL_APART}, 40 steps"].setting
     ours = ENTRANTS[f"{LORA_UNEQUAL}, 40 steps"].setting
 
     assert [apart.passes_of(host) for host in (0, 1)] == [3, 1]
