@@ -37,6 +37,7 @@ LOGGING_STEPS = 10
 
 def slow_down(factor: int) -> None:
     """From now on sleep in proportion to all processor time that this process uses."""
+    interval = 0.02 if factor > 1 else 0.0
     last = time.process_time()
 
     def sleep(*_: Any) -> None:
@@ -45,11 +46,11 @@ def slow_down(factor: int) -> None:
         used = now - last
         last = now
         time.sleep((factor - 1) * used)
+        signal.setitimer(signal.ITIMER_PROF, interval)  # A periodic timer would interrupt this.
 
-    interval = 0.02 if factor > 1 else 0.0
     signal.signal(signal.SIGPROF, sleep)
     signal.siginterrupt(signal.SIGPROF, False)
-    signal.setitimer(signal.ITIMER_PROF, interval, interval)
+    signal.setitimer(signal.ITIMER_PROF, interval)
 
 
 class Recorder(TrainerCallback):  # type: ignore[misc]
