@@ -18,7 +18,7 @@ from benchmarks.headline.entrants import (
     UNLIMITED,
 )
 from benchmarks.headline.runs import GAUGE_LIMIT, Pair, Run, counted_pairs, pairs_of, read_runs
-from benchmarks.headline.tasks import FINE_TUNING, ROUND_TRIP, TASKS
+from benchmarks.headline.tasks import FINE_TUNING, ROUND_TRIP, SHORT, TASKS
 from benchmarks.race.saving import RESULTS
 from benchmarks.studies.pictures import COLOURS, picture
 from tools.tables import Tables, markdown, outdated
@@ -143,6 +143,7 @@ def headline() -> str:
 TABLES: Tables = {
     "headline": headline,
     "fine_tuning": lambda: table(read_runs(RUNS), FINE_TUNING),
+    "short_fine_tuning": lambda: table(read_runs(RUNS), SHORT),
 }
 
 
