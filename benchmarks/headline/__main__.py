@@ -23,16 +23,9 @@ from pathlib import Path
 from queue import SimpleQueue
 
 from benchmarks.headline import report
-from benchmarks.headline.entrants import ALONE, ENTRANTS, LORA_UNEQUAL, SEEDS, TUNING_SEED, Setting
+from benchmarks.headline.entrants import ALONE, ENTRANTS, SEEDS, TUNING_SEED, Setting
 from benchmarks.headline.launch import run_once
-from benchmarks.headline.runs import (
-    ATTEMPTS,
-    append_run,
-    as_json,
-    counted_pairs,
-    missing,
-    read_runs,
-)
+from benchmarks.headline.runs import ATTEMPTS, append_run, as_json, missing, read_runs
 from benchmarks.headline.tasks import FOLDER, TASKS, data_file
 from benchmarks.race.launch import ContenderError
 from benchmarks.race.saving import about
@@ -145,7 +138,7 @@ def main() -> str | None:
         print(report.table_of_trials(runs))
         return None
     print(*(report.table(runs, task) for task in asked.task), sep="\n")
-    if asked.save and counted_pairs(runs, LORA_UNEQUAL):  # README's sentence needs this last run.
+    if asked.save and report.has_headline(runs):
         report.rewrite_pages()
     return None
 

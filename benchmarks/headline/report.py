@@ -25,6 +25,9 @@ from tools.tables import Tables, markdown, outdated
 
 RUNS, TRIALS = RESULTS / "headline" / "runs.jsonl", RESULTS / "headline" / "trials.jsonl"
 
+QUOTED = LORA_OURS, ALL_OURS, LORA_UNEQUAL
+"""The entrants whose speed-ups README gives."""
+
 LINES = {
     ALL_ALONE: ("all weights, one machine", COLOURS[0], ":"),
     ALL_OURS: ("all weights, two machines", COLOURS[0], "-"),
@@ -126,10 +129,15 @@ def plot() -> None:
         axes.legend(frameon=False)
 
 
+def has_headline(runs: Sequence[Run]) -> bool:
+    """Return whether these runs are enough for README's sentences and its picture."""
+    return all(counted_pairs(runs, name) for name in QUOTED)
+
+
 def headline() -> str:
     """Return README's sentences."""
     runs = read_runs(RUNS)
-    lora, whole, unequal = (counted_pairs(runs, one) for one in (LORA_OURS, ALL_OURS, LORA_UNEQUAL))
+    lora, whole, unequal = (counted_pairs(runs, one) for one in QUOTED)
     return (
         f"Two simulated machines with {TASKS[FINE_TUNING].megabits} Mbit/s and {ROUND_TRIP} ms "
         f"between them fine-tune distilgpt2, which has {whole[0].run['weights'] / 1e6:.0f} million "

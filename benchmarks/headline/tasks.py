@@ -85,9 +85,11 @@ def _cut(tokens: np.ndarray, length: int) -> np.ndarray:
     return tokens[: len(tokens) // length * length].reshape(-1, length)
 
 
+_FINE_TUNING = Task(distilgpt2, language_reference, megabits=100)
+
 TASKS = {
-    FINE_TUNING: Task(distilgpt2, language_reference, megabits=100),
-    SHORT: Task(distilgpt2, language_reference, megabits=100),
+    FINE_TUNING: _FINE_TUNING,
+    SHORT: _FINE_TUNING,
     FROM_SCRATCH: Task(small_llama, standard_library, megabits=20),
 }
 

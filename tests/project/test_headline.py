@@ -39,10 +39,9 @@ def run_of(name, seconds, gauge=0.010, attempt=1, seed=1):
     """Return a stored run whose start takes 10 s, and whose steps take equally long."""
     setting = ENTRANTS[name].setting
     step = (seconds - 10) / setting.steps
-    curve = [[number, 10 + number * step, 2.0] for number in range(10, setting.steps + 1, 10)]
     run = {"entrant": name, "seed": seed, "attempt": attempt, "setting": as_json(setting)}
     run["about"] = {"commit": "a"}
-    return dict(run, seconds=seconds, gauge=gauge, loss=1.0, step_seconds=step, curve=curve)
+    return dict(run, seconds=seconds, gauge=gauge, loss=1.0, step_seconds=step)
 
 
 def test_an_interrupted_command_goes_on_with_the_missing_runs(tmp_path):
