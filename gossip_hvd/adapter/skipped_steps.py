@@ -16,7 +16,6 @@ node run the round before a step, or none does, and their weights stay equal.
 
 from __future__ import annotations
 
-import sys
 import threading
 import time
 import weakref
@@ -26,6 +25,7 @@ from typing import Any, ClassVar, Protocol
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.failures import output
 from gossip_hvd.failures.activity import COLLECTIVES
+from gossip_hvd.failures.collector import frame_of_thread
 from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.failures.waits import current_waits, facts_of, waiting
 from gossip_hvd.job.context import Session
@@ -139,7 +139,7 @@ class SkippedSteps:
 
     def _is_blocked(self, now: float) -> bool:
         """Whether the program has stayed in one call for long enough, outside of any round."""
-        frame = sys._current_frames().get(self._session.terminator.thread)
+        frame = frame_of_thread(self._session.terminator.thread)
         models = (one._model() for one in self._watch.listeners if isinstance(one, SkippedSteps))
         module = frame.f_globals.get("__name__", "") if frame else ""
         busy = module.startswith(BACKWARD) or any(one and one.in_rounds for one in models)

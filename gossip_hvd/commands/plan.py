@@ -30,8 +30,8 @@ from gossip_hvd.commands.arguments import (
 )
 from gossip_hvd.commands.plan_verdict import Verdict
 from gossip_hvd.commands.tables import console, show
-from gossip_hvd.engine.collector import collector_paused
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.failures.collector import collector_paused
 from gossip_hvd.methods import METHODS, Method, Sparse, method_of
 from gossip_hvd.methods.choices import NODE_LOSS
 from gossip_hvd.methods.plan import plain_name

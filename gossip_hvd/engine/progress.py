@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Iterator
 from typing import Protocol
 
-from gossip_hvd.engine.collector import collector_paused
+from gossip_hvd.failures.collector import collector_paused
 from gossip_hvd.failures.interrupts import put_off
 from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.failures.waits import Facts, Subject, waiting
@@ -161,7 +161,9 @@ class ThreadProgress:
         Python's garbage collector may call this from any thread, including this object's own.
         """
         self._retired = True
-        self._work.set()
+        # That thread, and one that closes it, may be inside the event's lock.
+        if not self._closed and threading.current_thread() is not self._thread:
+            self._work.set()
 
     def _run(self) -> None:
         while not self._closed:

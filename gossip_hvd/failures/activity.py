@@ -12,6 +12,7 @@ from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
 
+from gossip_hvd.failures.collector import frame_of_thread
 from gossip_hvd.failures.events import TransferLog
 from gossip_hvd.failures.waits import Calls, current_waits, facts_of
 
@@ -120,7 +121,7 @@ def _raised() -> list[tuple[CodeType, int]]:
 
 def _frames() -> Iterator[FrameType]:
     """The main thread's frames, from the innermost outwards."""
-    frame = sys._current_frames().get(threading.main_thread().ident or 0)
+    frame = frame_of_thread(threading.main_thread().ident or 0)
     while frame is not None:
         yield frame
         frame = frame.f_back

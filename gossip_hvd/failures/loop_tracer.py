@@ -17,6 +17,8 @@ from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
 
+from gossip_hvd.failures.collector import frame_of_thread
+
 _OURS = f"{Path(__file__).parent.parent}{os.sep}"
 
 _BY_OPCODE = sys.version_info[:2] == (3, 12)
@@ -41,7 +43,7 @@ class LoopTracer:
 
         Backward on a GPU and TensorFlow's graphs call from other threads, while the loop waits.
         """
-        frame = sys._current_frames().get(thread)
+        frame = frame_of_thread(thread)
         while frame is not None:
             if not frame.f_code.co_filename.startswith(_OURS):
                 if not (isinstance(frame.f_trace, _Frame) and frame.f_trace.tracer is self):

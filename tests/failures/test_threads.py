@@ -24,6 +24,24 @@ start_thread("heartbeats", divmod, 1, 0)
 time.sleep(600)
 """
 
+WATCHED = """
+import gc, threading
+from gossip_hvd.failures.activity import in_debugger
+
+def watch():
+    for threshold in range(1, 50):  # One of these starts a collection while the stack is read.
+        gc.collect()
+        gc.set_threshold(threshold)
+        garbage = [threading.local()]
+        garbage.append(garbage)
+        del garbage
+        in_debugger()
+
+thread = threading.Thread(target=watch)
+thread.start()
+thread.join()
+"""
+
 OWN_THREADS = {
     "failures/threads.py",
     "failures/output.py",  # Prints the error of a thread.
@@ -63,3 +81,15 @@ def test_the_package_starts_its_threads_by_start_thread() -> None:
         if node.args or node.keywords
     }
     assert starting == OWN_THREADS
+
+
+@pytest.mark.slow
+def test_a_garbage_collection_does_not_freeze_a_process_whose_stack_is_read() -> None:
+    done = subprocess.run([sys.executable, "-c", WATCHED], cwd=ROOT, timeout=20 * SLOWER)
+    assert done.returncode == 0
+
+
+def test_the_package_reads_the_stacks_of_other_threads_by_frame_of_thread() -> None:
+    package = Path(gossip_hvd.__file__).parent
+    reading = [path.name for path in package.rglob("*.py") if "_current_frames" in path.read_text()]
+    assert reading == ["collector.py"]

@@ -7,11 +7,13 @@ import threading
 from types import CodeType
 from typing import Any
 
+from gossip_hvd.failures.collector import frame_of_thread
+
 
 def objects_in(method: CodeType, thread: int | None = None) -> list[Any]:
     """The ``self`` of each running call of a method, innermost first; by default on this thread."""
     here = thread is None or thread == threading.get_ident()
-    frame = sys._getframe(1) if here else sys._current_frames().get(thread or 0)
+    frame = sys._getframe(1) if here else frame_of_thread(thread or 0)
     found = []
     while frame is not None:
         if frame.f_code is method:

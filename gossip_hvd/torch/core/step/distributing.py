@@ -12,8 +12,8 @@ import torch
 from gossip_hvd.adapter.options import choose
 from gossip_hvd.advice import advise_for_attach, either
 from gossip_hvd.buffer.blocks import Segments
-from gossip_hvd.engine.collector import collector_paused
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.failures.collector import collector_paused
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method
 from gossip_hvd.torch.core.checks.unattached import stop_watching
