@@ -75,8 +75,13 @@ class Entrant:
 
 _ALL_WEIGHTS = Setting(FINE_TUNING, steps=100, batch=4, accumulation=4, rate=1e-4)
 _LORA = replace(_ALL_WEIGHTS, rate=1e-3, lora=True)
-_LLAMA = Setting(FROM_SCRATCH, steps=1000, batch=16, accumulation=1, rate=2e-3)
-_DILOCO = {"period": 20, "outer_momentum": 0.9, "outer_rate": 0.7, "delay": 5, "local_part": 0.5}
+_LLAMA = Setting(FROM_SCRATCH, steps=1100, batch=8, accumulation=1, rate=5e-4)
+_LLAMA_TUNED = replace(_LLAMA, steps=4000, batch=2, rate=3e-4)
+_DILOCO = {"period": 40, "outer_momentum": 0.9, "outer_rate": 0.7, "delay": 15, "local_part": 0.5}
+_DILOCO_GENTLE = _DILOCO | {"outer_momentum": 0.5, "outer_rate": 1.0}
+
+RIVAL_STEPS = 1300
+"""With so many steps of our batch, exact gradients should end at our loss, by the trials."""
 
 ALL_ALONE, ALL_OURS = "all weights, one machine", "all weights, two hosts"
 LORA_ALONE, LORA_OURS = "LoRA, one machine", "LoRA, two hosts"
@@ -87,9 +92,9 @@ UNEQUAL_APART = "LoRA, two hosts that exchange nothing, one at ⅓ speed"
 UNLIMITED, LIMITED = "Llama, DDP on an unlimited link", "Llama, DDP on this link"
 
 
-def _rival(way: str, **changes: Any) -> Entrant:
-    """Return an entrant whose hosts have half of the Llama's batch each, with one seed."""
-    setting = _LLAMA.on_two_hosts(way, batch=_LLAMA.batch // 2, **changes)
+def _rival(way: str, steps: int = RIVAL_STEPS, **changes: Any) -> Entrant:
+    """Return an entrant whose hosts have half of our batch each, with one seed."""
+    setting = _LLAMA.on_two_hosts(way, steps=steps, batch=_LLAMA.batch // 2, **changes)
     return Entrant(setting, LLAMA_ALONE, SEEDS[:1])
 
 
@@ -119,10 +124,11 @@ _CONTROLS = {
 ENTRANTS = {
     **_FINE_TUNING,
     **_shortened(_FINE_TUNING | _CONTROLS),
-    LLAMA_ALONE: Entrant(_LLAMA),
+    LLAMA_ALONE: Entrant(_LLAMA_TUNED),
     LLAMA_OURS: Entrant(_LLAMA.on_two_hosts(RUN), LLAMA_ALONE),
     UNLIMITED: _rival(DDP, limited=False),
     LIMITED: _rival(DDP, steps=20, options={"hook": "fp16"}),
-    "Llama, Streaming DiLoCo": _rival(DILOCO, options=_DILOCO),
+    "Llama, Streaming DiLoCo, outer momentum 0.9": _rival(DILOCO, options=_DILOCO),
+    "Llama, Streaming DiLoCo, outer momentum 0.5": _rival(DILOCO, options=_DILOCO_GENTLE),
     "Llama, one average at the end": _rival(AVERAGE),
 }

@@ -15,7 +15,7 @@ from benchmarks.headline.entrants import (
     LORA_ALONE,
     LORA_OURS,
     LORA_UNEQUAL,
-    UNLIMITED,
+    RIVAL_STEPS,
 )
 from benchmarks.headline.runs import GAUGE_LIMIT, Pair, Run, counted_pairs, pairs_of, read_runs
 from benchmarks.headline.tasks import FINE_TUNING, ROUND_TRIP, SHORT, TASKS
@@ -41,7 +41,7 @@ def seconds_of(run: Run) -> float:
     """Return the seconds of a run; those of DDP on the slow link are extrapolated."""
     if run["entrant"] != LIMITED:
         return float(run["seconds"])
-    further_steps = ENTRANTS[UNLIMITED].setting.steps - run["setting"]["steps"]
+    further_steps = RIVAL_STEPS - run["setting"]["steps"]
     return float(run["seconds"] + further_steps * run["step_seconds"])
 
 

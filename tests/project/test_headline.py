@@ -98,7 +98,7 @@ def test_a_pair_whose_gauges_differ_is_repeated_and_kept():
 def test_ddp_on_the_slow_link_is_extrapolated_and_marked():
     table = report.table([run_of(LLAMA_ALONE, 602), run_of(LIMITED, 70)], FROM_SCRATCH)
 
-    assert f"| *{LIMITED}, extrapolated* | 3010 | **0.20** (0.20) |  |" in table
+    assert f"| *{LIMITED}, extrapolated* | 3910 | **0.15** (0.15) |  |" in table
 
 
 def test_only_hosts_that_exchange_nothing_divide_the_passes_themselves():
