@@ -55,7 +55,7 @@ def end_line(totals: Status) -> str:
         line += " (too short to compare with one machine)."
     else:
         work = "" if totals["same_batch"] else " for these samples"
-        line += f" (one machine: about {duration(totals['seconds_alone'])}{work})."
+        line += f" (one machine: at most about {duration(totals['seconds_alone'])}{work})."
     if totals["machines"] == 1:
         return f"{line} Only this machine has trained to the end."
     if totals["same_model"] is None:

@@ -83,7 +83,8 @@ def test_the_time_alone_has_the_evaluations_but_not_the_waits(monkeypatch):
     counted.count_step(2, 2.0)
     job = {"machines": 2, "most_machines": 2, "same_batch": True, "same_model": True}
     assert end_line(counted.as_json() | job) == (
-        "11 steps in 2 min 12 s (one machine: about 2 min 24 s). Both machines hold the same model."
+        "11 steps in 2 min 12 s (one machine: at most about 2 min 24 s). "
+        "Both machines hold the same model."
     )
 
 
