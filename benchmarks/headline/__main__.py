@@ -78,8 +78,7 @@ def measure(file: Path, runs: Sequence[Planned], seed: int, attempt: int) -> Non
 
 def measure_missing(file: Path, asked: argparse.Namespace, commit: str) -> None:
     """Make a first attempt with all seeds, and then repeat the pairs whose gauges differ."""
-    entrants = ENTRANTS.items()
-    names = [name for name, one in entrants if one.against and one.setting.task in asked.task]
+    names = [name for name in asked.entrant if ENTRANTS[name].setting.task in asked.task]
     for attempt in range(1, asked.attempts + 1):
         for seed in asked.seeds:
             due = missing(read_runs(file), names, seed, attempt, commit)
@@ -101,6 +100,7 @@ def parsed_arguments() -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--task", nargs="+", choices=TASKS, default=list(TASKS))
+    parser.add_argument("--entrant", nargs="+", choices=ENTRANTS, default=ENTRANTS, metavar="NAME")
     parser.add_argument("--seeds", nargs="+", type=int, choices=SEEDS, default=SEEDS)
     parser.add_argument("--attempts", type=int, choices=range(1, ATTEMPTS + 1), default=ATTEMPTS)
     parser.add_argument("--trial", nargs="+", action="append", default=[], help="may be repeated")

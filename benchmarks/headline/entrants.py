@@ -64,7 +64,7 @@ class Entrant:
     Attributes:
         setting: of its runs.
         against: the entrant on one machine with which each of its runs forms a pair; empty if it
-            is such an entrant itself.
+            runs on one machine itself.
         seeds: of its runs.
     """
 
@@ -75,6 +75,8 @@ class Entrant:
 
 _ALL_WEIGHTS = Setting(FINE_TUNING, steps=100, batch=4, accumulation=4, rate=1e-4)
 _LORA = replace(_ALL_WEIGHTS, rate=1e-3, lora=True)
+_ALL_TUNED = replace(_ALL_WEIGHTS, steps=150, batch=4, accumulation=1, rate=2.5e-4)
+_LORA_TUNED = replace(_LORA, steps=80, batch=4, accumulation=1, rate=6e-3)
 _LLAMA = Setting(FROM_SCRATCH, steps=1100, batch=8, accumulation=1, rate=5e-4)
 _LLAMA_TUNED = replace(_LLAMA, steps=4000, batch=2, rate=3e-4)
 _DILOCO = {"period": 40, "outer_momentum": 0.9, "outer_rate": 0.7, "delay": 15, "local_part": 0.5}
@@ -87,6 +89,7 @@ ALL_ALONE, ALL_OURS = "all weights, one machine", "all weights, two hosts"
 LORA_ALONE, LORA_OURS = "LoRA, one machine", "LoRA, two hosts"
 LORA_UNEQUAL = "LoRA, two hosts, one at ⅓ speed"
 LLAMA_ALONE, LLAMA_OURS = "Llama, one machine", "Llama, two hosts"
+ALL_TUNED, LORA_TUNED = "all weights, one tuned machine", "LoRA, one tuned machine"
 ALL_APART = "all weights, two hosts that exchange nothing"
 UNEQUAL_APART = "LoRA, two hosts that exchange nothing, one at ⅓ speed"
 UNLIMITED, LIMITED = "Llama, DDP on an unlimited link", "Llama, DDP on this link"
@@ -123,6 +126,8 @@ _CONTROLS = {
 
 ENTRANTS = {
     **_FINE_TUNING,
+    ALL_TUNED: Entrant(_ALL_TUNED),
+    LORA_TUNED: Entrant(_LORA_TUNED),
     **_shortened(_FINE_TUNING | _CONTROLS),
     LLAMA_ALONE: Entrant(_LLAMA_TUNED),
     LLAMA_OURS: Entrant(_LLAMA.on_two_hosts(RUN), LLAMA_ALONE),
@@ -132,3 +137,8 @@ ENTRANTS = {
     "Llama, Streaming DiLoCo, outer momentum 0.5": _rival(DILOCO, options=_DILOCO_GENTLE),
     "Llama, one average at the end": _rival(AVERAGE),
 }
+
+
+def partners_of(name: str) -> list[str]:
+    """Return the entrants whose runs form pairs with those of this entrant on one machine."""
+    return [other for other, entrant in ENTRANTS.items() if entrant.against == name]

@@ -12,20 +12,29 @@ from benchmarks.headline.entrants import (
     ALL_OURS,
     ENTRANTS,
     LIMITED,
+    LLAMA_OURS,
     LORA_ALONE,
     LORA_OURS,
     LORA_UNEQUAL,
     RIVAL_STEPS,
 )
-from benchmarks.headline.runs import GAUGE_LIMIT, Pair, Run, counted_pairs, pairs_of, read_runs
-from benchmarks.headline.tasks import FINE_TUNING, ROUND_TRIP, SHORT, TASKS
+from benchmarks.headline.runs import (
+    GAUGE_LIMIT,
+    Pair,
+    Run,
+    counted_pairs,
+    counted_runs,
+    pairs_of,
+    read_runs,
+)
+from benchmarks.headline.tasks import FINE_TUNING, FROM_SCRATCH, ROUND_TRIP, SHORT, TASKS
 from benchmarks.race.saving import RESULTS
 from benchmarks.studies.pictures import COLOURS, picture
 from tools.tables import Tables, markdown, outdated
 
 RUNS, TRIALS = RESULTS / "headline" / "runs.jsonl", RESULTS / "headline" / "trials.jsonl"
 
-QUOTED = LORA_OURS, ALL_OURS, LORA_UNEQUAL
+QUOTED = LORA_OURS, ALL_OURS, LORA_UNEQUAL, LLAMA_OURS
 """The entrants whose speed-ups README gives."""
 
 LINES = {
@@ -57,15 +66,6 @@ def _speedups(pairs: Sequence[Pair]) -> str:
         return ""
     each = (f"{speedup([one]):.2f}{'†' * (one.drift > GAUGE_LIMIT)}" for one in pairs)
     return f"**{speedup(pairs):.2f}** ({', '.join(each)})"
-
-
-def counted_runs(runs: Sequence[Run], name: str) -> list[Run]:
-    """Return an entrant's run for each seed; one machine's are those of its first partner."""
-    if ENTRANTS[name].against:
-        return [pair.run for pair in counted_pairs(runs, name)]
-    partners = (other for other, entrant in ENTRANTS.items() if entrant.against == name)
-    pairs = next(filter(None, (counted_pairs(runs, other) for other in partners)), [])
-    return [pair.alone for pair in pairs]
 
 
 def table(runs: Sequence[Run], task: str) -> str:
@@ -137,14 +137,20 @@ def has_headline(runs: Sequence[Run]) -> bool:
 def headline() -> str:
     """Return README's sentences."""
     runs = read_runs(RUNS)
-    lora, whole, unequal = (counted_pairs(runs, one) for one in QUOTED)
+    lora, whole, unequal, llama = (counted_pairs(runs, one) for one in QUOTED)
     return (
         f"Two simulated machines with {TASKS[FINE_TUNING].megabits} Mbit/s and {ROUND_TRIP} ms "
         f"between them fine-tune distilgpt2, which has {whole[0].run['weights'] / 1e6:.0f} million "
         f"weights, **{speedup(lora):.1f} times as fast as one machine with LoRA, and "
         f"{speedup(whole):.1f} times with all weights**. With LoRA and a second machine at a third "
         f"of the speed, it is {speedup(unequal):.1f} times "
-        "([figures and losses](docs/results.md#one-configuration-on-two-hosts)).\n"
+        "([figures and losses](docs/results.md#one-configuration-on-two-hosts)).\n\n"
+        f"With {TASKS[FROM_SCRATCH].megabits} Mbit/s, they train a Llama of "
+        f"{llama[0].run['weights'] / 1e6:.1f} million weights from scratch "
+        f"**{speedup(llama):.1f} times as fast as one machine at its best batch size and learning "
+        f"rate**, to a test loss of {fmean(one.run['loss'] for one in llama):.2f} against "
+        f"{fmean(one.alone['loss'] for one in llama):.2f} "
+        "([figures and rivals](docs/results.md#a-long-run-against-a-tuned-machine)).\n"
     )
 
 
@@ -152,6 +158,7 @@ TABLES: Tables = {
     "headline": headline,
     "fine_tuning": lambda: table(read_runs(RUNS), FINE_TUNING),
     "short_fine_tuning": lambda: table(read_runs(RUNS), SHORT),
+    "from_scratch": lambda: table(read_runs(RUNS), FROM_SCRATCH),
 }
 
 

@@ -13,7 +13,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks.headline.entrants import ENTRANTS, Setting
+from benchmarks.headline.entrants import ENTRANTS, Setting, partners_of
 
 GAUGE_LIMIT, ATTEMPTS = 1.1, 3
 
@@ -72,16 +72,31 @@ def counted_pairs(runs: Sequence[Run], name: str) -> list[Pair]:
     return [pair for seed in ENTRANTS[name].seeds for pair in pairs_of(runs, name, seed)[:1]]
 
 
+def counted_runs(runs: Sequence[Run], name: str) -> list[Run]:
+    """Return an entrant's run for each seed; one machine's are those of its first partner."""
+    if ENTRANTS[name].against:
+        return [pair.run for pair in counted_pairs(runs, name)]
+    if not (partners := partners_of(name)):
+        of_seeds = (_by_attempt(runs, name, seed) for seed in ENTRANTS[name].seeds)
+        return [by_attempt[min(by_attempt)] for by_attempt in of_seeds if by_attempt]
+    pairs = next(filter(None, (counted_pairs(runs, other) for other in partners)), [])
+    return [pair.alone for pair in pairs]
+
+
 def missing(
     runs: Sequence[Run], names: Iterable[str], seed: int, attempt: int, commit: str
 ) -> list[str]:
     """Return the entrants to run in an attempt, so that these on two hosts get a close pair.
 
-    An entrant is left to a later attempt if another commit has made one run of its pair.
+    An entrant is left to a later attempt if another commit has made one run of its pair. One that
+    is in no pair runs once for each seed.
     """
     wanted = []
     for name in names:
         entrant = ENTRANTS[name]
+        if not entrant.against:
+            wanted += [] if partners_of(name) or _by_attempt(runs, name, seed) else [name]
+            continue
         is_close = any(pair.drift <= GAUGE_LIMIT for pair in pairs_of(runs, name, seed))
         both = {one: _by_attempt(runs, one, seed).get(attempt) for one in (entrant.against, name)}
         can_pair = all(run["about"]["commit"] == commit for run in both.values() if run)

@@ -16,6 +16,7 @@ from benchmarks.headline.entrants import (
     LLAMA_ALONE,
     LORA_ALONE,
     LORA_OURS,
+    LORA_TUNED,
     LORA_UNEQUAL,
     UNEQUAL_APART,
     UNLIMITED,
@@ -29,7 +30,7 @@ from tools.tables import outdated
 def test_the_pages_show_the_saved_runs_of_clean_commits():
     assert not outdated(report.TABLES), "run: make results ARGS=--only"
     assert "<!-- table: headline -->" in (ROOT / "README.md").read_text()
-    for name in ("fine_tuning", "short_fine_tuning"):
+    for name in ("fine_tuning", "short_fine_tuning", "from_scratch"):
         assert f"<!-- table: {name} -->" in (ROOT / "docs" / "results.md").read_text()
     for saved in (*read_runs(report.RUNS), load("headline/footprint")):
         assert len(saved["about"]["commit"]) == 12
@@ -54,6 +55,14 @@ def test_an_interrupted_command_goes_on_with_the_missing_runs(tmp_path):
     assert missing(read_runs(file), names, 1, 1, "a") == [LORA_OURS]
     assert missing(read_runs(file), names, 2, 1, "a") == [LORA_ALONE, *names]
     assert missing([], [UNLIMITED], 2, 1, "a") == []
+
+
+def test_an_entrant_that_is_in_no_pair_runs_once_for_each_seed():
+    names, runs = [LORA_ALONE, LORA_TUNED], [run_of(LORA_TUNED, 120)]
+
+    assert missing(runs, names, 1, 2, "b") == []
+    assert missing(runs, names, 2, 1, "b") == [LORA_TUNED]
+    assert f"| {LORA_TUNED} | 120 |  | 1.000 |" in report.table(runs, FINE_TUNING)
 
 
 def test_a_run_of_an_earlier_setting_does_not_count():
