@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import threading
 from types import CodeType
 from typing import Any
@@ -12,8 +11,7 @@ from gossip_hvd.failures.collector import frame_of_thread
 
 def objects_in(method: CodeType, thread: int | None = None) -> list[Any]:
     """The ``self`` of each running call of a method, innermost first; by default on this thread."""
-    here = thread is None or thread == threading.get_ident()
-    frame = sys._getframe(1) if here else frame_of_thread(thread or 0)
+    frame = frame_of_thread(threading.get_ident() if thread is None else thread)
     found = []
     while frame is not None:
         if frame.f_code is method:
