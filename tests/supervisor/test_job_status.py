@@ -40,7 +40,7 @@ def test_the_job_is_compared_with_its_fastest_machine_without_its_waits():
 def test_two_machines_are_never_more_than_twice_as_fast_as_one():
     status = job_status([machine(host, rank(n, 8, 2.2, step=2.0)) for n, host in enumerate("ab")])
     assert status["speedup"] == 2
-    assert status_line(status, 30).startswith("2.00 times as fast as one machine; step 30")
+    assert status_line(status, 30).startswith("up to 2.00 times as fast as one machine; step 30")
 
 
 def test_without_batch_sizes_all_ranks_count_alike():
