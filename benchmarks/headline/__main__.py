@@ -23,7 +23,7 @@ from pathlib import Path
 from queue import SimpleQueue
 
 from benchmarks.headline import report
-from benchmarks.headline.entrants import ALONE, ENTRANTS, SEEDS, TUNING_SEED, Setting
+from benchmarks.headline.entrants import ALONE, ENTRANTS, SEEDS, TUNING_SEED, Setting, partners_of
 from benchmarks.headline.launch import run_once
 from benchmarks.headline.runs import ATTEMPTS, append_run, as_json, missing, read_runs
 from benchmarks.headline.tasks import FOLDER, TASKS, data_file
@@ -92,7 +92,7 @@ def trial_of(words: Sequence[str]) -> Planned:
     return name, replace(ENTRANTS[name].setting, **values)
 
 
-def parsed_arguments() -> argparse.Namespace:
+def parsed_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
     """Return the command's arguments, with each trial as a ``Planned``."""
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.headline",
@@ -105,9 +105,12 @@ def parsed_arguments() -> argparse.Namespace:
     parser.add_argument("--attempts", type=int, choices=range(1, ATTEMPTS + 1), default=ATTEMPTS)
     parser.add_argument("--trial", nargs="+", action="append", default=[], help="may be repeated")
     parser.add_argument("--save", action="store_true", help="needs a clean commit")
-    asked = parser.parse_args()
+    asked = parser.parse_args(words)
+    for name in asked.entrant:
+        if (partners := partners_of(name)) and set(partners).isdisjoint(asked.entrant):
+            parser.error(f"{name!r} runs only next to two hosts, so name {partners[0]!r} instead.")
     try:
-        asked.trial = [trial_of(words) for words in asked.trial]
+        asked.trial = [trial_of(trial) for trial in asked.trial]
     except (KeyError, TypeError, ValueError) as error:
         names = "; ".join(ENTRANTS)
         parser.error(f"--trial takes an entrant ({names}) and words like rate=1e-3: {error}")

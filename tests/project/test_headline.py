@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from benchmarks.headline import report
+from benchmarks.headline.__main__ import parsed_arguments
 from benchmarks.headline.entrants import (
     ENTRANTS,
     LIMITED,
@@ -63,6 +64,15 @@ def test_an_entrant_that_is_in_no_pair_runs_once_for_each_seed():
     assert missing(runs, names, 1, 2, "b") == []
     assert missing(runs, names, 2, 1, "b") == [LORA_TUNED]
     assert f"| {LORA_TUNED} | 120 |  | 1.000 |" in report.table(runs, FINE_TUNING)
+
+
+def test_one_machine_without_its_pair_is_refused(capsys):
+    assert parsed_arguments(["--entrant", LORA_ALONE, LORA_OURS, LORA_TUNED]).entrant
+
+    with pytest.raises(SystemExit):
+        parsed_arguments(["--entrant", LORA_ALONE])
+
+    assert f"name '{LORA_OURS}' instead" in capsys.readouterr().err
 
 
 def test_a_run_of_an_earlier_setting_does_not_count():
