@@ -125,7 +125,7 @@ def plot() -> None:
             _, seconds, losses = np.mean([run["curve"] for run in counted_runs(runs, name)], 0).T
             axes.plot(seconds, losses, style, color=colour, linewidth=2.5, label=label)
         axes.set(xlabel="seconds since the start", ylabel="training loss", xlim=(0, None))
-        axes.set_title("The same fine-tuning of distilgpt2, on one machine and on two")
+        axes.set_title("The same fine-tuning of distilgpt2, on simulated machines")
         axes.legend(frameon=False)
 
 
@@ -145,10 +145,11 @@ def headline() -> str:
         f"{speedup(whole):.1f} times with all weights**. With LoRA and a second machine at a third "
         f"of the speed, it is {speedup(unequal):.1f} times "
         "([figures and losses](docs/results.md#one-configuration-on-two-hosts)).\n\n"
-        f"With {TASKS[FROM_SCRATCH].megabits} Mbit/s, they train a Llama of "
+        f"With {TASKS[FROM_SCRATCH].megabits} Mbit/s, they train a Llama-style model of "
         f"{llama[0].run['weights'] / 1e6:.1f} million weights from scratch "
-        f"**{speedup(llama):.1f} times as fast as one machine at its best batch size and learning "
-        f"rate**, to a test loss of {fmean(one.run['loss'] for one in llama):.2f} against "
+        f"**{speedup(llama):.1f} times as fast as one machine at the best batch size and learning "
+        "rate that we found**, to a test loss of "
+        f"{fmean(one.run['loss'] for one in llama):.2f} against "
         f"{fmean(one.alone['loss'] for one in llama):.2f} "
         "([figures and rivals](docs/results.md#a-long-run-against-a-tuned-machine)).\n"
     )
