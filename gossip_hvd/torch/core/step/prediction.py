@@ -17,11 +17,12 @@ import logging
 import math
 import weakref
 from collections.abc import Mapping, Sequence
-from dataclasses import astuple, dataclass, replace
+from dataclasses import astuple, replace
 from typing import Any
 
 import torch
 
+from gossip_hvd.adapter.trust import Trust
 from gossip_hvd.buffer.device import Event, joined
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
@@ -48,9 +49,6 @@ PREDICTED = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
 ALIKE = 0.02
 """Relative difference that rounding may cause, if gradients are multiplied after backward."""
 
-RARE = 100
-"""Regular steps after which one that is not regular is taken for an exception."""
-
 TURNS = 8
 """Steps in which each gradient and probe is compared once, in a loop that has been regular."""
 
@@ -68,35 +66,6 @@ def why_unpredicted(kind: type[torch.optim.Optimizer], method: Method) -> str:
     if method.needs.replicated or kind in PREDICTED:
         return ""
     return f"only steps of SGD, Adam and AdamW are predicted, not of {kind.__name__}"
-
-
-@dataclass
-class Trust:
-    """What the last steps say of the next one; a part of the checkpoint.
-
-    Attributes:
-        scale: c.
-        norm: the recent largest norm of this rank's gradients, as the optimizer got them.
-        regular: steps in a row that were regular.
-        needed: how many make the next one predictable.
-    """
-
-    scale: float = 1.0
-    norm: float = 0.0
-    regular: float = 0
-    needed: float = 1
-
-    def broken(self) -> bool:
-        """Count a step that is not regular; returns whether it had been predicted."""
-        predicted = self.regular >= self.needed
-        if predicted and self.regular < RARE:  # The loop may do this every few steps.
-            self.needed = self.regular + 2
-        self.regular = 0
-        return predicted
-
-    def overflowed(self) -> None:
-        """Let the next step block, which shows the new loss scale."""
-        self.regular = min(self.regular, self.needed - 1)
 
 
 class Predictions(ReadyGradients):
@@ -127,8 +96,7 @@ class Predictions(ReadyGradients):
 
     def restore(self, saved: object) -> None:
         """Go on from the result of ``saved``; after anything else the next step blocks."""
-        fits = isinstance(saved, list) and [*map(type, saved)] == [float] * 4
-        self.trust = Trust(*saved) if fits else Trust()  # type: ignore[misc]
+        self.trust = Trust.restored(saved)
         self._awaits_step = False
 
     # During backward ---------------------------------------------------------------------------
