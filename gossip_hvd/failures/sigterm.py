@@ -4,6 +4,8 @@ All ranks count their gradient reductions, and agree on the one that belongs to 
 (``step_agreement.py``). After it all ranks call the functions of ``on_terminate``, so these may
 save together. Then all exit; in a fault-tolerant job only the nodes that have received SIGTERM do.
 
+A hang-up (SIGHUP) counts as SIGTERM, unless the program handles or ignores it.
+
 The program may say where an iteration ends; otherwise ``adapter.iterations`` finds out.
 """
 
@@ -19,8 +21,9 @@ from typing import Any, ClassVar, NamedTuple, NoReturn
 
 from gossip_hvd.advice import name_of
 from gossip_hvd.failures import output
+from gossip_hvd.failures.hang_up import tolerate_closed_output
 from gossip_hvd.failures.messages import Mailbox
-from gossip_hvd.failures.signals import give_back, take
+from gossip_hvd.failures.signals import give_back, is_free, take
 from gossip_hvd.failures.step_agreement import Nodes, Outcome, StepAgreement, Wish
 
 NO_LOOP = 16
@@ -86,6 +89,10 @@ class Terminator:
         """Handle SIGTERM; ``callback`` runs after the last step. In the main thread."""
         if not self.callbacks:
             take(signal.SIGTERM, self._signalled)
+            if is_free(signal.SIGHUP, signal.SIG_DFL):
+                take(signal.SIGHUP, self._signalled)
+            if output.UNDER_RUN in os.environ or os.isatty(1):
+                tolerate_closed_output()
         if callback not in self.callbacks:
             self.callbacks.append(callback)
 
@@ -94,13 +101,17 @@ class Terminator:
         self.callbacks.remove(callback)
         if not self.callbacks:
             self.explicit = False
-            give_back(signal.SIGTERM, self._signalled)
+            self._restore_handlers()
 
     def close(self) -> None:
         """Restore the previous handler of SIGTERM; in the main thread."""
         if self.callbacks:
             self.callbacks.clear()
-            give_back(signal.SIGTERM, self._signalled)
+            self._restore_handlers()
+
+    def _restore_handlers(self) -> None:
+        give_back(signal.SIGTERM, self._signalled)
+        give_back(signal.SIGHUP, self._signalled)
 
     def request(self, wish: Wish) -> None:
         """Ask for an agreement; takes no lock, so any thread or signal handler may call it."""
@@ -109,7 +120,10 @@ class Terminator:
 
     def _signalled(self, number: int, frame: FrameType | None) -> None:
         who = socket.gethostname() if output.UNDER_RUN in os.environ else f"rank {self._rank}"
-        self.request(Wish(f"{who} has received SIGTERM", save=True, leave=True))
+        if number == signal.SIGHUP:
+            tolerate_closed_output()
+        name = signal.Signals(number).name
+        self.request(Wish(f"{who} has received {name}", save=True, leave=True))
 
     # The training loop -------------------------------------------------------------------------
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
-from types import FrameType
 
+from gossip_hvd.failures.hang_up import discard_closed_output, tolerate_closed_output
 from gossip_hvd.failures.output import say
 from gossip_hvd.rendezvous.launching.attended import Attended
 from gossip_hvd.rendezvous.run_folder import (
@@ -26,12 +26,11 @@ from gossip_hvd.rendezvous.run_folder import (
 )
 from gossip_hvd.supervisor import display
 from gossip_hvd.supervisor.other_machines import OtherMachines
+from gossip_hvd.supervisor.signals import Signals
 from gossip_hvd.supervisor.startup import OF_LAUNCHERS, SAME_FAILURE
 
-ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
-"""After these signals the program is not restarted."""
-
-PASSED_ON = (*ENDING, signal.SIGUSR1, signal.SIGUSR2)
+FORCING = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT)
+"""If one of these comes a second time, the program is ended without waiting for its checkpoint."""
 
 POLL = 0.1
 """Seconds between two looks at the program."""
@@ -76,12 +75,12 @@ class Supervisor:
         self._restarts = restarts
         self._others = others
         self._was_fresh = bool(folder.read(TASK)["fresh"])
-        self._pending: list[int] = []  # signals that are not passed on yet
-        self._ended_by: list[int] = []
+        self._signals = Signals()
 
     def run(self) -> int:
         """Return the exit code of the program's last start; 128 + n if signal n has ended it."""
-        with self._taking_signals():
+        tolerate_closed_output()
+        with self._signals:
             code = self._run_once()
             for restart in range(1, self._restarts + 1):
                 if not code or self._is_over or self._folder.read(REFUSED):
@@ -100,7 +99,7 @@ class Supervisor:
 
     @property
     def _is_over(self) -> bool:
-        return bool(self._ended_by or self._folder.read(STOP))
+        return bool(self._signals.ending or self._folder.read(STOP))
 
     @property
     def _has_trained(self) -> bool:
@@ -117,11 +116,12 @@ class Supervisor:
 
     def _run_once(self) -> int:
         warn_at = time.monotonic() + LONG_START
-        with Attended(self._command, self._variables, reads=True) as program:
+        discard_closed_output()
+        with Attended(self._command, self._variables, reads=True, supervised=True) as program:
             while (code := program.process.poll()) is None:
                 time.sleep(POLL)  # ``Popen.wait`` would wake seven times as often.
-                while self._pending:
-                    self._pass_on(self._pending.pop(0), program)
+                for number in self._signals.take_undelivered():
+                    self._pass_on(number, program)
                 self._show_news()
                 if time.monotonic() >= warn_at:
                     warn_at = float("inf")
@@ -156,41 +156,25 @@ class Supervisor:
     def _pass_on(self, number: int, program: Attended) -> None:
         """Let a program that trains save with the others and leave; else send it the signal.
 
-        SIGTERM goes to the first rank, since a launcher would end the ranks before they have saved.
+        SIGTERM and SIGHUP go to the first rank, since a launcher would end the ranks before they
+        have saved.
         """
         status = self._current_status()
         if number == signal.SIGINT:
             with suppress(OSError):
                 self._folder.write(INTERRUPTED)
-        if number in ENDING and self._ended_by.count(number) > 1:
+        if number in FORCING and self._signals.received.count(number) > 1:
             program.signal(number)
             program.end()
         elif number == signal.SIGINT and status is not None and status["can_save"]:
             pass  # The first rank finds the file; see ``adapter/status.py``.
-        elif number == signal.SIGTERM and status is not None:
+        elif number in (signal.SIGTERM, signal.SIGHUP) and status is not None:
             try:
                 os.kill(status["pid"], number)
             except OSError:
                 program.signal(number)
         else:
             program.signal(number)
-
-    def _signalled(self, number: int, frame: FrameType | None) -> None:
-        if number in ENDING:
-            self._ended_by.append(number)
-        self._pending.append(number)
-
-    @contextmanager
-    def _taking_signals(self) -> Iterator[None]:
-        """Under nohup, SIGHUP stays ignored."""
-        is_detached = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
-        taken = [one for one in PASSED_ON if not (is_detached and one == signal.SIGHUP)]
-        before = {one: signal.signal(one, self._signalled) for one in taken}
-        try:
-            yield
-        finally:
-            for number, handler in before.items():
-                signal.signal(number, handler)
 
     # The end -----------------------------------------------------------------------------------
 
@@ -200,8 +184,8 @@ class Supervisor:
             if code and self._error() and not self._error().startswith(OF_LAUNCHERS):
                 self._tell_everyone(self._failure(code))  # Its checkpoint may be missing.
             self._report_stop()
-            if code and self._ended_by:
-                return 128 + self._ended_by[0]
+            if code and self._signals.ending:
+                return 128 + self._signals.ending
             return code
         if code and self._folder.read(REFUSED):
             self._others.tell(f"was refused: {self._folder.read(REFUSED)}")
@@ -226,9 +210,8 @@ class Supervisor:
         command = "the same command"
         if self._was_fresh and self._has_trained:
             command += " without --fresh"
-        if self._ended_by:
-            is_interrupt = self._ended_by[0] == signal.SIGINT
-            cause = "Ctrl-C" if is_interrupt else signal.Signals(self._ended_by[0]).name
+        if number := self._signals.ending:
+            cause = "Ctrl-C" if number == signal.SIGINT else signal.Signals(number).name
             self._others.tell(f"was ended by {cause}.")
             say(
                 f"\ngossip_hvd: ended by {cause}. To resume, type {command}: this machine then "

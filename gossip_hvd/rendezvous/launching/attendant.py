@@ -47,6 +47,9 @@ REST_OF_LINE = 0.2
 CANNOT_RUN = 127
 """The exit code for a program that cannot be started, as in a shell."""
 
+WARNING_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGXCPU, signal.SIGURG)
+"""By these, schedulers warn a job of its time limit; they may send them to all its processes."""
+
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 
 
@@ -116,14 +119,21 @@ def _resolves(name: str) -> bool:
 
 def attend(task: dict[str, Any]) -> int:
     """Run the program; returns its exit code, as a shell would."""
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    if not task["supervised"]:
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    for number in (signal.SIGHUP, signal.SIGQUIT, *WARNING_SIGNALS):
+        if signal.getsignal(number) != signal.SIG_IGN:
+            signal.signal(number, lambda *_: None)  # The program would inherit SIG_IGN.
     try:
         program = _start(task)
     except OSError as error:
         print(f"gossip_hvd: {error.filename}: {error.strerror}.", file=sys.stderr, flush=True)
         return CANNOT_RUN
     for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda heard, _: _forward(program.pid, heard))
+        if task["supervised"]:
+            signal.signal(number, signal.SIG_IGN)
+        else:
+            signal.signal(number, lambda heard, _: _forward(program.pid, heard))
     threading.Thread(target=_obey, args=[program.pid], daemon=True).start()
     copies = [
         threading.Thread(target=_pass_on, args=(stream.fileno(), target), daemon=True)
@@ -176,12 +186,27 @@ def _obey(program: int) -> None:
 def _forward(program: int, number: int) -> None:
     """Pass a signal on. SIGTERM goes to the ranks of an Open MPI, which may save a checkpoint.
 
-    Its mpirun would kill them one second later, and that of Open MPI 5 at once.
+    Its mpirun would kill them one second later, and that of Open MPI 5 at once. A warning goes to
+    the processes that handle it, since it would kill a launcher or a shell above them.
     """
+    if number in WARNING_SIGNALS:
+        for process in _handlers_of(number, program, _children()) or [program]:
+            _signal(process, number)
+        return
     children = _children().get(program, []) if number == signal.SIGTERM else []
     ranks = [] if _is_open_mpi_rank(program) else list(filter(_is_open_mpi_rank, children))
     for process in [-rank for rank in ranks] or [program]:  # A rank leads a process group.
         _signal(process, number)
+
+
+def _handlers_of(number: int, process: int, children: dict[int, list[int]]) -> list[int]:
+    """This process if it has a handler for a signal, or else its nearest descendants that have."""
+    with suppress(OSError, IndexError):
+        mask = Path(f"/proc/{process}/status").read_bytes().partition(b"SigCgt:")[2].split()[0]
+        if int(mask, 16) & (1 << (number - 1)):
+            return [process]
+    below = children.get(process, [])
+    return [one for child in below for one in _handlers_of(number, child, children)]
 
 
 def _is_open_mpi_rank(process: int) -> bool:

@@ -22,7 +22,9 @@ from gossip_hvd.rendezvous.launching import attendant
 READ_AND_RUN = ("-I", "-S", "-c", "import json, sys; exec(json.loads(sys.stdin.readline()))")
 """Arguments of Python. All else comes as input, which no login shell reads and no ``ps`` shows."""
 
-MESSENGER = ("/bin/sh", "-c", f"trap '' HUP INT TERM; /bin/cat; echo {attendant.END}")
+IGNORED = " ".join(["HUP INT TERM QUIT", *(f"{one:d}" for one in attendant.WARNING_SIGNALS)])
+
+MESSENGER = ("/bin/sh", "-c", f"trap '' {IGNORED}; /bin/cat; echo {attendant.END}")
 """Passes orders on, and adds the last one."""
 
 
@@ -53,6 +55,8 @@ class Attended:
         variables: its environment; on another host they are added to those of a login.
         ssh: the call of ssh up to the host; empty for this machine.
         reads: whether a program on this machine gets our standard input.
+        supervised: whether the caller decides about all signals. Otherwise the program ignores
+            SIGHUP, and the attendant forwards the SIGINT and SIGTERM that it receives itself.
         output: ``stdout`` and ``stderr``, as for ``subprocess.Popen``.
 
     Attributes:
@@ -65,6 +69,7 @@ class Attended:
         variables: Mapping[str, str],
         ssh: Sequence[str] = (),
         reads: bool = False,
+        supervised: bool = False,
         **output: Any,
     ) -> None:
         shared = os.dup(0) if reads and not ssh and sys.stdin is not None else None
@@ -89,7 +94,8 @@ class Attended:
             )
         assert self._messenger.stdin is not None
         self._orders = self._messenger.stdin
-        self._order(attendant_input(variables, command=command, remote=bool(ssh), input=shared))
+        task = {"command": command, "remote": bool(ssh), "input": shared, "supervised": supervised}
+        self._order(attendant_input(variables, **task))
 
     def signal(self, number: int) -> None:
         """Send a signal to the program; SIGKILL goes to all its processes."""

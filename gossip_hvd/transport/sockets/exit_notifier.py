@@ -256,7 +256,8 @@ def _attend(orders: _Orders, announcer: _Announcer, beats: _Beats) -> None:
 
 
 def _main() -> None:
-    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
+    # A scheduler sends the signals that are meant for the rank to every process of the job.
+    for number in set(signal.Signals) - {signal.SIGKILL, signal.SIGSTOP, signal.SIGCHLD}:
         signal.signal(number, signal.SIG_IGN)
     if os.fork():  # No child of the rank: a program may wait for all its children, or kill them.
         return
