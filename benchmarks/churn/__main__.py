@@ -99,13 +99,12 @@ class Churn:
         self._begin(what, [host], self._draw.uniform(*FAULT_SECONDS))
 
     def _cause_site_fault(self) -> None:
-        """Cause each kind of fault in turn; of two sites the older is never lost as a whole."""
+        """Cause each kind of fault in turn; of two sites the first is never lost as a whole."""
         what, victims = next(self._kinds), []
         for host in self._bed.hosts:
             site = self._sites[self._site_of(host)]
             hosts = site if what in OF_A_SITE else [host]
-            is_oldest = any(line["node"] == 0 for line in self._last_steps(host))
-            if not (len(self._sites) == 2 and hosts == site and is_oldest):
+            if not (len(self._sites) == 2 and hosts == self._sites[0]):
                 victims.append(hosts)
         self._begin(what, self._draw.choice(victims), self._draw.uniform(*SITE_FAULT_SECONDS))
 

@@ -37,7 +37,7 @@ from gossip_hvd.elastic.view import START, Position, View, may_continue
 MAX_RANKS = 1 << 20
 """Ballot numbers are a multiple of this plus the rank, so two ranks never use the same number."""
 
-FIELDS = 18
+FIELDS = 19
 """Numbers before the list of nodes."""
 
 MIN_ROOM = 16
@@ -282,7 +282,8 @@ def encode(message: BallotMessage, room: int) -> Bytes:
     ]
     if view is not None:
         # One more than the number of nodes, since 0 means that there is no proposal.
-        numbers += [1 + len(view.nodes), view.number, view.joined, *_numbers(view.start)]
+        numbers += [1 + len(view.nodes), view.number, view.joined, view.tie_breaker]
+        numbers += _numbers(view.start)
         numbers += [number for node in view.nodes for number in (node[0], len(node))]
     data = np.zeros(FIELDS + 2 * room, np.int64)
     data[: len(numbers)] = numbers
@@ -302,14 +303,14 @@ def decode(data: Bytes) -> BallotMessage:
     proposal = None
     moved, nodes_and_one = numbers[11:13]
     if nodes_and_one:
-        number, joined, *start = numbers[13:FIELDS]
+        number, joined, tie_breaker, *start = numbers[13:FIELDS]
         pairs = [*zip(numbers[FIELDS::2], numbers[FIELDS + 1 :: 2], strict=True)]
         pairs = pairs[: nodes_and_one - 1]
         sizes = [size for _, size in pairs]
         if len(pairs) != nodes_and_one - 1 or min(sizes, default=1) < 1 or sum(sizes) > MAX_RANKS:
             raise ValueError(f"a view of {nodes_and_one - 1} nodes with {sum(sizes)} ranks")
         nodes = tuple(tuple(range(first, first + size)) for first, size in pairs)
-        proposal = View(number, nodes, Position(*start), joined)
+        proposal = View(number, nodes, Position(*start), joined, tie_breaker)
     elif kind in (BallotKind.PROPOSE, BallotKind.DECIDE):
         raise ValueError("a proposal without a view")
     return BallotMessage(

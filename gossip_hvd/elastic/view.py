@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from fractions import Fraction
 from functools import cached_property
 
@@ -45,12 +45,15 @@ class View:
             them complete, and the commit at which all of them waited (0 if none).
         joined: how many nodes have joined the job so far. A rank may go from one view to a later
             one than the next, and sees by this number that nodes have joined in between.
+        tie_breaker: the rank whose half continues if the job splits evenly. When it is lost, the
+            next node that joins takes the role, so the first of two machines gets it back.
     """
 
     number: int
     nodes: Nodes
     start: Position = START
     joined: int = 0
+    tie_breaker: int = field(default=0, compare=False)  # It follows from the earlier views.
 
     @cached_property
     def ranks(self) -> frozenset[int]:
@@ -73,7 +76,9 @@ class View:
         """The next view: the nodes that have all their ranks in ``ranks``, and the new one."""
         kept = tuple(node for node in self.nodes if set(node) <= set(ranks))
         new = (new_node,) if new_node else ()
-        return View(self.number + 1, kept + new, start, self.joined + len(new))
+        is_vacant = not any(self.tie_breaker in node for node in kept)
+        tie_breaker = new_node[0] if new_node and is_vacant else self.tie_breaker
+        return View(self.number + 1, kept + new, start, self.joined + len(new), tie_breaker)
 
 
 def may_continue(view: View, ranks: Collection[int], ended: Collection[int]) -> bool:
@@ -81,9 +86,9 @@ def may_continue(view: View, ranks: Collection[int], ended: Collection[int]) -> 
 
     Two groups of ranks that cannot reach each other must never both decide. Each node has one
     vote, which its ranks share, and two majorities always have a rank in common. If a group has
-    exactly one half, it must contain the lowest rank. A node of which a rank has ended takes no
-    more steps, whatever has become of its other ranks. So if that is certain of all other nodes,
-    the remaining ones may decide, however few they are.
+    exactly one half, it must contain the view's tie-breaker, or the lowest rank while that is lost.
+    A node of which a rank has ended takes no more steps, whatever has become of its other ranks. So
+    if that is certain of all other nodes, the remaining ones may decide, however few they are.
 
     Args:
         view: the current one.
@@ -94,4 +99,5 @@ def may_continue(view: View, ranks: Collection[int], ended: Collection[int]) -> 
     if all(answered.issuperset(node) or ended.intersection(node) for node in view.nodes):
         return True
     twice = 2 * sum(Fraction(len(answered.intersection(node)), len(node)) for node in view.nodes)
-    return twice > len(view.nodes) or (twice == len(view.nodes) and min(view.ranks) in answered)
+    tie_breaker = view.tie_breaker if view.tie_breaker in view.ranks else min(view.ranks)
+    return twice > len(view.nodes) or (twice == len(view.nodes) and tie_breaker in answered)

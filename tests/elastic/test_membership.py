@@ -67,6 +67,26 @@ def test_sites_have_one_vote_each_and_end_with_one_of_their_ranks() -> None:
         assert all(one & other for one in training for other in training)
 
 
+@pytest.mark.parametrize("returns", ["a", "b", "ab", "ba", "aab", "abab"])
+def test_the_first_of_two_machines_breaks_the_tie_whichever_have_returned(returns: str) -> None:
+    ranks = {"a": (0, 1), "b": (2, 3)}
+    view = View(0, (*ranks.values(),))
+    for turn, name in enumerate(returns):
+        view = view.followed_by(view.ranks.difference(ranks[name]), Position())
+        ranks[name] = (4 + 2 * turn, 5 + 2 * turn)
+        view = view.followed_by(view.ranks, Position(), ranks[name])
+    received = decode(encode(BallotMessage(BallotKind.DECIDE, 1, proposal=view), 2)).proposal
+    for one in (view, received):
+        assert may_continue(one, ranks["a"], ())
+        assert not may_continue(one, ranks["b"], ())
+
+
+def test_the_oldest_node_breaks_the_tie_while_the_first_is_lost() -> None:
+    view = View(0, ((0,), (1,), (2,))).followed_by({1, 2}, Position())
+    assert may_continue(view, {1}, ())
+    assert not may_continue(view, {2}, ())
+
+
 def test_the_next_view_has_only_nodes_that_have_all_their_ranks() -> None:
     view = View(3, NODES).followed_by({0, 2, 3, 4, 5}, Position(17, 1))
     assert view == View(4, ((2,), (3, 4, 5)), Position(17, 1))
@@ -169,7 +189,7 @@ def test_ranks_agree_although_a_ballot_takes_several_turns() -> None:
     assert [job.members[rank].view.ranks for rank in job.living] == [{0, 1, 2}] * 3
 
 
-@pytest.mark.parametrize(("place", "value"), [(0, 99), (12, 0), (12, 99), (19, -1), (19, 1 << 40)])
+@pytest.mark.parametrize(("place", "value"), [(0, 99), (12, 0), (12, 99), (20, -1), (20, 1 << 40)])
 def test_an_invalid_kind_or_size_in_a_message_is_refused(place: int, value: int) -> None:
     data = encode(BallotMessage(BallotKind.DECIDE, 1, proposal=View(1, NODES)), room_for(3))
     data.view("int64")[place] = value
