@@ -198,6 +198,7 @@ class ChunkState:
         missing: messages that must be complete before it is applied.
         pending: its unfinished sends, plus 1 until it is applied; at 0 its memory is free.
         key: the slot's name and the chunk's index.
+        tag: of its messages.
         fetching: ends when a GPU has written what this rank sends; None if the host has.
     """
 
@@ -215,6 +216,7 @@ class ChunkState:
     missing: int = 0
     pending: int = 0
     key: Key = field(init=False)
+    tag: int = 0
     fetching: Event | None = None
 
     def __post_init__(self) -> None:

@@ -109,7 +109,11 @@ def stop_all() -> None:
 
 
 class ThreadProgress:
-    """Polls flights in a thread of its own, which sleeps while nothing is in flight."""
+    """Polls flights in a thread of its own, which sleeps while nothing is in flight.
+
+    Each poll takes the GIL from the program, and nobody waits for these flights. So the thread
+    polls only every ``LONGEST_PAUSE``, unless bytes flow all the time.
+    """
 
     def __init__(self) -> None:
         self._flights: list[Polled] = []
@@ -118,7 +122,6 @@ class ThreadProgress:
         self._polling = threading.Lock()
         self._error: BaseException | None = None
         self._closed = self._retired = False
-        self._since = 0.0
         self._thread = start_thread("progress", self._run)
         _threads.add(self)
 
@@ -126,7 +129,6 @@ class ThreadProgress:
         """Poll ``flight`` from the thread until it has arrived."""
         with self._polling:
             self._flights.append(flight)
-            self._since = time.monotonic()
             self._work.set()
             self.wake()
 
@@ -181,7 +183,8 @@ class ThreadProgress:
                         return
             # It always sleeps, so that the program gets the lock; a relaxed pause is that sleep.
             if pause != RELAXED_PAUSE or self._woken.is_set():
-                time.sleep(max(_seconds_to_sleep(self._since, cpu_time), SHORTEST_PAUSE))
+                polled = time.thread_time() - cpu_time
+                time.sleep(max(LONGEST_PAUSE - polled, SHORTEST_PAUSE))
             if pause and not self._closed:
                 self._woken.wait(pause)
 

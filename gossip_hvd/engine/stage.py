@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from operator import attrgetter
 from typing import cast
 
 import numpy as np
@@ -30,7 +31,7 @@ from gossip_hvd.engine.coders import Outbox, coders_of
 from gossip_hvd.engine.device_stage import DeviceStage
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.spec import RoundSpec
-from gossip_hvd.methods.plan import SHARED_SLOTS, Stage, Transfer
+from gossip_hvd.methods.plan import SHARED_SLOTS, Stage
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 from gossip_hvd.transport.messages import Expected
 
@@ -42,19 +43,17 @@ def chunks_of(ctx: RankContext, stage: Stage) -> dict[int, list[ChunkState]]:
     """Return this rank's chunks of a stage by index: each slot, with the ranks it visits."""
     found: dict[int, list[ChunkState]] = {}
     known: dict[Key, ChunkState] = {}
-
-    def ends(transfers: Iterable[Transfer]) -> Iterator[tuple[Transfer, ChunkState, int]]:
+    for receives, transfers in ((True, stage.receives), (False, stage.sends)):
         for transfer in transfers:
             for form in ctx.carried(stage, transfer.unit, transfer.slot):
                 if (state := known.get(key := (transfer.slot, form.place.index))) is None:
                     state = known[key] = ChunkState(transfer.slot, form)
                     found.setdefault(form.place.index, []).append(state)
-                yield transfer, state, ctx.holder(stage.grid, form.place, transfer.peer)
-
-    for transfer, state, peer in ends(stage.receives):
-        state.sources.append((transfer, peer))
-    for _, state, peer in ends(stage.sends):
-        state.destinations.append(peer)
+                peer = ctx.holder(stage.grid, form.place, transfer.peer)
+                if receives:
+                    state.sources.append((transfer, peer))
+                else:
+                    state.destinations.append(peer)
     return found
 
 
@@ -86,6 +85,9 @@ class StageRun:
         self._values, self._record = ctx.values, ctx.record
         self.chunks = chunks_of(ctx, stage)
         self.states = [state for states in self.chunks.values() for state in states]
+        for state in self.states:
+            slot = SHARED_SLOTS.index(state.slot)
+            state.tag = tag_of("data", spec.sequence, index, state.key[1], slot)
         self.waiting = dict(self.chunks)
         self.fetching: deque[tuple[list[ChunkState], Event]] = deque()
         self.open: dict[Key, ChunkState] = {}
@@ -102,7 +104,7 @@ class StageRun:
         notes_in = notes_to_receive(ctx, rooms, tag)
         notes_out = notes_to_send(ctx, stage, spec.note, tag)
         coming, going = self._expected_messages(notes_in, notes_out)
-        self.nbytes = sum(message.nbytes for message in (*coming, *going))
+        self.nbytes = sum(map(attrgetter("nbytes"), coming + going))
         self.exchange = Exchange(
             *(ctx.wire, spec.sequence, index),
             [message.peer for message in coming],
@@ -201,7 +203,8 @@ class StageRun:
                     yield from self._apply_chunk(state)
                 else:
                     self._applier.prepare(state)
-        yield from self._applied_by_device()
+        if self._device:
+            yield from self._applied_by_device()
 
     def stop_waiting(self) -> None:
         """Give up all transfers, since the memory of every message has been filled otherwise."""
@@ -242,9 +245,10 @@ class StageRun:
             for notes in (notes_in, notes_out)
         )
         for state in self.states:
-            tag, nbytes = self._tag(state), state.format.nbytes
-            coming += [Expected(peer, tag, nbytes) for _, peer in state.sources]
-            going += [Expected(peer, tag, nbytes) for peer in state.destinations]
+            for _, peer in state.sources:
+                coming.append(Expected(peer, state.tag, state.format.nbytes))
+            for peer in state.destinations:
+                going.append(Expected(peer, state.tag, state.format.nbytes))
         return coming, going
 
     def _buffer_sizes(self) -> tuple[dict[Key, int], dict[Key, int]]:
@@ -307,7 +311,7 @@ class StageRun:
             state.received.append((transfer, self._coders[form.kind].room(state, data)))
             # Applying it needs the note of each node that the values come from.
             state.missing += 1 + (transfer.peer in self._missing_notes)
-            messages.append(ChunkMessage(peer, self._tag(state), data, state.key[1], state=state))
+            messages.append(ChunkMessage(peer, state.tag, data, state.key[1], state=state))
         if self._precomputes and (form.rounded or not self._spec.predicted):
             room = memory[len(state.sources) * form.room :] if form.change else memory
             state.room = room[: form.size * form.wide.itemsize].view(form.wide)
@@ -316,7 +320,7 @@ class StageRun:
     def _messages_to_send(self, state: ChunkState) -> list[Message]:
         messages, coder = [], self._coders[state.format.kind]
         if self._is_sent(state):
-            data, tag = self._outgoing_bytes(state), self._tag(state)
+            data, tag = self._outgoing_bytes(state), state.tag
             messages = [coder.message(state, peer, tag, data) for peer in state.destinations]
             if state.copy is not None:
                 self.open[state.key] = state
@@ -333,10 +337,6 @@ class StageRun:
             return self._coders[state.format.kind].put(state)
         except FloatingPointError:
             raise too_large(self._applier.about(state), self._spec.ctx.wire_dtype) from None
-
-    def _tag(self, state: ChunkState) -> int:
-        slot, index = state.key
-        return tag_of("data", self._spec.sequence, self.index, index, SHARED_SLOTS.index(slot))
 
     def _count_completed(self, what: str, message: Message) -> list[ChunkState]:
         """Count a complete message; returns the chunks that have waited for it."""

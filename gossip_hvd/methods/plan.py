@@ -123,8 +123,7 @@ class Round:
     @property
     def slots(self) -> tuple[str, ...]:
         """The payload slots that it exchanges."""
-        transfers = (t for s in self.stages for t in (*s.receives, *s.sends))
-        return tuple(dict.fromkeys(t.slot for t in transfers))
+        return tuple({t.slot: None for s in self.stages for t in (*s.receives, *s.sends)})
 
     @property
     def sparse(self) -> bool:

@@ -106,7 +106,7 @@ class LinkEstimator:
         A longer queue delays the acknowledgments of the other direction, which BBR then slows down.
         But behind a peer's long queue a short window would starve, so both ends must be congested.
         """
-        return self.congested and self._arrived_at > self._long_queue_until
+        return self._arrived_at > self._long_queue_until and self.congested
 
     def note_sender(self, flight: int, peer: int) -> None:
         """Record that data of a flight are requested from a peer."""

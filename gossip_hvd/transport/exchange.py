@@ -19,6 +19,7 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from collections.abc import Iterable
+from itertools import repeat
 from typing import Any
 from zlib import crc32
 
@@ -101,6 +102,7 @@ class Exchange:
     ) -> None:
         self.flight, self.stage, self._purpose = flight, stage, purpose
         self._kind = crc32(purpose[1].encode())
+        self._request_tag = tag_of("request", flight, stage)
         self._wire, self._gated = wire, gated
         self._record = record or Recorder(1)
         self._polling = threading.Lock()
@@ -137,7 +139,7 @@ class Exchange:
         messages = self._incoming_groups.add(messages)
         for message in fuse_small(messages, self._fused_bytes) if self._fused_bytes else messages:
             self._incoming.register(message)
-            self._incoming.enqueue(message, REST if len(message.parts) > 1 else None)
+            self._incoming.enqueue(message, REST if message.count > 1 else None)
         self._incoming.start_pieces(self._request_piece)
 
     def send(self, messages: Iterable[Message]) -> None:
@@ -208,7 +210,7 @@ class Exchange:
                 elif what != "own request" and self._count_completed(what, piece):
                     if what == "receive":
                         piece.message.after_receive()
-                    whole += [(what, part) for part in piece.message.parts]
+                    whole += zip(repeat(what), piece.message.parts)
             self._incoming.start_pieces(self._request_piece)
             self._outgoing.start_pieces(self._send_piece)
         return whole
@@ -225,12 +227,12 @@ class Exchange:
         return [(what, part) for message, what in found.items() for part in message.parts]
 
     def _take_complete(self) -> list[tuple[str, Piece]]:
-        ready = sorted(self._wire.test(self._handles))
-        ready = [i for i in ready if not self._pending[i][1].later or self._test_other_fragments(i)]
-        complete = [self._pending[i] for i in ready]
-        for i in reversed(ready):
-            del self._handles[i], self._pending[i]
-        return complete
+        complete = []
+        for i in sorted(self._wire.test(self._handles), reverse=True):
+            if not self._pending[i][1].later or self._test_other_fragments(i):
+                complete.append(self._pending.pop(i))
+                del self._handles[i]
+        return complete[::-1]
 
     def _test_other_fragments(self, index: int) -> bool:
         """Test a piece's other fragments once its first is complete; return whether all are."""
@@ -257,10 +259,6 @@ class Exchange:
         piece.message.before_send()
         self._post("send", piece)
         self._record_piece("send", piece)
-
-    @property
-    def _request_tag(self) -> int:
-        return tag_of("request", self.flight, self.stage)
 
     def _post_request_receive(self, peer: int) -> None:
         if self._requests_expected[peer]:

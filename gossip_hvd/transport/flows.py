@@ -36,6 +36,7 @@ class Piece:
         data: the bytes.
         since: when they were given to the wire.
         queued: bytes that were in flight then, these included.
+        queue: from which it came; None if it needs no request.
         later: the wire's handles of its fragments, but for the one that is being tested.
     """
 
@@ -43,6 +44,7 @@ class Piece:
     data: Bytes
     since: float = 0.0
     queued: int = 0
+    queue: QueueKey | None = None
     later: Sequence[Any] = ()
 
 
@@ -89,14 +91,16 @@ class Flows:
     def register(self, message: Message) -> None:
         """Give a message its position, and count its bytes for its peer's share of the link."""
         self._bytes[message.peer] += max(1, message.data.nbytes)
-        self._unregistered -= len(message.parts)
+        self._unregistered -= message.count
         if self._ordered and message.peer != self._last_peer:
             self._position, self._last_peer = self._position + 1, message.peer
-        message.parts[0].position = self._position
+        message.position = self._position
 
     def enqueue(self, message: Message, size: int | None = None) -> None:
         """Queue one piece of that size; by default the whole message, to be cut later."""
-        self._queues.setdefault(self._key_of(message), deque()).append((message, size))
+        flight, stage = self._turn
+        queue = QueueKey(flight, message.position, stage, message.peer)
+        self._queues.setdefault(queue, deque()).append((message, size))
 
     def grant(self, message: Message, stop: int) -> None:
         """Allow a message's first ``stop`` bytes to be sent; the new ones become one piece."""
@@ -153,7 +157,7 @@ class Flows:
         """Start the pieces of one queue; return whether the queue is empty now."""
         traffic, waiting, share = self._traffic, self._queues[queue], self._share_of(queue.peer)
         while waiting:
-            if self._link_is_busy(queue):
+            if (self._backlog or self._partly_sent) and self._link_is_busy(queue):
                 return False
             message, size = waiting[0]
             rest = message.data.nbytes - message.started
@@ -163,7 +167,7 @@ class Flows:
                 return False
             if size is not None or nbytes == rest:
                 waiting.popleft()
-            start(self._next_piece(message, nbytes))
+            start(self._next_piece(queue, message, nbytes))
             if nbytes == rest:
                 self._partly_sent.pop(queue, None)
             elif self._ordered:
@@ -181,20 +185,17 @@ class Flows:
             if self._traffic.clock() < sent_at + REQUEST_TIMEOUT
         )
 
-    def _key_of(self, message: Message) -> QueueKey:
-        flight, stage = self._turn
-        return QueueKey(flight, message.parts[0].position, stage, message.peer)
-
     def complete_piece(self, piece: Piece) -> bool:
         """Record that a piece is complete; return whether its whole message is."""
         message = piece.message
         peer, nbytes = message.peer, piece.data.nbytes
-        self._traffic.end_reservation(self._key_of(message), nbytes, piece.since, piece.queued)
+        assert piece.queue is not None
+        self._traffic.end_reservation(piece.queue, nbytes, piece.since, piece.queued)
         message.completed += nbytes
         if message.completed < message.data.nbytes:
             return False
-        self.unfinished -= len(message.parts)
-        self._unfinished_by_peer[peer] -= len(message.parts)
+        self.unfinished -= message.count
+        self._unfinished_by_peer[peer] -= message.count
         if not self._unfinished_by_peer[peer]:
             del self._counts[peer], self._bytes[peer]
         return True
@@ -203,11 +204,11 @@ class Flows:
         """Return the messages of which a piece has not been started."""
         return [message for queue in list(self._queues.values()) for message, _ in queue]
 
-    def _next_piece(self, message: Message, nbytes: int) -> Piece:
+    def _next_piece(self, queue: QueueKey, message: Message, nbytes: int) -> Piece:
         offset, message.started = message.started, message.started + nbytes
         if message.started == message.data.nbytes:
-            self._unstarted -= len(message.parts)
+            self._unstarted -= message.count
             if not self._unstarted:
                 self._traffic.remove_waiting_stage(self._turn[0])
         traffic, data = self._traffic, message.data[offset : message.started]
-        return Piece(message, data, traffic.clock(), traffic.in_flight)
+        return Piece(message, data, traffic.clock(), traffic.in_flight, queue)

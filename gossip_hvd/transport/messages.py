@@ -7,7 +7,7 @@ request must know the groups beforehand (``PlannedFusion``). No value depends on
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
@@ -41,6 +41,7 @@ class Message:
         tag: the same at both ends, unique in the exchange for this pair of ranks.
         data: what is sent, or where it is received; 1-D bytes.
         chunk_index: index of its chunk, or -1.
+        count: of its ``parts``.
         position: see ``QueueKey``.
         granted: bytes that its sender may send so far; -1 before the first.
         started: bytes of its pieces that have been given to the wire.
@@ -51,6 +52,7 @@ class Message:
     tag: int
     data: Bytes
     chunk_index: int = -1
+    count: int = field(default=1, init=False)
     position: int = field(default=0, init=False)
     granted: int = field(default=-1, init=False)
     started: int = field(default=0, init=False)
@@ -98,13 +100,16 @@ def fuse(parts: Sequence[Message]) -> Message:
     first = parts[0]
     if len(parts) == 1:
         return first
-    room = np.empty(sum(part.data.size for part in parts), np.uint8)
-    return FusedMessage(first.peer, first.tag, room, first.chunk_index, content=parts)
+    sizes = [part.data.size for part in parts]
+    room = np.empty(sum(sizes), np.uint8)
+    fused = FusedMessage(first.peer, first.tag, room, first.chunk_index, content=parts)
+    fused.count, fused.position = len(parts), first.position
+    return fused
 
 
 def fuse_small(messages: Iterable[Message], largest: int) -> list[Message]:
     """Fuse the small messages of each peer, up to ``largest`` bytes; keep the others."""
-    sized = ((message, message.peer, message.data.size) for message in messages)
+    sized = [(message, message.peer, message.data.size) for message in messages]
     return [fuse(parts) for parts in _groups(sized, largest)]
 
 
@@ -124,13 +129,18 @@ class PlannedFusion:
         self._group_of = {key: group for group in _groups(sized, largest) for key in group}
         self._held: dict[tuple[int, int], Message] = {}
 
-    def add(self, messages: Iterable[Message]) -> Iterator[Message]:
-        """Yield the groups that these messages complete, and the messages that are in none."""
+    def add(self, messages: Iterable[Message]) -> list[Message]:
+        """Return the groups that these messages complete, and the messages that are in none."""
+        complete = []
         for message in messages:
-            self._held[key := (message.peer, message.tag)] = message
-            group = self._group_of.get(key, [key])
+            key = message.peer, message.tag
+            if (group := self._group_of.get(key)) is None:
+                complete.append(message)
+                continue
+            self._held[key] = message
             if all(map(self._held.__contains__, group)):
-                yield fuse([self._held.pop(part) for part in group])
+                complete.append(fuse([self._held.pop(part) for part in group]))
+        return complete
 
 
 def _groups(sized: Iterable[tuple[Item, int, int]], largest: int) -> list[list[Item]]:

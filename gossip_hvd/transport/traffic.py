@@ -55,7 +55,7 @@ SHALLOW_QUEUE = 0.4
 neither late polls nor several connections to a peer."""
 
 Flow = tuple[int, int, int]
-"""Flight, stage and peer."""
+"""Flight, stage and peer: the key under which bytes in flight count, whatever their position."""
 
 
 class QueueKey(NamedTuple):
@@ -73,11 +73,6 @@ class QueueKey(NamedTuple):
     position: int
     stage: int
     peer: int
-
-    @property
-    def flow(self) -> Flow:
-        """The key under which its bytes in flight count; a stage has many positions."""
-        return self.flight, self.stage, self.peer
 
 
 class Sharing(NamedTuple):
@@ -122,6 +117,7 @@ class Traffic:
     Attributes:
         link: as it has been measured.
         clock: as given.
+        in_flight: bytes, of all flights and peers.
     """
 
     def __init__(
@@ -136,6 +132,7 @@ class Traffic:
         self.link, self.clock, self._measures = LinkEstimator(), clock, True
         self._waiting_flights: list[int] = []
         self._in_flight: Counter[Flow] = Counter()
+        self.in_flight = 0
         self._moved_at: dict[Flow, float] = {}
         # One thread may finish a flight while another moves the next.
         self._lock = threading.Lock()
@@ -144,12 +141,6 @@ class Traffic:
     def credit(self) -> float:
         """Bytes that a stage may send to all its peers before they have requested them."""
         return self.link.credit if self._adapts else 0.0
-
-    @property
-    def in_flight(self) -> int:
-        """Bytes, of all flights and peers."""
-        with self._lock:
-            return self._in_flight.total()
 
     @property
     def max_fused_bytes(self) -> int:
@@ -212,7 +203,7 @@ class Traffic:
             first: whether no earlier position of its stage is waiting.
         """
         with self._lock:
-            now, flow = self.clock(), queue.flow
+            now, flow = self.clock(), (queue.flight, queue.stage, queue.peer)
             if not self._window_allows(queue, share, nbytes, sharing, first, now):
                 return False
             if self._measures:
@@ -220,6 +211,7 @@ class Traffic:
                 if not self._in_flight:
                     self.link.begin_sample(now)
             self._in_flight[flow] += nbytes
+            self.in_flight += nbytes
             if now <= self._moved_at.get(flow, now) + ORDER_TIMEOUT:  # A straggler delays once.
                 self._moved_at[flow] = now
             return True
@@ -230,9 +222,10 @@ class Traffic:
         They were in flight ``since`` that time, as the last of ``queued`` bytes.
         """
         with self._lock:
-            now, flow = self.clock(), queue.flow
+            now, flow = self.clock(), (queue.flight, queue.stage, queue.peer)
             self._moved_at[flow] = now
             self._in_flight[flow] -= nbytes
+            self.in_flight -= nbytes
             if not self._in_flight[flow]:
                 del self._in_flight[flow], self._moved_at[flow]
             if self._measures:
@@ -243,13 +236,14 @@ class Traffic:
     ) -> bool:
         if (window := self._limit) is None:
             return True
-        mine, ahead = self._in_flight[queue.flow], self._bytes_ahead(queue, now)
+        mine = self._in_flight.get((queue.flight, queue.stage, queue.peer), 0)
+        ahead = self._bytes_ahead(queue, now) if self.in_flight > mine else 0
         if not (mine or ahead):
             return True
         if self._adapts:
-            window = self._adaptive_window(
-                round(window * self._size_factor), self.max_fused_bytes or nbytes, sharing
-            )
+            factor = self._size_factor
+            piece = round((self._piece or 0) * factor) or nbytes
+            window = self._adaptive_window(round(window * factor), piece, sharing)
         first = first and queue.flight == min(self._waiting_flights)
         return first and mine + nbytes <= round((window - ahead) * share)
 
