@@ -36,7 +36,7 @@ class BareGossip:
         sent, received = self._buffers[parameter]
         state = {name: one.view(-1) for name, one in self._optimizer.state[parameter].items()}
         inputs = Inputs(parameter.data.view(-1), parameter.grad.view(-1), state, self._group)
-        self._step.write([(inputs, sent)], 1.0)
+        self._step.write([(inputs, (0, len(sent), 0))], 1.0, sent)
         return self._streams.start(sent.numpy().data.cast("B"), received.numpy().data.cast("B"))
 
     def step(self) -> None:

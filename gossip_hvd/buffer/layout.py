@@ -10,6 +10,7 @@ range is cut in several ways, each a list of byte offsets:
   one dtype and, for every size of a node, one owner. It is one message and is mixed as a whole.
 
 So a chunk of a large parameter lies in this parameter alone, and is sent and mixed in place.
+Rounds that start during backward send copies anyway, and have larger *buckets* in place of grains.
 
 Published hierarchical gossip sends the whole model through one rank of each node. But the ranks of
 a node hold equal weights, so each can send a share: the mathematics is the same, and every core and
@@ -25,7 +26,7 @@ from __future__ import annotations
 
 import dataclasses
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
@@ -47,12 +48,25 @@ BLOCKS = 1 << 10
 CLUSTER = 1 << 22
 """A grain of small fields holds about this many bytes at most."""
 
+MIN_BUCKET, MAX_BUCKET, FEWEST_BUCKETS = 1 << 17, 1 << 20, 8
+"""During backward, neighbouring tensors are reduced, predicted and sent together, as a *bucket*.
+Each bucket costs time in Python, and a large one leaves late. So a model is cut into that many
+buckets, as far as these two limits on their bytes allow."""
+
 STRIPE, STRIPES = 2_000_000, 16
 """In a site the model has up to ``STRIPES`` stripes of ``STRIPE`` bytes or more, and each rank
 carries one range of each. All sites have the same stripes, so a rank has few peers."""
 
+CACHED_RANGES = 1 << 14
+"""For so many ranges of addresses the fields are remembered; every step asks for the same ones."""
+
 LARGEST_MESSAGE = 1 << 30
 """Bytes; MPI-3 libraries accept less than 2 GiB."""
+
+
+def bucket_bytes(model_bytes: int, largest: int | None = None) -> int:
+    """Return the size of a model's buckets; ``largest`` takes the place of ``MAX_BUCKET``."""
+    return min(max(MIN_BUCKET, model_bytes // FEWEST_BUCKETS), largest or MAX_BUCKET)
 
 
 def require_aligned(name: str, nbytes: int) -> None:
@@ -199,27 +213,38 @@ class Layout:
         """Ranges (start, stop, dtype): a large field each, or small neighbours of one dtype."""
         return self._grains(LARGE)
 
-    def _grains(self, large: int) -> tuple[tuple[int, int, str], ...]:
+    def _grains(
+        self, large: int, cluster: int = 0, breaks: Container[int] = ()
+    ) -> tuple[tuple[int, int, str], ...]:
+        """Join fields below ``large`` bytes until they fill a cluster, or reach a break."""
         grains: list[tuple[int, int, str]] = []
         ends = (*self.offsets, self.nbytes)[1:]
         growing = False
         for field, start, stop in zip(self.fields, self.offsets, ends, strict=True):
             small = stop - start < large
-            if growing and small and grains[-1][2] == field.dtype:
+            if growing and small and grains[-1][2] == field.dtype and start not in breaks:
                 grains[-1] = (grains[-1][0], stop, field.dtype)
             elif stop > start:
                 grains.append((start, stop, field.dtype))
-            growing = bool(grains) and small and stop - grains[-1][0] < CLUSTER
+            growing = bool(grains) and small and stop - grains[-1][0] < (cluster or CLUSTER)
         return tuple(grains)
 
-    def pieces(self, start: int, stop: int) -> list[tuple[int, int, int]]:
+    def pieces(self, start: int, stop: int) -> Sequence[tuple[int, int, int]]:
         """The fields that have values in a range: the index of each, and the addresses there."""
+        if (known := self._pieces.get((start, stop))) is not None:
+            return known
         offsets, found = self.offsets, []
         for i in range(bisect_right(offsets, start) - 1, bisect_left(offsets, stop)):
             a, b = max(start, offsets[i]), min(stop, offsets[i] + self.fields[i].nbytes)
             if a < b:
                 found.append((i, a, b))
+        if len(self._pieces) < CACHED_RANGES:
+            self._pieces[start, stop] = found
         return found
+
+    @cached_property
+    def _pieces(self) -> dict[tuple[int, int], Sequence[tuple[int, int, int]]]:
+        return {}
 
     def share(self, ranks: int, index: int) -> Span:
         """The bytes that local rank ``index`` of a node of ``ranks`` ranks carries."""
@@ -235,14 +260,19 @@ class Layout:
         each = min(STRIPES, self.nbytes // STRIPE) if striped and ranks > 1 else 1
         return ranks * max(each, 1)
 
-    def segment_grid(self, node_sizes: Iterable[int], largest: int = LARGEST_MESSAGE) -> ChunkGrid:
+    def segment_grid(
+        self, node_sizes: Iterable[int], largest: int = LARGEST_MESSAGE, bucket: int = 0
+    ) -> ChunkGrid:
         """The chunks of the segments.
 
         Args:
             node_sizes: the numbers of ranks that nodes have in this job.
             largest: bytes of the largest chunk.
+            bucket: if not 0, chunks are buckets of about so many bytes, and not grains.
         """
-        return self._grid(self.segments, range(len(self.segments)), node_sizes, largest, LARGE)
+        starts = {segment.start for segment in self.segments}
+        grains = self._grains(bucket, bucket, starts) if bucket else self._grains(LARGE)
+        return self._grid(self.segments, node_sizes, largest, grains)
 
     def part_grid(
         self,
@@ -266,7 +296,7 @@ class Layout:
         pieces = parts * max(sizes, default=1)
         each = max(1, -(-self.nbytes // (pieces * stripe))) if stripe and parts > 2 else 1
         spans = [Span(a, b) for a, b in pairwise(even_cuts(self.nbytes, pieces * each))]
-        grid = self._grid(spans, range(len(spans)), sizes, LARGEST_MESSAGE, large)
+        grid = self._grid(spans, sizes, LARGEST_MESSAGE, self._grains(large))
         # Alignment may make a stripe a little longer.
         cut = self._cut(grid.chunks, largest + ALIGN * (each > 1))
         chunks = (
@@ -287,19 +317,17 @@ class Layout:
     def _grid(
         self,
         spans: Sequence[Span],
-        units: Sequence[int],
         node_sizes: Iterable[int],
         largest: int,
-        large: int,
+        grains: Sequence[tuple[int, int, str]],
     ) -> ChunkGrid:
-        grains = self._grains(large)
         grain_starts = [start for start, _, _ in grains]
         cuts = {0, self.nbytes, *grain_starts}
         for ranks in set(node_sizes):
             cuts.update(even_cuts(self.nbytes, ranks))
         chunks: list[Chunk] = []
         inner = sorted(cuts)
-        for span, unit in zip(spans, units, strict=True):
+        for unit, span in enumerate(spans):
             own = {span.start, span.stop}
             own.update(inner[bisect_right(inner, span.start) : bisect_right(inner, span.stop)])
             edges = sorted(own)

@@ -12,6 +12,7 @@ misuse ends in PyTorch's own error.
 
 from __future__ import annotations
 
+import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from functools import lru_cache, partial
@@ -93,6 +94,7 @@ class FieldMemory:
         self.layout = layout
         self.fields: dict[str, list[Bytes]] = {}
         self._parts = lru_cache(1 << 16)(partial(_parts, layout))
+        self._float32_places = lru_cache(1 << 16)(partial(_float32_places, layout))
 
     @property
     def slots(self) -> Iterable[str]:
@@ -120,6 +122,23 @@ class FieldMemory:
         fields = self.fields[slot]
         for field, inside, place, _ in self._parts(start, stop):
             fields[field][inside] = values[place]
+
+    def float32_places(self, slot: str, start: int, stop: int) -> tuple[list[Bytes], bytes] | None:
+        """Return the fields in a range of float32, and a ``Place`` of ``mixing.c`` for each.
+
+        Returns None if the host does not hold these fields.
+        """
+        indices, sizes, places = self._float32_places(start, stop)
+        fields = [*map(self.fields[slot].__getitem__, indices)]
+        return (fields, places) if [*map(len, fields)] == sizes else None
+
+
+def _float32_places(layout: Layout, start: int, stop: int) -> tuple[list[int], list[int], bytes]:
+    indices, places = [], b""
+    for i, a, b in layout.pieces(start, stop):
+        indices.append(i)
+        places += struct.pack("3l", (b - a) // 4, (a - layout.offsets[i]) // 4, (a - start) // 4)
+    return indices, [layout.fields[i].nbytes for i in indices], places
 
 
 class _Part(NamedTuple):

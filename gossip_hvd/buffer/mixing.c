@@ -43,6 +43,24 @@ FAST int gossip_halve_predicted(long n, const float *s, const float *r, float *x
     RESULTS(x[i] = corrected((s[i] + r[i]) * 0.5f, x[i], s[i]));
 }
 
+/* `n` values of a tensor from index `first` on, which have the index `at` in their chunk. */
+typedef struct { long n, first, at; } Place;
+
+/* Mixes a chunk into the tensors that it lies in; `s` is its prediction, or null. */
+int gossip_blend_scattered(long count, const Place *places, float *const *tensors, float w,
+                           float rest, int halves, const float *s, const float *received) {
+    int finite = 1;
+    for (long k = 0; k < count; k++) {
+        long n = places[k].n, at = places[k].at;
+        float *x = tensors[k] + places[k].first;
+        const float *r = received + at;
+        if (s && halves) finite &= gossip_halve_predicted(n, s + at, r, x);
+        else if (s) finite &= gossip_blend_predicted(n, w, rest, s + at, r, x);
+        else finite &= halves ? gossip_halve(n, x, r, x) : gossip_blend(n, w, rest, x, r, x);
+    }
+    return finite;
+}
+
 FAST int gossip_difference(long n, float w, const float *r, const float *s, float *out) {
     RESULTS(out[i] = apart(r[i], s[i]) * w);
 }

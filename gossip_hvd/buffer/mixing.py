@@ -11,6 +11,8 @@ Python's lock, if there is a compiler.
 from __future__ import annotations
 
 import ctypes
+import math
+import struct
 from collections.abc import Iterator, Sequence
 from functools import cache, lru_cache
 from pathlib import Path
@@ -101,6 +103,30 @@ def combine_predicted(
                 mixed[wrong] = corrected[wrong]
             now[part] = mixed
     return False
+
+
+def combine_scattered(
+    tensors: Sequence[Array], places: bytes, predicted: Array | None, received: Array, weight: float
+) -> bool | None:
+    """Mix one peer's chunk of float32 into all tensors that it lies in, by one compiled loop.
+
+    Args:
+        tensors: see ``FieldMemory.float32_places``.
+        places: likewise.
+        predicted: what was sent, for ``combine_predicted``; None for ``combine`` in place.
+        received: the peer's values.
+        weight: of the peer.
+
+    Returns:
+        Whether the results are finite; None if nothing was mixed, since the loop cannot be used.
+    """
+    addresses = [*map(ctypes.addressof, map(_POINTER.from_buffer, tensors))]
+    if (library := _library()) is None or math.gcd(*addresses) % FLOAT32.itemsize:
+        return None  # Weights that are mapped from a file may not be aligned.
+    where = ctypes.c_long(len(tensors)), places, struct.pack(f"{len(tensors)}P", *addresses)
+    how = ctypes.c_float(weight), ctypes.c_float(1.0 - weight), int(weight == 0.5)
+    sent = None if predicted is None else _POINTER.from_buffer(predicted)
+    return bool(library.gossip_blend_scattered(*where, *how, sent, _POINTER.from_buffer(received)))
 
 
 def _loop_for(weight: float) -> tuple[str, tuple[float, ...]]:

@@ -12,48 +12,72 @@ int gossip_usable(void) { return __builtin_cpu_supports("avx2") && __builtin_cpu
 int gossip_usable(void) { return 1; }
 #endif
 
+/* `n` values of one parameter and of its state, from index `first` on; their result goes to `out`.
+   `m` is the momentum, `v` Adam's second moment and `largest` AMSGrad's; each may be null. */
+typedef struct {
+    long n, first;
+    float *out;
+    const float *x, *gradient, *m, *v, *largest;
+} Piece;
+
 /* Each operation is a loop over a block that stays in the cache, so memory is read once. */
-enum { BLOCK = 256 };
-#define BLOCKS for (long at = 0, stop; stop = n - at < BLOCK ? n : at + BLOCK, at < n; at = stop)
-#define EACH for (long i = at, j = 0; i < stop; i++, j++)
+enum { BLOCK = 256, LANES = 16 };
+#define BLOCKS                                                                   \
+    for (Piece p; count-- && (p = *pieces++, 1);)                                \
+        for (long size; (size = p.n < BLOCK ? p.n : BLOCK);                      \
+             p.n -= size, p.first += size, p.out += size)
+#define EACH for (long i = p.first, j = 0; j < size; i++, j++)
 
-typedef const float *restrict in;
-
-/* `buffer` is null in the first step. */
-WITH_FMA void gossip_sgd(long n, float *restrict out, in x, in gradient, in buffer, float scale,
-                         float decay, float momentum, float undamped, float nesterov, float lr) {
+WITH_FMA void gossip_sgd(long count, const Piece *pieces, float scale, float decay, float momentum,
+                         float undamped, float nesterov, float lr) {
     float g[BLOCK], b[BLOCK];
     BLOCKS {
-        EACH g[j] = gradient[i] * scale;
-        if (decay) EACH g[j] = fmaf(x[i], decay, g[j]);
-        if (buffer) EACH b[j] = fmaf(g[j], undamped, buffer[i] * momentum);
-        const float *d = buffer ? b : g;
-        if (nesterov) EACH out[i] = fmaf(fmaf(d[j], momentum, g[j]), -lr, x[i]);
-        else EACH out[i] = fmaf(d[j], -lr, x[i]);
+        EACH g[j] = p.gradient[i] * scale;
+        if (decay) EACH g[j] = fmaf(p.x[i], decay, g[j]);
+        if (momentum && p.m) EACH b[j] = fmaf(g[j], undamped, p.m[i] * momentum);
+        const float *d = momentum && p.m ? b : g;
+        if (nesterov) EACH p.out[j] = fmaf(fmaf(d[j], momentum, g[j]), -lr, p.x[i]);
+        else EACH p.out[j] = fmaf(d[j], -lr, p.x[i]);
     }
 }
 
-/* Adam's second moment; `largest` is AMSGrad's, or null. */
-WITH_FMA void gossip_variance(long n, float *restrict out, in x, in gradient, in v, in largest,
-                              float scale, float decay, float beta2, float rest2) {
+/* Adam's second moment. */
+WITH_FMA void gossip_variance(long count, const Piece *pieces, float scale, float decay,
+                              float beta2, float rest2, float amsgrad) {
     float g[BLOCK];
     BLOCKS {
-        EACH g[j] = gradient[i] * scale;
-        if (decay) EACH g[j] = fmaf(x[i], decay, g[j]);
-        EACH out[i] = fmaf(rest2 * g[j], g[j], v[i] * beta2);
-        if (largest) EACH out[i] = largest[i] > out[i] ? largest[i] : out[i];
+        EACH g[j] = p.gradient[i] * scale;
+        if (decay) EACH g[j] = fmaf(p.x[i], decay, g[j]);
+        EACH p.out[j] = fmaf(rest2 * g[j], g[j], p.v[i] * beta2);
+        if (amsgrad) EACH p.out[j] = p.largest[i] > p.out[j] ? p.largest[i] : p.out[j];
     }
 }
 
 /* `out` holds the square root of the second moment, which MKL does not round as IEEE 754 does. */
-WITH_FMA void gossip_adam(long n, float *restrict out, in x, in gradient, in m, float scale,
-                          float decay, float kept, float rest1, float bias2, float eps, float size) {
+WITH_FMA void gossip_adam(long count, const Piece *pieces, float scale, float decay, float kept,
+                          float rest1, float bias2, float eps, float rate) {
     float g[BLOCK];
     BLOCKS {
-        EACH g[j] = gradient[i] * scale;
-        if (decay) EACH g[j] = fmaf(x[i], decay, g[j]);
-        if (rest1 < 0.5f) EACH g[j] = fmaf(rest1, g[j] - m[i], m[i]);
-        else EACH g[j] = fmaf(rest1 - 1, g[j] - m[i], g[j]);
-        EACH out[i] = x[i] * kept + -size * g[j] / (out[i] / bias2 + eps);
+        EACH g[j] = p.gradient[i] * scale;
+        if (decay) EACH g[j] = fmaf(p.x[i], decay, g[j]);
+        if (rest1 < 0.5f) EACH g[j] = fmaf(rest1, g[j] - p.m[i], p.m[i]);
+        else EACH g[j] = fmaf(rest1 - 1, g[j] - p.m[i], g[j]);
+        EACH p.out[j] = p.x[i] * kept + -rate * g[j] / (p.out[j] / bias2 + eps);
+    }
+}
+
+/* The squared norm of each array, summed in double precision. */
+WITH_FMA void gossip_squares(long count, const float *const *arrays, const long *sizes,
+                             double *out) {
+    for (long k = 0; k < count; k++) {
+        const float *x = arrays[k];
+        double sums[LANES] = {0}, total = 0;
+        long i = 0;
+        for (; i + LANES <= sizes[k]; i += LANES)
+            _Pragma("GCC unroll 4") for (long j = 0; j < LANES; j++)
+                sums[j] = __builtin_fma(x[i + j], x[i + j], sums[j]);
+        for (; i < sizes[k]; i++) total += (double)x[i] * x[i];
+        for (long j = 0; j < LANES; j++) total += sums[j];
+        out[k] = total;
     }
 }

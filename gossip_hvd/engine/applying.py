@@ -32,6 +32,7 @@ from functools import cached_property
 import numpy as np
 
 from gossip_hvd.buffer import mixing
+from gossip_hvd.buffer.memory import FieldMemory
 from gossip_hvd.buffer.mixing import (
     Array,
     add,
@@ -104,10 +105,11 @@ class ChunkApplier:
                 with values.opened(place, [chunk.slot]) as slots, np.errstate(invalid="ignore"):
                     self._apply_sum(coder, chunk, slots)
         elif self.plain:
-            now, gathered = values.unpadded(chunk.slot, place)
-            self._mix(chunk, now, None, gathered)
-            if gathered:
-                values.memory.write(chunk.slot, place.start, place.stop, now.view(np.uint8))
+            if not self._mix_into_tensors(chunk):
+                now, gathered = values.unpadded(chunk.slot, place)
+                self._mix(chunk, now, None, gathered)
+                if gathered:
+                    values.memory.write(chunk.slot, place.start, place.stop, now.view(np.uint8))
         elif self._spec.standard:
             now = values.of(chunk.slot, place)
             self._mix(chunk, now, {chunk.slot: now}, False)
@@ -117,6 +119,22 @@ class ChunkApplier:
             with values.opened(place, self._slots) as views:
                 self._mix(chunk, views[chunk.slot], views, chunk.slot in views.gathered)
         chunk.received = []  # The next quantized chunk is decoded into the same memory.
+
+    def _mix_into_tensors(self, chunk: ChunkState) -> bool:
+        """Mix one peer's float32 without a copy of the chunk; return False if that cannot be."""
+        form, memory = chunk.format, self._values.memory
+        is_exact = form.place.dtype == "float32" and not form.rounded
+        is_fresh = chunk.copy is None or self._spec.predicted
+        has_one_peer = len(chunk.received) == 1 and self._nan_policy != "skip"
+        if not (is_exact and is_fresh and has_one_peer and isinstance(memory, FieldMemory)):
+            return False
+        if not (where := memory.float32_places(chunk.slot, form.place.start, form.place.stop)):
+            return False
+        transfer, received = chunk.received[0]
+        is_finite = mixing.combine_scattered(*where, chunk.copy, received, transfer.weight)
+        if is_finite is False and policy_of(self._nan_policy, chunk.slot) == "raise":
+            raise refusal(self.about(chunk), self._node, chunk.received)
+        return is_finite is not None
 
     def _apply_sum(self, coder: SparseCoder, chunk: ChunkState, slots: Slots) -> None:
         sent, total = coder.decoded(chunk)
@@ -148,7 +166,7 @@ class ChunkApplier:
                 )
         raises = policy_of(self._nan_policy, chunk.slot) == "raise"
         if raises and not (passes or finite(now)):
-            raise refusal(self.about(chunk), self._node, sent, arrived)
+            raise refusal(self.about(chunk), self._node, arrived)
         self._coders[chunk.format.kind].mixed(chunk, now)
 
     def _first_term(self, chunk: ChunkState) -> int | None:
@@ -270,13 +288,12 @@ def healthy(where: str, stage: Stage, sent: Array, arrived: Arrived) -> Arrived:
     return [one for one in arrived if finite(one[1]) or _tell(where, one[0].peer)]
 
 
-def refusal(where: str, node: int, sent: Array, arrived: Arrived) -> NotFiniteError:
+def refusal(where: str, node: int, arrived: Arrived) -> NotFiniteError:
     """The error of ``"raise"``; names the node whose values are not finite.
 
     Args:
         where: rank, node, round and segment.
         node: this rank's.
-        sent: this node's values as they went out, or as they are now.
         arrived: the peers'.
     """
     guilty = [t.peer for t, values in arrived if not finite(values)] or [node]

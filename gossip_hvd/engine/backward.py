@@ -19,7 +19,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Protocol
 
-from gossip_hvd.buffer.layout import Chunk, Layout
+from gossip_hvd.buffer.layout import MIN_BUCKET, Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import WEIGHTS, Round
@@ -30,6 +30,10 @@ BATCH = 1 << 21
 SPIKE, DECAY = 3.0, 0.9
 """A predicted gradient's norm is at most so many times the largest of the last steps, of which
 this part is left after each step."""
+
+MIN_PREDICTED = MIN_BUCKET
+"""Bytes of the smallest model that is predicted. A smaller one is a single bucket, which is
+complete only when backward ends, so a prediction would hide nothing."""
 
 SHARDED = 2 / 3
 """The part of a sharded model that is predicted, so that its buffers stay below two shards."""
@@ -46,6 +50,11 @@ def why_it_blocks(method: Method) -> str:
     if stateless and method.linear and needs.writes == (WEIGHTS,):
         return ""
     return f"what method {method.name!r} sends depends on more than the weights"
+
+
+def is_worth_predicting(layout: Layout) -> bool:
+    """Return whether a part of this model can travel while backward computes the rest."""
+    return layout.nbytes >= MIN_PREDICTED
 
 
 def rounded_scale(scale: float) -> float:
@@ -132,21 +141,19 @@ class ReadyChunks:
         batch: list[Chunk] = []
         room = nbytes
         while self.fields and self.source.is_averaged(self.fields[0]):
-            for chunk in self._completed_by(self.fields.popleft()):
+            field = self.fields.popleft()
+            chunks = self._chunks_of.pop(field, None)
+            if not (chunks and self.source.accepts(field)):
+                continue
+            if self._budget < math.inf:
+                self._budget -= self._layout.fields[field].nbytes
+            for chunk in chunks if self._budget >= 0 else ():
+                self._missing[chunk.index] -= 1
+                if self._missing[chunk.index]:
+                    continue
                 batch.append(chunk)
                 if (room := room - chunk.nbytes) <= 0:
                     yield batch
                     batch, room = [], nbytes
         if batch:
             yield batch
-
-    def _completed_by(self, field: int) -> list[Chunk]:
-        chunks = self._chunks_of.pop(field, [])
-        if not (chunks and self.source.accepts(field)):
-            return []
-        self._budget -= self._layout.fields[field].nbytes
-        if self._budget < 0:
-            return []
-        for chunk in chunks:
-            self._missing[chunk.index] -= 1
-        return [chunk for chunk in chunks if not self._missing[chunk.index]]

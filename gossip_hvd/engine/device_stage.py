@@ -207,7 +207,7 @@ class DeviceStage(ChunkApplier):
             return all(map(finite, (own, *(values for _, values in chunk.received))))
 
         chunk = next((chunk for chunk in batch if not is_finite(chunk)), batch[0])
-        raise refusal(self.about(chunk), self._node, np.empty(0), chunk.received)
+        raise refusal(self.about(chunk), self._node, chunk.received)
 
     @property
     def _deferred(self) -> bool:

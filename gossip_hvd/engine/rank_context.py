@@ -49,6 +49,8 @@ class RankContext:
         nan_policy: one of ``applying.NAN_POLICIES``.
         record: the last events.
         saved_chunk: bytes in memory of the largest chunk, if a resumed job had smaller ones.
+        bucket: bytes up to which neighbouring fields share a chunk; 0 for the layout's grains.
+            It is ignored where values depend on the chunks.
         large: bytes from which a field has chunks of its own in a mean.
         largest_in_mean: bytes in memory to which the chunks of such a field are cut.
         interleaved: whether the parts of a mean are interleaved in stripes of that size.
@@ -90,6 +92,7 @@ class RankContext:
     striped: bool = True
     shard_votes: ShardVotes | None = None
     report_transfer: Callable[[str, int, int], None] = lambda what, done, total: None
+    bucket: int = 0
 
     def __post_init__(self, memory: Memory) -> None:
         sizes = self.cluster.node_sizes
@@ -115,10 +118,14 @@ class RankContext:
         )
         stripe = self.largest_in_mean if self.interleaved else None
         counts = ranges.values()
+        elementwise = self.wire_dtype in (None, "bfloat16", "float16") and self.nan_policy != "skip"
+        bucket = self.bucket if elementwise else 0
         self._grids = {
-            "segments": self.layout.segment_grid(counts, min(most, self.saved_chunk or most)),
+            "segments": self.layout.segment_grid(
+                counts, min(most, self.saved_chunk or most), bucket
+            ),
             "parts": self.layout.part_grid(
-                len(sizes), counts, self.large, self.largest_in_mean, stripe
+                len(sizes), counts, max(self.large, bucket), self.largest_in_mean, stripe
             ),
         }
         self._ranges = ranges

@@ -46,8 +46,8 @@ from gpu.values import OPTIONS
 
 LIMITS = [
     (device, "BATCH"),
-    *((layout, name) for name in ("LARGE", "CLUSTER")),
-    *((reduction, name) for name in ("BUCKET", "BUNDLE")),
+    *((layout, name) for name in ("LARGE", "CLUSTER", "MIN_BUCKET", "MAX_BUCKET")),
+    *((reduction, name) for name in ("BUCKET", "MAX_BUCKET")),
     (rounds, "LARGE_IF_ROUNDED"),
 ]
 

@@ -12,6 +12,8 @@ int gossip_blend(long, float, float, const float *, const float *, float *);
 int gossip_halve(long, const float *, const float *, float *);
 int gossip_blend_predicted(long, float, float, const float *, const float *, float *);
 int gossip_halve_predicted(long, const float *, const float *, float *);
+int gossip_blend_scattered(long, const long *, float *const *, float, float, int, const float *,
+                           const float *);
 int gossip_difference(long, float, const float *, const float *, float *);
 int gossip_add_difference(long, float, const float *, const float *, const float *, float *);
 int gossip_add_twice(long, const float *, float *, float *);
@@ -21,12 +23,10 @@ int gossip_sparse_merge(long, float, float, float, float, float, const float *, 
                         float *, float *, float *);
 void gossip_mean(long, long, const float *const *, float *);
 int gossip_usable(void);
-void gossip_sgd(long, float *, const float *, const float *, const float *, float, float, float,
-                float, float, float);
-void gossip_variance(long, float *, const float *, const float *, const float *, const float *,
-                     float, float, float, float);
-void gossip_adam(long, float *, const float *, const float *, const float *, float, float, float,
-                 float, float, float, float);
+void gossip_sgd(long, const void *, float, float, float, float, float, float);
+void gossip_variance(long, const void *, float, float, float, float, float);
+void gossip_adam(long, const void *, float, float, float, float, float, float, float);
+void gossip_squares(long, const float *const *, const long *, double *);
 void gossip_write(const float *, long, int, float, const uint32_t *, const float *, float, void *,
                   uint8_t *, float *);
 void gossip_read(const void *, const uint8_t *, const float *, long, int, float, const uint32_t *,
@@ -72,6 +72,9 @@ static void mix(void) {
     floats("halve", gossip_halve(N, x, r, out), out, N);
     floats("blend_predicted", gossip_blend_predicted(N, 0.3f, 0.7f, s, r, out), out, N);
     floats("halve_predicted", gossip_halve_predicted(N, s, r, out), out, N);
+    const long places[] = {100, 3, 0, 500, 0, 112};
+    float *tensors[] = {out, out + 200};
+    floats("scattered", gossip_blend_scattered(2, places, tensors, 0.3f, 0.7f, 0, s, r), out, N);
     floats("difference", gossip_difference(N, 0.3f, r, s, out), out, N);
     floats("add_difference", gossip_add_difference(N, 0.3f, x, r, s, out), out, N);
     floats("add_twice", gossip_add_twice(N, r, out, copy), copy, N);
@@ -98,11 +101,15 @@ static void lead(void) {
 
 static void optimizers(void) {
     if (!gossip_usable()) return;
-    gossip_sgd(N, out, x, r, s, 0.5f, 0.01f, 0.9f, 1, 1, 0.1f);
+    struct { long n, first; float *arrays[6]; } piece = {N - 1, 1, {out, x, r, s, s, x}};
+    double square;
+    gossip_squares(1, (const float *[]){x}, &piece.n, &square);
+    floats("squares", 0, &(float){(float)square}, 1);
+    gossip_sgd(1, &piece, 0.5f, 0.01f, 0.9f, 1, 1, 0.1f);
     floats("sgd", 0, out, N);
-    gossip_variance(N, out, x, r, s, x, 0.5f, 0.01f, 0.99f, 0.01f);
+    gossip_variance(1, &piece, 0.5f, 0.01f, 0.99f, 0.01f, 1);
     floats("variance", 0, out, N);
-    gossip_adam(N, out, x, r, s, 0.5f, 0.01f, 0.999f, 0.1f, 0.3f, 1e-8f, 0.1f);
+    gossip_adam(1, &piece, 0.5f, 0.01f, 0.999f, 0.1f, 0.3f, 1e-8f, 0.1f);
     floats("adam", 0, out, N);
 }
 

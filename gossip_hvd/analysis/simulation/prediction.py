@@ -4,7 +4,7 @@
 
 The rules are those of ``torch/core/step/prediction.py``, for nodes of one rank. Backward reaches
 the last tensor first. The first step is not predicted, nor the rest of a gradient that is far
-larger than the last ones.
+larger than the last ones. A simulated model stands for a large one, so it is predicted at any size.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ def predict_steps(kind, options, scale=1.0, dtype=torch.float32, size=2311):
         gradient, out = torch.randn_like(weights) / 3**number, torch.empty(size, dtype=dtype)
         inputs = Inputs(weights.detach(), gradient, dict(optimizer.state.get(weights, {})), group)
         before = cloned({"x": inputs.weights, "g": gradient, **inputs.state})
-        step.write([(inputs, out)], scale)
+        step.write([(inputs, (0, size, 0))], scale, out)
         after = {"x": inputs.weights, "g": gradient, **inputs.state}
         torch.testing.assert_close(after, before, rtol=0, atol=0)
         weights.grad = gradient * scale

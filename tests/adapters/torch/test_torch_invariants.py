@@ -17,7 +17,7 @@ from warned import warned
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.torch.core.step.prediction import _square
+from gossip_hvd.torch.core.step.predicted_step import _square, host_norms
 
 ONE_NODE, TWO_NODES, UNEVEN = Job(2, "node", 2), Job(2), Job(3, "node", 2)
 hooks = needs("torch", "2.1", "hooks that follow the accumulation")
@@ -385,6 +385,7 @@ def test_the_norm_of_a_large_gradient_is_exact_enough_to_show_one_factor() -> No
     gradient = torch.randn(32_768, 768).mul_(torch.randn(32_768, 1).mul_(1.5).exp_())
     exact = sum(float(rows.double().square().sum()) for rows in gradient.split(1024))
     assert float(_square(gradient)) == pytest.approx(exact, rel=2e-5)
+    assert host_norms([gradient])[0] ** 2 == pytest.approx(exact, rel=2e-5)
 
 
 @on_ranks([TWO_NODES])

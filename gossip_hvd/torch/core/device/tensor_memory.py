@@ -9,9 +9,8 @@ models on a GPU need no such copy: see ``device_memory``.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from itertools import accumulate
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -89,8 +88,7 @@ def whole(_: torch.Tensor, tensor: torch.Tensor) -> torch.Tensor:
     return tensor
 
 
-@dataclass(frozen=True)
-class _Form:
+class _Form(NamedTuple):
     """How a parameter's elements lie behind its address: one after the other, in this order."""
 
     shape: torch.Size
@@ -104,16 +102,6 @@ class _Form:
         if not _dense(tensor):
             stride = torch.empty(tensor.shape, device="meta").stride()
         return cls(tensor.shape, stride, tensor.dtype)
-
-    def fits(self, tensor: torch.Tensor, device: torch.device) -> bool:
-        """Whether the tensor's own memory can be used as it is, on this device."""
-        return (
-            tensor.layout == torch.strided
-            and tensor.stride() == self.stride
-            and tensor.dtype == self.dtype
-            and tensor.device == device
-            and not (tensor.is_conj() or tensor.is_neg())
-        )
 
     def staging(self, device: torch.device, beside: torch.device) -> torch.Tensor:
         """Memory of this form; pinned on the host beside a GPU, which then copies faster."""
@@ -174,7 +162,7 @@ class TorchMemory(FieldMemory):
         with torch.no_grad():
             for slot in slots:
                 tensors = self._tensors(slot)
-                seen = [_place_of(tensor) for tensor in tensors]
+                seen = _places_of(tensors)
                 if slot not in self.fields:
                     self.fields[slot] = [NOTHING] * len(tensors)
                 if slot == WEIGHTS and self._seen[slot] and seen != self._seen[slot]:
@@ -197,7 +185,7 @@ class TorchMemory(FieldMemory):
     def sample(self, places: Sequence[Array]) -> Array:
         """The weights at these places of each field, in float32; only they leave a GPU."""
         found: Array
-        have_moved = self._seen[WEIGHTS] != [*map(_place_of, self._tensors(WEIGHTS))]
+        have_moved = self._seen[WEIGHTS] != _places_of(self._tensors(WEIGHTS))
         if have_moved or self._staged[WEIGHTS]:
             found = self._sampled(places, [[i] for i in range(len(places))]).cpu().numpy()
             return found
@@ -229,19 +217,37 @@ class TorchMemory(FieldMemory):
 
     def fits(self, i: int, tensor: torch.Tensor) -> bool:
         """Whether a tensor lies in memory as field ``i`` does, so that ``flat`` has its order."""
-        form = self._forms[i]
-        return tensor.shape == form.shape and form.fits(tensor, self._device)
+        return not self.misfits([i], [tensor])
 
-    def _tensors(self, slot: str) -> list[torch.Tensor | None]:
+    def misfits(self, fields: Iterable[int], tensors: Iterable[torch.Tensor]) -> set[int]:
+        """Return the fields whose tensor cannot be used as it is; see ``fits``."""
+        forms, device = self._forms, self._device
+        return {
+            i
+            for i, t in zip(fields, tensors, strict=True)
+            if t.layout is not torch.strided
+            or (t.shape, t.stride(), t.dtype) != forms[i]
+            or t.device != device
+            or t.is_conj()
+            or t.is_neg()
+        }
+
+    def parts(self, fields: Iterable[int], tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+        """Return this rank's part of one tensor for each of these fields."""
+        if self.part is whole:
+            return tensors
+        return [self.part(self._parameters[i], t) for i, t in zip(fields, tensors, strict=True)]
+
+    def _tensors(self, slot: str) -> Sequence[torch.Tensor | None]:
         if slot == WEIGHTS:
-            return list(map(self.part, self._parameters, self._parameters))
+            return self.parts(range(len(self._parameters)), self._parameters)
         return [self._tensor(slot, parameter) for parameter in self._parameters]
 
     def _look(self, slot: str, i: int, tensor: torch.Tensor | None) -> None:
         """Find the bytes of one field."""
         if tensor is not None:
             self._require_form(slot, i, tensor)
-            if self._forms[i].fits(tensor, self._device):
+            if self.fits(i, tensor):
                 self._staged[slot].pop(i, None)
                 self._hold(slot, i, tensor)
                 return
@@ -294,11 +300,14 @@ class TorchMemory(FieldMemory):
             )
 
 
-def _place_of(tensor: torch.Tensor | None) -> object:
-    """Equal as long as a tensor lies where it lay, in the same form."""
-    if tensor is None or tensor.layout != torch.strided:
-        return None
-    return tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype
+def _places_of(tensors: Iterable[torch.Tensor | None]) -> list[object]:
+    """Return a list that stays equal as long as the tensors keep their addresses and forms."""
+    return [
+        None
+        if t is None or t.layout is not torch.strided
+        else (t.data_ptr(), t.shape, t.stride(), t.dtype)
+        for t in tensors
+    ]
 
 
 def flat(tensor: torch.Tensor) -> torch.Tensor:

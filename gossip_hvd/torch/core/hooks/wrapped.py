@@ -70,10 +70,15 @@ class WrappedOptimizer:
 
         return min(map(of_group, self.groups), default=0.0)
 
+    @property
+    def state(self) -> Mapping[torch.Tensor, Mapping[str, Any]]:
+        """What it keeps for each parameter; nothing once the program has dropped it."""
+        optimizer = self.found()
+        return {} if optimizer is None else optimizer.state
+
     def state_of(self, parameter: torch.Tensor) -> Mapping[str, Any]:
         """What it keeps for a parameter."""
-        optimizer = self.found()
-        return {} if optimizer is None else optimizer.state.get(parameter, {})
+        return self.state.get(parameter, {})
 
     def history(self, slot: str, parameter: torch.Tensor) -> torch.Tensor | None:
         """Its own buffer of a parameter, once there is one."""

@@ -6,7 +6,7 @@ import functools
 import importlib
 import inspect
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar, cast
 
@@ -104,10 +104,17 @@ def after_accumulating(parameter: torch.Tensor, hook: Callable[[torch.Tensor], N
     return _Undo(remove)
 
 
-def is_last(parameter: torch.Tensor, hook: Any) -> bool:
-    """Whether no hook runs after this result of ``after_accumulating``, as far as is known."""
-    hooks = getattr(parameter, "_post_accumulate_grad_hooks", None)
-    return not hooks or next(reversed(hooks)) == getattr(hook, "id", None)
+def with_later_hooks(named: Iterable[tuple[str, Any]], ours: Mapping[int, Any]) -> set[int]:
+    """Return the ids of the parameters on which another hook runs after ours, as far as is known.
+
+    ``ours`` has the results of ``after_accumulating``, by the id of their parameter.
+    """
+    return {
+        id(parameter)
+        for _, parameter in (named if VERSION >= (2, 1) else ())
+        if (hooks := parameter._post_accumulate_grad_hooks)
+        and next(reversed(hooks)) != getattr(ours.get(id(parameter)), "id", None)
+    }
 
 
 def after_loading(optimizer: torch.optim.Optimizer, hook: Callable[[Any], None]) -> Hook:

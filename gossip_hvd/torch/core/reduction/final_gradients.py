@@ -9,19 +9,25 @@ All others are reduced when backward ends.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import torch
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor, local
+from gossip_hvd.torch.core.reduction.gradients import Named
 
 
 class FinalGradients:
-    """Learns which gradients are final when their hook runs; parameters are known by their id."""
+    """Learns which gradients are final when their hook runs; parameters are known by their id.
+
+    Attributes:
+        late: those whose gradient has been seen to change after its hook.
+    """
 
     def __init__(self) -> None:
-        self._final: dict[int, bool] = {}  # without those that no pass has shown yet
+        self.late: set[int] = set()
+        self._known: set[int] = set()  # those that a pass has shown to be final or late
         self._seen: dict[int, tuple[torch.Tensor | None, int]] = {}
         self._norms: dict[int, torch.Tensor] = {}
         self._aliases: dict[int, weakref.ref[torch.Tensor]] = {}
@@ -32,12 +38,14 @@ class FinalGradients:
         if key in self._seen:  # FSDP adds to a gradient without counting its version.
             self._seen[key] = None, -1
             return False
-        if (final := self._final.get(key)) is None or key in self._aliases:
+        is_known = key in self._known
+        if not is_known or key in self._aliases:
             self._separate(parameter)
-        self.accept(parameter)
-        if final is None and (norm := _norm(parameter)) is not None:
+        gradient = parameter.grad
+        self._seen[key] = gradient, 0 if gradient is None else gradient._version
+        if not is_known and (norm := _norm(parameter)) is not None:
             self._norms[key] = norm
-        return bool(final)
+        return is_known and key not in self.late
 
     def _separate(self, parameter: torch.Tensor) -> None:
         """Give a gradient that is a part of a larger tensor a version counter of its own.
@@ -53,38 +61,41 @@ class FinalGradients:
             parameter.grad = alias = gradient.data
             self._aliases[key] = weakref.ref(alias)
 
-    def accept(self, parameter: torch.Tensor) -> None:
-        """The gradient is the one to keep, also if the reduction has written it."""
-        gradient = parameter.grad
-        self._seen[id(parameter)] = gradient, 0 if gradient is None else gradient._version
+    def accept(self, members: Iterable[Named]) -> None:
+        """These gradients are the ones to keep, also if the reduction has written them."""
+        for _, parameter in members:
+            gradient = parameter.grad
+            self._seen[id(parameter)] = gradient, 0 if gradient is None else gradient._version
 
-    def changed(self, parameter: torch.Tensor) -> bool:
-        """Whether the program has changed the gradient since its hook has run in this pass."""
-        if (seen := self._seen.get(id(parameter))) is None:
-            return False
-        gradient = parameter.grad
-        return gradient is not seen[0] or seen[1] != (0 if gradient is None else gradient._version)
+    def changed(self, members: Iterable[Named]) -> list[Named]:
+        """Return those whose gradient the program has changed since their hook ran in this pass."""
+        found = []
+        for name, parameter in members:
+            seen, gradient = self._seen.get(id(parameter)), parameter.grad
+            version = 0 if gradient is None else gradient._version
+            if seen is not None and (gradient is not seen[0] or version != seen[1]):
+                found.append((name, parameter))
+        return found
 
-    def learn(self, parameters: Iterable[torch.Tensor]) -> set[int]:
+    def learn(self, members: Sequence[Named]) -> set[int]:
         """Backward is over, and nothing else has been written; returns those that have changed."""
-        changed = set()
-        for parameter in parameters:
-            key = id(parameter)
-            if self.changed(parameter):
-                self._final[key] = False
-                changed.add(key)
-            elif key in self._seen and key not in self._final:
-                # Writes through ``.data``, and copies from a GPU, show in the values only.
-                then, now = self._norms.get(key), _norm(parameter)
-                if then is None or now is None or bool(then.isfinite()):
-                    same = then is None or now is None or bool(then == now)
-                    self._final[key] = same and not _is_offloaded(parameter)
+        changed = {id(parameter) for _, parameter in self.changed(members)}
+        self.late |= changed
+        self._known |= changed
+        if new := self._seen.keys() - self._known:
+            for parameter in [p for _, p in members if id(p) in new]:
+                self._compare_values(parameter)
         self._norms.clear()
         return changed
 
-    def is_late(self, parameter: torch.Tensor) -> bool:
-        """Whether its gradient has been seen to change after its hook."""
-        return not self._final.get(id(parameter), True)
+    def _compare_values(self, parameter: torch.Tensor) -> None:
+        """Writes through ``.data``, and copies from a GPU, show in the values only."""
+        then, now = self._norms.get(id(parameter)), _norm(parameter)
+        if then is None or now is None or bool(then.isfinite()):
+            self._known.add(id(parameter))
+            same = then is None or now is None or bool(then == now)
+            if not same or _is_offloaded(parameter):
+                self.late.add(id(parameter))
 
     def forget_pass(self) -> None:
         """The gradients of this pass have been reduced, or its backward has raised."""
@@ -93,8 +104,9 @@ class FinalGradients:
 
     def drop(self, ids: set[int]) -> None:
         """Forget these parameters; an id may be another one's later."""
+        self.late -= ids
+        self._known -= ids
         for key in ids:
-            self._final.pop(key, None)
             self._aliases.pop(key, None)
 
 

@@ -19,15 +19,9 @@ from gossip_hvd.torch.core.reduction import sparse
 Named = tuple[str, torch.Tensor]
 Names = Mapping[torch.Tensor, str]
 
-BUNDLE = 1 << 20
-"""Bytes of neighbouring gradients that one operation reduces: each operation costs a hook's time
-and Horovod's, and a large one would start late."""
-
 BUCKET = 25 << 20
-"""The same under ``attach``, which has DDP's bucket size: gloo and NCCL fuse no operations."""
-
-FEWEST_BUCKETS = 8
-"""Into so many operations a smaller model is cut if its rounds start during backward."""
+"""The bytes that one operation reduces under ``attach``. It is DDP's bucket size, since gloo
+and NCCL fuse no operations."""
 
 
 @dataclass
@@ -36,11 +30,13 @@ class Bundle:
 
     Attributes:
         asked: whether the user wants just these together.
+        sharded: whether its one member is a DTensor.
         launched: while it is under way, what each operation reduces.
     """
 
     members: list[Named]
     asked: bool = False
+    sharded: bool = False
     ready: set[int] = field(default_factory=set)
     launched: list[Launched] = field(default_factory=list)
 
@@ -53,7 +49,7 @@ class Launched:
         handles: Horovod's; indices and values of a sparse gradient have one each, and a node of
             one rank has none.
         members: whose gradients it reduces.
-        prepared: of each, what is reduced in place and how it was compressed.
+        prepared: of each, what is reduced in place and how it was compressed; none without handles.
         collected: whether its results are in ``grad``.
         error: what it has raised during backward.
     """
@@ -102,10 +98,10 @@ def bundles_of(
 ) -> list[Bundle]:
     """The user's groups, and all other parameters by neighbours of one dtype and device.
 
-    Neighbours share a bundle up to ``nbytes``. Frozen ones are by themselves: they would hold the
-    others back. So is each DTensor, whose gradient PyTorch reduces.
+    Neighbours share a bundle of about ``nbytes``. Frozen ones are by themselves: they would hold
+    the others back. So is each DTensor, whose gradient PyTorch reduces.
     """
-    sharded = [Bundle([one]) for one in named if is_dtensor(one[1])]
+    sharded = [Bundle([one], sharded=True) for one in named if is_dtensor(one[1])]
     named = [one for one in named if not is_dtensor(one[1])]
     by_name = dict(named)
     groups = [rest for group in groups if (rest := [name for name in group if name in by_name])]
@@ -117,10 +113,11 @@ def bundles_of(
         if name in grouped:
             continue
         before, kind = kind, (parameter.dtype, parameter.device, parameter.requires_grad)
-        room -= parameter.numel() * parameter.element_size()
-        if room < 0 or kind != before:
+        size = parameter.numel() * parameter.element_size()
+        if size > min(2 * room, nbytes) or kind != before:
             bundles.append(Bundle([]))
-            room = nbytes - parameter.numel() * parameter.element_size()
+            room = nbytes
+        room -= size
         bundles[-1].members.append((name, parameter))
     return bundles + sharded
 
@@ -159,23 +156,25 @@ class AveragedGradients:
         """Whether there is any; a node of one rank usually has none, and need not look for them."""
         return bool(self._left) or self.grown
 
-    def leave(self, key: int, gradient: torch.Tensor) -> None:
-        """A reduction has left this tensor."""
+    def leave(self, members: Iterable[tuple[str, Any]]) -> None:
+        """A reduction has left the present gradients of these parameters."""
         self.grown = False
-        self._left[key] = weakref.ref(gradient)
-        if key in self.absent:
-            self.absent.remove(key)
-            # No rank of the node had one, so one that the program sets later is new.
-            if self._scales() and sparse.is_zero(gradient):
-                self.weighed.discard(key)
+        for _, parameter in members:
+            key, gradient = id(parameter), parameter.grad
+            self._left[key] = weakref.ref(gradient)
+            if key in self.absent:
+                self.absent.remove(key)
+                # No rank of the node had one, so one that the program sets later is new.
+                if self._scales() and sparse.is_zero(gradient):
+                    self.weighed.discard(key)
 
     def replaced(self, parameters: Iterable[torch.Tensor]) -> bool:
         """Whether the program has put another gradient in the place of any of these."""
         left = self._left
-        return any(
-            (gradient := p.grad) is not None and id(p) in left and left[id(p)]() is not gradient
-            for p in parameters
-        )
+        for p in parameters:
+            if (gradient := p.grad) is not None and id(p) in left and left[id(p)]() is not gradient:
+                return True
+        return False
 
     def stepped(self) -> None:
         """The optimizer has used the gradients; a second step may use the same ones."""
@@ -205,7 +204,7 @@ class AveragedGradients:
 
     def is_weighed(self, key: int, gradient: torch.Tensor) -> bool:
         """Whether this gradient has been multiplied already."""
-        if key in self.weighed or not self._scales():
+        if key in self.weighed:
             return True
         if key not in self._stepped:
             return False

@@ -14,6 +14,7 @@ from typing import Any, Protocol, cast
 import torch
 
 from gossip_hvd.advice import name_of
+from gossip_hvd.buffer.layout import MAX_BUCKET, bucket_bytes
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.torch.core.device import cuda
@@ -27,8 +28,6 @@ from gossip_hvd.torch.core.reduction import sparse
 from gossip_hvd.torch.core.reduction.final_gradients import FinalGradients, changed_while_reduced
 from gossip_hvd.torch.core.reduction.gradients import (
     BUCKET,
-    BUNDLE,
-    FEWEST_BUCKETS,
     AveragedGradients,
     Bundle,
     Launched,
@@ -88,7 +87,7 @@ class NodeReduction:
         self.options, self._reducers = options, reducers
         self._process_set = reducers.process_set
         self._arguments = options.arithmetic
-        self._reduced: dict[int, torch.Tensor] = {}
+        self._reduced: dict[int, torch.Tensor | None] = {}
         self._averaged = AveragedGradients(reducers.scales)
         self._final = FinalGradients()
         self._complete = False  # whether what is in ``grad`` has been reduced
@@ -111,18 +110,16 @@ class NodeReduction:
         reducers.weight.hooked.add(self)
 
     def _bundle_bytes(self, named: Sequence[Named]) -> int:
-        """Return how many bytes of gradients one operation reduces at most."""
-        if self._process_set is None or not self.options.as_ddp:
-            return BUNDLE
-        if not self._reducers.overlaps:
-            return BUCKET
+        """Return about how many bytes of gradients one operation reduces."""
+        by_torch = self._process_set is not None and self.options.as_ddp
+        largest = BUCKET if by_torch else MAX_BUCKET
         total = sum(p.numel() * p.element_size() for _, p in named)
-        return min(max(BUNDLE, total // FEWEST_BUCKETS), BUCKET)
+        return bucket_bytes(total, largest) if self._reducers.overlaps else largest
 
     def add(self, named: Sequence[Named]) -> None:
         """Reduce the gradients of these parameters too, from now on."""
         for entry in named:
-            bundle = Bundle([entry])
+            bundle = Bundle([entry], sharded=is_dtensor(entry[1]))
             self._bundles.append(bundle)
             self._bundle_of[id(entry[1])] = bundle
             self._unhooked.append(entry[1])
@@ -206,49 +203,52 @@ class NodeReduction:
     def _on_gradient(self, parameter: torch.Tensor) -> None:
         # A model on several devices, or partly on the CPU, has a backward thread for each.
         with self._in_hook:
-            self._take_gradient(parameter)
+            if parameter.is_cuda:
+                cuda.order_gradient(parameter.device)
+            if self._ending() is None:
+                self._begin_pass()
+            key = id(parameter)
+            bundle = self._bundle_of[key]
+            if bundle.sharded:  # It is weighed as a whole: the factor's mean over nodes is 1.
+                self._averaged.weighed.discard(key)
+            if self._done_passes + 1 < self.passes:
+                return
+            if self._final.arrived(parameter):
+                bundle.ready.add(key)
+            elif not bundle.launched:
+                bundle.ready.discard(key)
+            elif is_dtensor(parameter.grad):  # FSDP has added to it; a round may have read it.
+                compat.increment_versions([parameter.grad])
+            if len(bundle.ready) == len(bundle.members) and self._may_launch(bundle):
+                self._launch_early(bundle)
+            if self._under_way or not self._begun:
+                self._announce(wait=False)
 
-    def _take_gradient(self, parameter: torch.Tensor) -> None:
-        if parameter.is_cuda:
-            cuda.order_gradient(parameter.device)
-        if self._ending() is None:
-            # Runs once all gradients of this backward exist, as in PyTorch's own DDP. It belongs
-            # to the backward: where that raises it is gone, and what had begun is forgotten.
-            self._forget()
-            ending = functools.partial(self._at_end_of_backward)
-            self._ending = weakref.ref(ending)
-            # FSDP and DDP end their reductions in such a function, which may be queued later.
-            last = functools.partial(at_end_of_backward, ending)
-            at_end_of_backward(last if self._ends_last else ending)
-        if is_dtensor(parameter):  # It is weighed as a whole: the factor's mean over nodes is 1.
-            self._averaged.weighed.discard(id(parameter))
-        if self._done_passes + 1 < self.passes:
-            return
-        bundle = self._bundle_of[id(parameter)]
-        if self._final.arrived(parameter) and self._is_last_hook(parameter):
-            bundle.ready.add(id(parameter))
-        elif not bundle.launched:
-            bundle.ready.discard(id(parameter))
-        elif is_dtensor(parameter.grad):  # FSDP has added to it; a round may have read it.
-            compat.increment_versions([parameter.grad])
-        complete = len(bundle.ready) == len(bundle.members)
-        if is_dtensor(parameter) and (self._reducers.shard_set or self._reducers.scales()):
-            complete = False  # FSDP may add to it again after it has been weighed or sent.
-        if complete and not bundle.launched and not bundle.ready & self._unknown:
-            self._launch_early(bundle)
-        self._announce(wait=False)
+    def _begin_pass(self) -> None:
+        """Queue a call for the time when all gradients of this backward exist, as DDP does.
+
+        The call belongs to the backward: if that raises, it is gone, and the next pass forgets
+        what had begun.
+        """
+        self._forget()
+        ending = functools.partial(self._at_end_of_backward)
+        self._ending = weakref.ref(ending)
+        # FSDP and DDP end their reductions in such a function, which may be queued later.
+        last = functools.partial(at_end_of_backward, ending)
+        at_end_of_backward(last if self._ends_last else ending)
+
+    def _may_launch(self, bundle: Bundle) -> bool:
+        """Return whether a bundle whose gradients are all final can be reduced during backward."""
+        if bundle.sharded and (self._reducers.shard_set or self._reducers.scales()):
+            return False  # FSDP may add to it again after it has been weighed or sent.
+        if bundle.launched or bundle.ready & self._unknown:
+            return False
+        # A later hook of the program may read or change the gradient.
+        return not compat.with_later_hooks(bundle.members, self.hooked)
 
     def _launch_early(self, bundle: Bundle) -> None:
         """These gradients are complete during backward."""
         self._launch(bundle)
-
-    def _is_last_hook(self, parameter: torch.Tensor) -> bool:
-        """Whether no hook of the program follows, which may read or change the gradient."""
-        return compat.is_last(parameter, self.hooked.get(id(parameter)))
-
-    def _is_late(self, parameter: torch.Tensor) -> bool:
-        """Whether its gradient is not final before backward ends."""
-        return self._final.is_late(parameter) or not self._is_last_hook(parameter)
 
     def _announce(self, *, wait: bool) -> None:
         """Tell the listener which gradients are averaged; the order depends on no timing."""
@@ -276,7 +276,10 @@ class NodeReduction:
                 launched.error = error
                 return
             under_way.popleft()
-            final = [p for _, p in launched.members if not self._is_late(p)]
+            late = self._final.late
+            if wait:  # During backward, ``_may_launch`` has looked at the hooks.
+                late = late | compat.with_later_hooks(launched.members, self.hooked)
+            final = [p for _, p in launched.members if id(p) not in late]
             listener.ready(final, launched.has_ended)
 
     def _is_in_place(self, launched: Launched) -> bool:
@@ -286,7 +289,9 @@ class NodeReduction:
         """
         return launched.error is None and all(
             tensor is parameter.grad and tensor.is_cpu and id(parameter) not in self._sparse
-            for (_, parameter), (tensor, _) in zip(launched.members, launched.prepared, strict=True)
+            for (_, parameter), (tensor, _) in zip(
+                launched.members, launched.prepared, strict=False
+            )
         )
 
     def _forget(self) -> None:
@@ -310,7 +315,7 @@ class NodeReduction:
         """Reduce every gradient, those under way included, and wait."""
         self._done_passes = 0
         self.hook_new()
-        changed = self._final.learn(p for bundle in self._bundles for _, p in bundle.members)
+        changed = self._final.learn([one for bundle in self._bundles for one in bundle.members])
         asked = self._ask_kinds()
         self._launch_rest(but=self._unknown)
         if (listener := self._listener()) is not None:
@@ -354,8 +359,10 @@ class NodeReduction:
 
     def _waiting(self, but: set[int]) -> Iterator[Bundle]:
         for bundle in self._bundles:
+            if bundle.launched:
+                continue
             wanted = {id(p) for _, p in bundle.members if p.requires_grad}
-            if wanted and not wanted & but and not bundle.launched:
+            if wanted and not wanted & but:
                 yield bundle
 
     def _ask_kinds(self) -> tuple[list[Named], torch.Tensor, Any] | None:
@@ -402,23 +409,27 @@ class NodeReduction:
     def _launch(self, bundle: Bundle) -> None:
         """Start to reduce; a gradient that this rank did not compute counts as zero."""
         members = [(n, p) for n, p in bundle.members if p.requires_grad]
-        prepared = [self._prepare(*member) for member in members]
-        for _, parameter in members:
-            self._final.accept(parameter)
-        if any(tensor.is_sparse for tensor, _ in prepared):
-            parts = [([member], [one]) for member, one in zip(members, prepared, strict=True)]
-        else:
-            parts = [(members, prepared)]
-        for part in parts:
-            bundle.launched.append(Launched(self._begin(*part), *part))
-            self._under_way.append(bundle.launched[-1])
+        gradients = self._gradients(members)
+        if bundle.sharded and members:
+            gradients = [_without_partial_sums(members[0][1])]
+        self._final.accept(members)
+        parts = [(members, gradients)] if members else []
+        if self._sparse and (rows := [n for n, p in members if cast(Any, p.grad).is_sparse]):
+            if bundle.asked and len(bundle.members) > 1:
+                raise _sparse_in_a_group(rows[0])
+            parts = [([member], [one]) for member, one in zip(members, gradients, strict=True)]
+        for some, tensors in parts:
+            launched = Launched((), some, [])
+            if (ranks := self._set_of(some[0][1])) is not None:
+                launched.prepared = [*map(self._prepare, some, tensors)]
+                launched.handles = self._begin(some, launched.prepared, ranks)
+            bundle.launched.append(launched)
+            self._under_way.append(launched)
 
     def _begin(
-        self, members: list[Named], prepared: list[tuple[torch.Tensor, Any]]
+        self, members: list[Named], prepared: list[tuple[torch.Tensor, Any]], ranks: Any
     ) -> tuple[Any, ...]:
-        """Hand gradients to Horovod; returns its handles."""
-        if (ranks := self._set_of(members[0][1])) is None:
-            return ()
+        """Hand gradients to Horovod, for this process set; returns its handles."""
         name, tensor = f"{self._reducers.prefix}.{members[0][0]}", prepared[0][0]
         if tensor.is_sparse:
             return sparse.begin(tensor, name, self._process_set)
@@ -435,59 +446,44 @@ class NodeReduction:
             return self._process_set
         return self._reducers.shard_set if local(parameter).numel() else None
 
-    def _prepare(self, name: str, parameter: torch.Tensor) -> tuple[torch.Tensor, Any]:
+    def _prepare(self, member: Named, gradient: torch.Tensor) -> tuple[torch.Tensor, Any]:
         """What Horovod reduces in place for one gradient."""
-        gradient = self._gradient(name, parameter)
         if gradient.is_sparse:
-            bundle = self._bundle_of[id(parameter)]
-            if bundle.asked and len(bundle.members) > 1:
-                raise ValueError(
-                    f"the gradient of {name!r} is sparse, which a group cannot hold: leave it out "
-                    f"of groups, or pass sparse_as_dense=True to {name_of('DistributedOptimizer')}."
-                )
             return gradient, None
-        if is_dtensor(parameter) and cast(Any, gradient).placements != parameter.placements:
-            # Partial sums, as under sequence parallelism; the optimizer would reduce them.
-            with torch.no_grad():
-                gradient = cast(Any, gradient).redistribute(placements=parameter.placements)
-            parameter.grad = gradient
-        if self._set_of(parameter) is None:
-            return gradient, None
-        gradient = local(gradient)
+        if self._reducers.sharded:
+            gradient = local(gradient)
         tensor = torch.view_as_real(gradient) if gradient.is_complex() else gradient
-        sums_bfloat16 = getattr(hvd, "sums_bfloat16", None)  # Horovod itself does not.
-        if tensor.dtype not in NATIVE and not (sums_bfloat16 and sums_bfloat16(tensor)):
-            tensor = tensor.float()
+        if tensor.dtype not in NATIVE:
+            sums_bfloat16 = getattr(hvd, "sums_bfloat16", None)  # Horovod itself does not.
+            tensor = tensor if sums_bfloat16 and sums_bfloat16(tensor) else tensor.float()
         compressed, context = self.options.compression.compress(tensor)
-        return countable(compressed, "the gradient of", name).contiguous(), context
+        return countable(compressed, "the gradient of", member[0]).contiguous(), context
 
-    def _gradient(self, name: str, parameter: torch.Tensor) -> torch.Tensor:
-        """The gradient, weighed, and sparse where those of the node are."""
-        key, gradient = id(parameter), parameter.grad
-        if gradient is None:
-            gradient = parameter.grad = self._zeros(parameter)
-            self._averaged.absent.add(key)
-        elif not (gradient.is_sparse or gradient.is_contiguous()) and 0 in gradient.stride():
-            # Such as ``autograd.grad`` of a sum: one number for many, which cannot be changed.
-            gradient = parameter.grad = gradient.contiguous()
-        if self._reduced.get(key) is gradient:
-            raise ConfigError(
-                f"the gradient of {name!r} was summed already and has grown since: a second sum "
-                "would count its first part twice. Pass backward_passes_per_step to "
-                f"{name_of('DistributedOptimizer')} to accumulate several passes, and clear "
-                "gradients by optimizer.zero_grad()."
-            )
-        if not self._averaged.is_weighed(key, gradient):
-            with torch.no_grad():
-                gradient.mul_(self._reducers.scale())
-            self._averaged.weighed.add(key)
-        if gradient.is_sparse:
-            self._sparse[key] = gradient.sparse_dim()
-        if gradient.is_sparse and self.options.sparse_as_dense:
-            gradient = parameter.grad = gradient.to_dense()
-        elif not gradient.is_sparse and key in self._sparse and not self.options.sparse_as_dense:
-            gradient = parameter.grad = gradient.to_sparse(self._sparse[key])
-        return gradient
+    def _gradients(self, members: Sequence[Named]) -> list[torch.Tensor]:
+        """Return the gradients, weighed, and sparse where those of the node are."""
+        scales, as_dense, found = self._reducers.scales(), self.options.sparse_as_dense, []
+        for name, parameter in members:
+            key, gradient = id(parameter), parameter.grad
+            if gradient is None:
+                gradient = parameter.grad = self._zeros(parameter)
+                self._averaged.absent.add(key)
+            elif gradient.is_sparse:
+                self._sparse[key] = gradient.sparse_dim()
+            elif not gradient.is_contiguous() and 0 in gradient.stride():
+                # Such as ``autograd.grad`` of a sum: one number for many, which cannot be changed.
+                gradient = parameter.grad = gradient.contiguous()
+            if self._reduced.get(key) is gradient:
+                raise _summed_twice(name)
+            if scales and not self._averaged.is_weighed(key, gradient):
+                with torch.no_grad():
+                    gradient.mul_(self._reducers.scale())
+                self._averaged.weighed.add(key)
+            if key in self._sparse and gradient.is_sparse and as_dense:
+                gradient = parameter.grad = gradient.to_dense()
+            elif key in self._sparse and not (gradient.is_sparse or as_dense):
+                gradient = parameter.grad = gradient.to_sparse(self._sparse[key])
+            found.append(gradient)
+        return found
 
     def _collect(self, launched: Launched) -> None:
         """Wait for an operation, and put its results into ``grad``."""
@@ -499,40 +495,36 @@ class NodeReduction:
         results = self._wait(launched)
         self._require_unchanged(launched)
         for (_, parameter), (tensor, context) in zip(
-            launched.members, launched.prepared, strict=True
+            launched.members, launched.prepared, strict=False
         ):
             gradient: Any = parameter.grad
-            if launched.handles and tensor.is_sparse:
+            if tensor.is_sparse:
                 indices, values = results
                 divisor = self._process_set.size() if self.options.op == hvd.Average else 1
-                gradient = parameter.grad = sparse.added(indices, values, divisor, parameter)
-            elif launched.handles and tensor is not gradient:
+                parameter.grad = sparse.added(indices, values, divisor, parameter)
+            elif tensor is not gradient:
                 shard = local(gradient)
                 target = torch.view_as_real(shard) if shard.is_complex() else shard
                 result = self.options.compression.decompress(tensor, context)
                 if result.data_ptr() != target.data_ptr():
                     target.copy_(result)
-            dims = self._sparse.get(id(parameter))
-            if dims is not None and gradient is not None and not gradient.is_sparse:
-                # The optimizer may know no other kind.
-                parameter.grad = gradient.to_sparse(dims)
-            if launched.handles or dims is not None:
-                self._final.accept(parameter)
+        rows = [one for one in launched.members if id(one[1]) in self._sparse]
+        for _, parameter in rows:  # The optimizer may know no other kind.
+            if parameter.grad is not None and not parameter.grad.is_sparse:
+                parameter.grad = parameter.grad.to_sparse(self._sparse[id(parameter)])
+        self._final.accept(launched.members if launched.handles else rows)
 
     def _require_unchanged(self, launched: Launched) -> None:
         """Raise ConfigError if the program has written to a gradient that Horovod was given."""
-        for name, parameter in launched.members if launched.handles else ():
-            if self._final.changed(parameter):
-                raise changed_while_reduced(name)
+        if launched.handles and (changed := self._final.changed(launched.members)):
+            raise changed_while_reduced(changed[0][0])
 
     def _finish(self, launched: Launched) -> None:
         self._collect(launched)
-        for _, parameter in launched.members:
-            gradient: Any = parameter.grad
-            if self.options.op == hvd.Sum:
-                self._reduced[id(parameter)] = gradient
-            if self._process_set is not None or self._reducers.scales():
-                self._averaged.leave(id(parameter), gradient)
+        if self.options.op == hvd.Sum:
+            self._reduced |= {id(p): p.grad for _, p in launched.members}
+        if self._process_set is not None or self._reducers.scales():
+            self._averaged.leave(launched.members)
 
     def _zeros(self, parameter: torch.Tensor) -> torch.Tensor:
         """A gradient of zero, of the kind that the others have."""
@@ -548,3 +540,27 @@ class NodeReduction:
     def _facts(self, members: Sequence[Named]) -> Facts:
         """Who waits for whom; asked for only where there is something to wait for."""
         return self._reducers.awaited(f"average the {gradients_of(members)}")
+
+
+def _without_partial_sums(parameter: Any) -> Any:
+    """Reduce a DTensor's gradient as the optimizer would, as under sequence parallelism."""
+    if parameter.grad.placements != parameter.placements:
+        with torch.no_grad():
+            parameter.grad = parameter.grad.redistribute(placements=parameter.placements)
+    return parameter.grad
+
+
+def _sparse_in_a_group(name: str) -> ValueError:
+    return ValueError(
+        f"the gradient of {name!r} is sparse, which a group cannot hold: leave it out "
+        f"of groups, or pass sparse_as_dense=True to {name_of('DistributedOptimizer')}."
+    )
+
+
+def _summed_twice(name: str) -> ConfigError:
+    return ConfigError(
+        f"the gradient of {name!r} was summed already and has grown since: a second sum "
+        "would count its first part twice. Pass backward_passes_per_step to "
+        f"{name_of('DistributedOptimizer')} to accumulate several passes, and clear "
+        "gradients by optimizer.zero_grad()."
+    )

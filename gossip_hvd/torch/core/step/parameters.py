@@ -19,7 +19,7 @@ from gossip_hvd.buffer.blocks import (
     layout_of,
 )
 from gossip_hvd.buffer.layout import Layout
-from gossip_hvd.engine.backward import why_it_blocks
+from gossip_hvd.engine.backward import is_worth_predicting, why_it_blocks
 from gossip_hvd.engine.choice import AUTO
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.deadlock import RETRAINING
@@ -140,11 +140,10 @@ class TrainedParameters:
         unable = why_it_blocks(model.method) or why_unpredicted(self._optimizer.kind, model.method)
         idle = model.delegated or model.session.stays_alone
         if model.options.timing in (BACKWARD, AUTO) and not (unable or idle):
-            self.early = (
-                ReadyGradients(memory, self.of_fields)
-                if model.method.needs.replicated
-                else Predictions(self._optimizer, memory, self.of_fields)
-            )
+            if model.method.needs.replicated:
+                self.early = ReadyGradients(memory, self.of_fields)
+            elif is_worth_predicting(layout):
+                self.early = Predictions(self._optimizer, memory, self.of_fields)
         parameters = [by_name[n] for n in names if n in by_name]
         self.exchanged = {p for p in parameters if p.requires_grad}
         self.resting = not self.exchanged

@@ -2,15 +2,18 @@
 
 In general the optimizer's own code steps copies of the weights and of their state. On the CPU these
 copies and passes take time from backward. There the loops of ``buffer/steps.c`` compute ŷ straight
-from the originals, if a trial has shown that they give the bits of the installed PyTorch.
+from the originals, if a trial has shown that they give the bits of the installed PyTorch. One call
+of a loop handles all tensors of a bucket.
 """
 
 from __future__ import annotations
 
 import ctypes
 import inspect
+import math
+from array import array
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -19,6 +22,8 @@ import numpy as np
 import torch
 
 from gossip_hvd.buffer import compiled
+from gossip_hvd.torch.core.device.tensor_memory import flat
+from gossip_hvd.torch.core.operations.precision import host_float64
 
 TRIED = 1021
 """Values of a trial: many vectors of the processor, and a remainder."""
@@ -26,14 +31,31 @@ TRIED = 1021
 NUMBERS, FACTORS = ("lr", "weight_decay", "momentum", "dampening", "eps"), (0.3, 0.7)
 """With these values every rounding shows in the result; ``lerp`` has another form above 0.5."""
 
+NUMBER = int, float
+
+BLOCK = 1 << 18
+"""Values whose squares PyTorch may sum in float32; a longer sum would hide a common factor."""
+
+Place = tuple[int, int, int]
+"""Some values of a parameter: the index of the first, their number, and their index in a bucket."""
+
 
 class Inputs(NamedTuple):
-    """Some elements of a parameter and of all that its step reads; each tensor is flat."""
+    """A parameter and all that its step reads; the tensors have one dtype, order and no gaps."""
 
     weights: torch.Tensor
     gradient: torch.Tensor
     state: dict[str, Any]
     group: Mapping[str, Any]
+
+    def sliced(self, first: int, count: int) -> Inputs:
+        """Return flat views of some of the values."""
+        where = slice(first, first + count)
+        state = {
+            name: flat(value)[where] if is_elementwise(name, value) else value
+            for name, value in self.state.items()
+        }
+        return Inputs(flat(self.weights)[where], flat(self.gradient)[where], state, self.group)
 
     def copied(self, out: torch.Tensor | None = None) -> Inputs:
         """With own weights and state; the weights go to ``out`` if that is given."""
@@ -79,15 +101,26 @@ class PredictedStep:
     def __init__(self, kind: type[torch.optim.Optimizer]) -> None:
         self._kind, self._exact = kind, dict[Hashable, bool]()
 
-    def write(self, pieces: Sequence[tuple[Inputs, torch.Tensor]], scale: float) -> None:
-        """Write ŷ of each piece to its tensor on the host."""
-        copies = []
-        for inputs, out in pieces:
-            if self.is_compiled(inputs):
-                self._loop(inputs, scale, out)
+    def write(
+        self, pieces: Sequence[tuple[Inputs, Place]], scale: float, out: torch.Tensor
+    ) -> None:
+        """Write ŷ of each piece to its place in a flat tensor on the host, whose rest is zero."""
+        alike: dict[Hashable, list[tuple[Inputs, Place]]] = defaultdict(list)
+        for piece in pieces:
+            _, _, state, group = piece[0]
+            alike[id(group), len(state), float(state.get("step", 0))].append(piece)
+        looped, others = [], []
+        for some in alike.values():
+            if self.is_compiled(some[0][0]):
+                looped.append(some)
             else:
-                copies.append(inputs.copied(out))
-        if copies:
+                others += some
+        if looped:
+            self._loop(looped, scale, out)
+        if others:
+            copies = [
+                one.sliced(first, n).copied(out[at : at + n]) for one, (first, n, at) in others
+            ]
             self.in_place(copies, scale)
 
     def in_place(self, copies: Sequence[Inputs], scale: float) -> None:
@@ -109,20 +142,13 @@ class PredictedStep:
 
     def is_compiled(self, inputs: Inputs) -> bool:
         """Whether the C loops give the optimizer's bits for these inputs."""
-        weights, gradient, state, group = inputs
-        moments = (one for name, one in state.items() if is_elementwise(name, one))
-        if not all(
-            one.is_cpu and one.dtype == torch.float32 and one.shape == weights.shape
-            for one in (weights, gradient, *moments)
-        ):
-            return False
-        options = [(name, value) for name, value in group.items() if name != "params"]
-        numbers = [value for _, value in options] + list(group.get("betas", ()))
-        if any(isinstance(value, torch.Tensor) for value in numbers):
+        weights, _, state, group = inputs
+        if not weights.is_cpu or weights.dtype != torch.float32:
             return False
         # Schedules change numbers; which operations run depends only on which are zero.
-        switches = (name for name, value in options if isinstance(value, int | float) and value)
-        key = *switches, *(name for name, value in state.items() if value is not None)
+        switches = [name for name, value in group.items() if isinstance(value, NUMBER) and value]
+        kept = [name for name, value in state.items() if value is not None]
+        key = *switches, *kept, *map(type, group.values()), *map(type, group.get("betas", ()))
         if key not in self._exact:
             self._exact[key] = all(self._trial(inputs, factor) for factor in FACTORS)
         return self._exact[key]
@@ -130,6 +156,9 @@ class PredictedStep:
     def _trial(self, like: Inputs, factor: float) -> bool:
         """Compare both ways on random values, with ``factor`` for each number that is not zero."""
         if _library() is None or not (like.state or self._kind is torch.optim.SGD):
+            return False
+        options = [*like.group.values(), *like.group.get("betas", ())]
+        if any(isinstance(value, torch.Tensor) for value in options):
             return False
         generator = np.random.default_rng(0)
 
@@ -145,34 +174,83 @@ class PredictedStep:
         numbers = (name for name in NUMBERS if like.group.get(name))
         group = {**like.group, **dict.fromkeys(numbers, factor), "betas": (factor, factor)}
         inputs, out = Inputs(drawn() - 0.5, drawn() - 0.5, state, group), drawn()
-        self._loop(inputs, 1.0, out)
+        self._loop([[(inputs, (0, TRIED, 0))]], 1.0, out)
         self.in_place([copy := inputs.copied()], 1.0)
         return torch.equal(copy.weights, out)
 
-    def _loop(self, inputs: Inputs, scale: float, out: torch.Tensor) -> None:
-        x, g, state, group = inputs
-        lr, decay = group["lr"], group["weight_decay"]
-        scale = -scale if group.get("maximize") else scale
-        if self._kind is torch.optim.SGD:
-            momentum = group["momentum"]
-            buffer = state.get("momentum_buffer") if momentum else None
-            how = momentum, 1 - group["dampening"], group["nesterov"], lr
-            _run("sgd", out, x, g, buffer)(scale, decay, *how)
-            return
-        kept, (beta1, beta2), step = 1.0, group["betas"], float(state["step"] + 1)
-        if group.get("decoupled_weight_decay", self._kind is torch.optim.AdamW):
-            kept, decay = 1 - lr * decay, 0
-        largest = state["max_exp_avg_sq"] if group["amsgrad"] else None
-        _run("variance", out, x, g, state["exp_avg_sq"], largest)(scale, decay, beta2, 1 - beta2)
-        how = 1 - beta1, (1 - beta2**step) ** 0.5, group["eps"], lr / (1 - beta1**step)
-        _run("adam", out.sqrt_(), x, g, state["exp_avg"])(scale, decay, kept, *how)
+    def _loop(
+        self, runs: Sequence[Sequence[tuple[Inputs, Place]]], scale: float, out: torch.Tensor
+    ) -> None:
+        """Run the C loops; the pieces of a run have one parameter group and count of steps."""
+        after_root = []
+        for pieces in runs:
+            _, _, state, group = pieces[0][0]
+            lr, decay = group["lr"], group["weight_decay"]
+            c = -scale if group.get("maximize") else scale
+            if self._kind is torch.optim.SGD:
+                how = group["momentum"], 1 - group["dampening"], group["nesterov"], lr
+                _run("sgd", _table(pieces, out, ["momentum_buffer"]), c, decay, *how)
+                continue
+            kept, (beta1, beta2), step = 1.0, group["betas"], float(state["step"]) + 1
+            if group.get("decoupled_weight_decay", self._kind is torch.optim.AdamW):
+                kept, decay = 1 - lr * decay, 0
+            moments = ["exp_avg", "exp_avg_sq", "max_exp_avg_sq"][: 3 if group["amsgrad"] else 2]
+            table = _table(pieces, out, moments)
+            _run("variance", table, c, decay, beta2, 1 - beta2, group["amsgrad"])
+            how = 1 - beta1, (1 - beta2**step) ** 0.5, group["eps"], lr / (1 - beta1**step)
+            after_root.append((table, c, decay, kept, *how))
+        if after_root:
+            out.sqrt_()
+        for arguments in after_root:
+            _run("adam", *arguments)
 
 
-def _run(name: str, out: torch.Tensor, *tensors: torch.Tensor | None) -> Callable[..., object]:
-    """The loop of that name on these tensors; call it with its numbers."""
-    loop, size = getattr(_library(), f"gossip_{name}"), ctypes.c_long(out.numel())
-    pointers = [None if one is None else ctypes.c_void_p(one.data_ptr()) for one in (out, *tensors)]
-    return lambda *numbers: loop(size, *pointers, *map(ctypes.c_float, numbers))
+def _table(
+    pieces: Sequence[tuple[Inputs, Place]], out: torch.Tensor, moments: Sequence[str]
+) -> array[int]:
+    """Return a ``Piece`` of ``steps.c`` for each piece, with these entries of its state."""
+    start, unused, words = out.data_ptr(), [0] * (3 - len(moments)), []
+    for (x, g, state, _), (first, count, at) in pieces:
+        words += [count, first, start + 4 * at, x.data_ptr(), g.data_ptr()]
+        for name in moments:  # Only SGD may lack its state.
+            is_missing = name == "momentum_buffer" and state.get(name) is None
+            words.append(0 if is_missing else state[name].data_ptr())
+        words += unused
+    return array("L", words)
+
+
+def _run(name: str, table: array[int], *numbers: float) -> None:
+    address, words = table.buffer_info()
+    loop = getattr(_library(), f"gossip_{name}")
+    loop(ctypes.c_long(words // 8), ctypes.c_void_p(address), *map(ctypes.c_float, numbers))
+
+
+def host_norms(gradients: Sequence[torch.Tensor]) -> list[float]:
+    """Return the norms of dense gradients on the CPU, or on a device without streams."""
+    library = _library()
+    sizes = [
+        g.numel() if library and g.is_cpu and g.dtype is torch.float32 and g.is_contiguous() else 0
+        for g in gradients
+    ]
+    squares = array("d", sizes)
+    if library:
+        tables = array("L", map(torch.Tensor.data_ptr, gradients)), array("L", sizes), squares
+        addresses = [ctypes.c_void_p(table.buffer_info()[0]) for table in tables]
+        library.gossip_squares(ctypes.c_long(len(sizes)), *addresses)
+    rows = zip(gradients, sizes, squares, strict=True)
+    return [math.sqrt(square if size else _square(g).item()) for g, size, square in rows]
+
+
+def _square(gradient: torch.Tensor) -> torch.Tensor:
+    """Return the squared norm, as PyTorch computes it."""
+    torch.get_num_threads()  # A new thread takes over this number, and so sums alike.
+    values = gradient.detach()
+    if values.numel() > BLOCK and values.is_contiguous():
+        return host_float64(torch.stack([*map(_square, torch.split(values.view(-1), BLOCK))])).sum()
+    if values.dtype == torch.float32 and values.is_contiguous():
+        return torch.dot(line := values.view(-1), line)  # several times as fast
+    wide = torch.promote_types(values.dtype, torch.float32)
+    return host_float64(torch.linalg.vector_norm(values, dtype=wide)).square()
 
 
 @cache

@@ -37,9 +37,10 @@ from gossip_hvd.torch.core.step.predicted_step import (
     PredictedStep,
     cloned,
     copied_together,
-    is_elementwise,
+    host_norms,
 )
-from gossip_hvd.torch.core.step.ready import ReadyGradients
+from gossip_hvd.torch.core.step.ready import ChunkContent, ReadyGradients
+from gossip_hvd.torch.core.step.step_inputs import StepInputs
 
 log = logging.getLogger("gossip_hvd")
 
@@ -54,9 +55,6 @@ TURNS = 8
 
 PROBED, VALUES = 4, 256
 """Tensors whose step is compared with its prediction, beside one of each group; values of each."""
-
-BLOCK = 1 << 18
-"""Values whose squares are summed in float32; a longer sum loses more than ``ALIKE`` allows."""
 
 UNPREDICTABLE = "steps of complex weights, or of 16-bit weights on the CPU, are not predicted"
 
@@ -79,7 +77,9 @@ class Predictions(ReadyGradients):
         self._step = PredictedStep(optimizer.kind)
         self._groups: dict[int, Mapping[str, Any]] = {}
         self._norms: dict[int, float] = {}
-        self._measured: dict[int, float] = {}  # the norms that a GPU has reported
+        self._measured: dict[int, float] = {}  # also those that are not accepted yet
+        self._inputs: dict[int, Inputs] = {}  # during backward, of the predictable fields
+        self._tensors = StepInputs(optimizer, memory, parameters)
         self._probes: dict[int, Inputs] = {}
         self._scale: float | None = None
         self._versions: list[tuple[weakref.ref[torch.Tensor], int]] = []
@@ -125,49 +125,45 @@ class Predictions(ReadyGradients):
 
     def accepts(self, field: int) -> bool:
         """Whether its step can be predicted, and the gradient so far is of the usual size."""
-        parameter, trust = self._parameters[field], self.trust
-        nbytes = self._memory.layout.fields[field].nbytes
-        if not self._predictable(field, parameter):
+        trust, nbytes = self.trust, self._nbytes[field]
+        if not (bucket := self._buckets[field]).has_inputs:
+            bucket.has_inputs = True
+            self._find_inputs(bucket.fields)
+        if field not in self._inputs:
             self._refused[UNPREDICTABLE] += nbytes
             return False
-        norm = self._measured[field] if self._device else _norm(self._gradients[field][0])
-        self._norms[field] = norm
+        norm = self._norms[field] = self._measured[field]
         self._square += norm * norm
         usual = trust.scale * math.sqrt(self._square) <= SPIKE * trust.norm
         if trust.regular < trust.needed:
             self._refused[self._irregularity] += nbytes
         return usual and trust.regular >= trust.needed
 
-    def _predictable(self, field: int, parameter: torch.Tensor) -> bool:
-        group = self._groups.get(id(parameter))
-        if group is None or group.get("differentiable") or parameter.is_complex():
-            return False
-        # The CPU's kernels round 16-bit values differently at the end of a slice.
-        if parameter.device.type == "cpu" and parameter.element_size() == 2:
-            return False
-        return all(self._memory.fits(field, one) for one in self._elementwise(parameter).values())
-
-    def _elementwise(self, parameter: torch.Tensor) -> dict[str, torch.Tensor]:
-        """This rank's part of each tensor in a parameter's state."""
-        return {
-            name: self._memory.part(parameter, value)
-            for name, value in self._optimizer.state_of(parameter).items()
-            if is_elementwise(name, value)
-        }
+    def _find_inputs(self, fields: list[int]) -> None:
+        """Look up all that the step of a bucket reads, and on the host measure its gradients."""
+        gradients = {}
+        for i, (weights, state) in self._tensors.of(fields).items():
+            group = self._groups.get(id(self._parameters[i]))
+            if group is not None and not group.get("differentiable"):
+                gradients[i] = self._gradients[i][0].data
+                self._inputs[i] = Inputs(weights, gradients[i], state, group)
+        if self._device is None:
+            self._measured.update(zip(gradients, host_norms([*gradients.values()]), strict=True))
 
     def read(self, chunk: Chunk, out: Bytes) -> None:
         """Write ŷ."""
-        pieces = [(self._inputs(i, where), host) for i, where, host in self._pieces(chunk, out)]
-        self._step.write(pieces, self.trust.scale)
+        places, values = self._open(chunk, out)
+        pieces = [(self._inputs[i], place) for i, place in places.items()]
+        self._step.write(pieces, self.trust.scale, values)
 
     def packed(self, chunks: Sequence[Chunk]) -> torch.Tensor:
         """Return ŷ of a batch on a GPU."""
         assert self._device is not None
-        layout, inputs = self._memory.layout, []
-        for chunk in joined(chunks):
-            for i, a, b in layout.pieces(chunk.start, chunk.stop):
-                offset, size = layout.offsets[i], layout.fields[i].itemsize
-                inputs.append(self._inputs(i, slice((a - offset) // size, (b - offset) // size)))
+        inputs = [
+            self._inputs[i].sliced(first, count)
+            for chunk in joined(chunks)
+            for i, (first, count, _) in ChunkContent.of(self._memory.layout, chunk).places.items()
+        ]
         weights = self._device.scattered(chunks, self._weights)
         found = weights.pack()
         views = [found[start : start + len(part)] for start, part in weights.parts]
@@ -191,10 +187,11 @@ class Predictions(ReadyGradients):
             (weakref.ref(g), v) for _, g, v in map(self._gradients.__getitem__, measured)
         ]
         for i in self._in_turn(sorted({*spread, *firsts.values()})):
-            one = self._inputs(i, slice(VALUES)).copied()
+            one = self._inputs[i].sliced(0, VALUES).copied()
             self._probes[i] = one._replace(gradient=one.gradient.clone(), group=cloned(one.group))
         self._awaits_step, self._scale = True, None
         super().end()
+        self._inputs = {}
 
     def _in_turn(self, fields: list[int]) -> list[int]:
         """All of them, until the loop has proved regular; then other ones in each step."""
@@ -206,27 +203,29 @@ class Predictions(ReadyGradients):
 
     def before_step(self) -> None:
         """Find the number by which the program has multiplied the gradients, if there is one."""
-        fields, part = sorted(self._norms), self._memory.part
+        fields = sorted(self._norms)
         if self._awaits_step and self.trust.scale == 1 and self._seem_unchanged(fields):
             fields = self._in_turn(fields)  # A change through ``.data`` leaves the versions.
-        measured = [self._parameters[i] for i in fields]
-        present = [part(p, p.grad) for p in measured if p.grad is not None and not p.grad.is_sparse]
-        if not (self._awaits_step and present and len(present) == len(measured)):
+        gradients = [self._parameters[i].grad for i in fields]
+        present = [g for g in gradients if g is not None and not g.is_sparse]
+        if not (self._awaits_step and present and len(present) == len(fields)):
             return
+        present = self._memory.parts(fields, present)
         before, now = [self._norms[i] for i in fields], self._norms_of(present)
         scale = math.hypot(*now) / math.hypot(*before) if any(before) else self.trust.scale
         if (used := self._parameters[min(self._norms)].grad) is not None:
             self._used = weakref.ref(used), used._version
-        if _is_one_factor(before, now, scale, max(torch.finfo(g.dtype).eps for g in present)):
+        eps = max(torch.finfo(dtype).eps for dtype in {g.dtype for g in present})
+        if _is_one_factor(before, now, scale, eps):
             # A fused optimizer divides by the loss scale itself.
             self._scale = scale / float(getattr(self._optimizer.itself, "grad_scale", None) or 1)
 
     def _seem_unchanged(self, fields: list[int]) -> bool:
-        return all(
-            (gradient := self._parameters[i].grad) is not None
-            and (gradient is known() and gradient._version == version)
-            for i, (known, version) in zip(fields, self._versions, strict=True)
-        )
+        for i, (known, version) in zip(fields, self._versions, strict=True):
+            gradient = self._parameters[i].grad
+            if gradient is None or gradient is not known() or gradient._version != version:
+                return False
+        return True
 
     def after_step(self) -> None:
         """Decide whether the next step is predicted."""
@@ -276,20 +275,9 @@ class Predictions(ReadyGradients):
 
     # The program's tensors ---------------------------------------------------------------------
 
-    def _inputs(self, field: int, where: slice) -> Inputs:
-        """Views of the program's own tensors."""
-        parameter = self._parameters[field]
-        some = {name: flat(tensor)[where] for name, tensor in self._elementwise(parameter).items()}
-        return Inputs(
-            flat(self._weights(field))[where],
-            flat(self._gradients[field][0])[where],
-            {**self._optimizer.state_of(parameter), **some},
-            self._groups[id(parameter)],
-        )
-
     def _norms_of(self, gradients: Sequence[torch.Tensor]) -> list[float]:
         if self._device is None:
-            return [*map(_norm, gradients)]
+            return host_norms(gradients)
         return [*self._queue_norms(gradients).wait().tolist()]
 
     def _queue_norms(self, gradients: Sequence[torch.Tensor]) -> Event:
@@ -301,27 +289,12 @@ class Predictions(ReadyGradients):
 def _is_one_factor(before: list[float], now: list[float], scale: float, eps: float) -> bool:
     """Whether all norms are ``scale`` times what they were; one factor changes all or none."""
     pairs = list(zip(before, now, strict=True))
-    if any(0 < a == b for a, b in pairs) and eps < 1e-6:
+    if eps < 1e-6 and [a for a, b in pairs if 0 < a == b]:
         return before == now
     rounding = min(ALIKE, max(1e-4, 16 * eps))
-    return all(abs(b - scale * a) <= rounding * (b + rounding * max(now)) for a, b in pairs)
-
-
-def _norm(gradient: torch.Tensor) -> float:
-    """Return the norm of a gradient on the CPU, or on a device without streams."""
-    torch.get_num_threads()  # A new thread takes over this number, and so sums alike.
-    return math.sqrt(_square(gradient).item())
-
-
-def _square(gradient: torch.Tensor) -> torch.Tensor:
-    """Of its norm."""
-    values = gradient.detach()
-    if values.numel() > BLOCK and values.is_contiguous():
-        return host_float64(torch.stack([*map(_square, torch.split(values.view(-1), BLOCK))])).sum()
-    if values.dtype == torch.float32 and values.is_contiguous():
-        return torch.dot(line := values.view(-1), line)  # several times as fast
-    wide = torch.promote_types(values.dtype, torch.float32)
-    return host_float64(torch.linalg.vector_norm(values, dtype=wide)).square()
+    floor = rounding * max(now)
+    fitting = [abs(b - scale * a) <= rounding * (b + floor) for a, b in pairs]
+    return all(fitting)
 
 
 def _joined(tensors: Sequence[torch.Tensor]) -> torch.Tensor:

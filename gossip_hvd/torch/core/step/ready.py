@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 
 from gossip_hvd.buffer import device
 from gossip_hvd.buffer.device import Event
-from gossip_hvd.buffer.layout import Chunk
+from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.torch.core.device.device_memory import DeviceMemory
 from gossip_hvd.torch.core.device.tensor_memory import TorchMemory, flat
-
-Piece = tuple[int, slice, torch.Tensor]
-"""A field, which of its elements lie in a chunk, and the host memory for them."""
+from gossip_hvd.torch.core.step.predicted_step import Place
 
 NOT_READY = (
     "most gradients are sparse, or not final before backward ends, as with a later hook on the "
@@ -24,6 +26,34 @@ NOT_READY = (
 
 GROUPS = 8
 """On a GPU a model is cut into at least so many groups, unless they would be very small."""
+
+
+@dataclass(slots=True)
+class Bucket:
+    """Fields whose gradients the node averages by one operation; ``poll`` says if it is over."""
+
+    fields: list[int]
+    poll: Callable[[], bool]
+    is_averaged: bool = False
+    has_inputs: bool = False  # whether a prediction has looked up its tensors
+
+
+class ChunkContent(NamedTuple):
+    """The place of each field in a chunk, and the indices of the chunk's bytes of padding."""
+
+    places: dict[int, Place]
+    padding: Array
+
+    @classmethod
+    def of(cls, layout: Layout, chunk: Chunk) -> ChunkContent:
+        """Find the content of a chunk, which is the same in every step."""
+        places, padding, end = {}, list[int](), 0
+        for i, a, b in layout.pieces(chunk.start, chunk.stop):
+            size = layout.fields[i].itemsize
+            places[i] = (a - layout.offsets[i]) // size, (b - a) // size, (a - chunk.start) // size
+            padding += range(end, a - chunk.start)
+            end = b - chunk.start
+        return cls(places, np.array([*padding, *range(end, chunk.nbytes)], np.intp))
 
 
 class GradientEvents:
@@ -87,7 +117,9 @@ class ReadyGradients:
         self._fields = {id(p): i for i, p in enumerate(parameters)}
         # This rank's part of each, the program's tensor, and its version.
         self._gradients: dict[int, tuple[torch.Tensor, torch.Tensor, int]] = {}
-        self._averaged: dict[int, Callable[[], bool]] = {}
+        self._buckets: dict[int, Bucket] = {}  # by field
+        self._contents: dict[tuple[int, int], ChunkContent] = {}  # by the chunk's addresses
+        self._nbytes = [field.nbytes for field in memory.layout.fields]
         self._device = memory if isinstance(memory, DeviceMemory) else None
         self._events: GradientEvents | None = None  # during backward on a GPU
         self._retried = False
@@ -100,18 +132,19 @@ class ReadyGradients:
 
     def add(self, parameters: Iterable[torch.Tensor], averaged: Callable[[], bool]) -> list[int]:
         """These gradients are final once ``averaged()``; returns the fields that can be read."""
-        fields = []
+        memory, known, new = self._memory, self._gradients, dict[int, Any]()
         for parameter in parameters:
             i, gradient = self._fields.get(id(parameter)), parameter.grad
-            if i is None or gradient is None or i in self._gradients:
-                continue
-            if gradient.is_sparse:
-                continue
-            own = self._memory.part(parameter, gradient)
-            if self._memory.fits(i, self._weights(i)) and self._memory.fits(i, own):
-                self._gradients[i] = own, gradient, gradient._version
-                self._averaged[i] = averaged
+            if not (i is None or gradient is None or i in known or gradient.is_sparse):
+                new[i] = gradient
+        parts = memory.parts(new, [*new.values()])
+        misfits = memory.misfits(new, parts)
+        fields = []
+        for (i, gradient), part in zip(new.items(), parts, strict=True):
+            if i not in misfits:
+                known[i] = part, gradient, gradient._version
                 fields.append(i)
+        self._buckets.update(dict.fromkeys(fields, Bucket(fields, averaged)))
         if self._device:
             self._events = self._events or GradientEvents(self._device, self._measure)
             self._events.add(fields, averaged)
@@ -122,17 +155,16 @@ class ReadyGradients:
         if self._device:  # The program must neither change nor free what is still being read.
             self._device.streams.join()
             self._events = None
-        self.intact = not self._retried and all(
-            self._parameters[i].grad is gradient and gradient._version == version
-            for i, (_, gradient, version) in self._gradients.items()
-        )
-        layout, refused = self._memory.layout, self._refused
-        if len(self._gradients) < len(layout.fields):
-            missing = (f for i, f in enumerate(layout.fields) if i not in self._gradients)
-            refused[NOT_READY] = sum(field.nbytes for field in missing)
-        blocked = refused and 2 * refused.total() > sum(field.nbytes for field in layout.fields)
+        self.intact = not self._retried
+        for i, (_, gradient, version) in self._gradients.items():
+            if self._parameters[i].grad is not gradient or gradient._version != version:
+                self.intact = False
+        nbytes, refused = self._nbytes, self._refused
+        if len(self._gradients) < len(nbytes):
+            refused[NOT_READY] = sum(n for i, n in enumerate(nbytes) if i not in self._gradients)
+        blocked = refused and 2 * refused.total() > sum(nbytes)
         self.blocked_by = refused.most_common(1)[0][0] if blocked else ""
-        self._gradients, self._averaged, self._retried, self._refused = {}, {}, False, Counter()
+        self._gradients, self._buckets, self._retried, self._refused = {}, {}, False, Counter()
 
     def before_step(self) -> None:
         """The optimizer is about to step."""
@@ -144,7 +176,10 @@ class ReadyGradients:
         """See ``Source``."""
         if self._device:
             return (events := self._events) is not None and events.is_complete(field)
-        return (averaged := self._averaged.get(field)) is not None and averaged()
+        if (bucket := self._buckets.get(field)) is None:
+            return False
+        bucket.is_averaged = bucket.is_averaged or bucket.poll()
+        return bucket.is_averaged
 
     def accepts(self, field: int) -> bool:
         """All that is ready."""
@@ -152,8 +187,9 @@ class ReadyGradients:
 
     def read(self, chunk: Chunk, out: Bytes) -> None:
         """Copy the gradients of a chunk."""
-        for i, where, host in self._pieces(chunk, out):
-            host.copy_(flat(self._gradients[i][0])[where])
+        places, values = self._open(chunk, out)
+        for i, (first, count, at) in places.items():
+            values[at : at + count] = flat(self._gradients[i][0])[first : first + count]
 
     def packed(self, chunks: Sequence[Chunk]) -> torch.Tensor:
         """See ``DeviceSource``."""
@@ -173,12 +209,12 @@ class ReadyGradients:
     def _weights(self, field: int) -> torch.Tensor:
         return self._memory.part(self._parameters[field], self._parameters[field])
 
-    def _pieces(self, chunk: Chunk, out: Bytes) -> Iterator[Piece]:
-        """What each field has in a chunk; clears the padding in ``out``."""
-        layout, end = self._memory.layout, 0
-        for i, a, b in layout.pieces(chunk.start, chunk.stop):
-            offset, size = layout.offsets[i], layout.fields[i].itemsize
-            out[end : a - chunk.start], end = 0, b - chunk.start
-            host = torch.from_numpy(out[a - chunk.start : end]).view(getattr(torch, chunk.dtype))
-            yield i, slice((a - offset) // size, (b - offset) // size), host
-        out[end:] = 0
+    def _open(self, chunk: Chunk, out: Bytes) -> tuple[dict[int, Place], torch.Tensor]:
+        """Clear the padding in ``out``; return the place of each field, and ``out`` as a tensor."""
+        key = chunk.start, chunk.stop
+        if key not in self._contents:
+            self._contents[key] = ChunkContent.of(self._memory.layout, chunk)
+        places, padding = self._contents[key]
+        if padding.size:
+            out[padding] = 0
+        return places, torch.frombuffer(out, dtype=getattr(torch, chunk.dtype))

@@ -1,0 +1,153 @@
+"""A step works on buckets, repeats no decision, and predicts only what backward can hide."""
+
+from __future__ import annotations
+
+import copy
+import os
+import statistics
+import sys
+import threading
+from unittest import mock
+
+import torch
+from rank import Rank
+from ranks import Job, on_ranks
+
+import gossip_hvd
+import gossip_hvd.torch as hvd
+from benchmarks.race.thin_models import ThinResNet
+from gossip_hvd.buffer.layout import MIN_BUCKET
+from gossip_hvd.engine import backward
+from gossip_hvd.engine.progress import drive
+from gossip_hvd.torch.core.step.step_inputs import StepInputs
+from gossip_hvd.transport.estimator import LinkEstimator
+from gossip_hvd.transport.exchange import Exchange
+from gossip_hvd.transport.recorder import Recorder
+
+PACKAGE = os.path.dirname(gossip_hvd.__file__)
+
+
+class Calls(threading.local):
+    """Counts the calls of the package's functions in the program's and the polling thread.
+
+    How often a wait polls depends on the clock. So what lies between two polls does not count if
+    it has recorded no event, and lies within one wait.
+    """
+
+    counts: list[int] = []  # noqa: RUF012 - shared by the threads
+    since_poll, has_worked = 0, True
+
+    def profile(self, frame, event, _):
+        code = frame.f_code
+        if event != "call" or not code.co_filename.startswith(PACKAGE):
+            return
+        self.since_poll += 1
+        if code in (Recorder.__call__.__code__, drive.__code__) or "/core/" in code.co_filename:
+            self.has_worked = True
+        elif code is Exchange.poll.__code__:
+            self.counts.append(self.since_poll if self.has_worked else 0)
+            self.since_poll, self.has_worked = 0, False
+
+
+def distributed(model, optimizer=None, **options):
+    plain = optimizer or model.optimizer()
+    return hvd.DistributedOptimizer(plain, model.named_parameters(), **options)
+
+
+def step(model, optimizer):
+    """Returns whether the whole model had been sent before the optimizer's step."""
+    optimizer.zero_grad()
+    model(*model.batch).backward()
+    early = optimizer.gossip.engine.rounds.early
+    is_predicted = early is not None and not early.unadmitted
+    optimizer.step()
+    return is_predicted
+
+
+@on_ranks([Job(2)])
+def test_a_step_of_161_tensors_makes_at_most_6000_calls(rank: Rank) -> None:
+    def fast_link(self, *_, **__):  # On a busy machine it would seem slow, and get small messages.
+        self.rate = 1e8
+
+    model, calls, counts = ThinResNet(16), Calls(), []
+    assert len([*model.parameters()]) == 161
+    threading.setprofile(calls.profile)
+    sys.setprofile(calls.profile)
+    try:
+        optimizer = distributed(model, torch.optim.SGD(model.parameters(), 1e-9, 0.9))
+        with mock.patch.object(LinkEstimator, "note_arrival", fast_link):
+            for _ in range(20):
+                calls.counts.clear()
+                if step(model, optimizer):
+                    counts.append(sum(calls.counts))
+    finally:
+        threading.setprofile(None)
+        sys.setprofile(None)
+    assert len(counts) > 10
+    # In about half of the first steps, the ranks also compare their gradients and weights.
+    assert 2000 < statistics.quantiles(counts)[0] <= 6000, counts
+
+
+@on_ranks([Job(2)])
+def test_a_model_of_one_bucket_is_not_predicted(rank: Rank) -> None:
+    with mock.patch.object(backward, "MIN_PREDICTED", MIN_BUCKET):
+        for width, expected in ((2, False), (3, True)):
+            model = ThinResNet(width).eval()
+            optimizer = distributed(model)
+            assert [step(model, optimizer) for _ in range(3)] == [False, expected, expected]
+
+
+@on_ranks([Job(2)])
+def test_most_of_half_a_megabyte_leaves_before_backward_ends(rank: Rank) -> None:
+    def count_unsent(_):
+        early = optimizer.gossip.engine.rounds.early
+        unsent.append(early and len(early.unadmitted))
+
+    model = torch.nn.Sequential(*(torch.nn.Linear(125, 125, bias=False) for _ in range(8)))
+    optimizer = distributed(model, torch.optim.SGD(model.parameters(), 0.01), progress="hooks")
+    unsent = []
+    for _ in range(2):
+        optimizer.zero_grad()
+        hidden = model[0](torch.ones(2, 125))
+        hidden.register_hook(count_unsent)
+        model[1:](hidden).square().mean().backward()
+        optimizer.step()
+    assert unsent[-1] == 2
+
+
+def move_weights(model, optimizer):
+    model.head.weight.data = model.head.weight.data * 0.5
+
+
+def move_state(model, optimizer):
+    moment = optimizer.state[model.head.weight]["exp_avg"]
+    moment.data = moment * 0.5
+
+
+def load_state(model, optimizer):
+    optimizer.load_state_dict(copy.deepcopy(optimizer.state_dict()))
+
+
+def reset_one_state(model, optimizer):
+    del optimizer.state[model.head.bias]  # From now on its count of steps differs.
+
+
+@on_ranks([Job(2), Job(3, "node", 2)])
+def test_tensors_are_checked_once_and_again_when_they_are_replaced(rank: Rank) -> None:
+    found = []
+    for timing in "backward", "blocking":
+        torch.manual_seed(0)
+        model = ThinResNet(3).eval()
+        model.batch[0].add_(rank.rank / 10)
+        plain = torch.optim.AdamW(model.parameters(), 1e-4, foreach=True)
+        optimizer = distributed(model, plain, timing=timing)
+        step(model, optimizer)
+        for change in move_weights, move_state, load_state, reset_one_state:
+            step(model, optimizer)
+            change(model, optimizer)
+            assert step(model, optimizer) == (timing == "backward"), change
+        step(model, optimizer)
+        with mock.patch.object(StepInputs, "_check", side_effect=AssertionError):
+            step(model, optimizer)
+        found.append(torch.nn.utils.parameters_to_vector(model.parameters()))
+    assert torch.equal(*found)
