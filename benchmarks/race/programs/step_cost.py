@@ -1,0 +1,103 @@
+"""Times the steps of one library for ``benchmarks.step_cost``, a block of each run in a turn."""
+
+import argparse
+import importlib
+import json
+import time
+from collections.abc import Callable
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from benchmarks.race.model import Rank
+from benchmarks.race.thin_models import ThinBert, ThinResNet
+from benchmarks.race.turns import await_turn
+
+WARM_UP = 12
+"""Steps that are not timed, since gossip_hvd checks the gradients in its first ones."""
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--library", choices=["horovod", "gossip", "torch", "attach"])
+    parser.add_argument("--runs", type=json.loads, help="by name, the library's options")
+    parser.add_argument("--models", type=json.loads, help="kind, width and steps of each")
+    parser.add_argument("--blocks", type=int)
+    parser.add_argument("--turns", type=Path, help="see benchmarks.race.turns")
+
+
+me = Rank.parse(add_options)
+library = me.arguments.library
+uses_horovod = library in ("horovod", "gossip")
+torch.set_num_threads(1)
+torch.backends.mkldnn.set_flags(False)  # type: ignore[no-untyped-call]  # slow for tiny images
+if uses_horovod:
+    hvd = importlib.import_module("horovod.torch" if library == "horovod" else "gossip_hvd.torch")
+    hvd.init()
+else:
+    torch.distributed.init_process_group("gloo", rank=me.rank, world_size=me.size)
+if library == "attach":  # As under torchrun; MPI only starts the ranks.
+    from gossip_hvd.torch import ddp
+    from gossip_hvd.torch.core.groups import torchrun
+
+    torchrun.start(None, None)
+
+
+def step_of(kind: str, width: int, name: str, options: dict[str, Any]) -> Callable[[], None]:
+    """Make a model, and return the function that trains it for one step."""
+    torch.manual_seed(0)
+    model = ThinResNet(width) if kind == "resnet" else ThinBert(width)
+    network: torch.nn.Module = model
+    optimizer: Any = model.optimizer()
+    if uses_horovod:
+        optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
+    elif name != "alone":
+        network = DistributedDataParallel(model, broadcast_buffers=False)
+    if name == "attach":
+        ddp.attach(network, optimizer, **options)
+    synchronizes = model.clip and uses_horovod
+
+    def step() -> None:
+        optimizer.zero_grad()
+        network(*model.batch).backward()
+        if synchronizes:
+            optimizer.synchronize()
+        if model.clip:
+            torch.nn.utils.clip_grad_norm_(model.parameters(), model.clip)
+        with optimizer.skip_synchronize() if synchronizes else nullcontext():
+            optimizer.step()
+
+    return step
+
+
+def mean_seconds(step: Callable[[], None], count: int) -> float:
+    step()  # The ranks meet, and the caches fill.
+    began = time.perf_counter()
+    for _ in range(count):
+        step()
+    return (time.perf_counter() - began) / count
+
+
+def measure(kind: str, width: int, count: int) -> dict[str, list[float]]:
+    """Return the mean step in each block of each run."""
+    steps = {name: step_of(kind, width, name, how) for name, how in me.arguments.runs.items()}
+    found: dict[str, list[float]] = {name: [] for name in steps}
+    for step in steps.values():
+        mean_seconds(step, WARM_UP)
+    for _ in range(me.arguments.blocks):
+        await_turn(me.arguments.turns, me.rank)
+        for name, step in steps.items():
+            found[name].append(mean_seconds(step, count))
+    await_turn(me.arguments.turns, me.rank)
+    return found
+
+
+me.save({"results": [measure(*model) for model in me.arguments.models]})
+if library == "attach":
+    ddp.shutdown()
+if uses_horovod:
+    hvd.shutdown()
+else:
+    torch.distributed.destroy_process_group()
