@@ -48,6 +48,9 @@ VERBS = {
 SMALL_ROUND = 1 << 20
 """Bytes, sent and received, that the sockets hold between two polls however far apart these are."""
 
+RELAXED_PAUSE = 4e-3
+"""Seconds between two polls of such a round, if nobody waits for it before the next step."""
+
 _pinned_wires: dict[int, Wire] = {}
 """Keeps alive the wires of rounds that have started during backward. If an optimizer is deleted
 before its step, receives stay posted, so the next optimizer must not get that communicator."""
@@ -287,10 +290,18 @@ class Flight:
         return waits and all(stage.exchange.idle and not stage.fetching for stage in self.stages)
 
     @property
-    def needs_few_polls(self) -> bool:
-        """Whether it is small, and nobody waits for it before the next step."""
-        nbytes = sum(stage.nbytes for stage in self.stages)
-        return self._rules.ends_in_next_step and nbytes <= SMALL_ROUND
+    def poll_interval(self) -> float:
+        """Seconds by which a poll may be late without delaying the flight; 0 if it is urgent."""
+        if sum(stage.nbytes for stage in self.stages) > SMALL_ROUND:
+            return 0.0
+        if self._rules.ends_in_next_step:
+            return RELAXED_PAUSE
+        wire = self.spec.ctx.wire
+        if not (self._rules.sends_prediction and wire.fragment):
+            return 0.0
+        # Fragments need no handshake, and a window of requests lasts for several round trips.
+        has_more_to_send = self.stages[0].fetching or (self.ready and self.ready.fields)
+        return 0.0 if has_more_to_send else wire.round_trip / 2
 
     @property
     def unadmitted(self) -> list[Chunk]:

@@ -21,14 +21,11 @@ from gossip_hvd.failures.waits import Facts, Subject, waiting
 Steps = Iterator[Subject]
 """An operation under way: each item is what it waits for, and ``next`` polls it."""
 
-PRECISION = 1 / 64
+PRECISION = 1 / 16
 """The part of a wait that may pass between two polls: a short wait must not be overslept."""
 
 SHORTEST_PAUSE, LONGEST_PAUSE = 5e-5, 1e-3
 """Seconds between two polls: no sleep is shorter, and sockets hold what travels meanwhile."""
-
-RELAXED_PAUSE = 4e-3
-"""Seconds between two polls of flights that need few; each poll takes the GIL from the program."""
 
 IDLE_PAUSE = 0.05
 """Seconds between two polls while nothing travels; each poll takes time from backward."""
@@ -48,8 +45,8 @@ class Polled(Protocol):
         """Whether the flight waits for the program to admit chunks, and not for messages."""
 
     @property
-    def needs_few_polls(self) -> bool:
-        """Whether the flight is small and not urgent, so that a late poll delays nothing."""
+    def poll_interval(self) -> float:
+        """Seconds by which a poll may be late without delaying the flight; 0 if it is urgent."""
 
     def poll(self) -> bool:
         """Start and test the transfers of the flight, without blocking."""
@@ -181,8 +178,8 @@ class ThreadProgress:
                     ]
                     if not self._flights:
                         return
-            # It always sleeps, so that the program gets the lock; a relaxed pause is that sleep.
-            if pause != RELAXED_PAUSE or self._woken.is_set():
+            # It always sleeps, so that the program gets the lock; a long pause is that sleep.
+            if not pause or self._woken.is_set():
                 polled = time.thread_time() - cpu_time
                 time.sleep(max(LONGEST_PAUSE - polled, SHORTEST_PAUSE))
             if pause and not self._closed:
@@ -208,7 +205,7 @@ class ThreadProgress:
 
 def _pause_for(flight: Polled) -> float:
     """Return for how long a thread may leave a flight alone, unless it is woken; 0 for not long."""
-    return IDLE_PAUSE if flight.idle else RELAXED_PAUSE if flight.needs_few_polls else 0.0
+    return IDLE_PAUSE if flight.idle else min(flight.poll_interval, IDLE_PAUSE)
 
 
 class Operation:

@@ -11,7 +11,8 @@ class Waiting:
     arrived = False
 
     def __init__(self, idle=False, needs_few_polls=False):
-        self.idle, self.needs_few_polls, self.polls = idle, needs_few_polls, queue.Queue()
+        self.idle, self.polls = idle, queue.Queue()
+        self.poll_interval = 1000.0 if needs_few_polls else 0.0
 
     def poll(self):
         self.polls.put(None)
@@ -21,7 +22,6 @@ class Waiting:
 @pytest.fixture
 def thread(monkeypatch):
     monkeypatch.setattr(progress, "IDLE_PAUSE", 1000.0)
-    monkeypatch.setattr(progress, "RELAXED_PAUSE", 1000.0)
     yield (made := progress.ThreadProgress())
     made.close()
 

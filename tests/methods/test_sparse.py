@@ -545,7 +545,7 @@ def test_a_small_round_on_a_long_link_is_one_message_and_one_request_for_each_pe
 
     monkeypatch.setattr(kind, "send", counted)
     train(run, range(5))
-    assert run.engines[0].rounds.flying[0].needs_few_polls
+    assert run.engines[0].rounds.flying[0].poll_interval > 0
     run.drain()
     assert sorted(peers) == sorted([*range(1, nodes)] * 2 * stages * 5)
 
