@@ -110,8 +110,9 @@ soak: setup  ## a thousand seeded runs with faults of every method, and 10,000 s
 	$(IN_VENV) .venv/bin/python tests/helpers/losses_training.py
 	$(IN_VENV) .venv/bin/python tests/helpers/steady.py
 
-churn: setup  ## train on hosts that are killed, stopped, cut off and come back; needs root; ARGS=
+churn: setup  ## train on hosts that are killed, stopped, cut off and come back; then the night; needs root; ARGS= NIGHT=
 	@$(IN_VENV) .venv/bin/python -m benchmarks.churn $(ARGS)
+	@$(IN_VENV) .venv/bin/python -m benchmarks.churn.night $(NIGHT)
 
 rough: setup  ## time long links, uneven steps, unequal machines and packet loss; needs root; ARGS=
 	@$(IN_VENV) .venv/bin/python -m benchmarks.rough $(ARGS)

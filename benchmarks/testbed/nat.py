@@ -12,7 +12,8 @@ from __future__ import annotations
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -68,6 +69,16 @@ class Internet:
         script = 'hostname "$1"; mount --bind "$0/$1" /etc/hosts; shift; exec "$@"'
         private = ["unshare", "--uts", "--mount", "sh", "-ec", script, f"{self._folder}", host]
         return ["ip", "netns", "exec", self._space(host), *private, *argv]
+
+    @contextmanager
+    def outage(self) -> Iterator[None]:
+        """Within it, the router in the middle silently drops all packets."""
+        sysctl = "netns", "exec", self._space("core"), "sysctl", "-qw"
+        _ip(*sysctl, "net.ipv4.ip_forward=0")
+        try:
+            yield
+        finally:
+            _ip(*sysctl, "net.ipv4.ip_forward=1")
 
     def __enter__(self) -> Internet:
         self._remove()

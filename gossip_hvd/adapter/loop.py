@@ -19,6 +19,7 @@ No call waits for other machines in an ordinary step.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -34,6 +35,7 @@ from gossip_hvd.job import session, stopping
 from gossip_hvd.job.agreement import Gatherer, gather_if_different, gather_values
 from gossip_hvd.job.context import Commits, ProgramState
 from gossip_hvd.job.screen import say_on_each_machine
+from gossip_hvd.rendezvous.run_folder import LEFT, mark_run
 
 EVALUATE, SAVE, STOP = "evaluate", "save", "stop"
 """The wishes that all trainers have. An adapter may use further ones."""
@@ -268,7 +270,9 @@ class TrainingLoop:
             stopping.leave()
 
     def end(self) -> None:
-        """End the loop; all ranks call it after their last step."""
+        """End the loop; all ranks call it after their last step, or while an error passes."""
+        if sys.exc_info()[0] is None:
+            mark_run(LEFT)
         if self._saves:
             stopping.end_of_training()
             stopping.release_sigterm()

@@ -133,6 +133,15 @@ class JobStatus:
         saved = None if alone is None or not times else alone - times["compute_seconds"]
         if self._totals.count_step(model, saved):
             self._recent_samples.append(self._present_samples())
+            self._totals.count_absence(is_complete=self._machines >= self._most_machines)
+            if len(self._recent_samples) == 1:  # ``run`` restarts a program that has trained.
+                self.write_totals()
+
+    @property
+    def _machines(self) -> int:
+        """How many take part; the terminator sees only one node in a job that can lose none."""
+        reporting = self._of_machines.copy().keys() & self._other_ranks
+        return max(1 + len(reporting), len(self._session.terminator.nodes()))
 
     def _present_samples(self) -> int | None:
         data_rank = self._session.data_shard[0]
@@ -161,11 +170,14 @@ class JobStatus:
         if not self._is_first:
             return
         with self._writing, suppress(OSError):
-            machines = max(1, len(self._session.terminator.nodes()))
+            machines = self._machines
+            # A command that was typed again knows of earlier absences only from the others.
+            away = [one["seconds_away"] for one in self._of_machines.copy().values()]
             self._most_machines = max(self._most_machines, machines)
             about_job = {
                 "machines": machines,
                 "most_machines": self._most_machines,
+                "longest_away": max([self._totals.seconds_away, *away]),
                 "same_batch": self._same_batch,
                 "same_model": self._same_model,
             }
@@ -219,6 +231,7 @@ class JobStatus:
             changes.append("a machine has joined")
         if not changes:
             return
+        self.write_totals()
         line = (
             f"{' and '.join(changes)}. Training continues on "
             f"{counted(len(self._members), 'machine')} from step {self._present_step()}."
@@ -228,7 +241,7 @@ class JobStatus:
                 line += " The others take over its rows."
             else:
                 line += " Its share of the training data is not read while it is away."
-            line += " To bring it back, type its command again."
+            line += " If its command has ended, type it again to bring it back."
         say(f"gossip_hvd: {line}\n")
 
     def hear(self, sender: int, message: Json) -> None:
@@ -266,6 +279,7 @@ class JobStatus:
             return
         machine = machine_report([mine, *self._of_ranks.values()], len(self._siblings))
         machine |= {"host": socket.gethostname(), "round_trip_ms": 1e3 * self._session.round_trip}
+        machine["seconds_away"] = self._totals.seconds_away
         others = self._other_ranks
         self._send(others, "status of a machine", report=machine)
         reports = [machine, *(one for rank, one in self._of_machines.items() if rank in others)]

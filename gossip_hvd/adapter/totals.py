@@ -23,6 +23,9 @@ class Totals:
 
     Args:
         earlier: the result of ``as_json`` in the program's previous process, if there was one.
+
+    Attributes:
+        seconds_away: the time in which this machine or another one was missing from the job.
     """
 
     def __init__(self, earlier: Mapping[str, Any] | None) -> None:
@@ -31,6 +34,9 @@ class Totals:
         self._seconds: float = earlier.get("seconds", 0.0)
         self._seconds_alone: float = earlier.get("seconds_alone_so_far", 0.0)
         self._unmeasured_steps: int = earlier.get("unmeasured_steps", 0)
+        self.seconds_away: float = earlier.get("seconds_away", 0.0)
+        self._stepped_at: float | None = earlier.get("stepped_at")  # by the wall clock
+        self._was_complete = False
         self._steps_by_model: Counter[int] = Counter()
         self._steps = 0
         self._counted_until = time.monotonic()
@@ -70,6 +76,17 @@ class Totals:
             self._unmeasured_steps = 0
         return True
 
+    def count_absence(self, *, is_complete: bool) -> None:
+        """Add the time since the previous step, unless all machines have taken part in both.
+
+        The wall clock is used, since it also runs while a machine sleeps.
+        """
+        now = time.time()
+        if self._stepped_at is not None and not (is_complete and self._was_complete):
+            self.seconds_away += max(0.0, now - self._stepped_at)
+        self._stepped_at = now
+        self._was_complete = is_complete
+
     def as_json(self) -> dict[str, Any]:
         """Return the totals; ``seconds_alone`` is None while it cannot be estimated."""
         is_known = not self._unmeasured_steps and self._seconds_alone >= 0
@@ -78,5 +95,7 @@ class Totals:
             "seconds": self._seconds,
             "seconds_alone": self._seconds_alone if is_known else None,
             "seconds_alone_so_far": self._seconds_alone,
+            "seconds_away": self.seconds_away,
+            "stepped_at": self._stepped_at,
             "unmeasured_steps": self._unmeasured_steps,
         }

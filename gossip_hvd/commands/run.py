@@ -153,9 +153,10 @@ def _add_arguments_of_program(add: Callable[..., object]) -> None:
     add(
         "--restart",
         type=whole(0),
-        default=0,
         metavar="N",
-        help="If the program fails, it is started again, at most N times.",
+        help="A program that fails is started again at most N times; by default 3 times, and only "
+        "to rejoin a running job. Returns after a network outage are not counted. 0 turns all "
+        "restarts off.",
     )
     add(
         "--fresh",
@@ -188,11 +189,11 @@ def run(given: argparse.Namespace) -> int:
             checked = _checked(found)
             injected = inject(folder.path, seeds=bool(options.get("same_batch")))
             environment = {**os.environ, **injected}
-        say(f"gossip_hvd: {checked.sentence}\n")
-        if found.was_typed:
-            secret.save(found.text)
-        with closing(OtherMachines(checked.peers)) as others:
-            return Supervisor(program, environment, folder, given.restart, others).run()
+            say(f"gossip_hvd: {checked.sentence}\n")
+            if found.was_typed:
+                secret.save(found.text)
+            with closing(OtherMachines(checked.peers)) as others:
+                return Supervisor(program, environment, folder, given.restart, others).run()
 
 
 def _task(given: argparse.Namespace, program: list[str], options: dict[str, Any]) -> dict[str, Any]:
@@ -314,7 +315,7 @@ def _command_for_others(given: argparse.Namespace, program: list[str]) -> str:
         words.append("--same-batch")
     for name in (*FLAGS_FOR_OPTIONS, "option", "ignore_version", "restart", "data"):
         value = getattr(given, name)
-        if value and (name, value) != ("data", "auto"):
+        if value is not None and (name, value) != ("data", "auto"):
             for one in value if isinstance(value, list) else [value]:
                 words += [f"--{name.replace('_', '-')}", f"{one}"]
     if given.fresh:

@@ -33,6 +33,7 @@ from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.failures.waits import current_waits
 from gossip_hvd.job.met import emulate_link
 from gossip_hvd.rendezvous.arrival import arrive, machines_of
+from gossip_hvd.rendezvous.run_folder import LEFT, mark_run
 from gossip_hvd.settings import setting, shared_settings
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import FAR
@@ -130,6 +131,7 @@ class LastingJob:
 
     def stop(self) -> None:
         """Stop the thread once the others have all they need; call it at the end of the program."""
+        mark_run(LEFT)
         self.links.flush(OPERATIONS)
         self.connector.close()
         self._closed.set()

@@ -46,6 +46,7 @@ from gossip_hvd.elastic.ballot import (
 from gossip_hvd.elastic.joining import Halt
 from gossip_hvd.elastic.view import Position, View
 from gossip_hvd.errors import NodeLostError
+from gossip_hvd.rendezvous.run_folder import CUT_OFF, LEFT, mark_run
 from gossip_hvd.settings import setting
 from gossip_hvd.transport import Wire
 
@@ -141,6 +142,7 @@ class Membership:
         self._link, self.room = link, room or room_for(len(view.nodes))
         # Until this node has joined, its view contains only itself.
         self._before_joining = View(-1, (own,)) if own else None
+        self._own_node = own or next((node for node in view.nodes if link.rank in node), ())
         self.halt = Halt()
         self.clock, self._pace = clock, pace
         self.leaving, self.failure = False, ""
@@ -257,10 +259,10 @@ class Membership:
 
         This rank votes until they have decided, so they need no confirmation of its end.
         """
+        mark_run(LEFT)
         with self.lock:
             self.leaving, self._withdrawn = True, self._withdrawn or reason
-            own = (node for node in self.view.nodes if self._link.rank in node)
-            self._not_awaited = self._not_awaited.union(*own)
+            self._not_awaited = self._not_awaited.union(self._own_node)
 
     def close(self, what: str) -> None:
         """Let no node join from now on, because of this feature of the program."""
@@ -369,7 +371,10 @@ class Membership:
             receivers = self.others.ranks.union(self.view.ranks, *self.halt.new_nodes)
             heartbeat = self._heartbeat(known)
             self._send((r, heartbeat) for r in receivers & self.connected - known.ended)
-        self.failure = self.failure or self._failure(now, known)
+        if not self.failure and (failure := self._failure(now, known)):
+            if not (self.leaving or self.fixed or known.ended.intersection(self._own_node)):
+                mark_run(CUT_OFF)  # Before the program can see the failure, and exit.
+            self.failure = failure
 
     def _failure(self, now: float, known: Known) -> str:
         """Why this rank cannot continue; empty if it can."""
@@ -390,6 +395,8 @@ class Membership:
                     "start all nodes again."
                 )
         elif self._voter.excluded:
+            if setting("RUN_DIR") and not self._withdrawn:  # ``run`` says what follows.
+                return f"the other nodes have lost contact with this one. {self._cause(now)}"
             return self._withdrawn or (
                 f"rank {me}: the other nodes have lost contact with a rank of this node, and "
                 f"continue without this node. {self._cause_and_remedy(now)}"
@@ -399,10 +406,11 @@ class Membership:
         ):
             if setting("MEET"):
                 pause = self._pauses.described(since=now - 2 * self._pace.isolation)
+                remedy = "Start the same command again on each machine that has ended. "
                 return (
                     "this machine reaches too few of the others to continue. Either they have gone "
-                    "down, or the network has failed and they continue without it. Start the same "
-                    f"command again on each machine that has ended. {pause}"
+                    "down, or the network has failed and they continue without it. "
+                    f"{'' if setting('RUN_DIR') else remedy}{pause}"
                 ).rstrip()
             return (
                 f"rank {me} reaches too few of the {len(self.view.ranks)} ranks of the job to "
@@ -410,11 +418,15 @@ class Membership:
             )
         return self._lacks_needed_ranks()
 
-    def _cause_and_remedy(self, now: float) -> str:
-        """Why the others may have lost this node, and how it can return."""
-        cause = self._pauses.described(since=now - 2 * self._pace.isolation) or (
+    def _cause(self, now: float) -> str:
+        """Why the others may have lost this node."""
+        return self._pauses.described(since=now - 2 * self._pace.isolation) or (
             "This process has been running, so the network has failed, or another rank was stopped."
         )
+
+    def _cause_and_remedy(self, now: float) -> str:
+        """Why the others may have lost this node, and how it can return."""
+        cause = self._cause(now)
         again = (
             "start the same command on this machine again"
             if setting("MEET")

@@ -48,6 +48,12 @@ ERROR = "error.json"
 REFUSED = "refused.json"
 """Why the program cannot train under ``run``, so that a restart would be in vain."""
 
+CUT_OFF = "cut-off.json"
+"""When the program has lost the job through the network, or because the machine slept."""
+
+LEFT = "left.json"
+"""When the program has finished a training, or has begun to leave the job on purpose."""
+
 UNFINISHED = "unfinished.json"
 """Lists the files that mark the program's output folders as those of an unfinished training."""
 
@@ -99,6 +105,14 @@ def current_run() -> RunFolder | None:
     """Return the folder of the ``run`` that has started this process, if one has."""
     path = setting("RUN_DIR")
     return None if path is None else RunFolder(Path(path))
+
+
+def mark_run(name: str) -> None:
+    """Under ``run``, write the present time into this file of its folder, unless it has one."""
+    folder = current_run()
+    if folder and not folder.read(name):
+        with suppress(OSError):
+            folder.write(name, time.time())
 
 
 def current_task() -> dict[str, Any]:

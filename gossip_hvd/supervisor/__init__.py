@@ -4,6 +4,7 @@
 - ``secret.py`` finds, makes or asks for the job's secret.
 - ``program.py`` starts the command, passes signals on, restarts it, and says how it has ended.
 - ``other_machines.py`` tells that to the other machines.
+- ``job_search.py`` looks for the job that this machine has lost.
 - ``signals.py`` receives the signals, and tells which of them the program has not received itself.
 - ``injection.py`` prepares the environment in which each Python of the command runs ``startup.py``.
 - ``startup.py`` waits for the import of a framework, and then calls ``torch/trainers/automatic/``.

@@ -56,6 +56,8 @@ def end_line(totals: Status) -> str:
     else:
         work = "" if totals["same_batch"] else " for these samples"
         line += f" (one machine: at most about {duration(totals['seconds_alone'])}{work})."
+    if away := totals.get("longest_away"):
+        line += f" A machine was away for {duration(away)} in all."
     if totals["machines"] == 1:
         return f"{line} Only this machine has trained to the end."
     if totals["same_model"] is None:

@@ -1,4 +1,11 @@
-"""Runs the user's command until it ends: passes signals on, restarts it, and says how it ended."""
+"""Runs the user's command until it ends: passes signals on, restarts it, and says how it ended.
+
+| the program | by default | with ``--restart N`` |
+|---|---|---|
+| was cut off from the job | returns when the job answers | the same, unless N is 0 |
+| has failed while training | the same, up to three times | restarts at once, up to N times |
+| has failed before or after | ends | restarts at once, up to N times |
+"""
 
 from __future__ import annotations
 
@@ -9,12 +16,15 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from gossip_hvd.errors import GossipError
 from gossip_hvd.failures.hang_up import discard_closed_output, tolerate_closed_output
 from gossip_hvd.failures.output import say
 from gossip_hvd.rendezvous.launching.attended import Attended
 from gossip_hvd.rendezvous.run_folder import (
+    CUT_OFF,
     ERROR,
     INTERRUPTED,
+    LEFT,
     REFUSED,
     STATUS,
     STOP,
@@ -24,9 +34,11 @@ from gossip_hvd.rendezvous.run_folder import (
     UNFINISHED,
     RunFolder,
 )
+from gossip_hvd.settings import setting
 from gossip_hvd.supervisor import display
+from gossip_hvd.supervisor.job_search import search_for_job
 from gossip_hvd.supervisor.other_machines import OtherMachines
-from gossip_hvd.supervisor.signals import Signals
+from gossip_hvd.supervisor.signals import ENDING, Signals
 from gossip_hvd.supervisor.startup import OF_LAUNCHERS, SAME_FAILURE
 
 FORCING = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT)
@@ -36,6 +48,8 @@ POLL = 0.1
 """Seconds between two looks at the program."""
 
 RESTART_PAUSE = 1.0
+
+DEFAULT_RESTARTS = 3
 
 LONG_START = 600.0
 """Seconds after which the user is told that the program still does not train with the others."""
@@ -57,7 +71,7 @@ class Supervisor:
         command: the program and its arguments.
         variables: its environment.
         folder: of this run.
-        restarts: how often it is started again after it has failed.
+        restarts: how often it is started again after it has failed; None for the default.
         others: the ``run`` commands of the other machines, which are told how the program ends.
     """
 
@@ -66,7 +80,7 @@ class Supervisor:
         command: Sequence[str],
         variables: Mapping[str, str],
         folder: RunFolder,
-        restarts: int,
+        restarts: int | None,
         others: OtherMachines,
     ) -> None:
         self._command = command
@@ -76,25 +90,21 @@ class Supervisor:
         self._others = others
         self._was_fresh = bool(folder.read(TASK)["fresh"])
         self._signals = Signals()
+        self._failures = 0
+        self._machines = 0  # that trained together when this one last did
+        self._is_returning = False  # whether the program was started for a job that had answered
 
     def run(self) -> int:
         """Return the exit code of the program's last start; 128 + n if signal n has ended it."""
         tolerate_closed_output()
         with self._signals:
             code = self._run_once()
-            for restart in range(1, self._restarts + 1):
-                if not code or self._is_over or self._folder.read(REFUSED):
+            while code and self._prepare_restart(code):
+                restarted_code = self._run_once()
+                if self._is_too_late:
+                    say("gossip_hvd: the job has ended on the other machines meanwhile.\n")
                     break
-                self._tell_everyone(
-                    f"{self._failure(code)} It is started again (restart {restart} of "
-                    f"{self._restarts})."
-                )
-                self._folder.remove(STATUS)
-                self._folder.remove(ERROR)
-                self._folder.remove(TRANSFER)
-                time.sleep(RESTART_PAUSE)
-                if not self._is_over:
-                    code = self._run_once()
+                code = restarted_code
         return self._conclude(code)
 
     @property
@@ -112,6 +122,103 @@ class Supervisor:
             return None
         return dict(status)
 
+    # Restarts ----------------------------------------------------------------------------------
+
+    def _prepare_restart(self, code: int) -> bool:
+        """Return whether the program is started again after this failure, once it is time."""
+        if self._is_over or self._restarts == 0 or self._folder.read(REFUSED):
+            return False
+        if self._was_cut_off():
+            say("gossip_hvd: this machine returns to the job as soon as it reaches the others.\n")
+            is_due = self._wait_for_job(may_resume=True)
+        else:
+            is_due = self._count_failure(code)
+        if not is_due or self._is_over:
+            return False
+        for name in (STATUS, ERROR, TRANSFER, CUT_OFF, LEFT):
+            self._folder.remove(name)
+        return True
+
+    def _was_cut_off(self) -> bool:
+        """Return whether the network has ended the program, and no error of one of its ranks."""
+        error = self._error()
+        if self._is_returning and not self._has_trained and error.startswith("PeerLostError"):
+            return True
+        cut_off_at = self._folder.read(CUT_OFF)
+        if cut_off_at and error:  # Its type says little, since frameworks wrap exceptions.
+            return bool(cut_off_at <= self._folder.read(ERROR)["time"])
+        return bool(cut_off_at)
+
+    def _count_failure(self, code: int) -> bool:
+        """Return whether a program that has failed by itself gets another start."""
+        limit = self._restarts or DEFAULT_RESTARTS
+        self._failures += 1
+        if self._failures > limit:
+            return False
+        count = f"(restart {self._failures} of {limit})"
+        if self._restarts:
+            self._tell_everyone(f"{self._failure(code)} It is started again {count}.")
+            self._is_returning = False
+            time.sleep(RESTART_PAUSE)
+            return True
+        if not self._has_crashed_in_job(code):
+            return False
+        self._tell_everyone(f"{self._failure(code)} It returns if the job goes on {count}.")
+        return self._wait_for_job(may_resume=self._machines == 1)
+
+    def _has_crashed_in_job(self, code: int) -> bool:
+        """Return whether the program has trained with others, and nobody has meant it to end."""
+        totals = self._folder.read(TOTALS)
+        if not (totals and totals["steps"] and totals["most_machines"] > 1):
+            return False
+        return not (self._folder.read(LEFT) or code - 128 in (*ENDING, *self._signals.received))
+
+    def _wait_for_job(self, *, may_resume: bool) -> bool:
+        """Wait until the other machines answer; returns False if there is no job to return to.
+
+        Args:
+            may_resume: whether all start from their checkpoints if it turns out that none trains.
+                Programs that have failed together would only fail again.
+        """
+        self._folder.remove(STATUS)
+        time.sleep(RESTART_PAUSE)
+        search = search_for_job()
+        while not search.done():
+            self._show_news()
+            if self._is_over:
+                return False
+            if self._have_others_ended:
+                say("gossip_hvd: the job has ended on the other machines.\n")
+                return False
+            time.sleep(POLL)
+        try:
+            waiting = search.result().peers
+        except GossipError as error:
+            say(f"gossip_hvd: {error}\n")
+            return False
+        if waiting:
+            self._others.replace(waiting)
+            # If further machines have joined, those may be training on.
+            if not may_resume or len(waiting) < self._other_machines:
+                say("gossip_hvd: the program has ended on the other machines too.\n")
+                return False
+        self._is_returning = True
+        return True
+
+    @property
+    def _other_machines(self) -> int:
+        totals = self._folder.read(TOTALS) or {}
+        return int(max(setting("MACHINES"), totals.get("most_machines", 0))) - 1
+
+    @property
+    def _have_others_ended(self) -> bool:
+        return self._others.ended >= self._other_machines
+
+    @property
+    def _is_too_late(self) -> bool:
+        """Whether the job has ended while the program was loading to return to it."""
+        return self._is_returning and not self._has_trained and self._have_others_ended
+
     # While the program runs --------------------------------------------------------------------
 
     def _run_once(self) -> int:
@@ -122,7 +229,10 @@ class Supervisor:
                 time.sleep(POLL)  # ``Popen.wait`` would wake seven times as often.
                 for number in self._signals.take_undelivered():
                     self._pass_on(number, program)
+                self._count_machines()
                 self._show_news()
+                if self._is_too_late:
+                    program.end()
                 if time.monotonic() >= warn_at:
                     warn_at = float("inf")
                     self._warn_unless_training()
@@ -131,12 +241,19 @@ class Supervisor:
                 self._folder.write(TASK, self._folder.read(TASK) | {"fresh": False})
         return code if code >= 0 else 128 - code
 
+    def _count_machines(self) -> None:
+        if totals := self._folder.read(TOTALS):
+            machines = totals["machines"]
+            if machines > max(1, self._machines):
+                self._others.forget_ended()
+            self._machines = machines
+
     def _show_news(self) -> None:
         """Print what the other machines report.
 
         A program that trains prints the lines itself, since only it can move its progress bar.
         """
-        for text in self._others.news(is_training=self._has_trained):
+        for text in self._others.news(is_training=self._machines > 0):
             with suppress(OSError):
                 self._folder.post_message(text)
         if self._current_status() is None:
@@ -191,7 +308,8 @@ class Supervisor:
             self._others.tell(f"was refused: {self._folder.read(REFUSED)}")
             return NOT_ATTACHED
         if code:
-            self._tell_everyone(self._failure(code))
+            remedy = "If the job still runs, type the same command to return to it."
+            self._tell_everyone(self._failure(code), here=remedy if self._was_cut_off() else "")
             return code
         if not self._has_trained:
             self._tell_everyone(
@@ -208,7 +326,7 @@ class Supervisor:
 
     def _report_stop(self) -> None:
         command = "the same command"
-        if self._was_fresh and self._has_trained:
+        if self._was_fresh and not self._folder.read(TASK)["fresh"]:
             command += " without --fresh"
         if number := self._signals.ending:
             cause = "Ctrl-C" if number == signal.SIGINT else signal.Signals(number).name

@@ -15,8 +15,9 @@ def paced(compute: float, step: float):
     """Yield a function that lets one step pass; create the optimizer inside."""
     now = SimpleNamespace(time=0.0, waited=0.0)
 
-    def pass_step() -> None:
-        now.time, now.waited = now.time + step, now.waited + step - compute
+    def pass_step(outage: float = 0.0) -> None:
+        now.time = now.time + step + outage
+        now.waited = now.waited + step + outage - compute
 
     clock = SimpleNamespace(monotonic=lambda: now.time)
     if (reports := session.current().reports) is not None:

@@ -88,6 +88,22 @@ def test_the_time_alone_has_the_evaluations_but_not_the_waits(monkeypatch):
     )
 
 
+def test_the_last_line_adds_up_the_absences_of_this_machine_and_of_others(monkeypatch):
+    monkeypatch.setattr(totals, "time", clock := Clock())
+    clock.time = clock.monotonic
+    counted = totals.Totals(None)
+    for seconds, is_complete in ((9, True), (1, True), (6, False), (2, False), (3, True)):
+        clock.now += seconds
+        counted.count_absence(is_complete=is_complete)
+    counted = totals.Totals(counted.as_json())  # a restart
+    for seconds in (60, 1):
+        clock.now += seconds
+        counted.count_absence(is_complete=True)
+    job = {"machines": 2, "most_machines": 2, "same_batch": True, "same_model": True}
+    line = end_line(counted.as_json() | job | {"longest_away": counted.seconds_away})
+    assert "A machine was away for 71 s in all." in line
+
+
 @pytest.mark.parametrize("job", [{"same_model": False}, {"same_model": None}, {"machines": 1}])
 def test_the_same_model_is_claimed_only_if_it_was_compared(job):
     done = {"steps": 1, "seconds": 1, "seconds_alone": None, "machines": 2, "most_machines": 2}

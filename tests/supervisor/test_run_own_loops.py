@@ -34,7 +34,7 @@ def test_a_loop_that_does_not_attach_is_stopped_at_its_first_step_and_not_restar
 def test_status_a_rerun_of_the_first_machine_and_stop(tmp_path):
     words = "--status-interval", "1", "--", sys.executable, LOOP, "attaches"
     with RunMachines(tmp_path, EMULATE_LINK="100mbit,30ms") as machines:
-        a = machines.run("a", *words, LISTEN=machines.settings["MEET"])
+        a = machines.run("a", "--restart", "0", *words, LISTEN=machines.settings["MEET"])
         a.wait_for("waiting for 1 more")
         with socket.create_server(("127.0.0.1", 0)) as free:  # Or b might take the port of a.
             own_port = f"127.0.0.1:{free.getsockname()[1]}"

@@ -36,7 +36,8 @@ def free_address():
 
 
 def start_both(machines, *words, **settings):
-    """Start a as the first machine, and then b."""
+    """Start a as the first machine, and then b; neither returns by itself."""
+    words = "--restart", "0", *words
     a = machines.run("a", *words, LISTEN=machines.settings["MEET"], **settings)
     a.wait_for("waiting for 1 more")
     return a, machines.run("b", *words, LISTEN=free_address(), **settings)

@@ -40,6 +40,10 @@ then fixed costs or the link limit the job."""
 SHORTEST_WAIT = 0.1
 """The link is no cause if the slowest machine waits for fewer seconds in a step."""
 
+SEVERAL_EXCHANGES = 4
+"""In a window with so many exchanges, the longest wait is not held against the link: a slow link
+delays all of them, and an outage one."""
+
 
 class Reading(NamedTuple):
     """The wall clock and the sum of all waits at one moment, in seconds."""
@@ -61,6 +65,7 @@ class StepTimer:
 
     Attributes:
         is_timing: whether the step that has begun is one of the timed ones.
+        usual_waiting: the last window's share of waiting, without the step that waited longest.
     """
 
     def __init__(self) -> None:
@@ -69,15 +74,22 @@ class StepTimer:
         self._start: Reading | None = None
         self._timed: list[float] = []
         self._timed_from = self._due = 0.0
+        self._longest = Reading(0.0, 0.0)  # the duration and the wait of that step
+        self.usual_waiting = 0.0
 
     def step(self) -> dict[str, float] | None:
         """Note that a step has ended; at the end of a window, returns what it has measured."""
         now, previous = Reading(time.monotonic(), seconds_waited()), self._previous
         self._previous, self._steps, result = now, self._steps + 1, None
+        step = Reading(now.time - previous.time, now.waited - previous.waited)
+        if step.waited > self._longest.waited:
+            self._longest = step
         if self._start is not None and self.is_timing:
-            self._timed.append(now.time - previous.time - (now.waited - previous.waited))
+            self._timed.append(step.time - step.waited)
             if len(self._timed) >= TIMED_STEPS or now.time >= self._timed_from + TIMED_SECONDS:
                 wall = max(1e-9, now.time - self._start.time)
+                other_waits = now.waited - self._start.waited - self._longest.waited
+                self.usual_waiting = min(1.0, other_waits / max(1e-9, wall - self._longest.time))
                 result = {
                     "step_seconds": wall / self._steps,
                     # The median ignores a step in which the program has saved or evaluated.
@@ -86,6 +98,7 @@ class StepTimer:
                 }
         if self._start is None or result:  # The first step, which may compile, is in no window.
             self._start, self._steps, self._timed, self.is_timing = now, 0, [], False
+            self._longest = Reading(0.0, 0.0)
             self._due = now.time + next(self._windows, LATER_WINDOW)
         if not self.is_timing and now.time + (now.time - previous.time) >= self._due:
             self.is_timing, self._timed_from = True, now.time
@@ -124,6 +137,8 @@ class SlowMachines:
         self._bytes_sent, self._fewer_bytes = bytes_sent, _advice_on_bytes(method)
         self._window_began = Totals(0, 0, seconds_of_arithmetic())
         self._link_is_suspect = False
+        self._nodes = current.sample_weight.nodes
+        self._byte_counts: set[int] = set()  # in this window; each exchange makes a new one
         self._first_samples: int | None = None  # of this rank, when the window began
         self._session, self._send, self._warn = current, send, warn
         self._timer, self._reductions = StepTimer(), 0
@@ -141,6 +156,9 @@ class SlowMachines:
                 f"GOSSIP_HVD_SPEED is set on {socket.gethostname()}, but it has no effect, since "
                 f"this library does not make the program's batches. {self._how_to_divide()}.",
             )
+        if weight.nodes != self._nodes:
+            self._start_anew(reductions)
+        self._byte_counts.add(self._bytes_sent())
         if not before:
             self._first_samples = self._samples_of(self._session.data_shard[0])
         self._reductions, measured = reductions, self._timer.step()
@@ -153,10 +171,23 @@ class SlowMachines:
             steps = max(1, now.reductions - self._window_began.reductions)
             about["bytes"] = (now.nbytes - self._window_began.nbytes) / steps
             about["arithmetic"] = (now.arithmetic - self._window_began.arithmetic) / steps
+            has_several = len(self._byte_counts) >= SEVERAL_EXCHANGES
+            about["waiting"] = self._timer.usual_waiting if has_several else measured["waiting"]
+            self._byte_counts.clear()
             about["first samples"] = self._first_samples
             self._window_began = now
             self._first_samples = self._samples_of(rank)
             self._send(about | {"samples": self._samples_of(rank)})
+
+    def _start_anew(self, reductions: int) -> None:
+        """Drop the window in which a machine was lost or has joined, since all have waited then."""
+        weight = self._session.sample_weight
+        weight.timers.discard(self._timer)
+        self._nodes = weight.nodes
+        self._timer = StepTimer()
+        self._window_began = Totals(reductions, self._bytes_sent(), seconds_of_arithmetic())
+        self._byte_counts.clear()
+        self._link_is_suspect = False
 
     def _samples_of(self, rank: int) -> int | None:
         shares = self._session.sample_weight.shares
@@ -176,6 +207,7 @@ class SlowMachines:
         is_current = all(
             one["first samples"] == self._samples_of(rank) for rank, one in self._heard.items()
         )
+        waiting = [min(self._heard[rank]["waiting"] for rank in node) for node in nodes]
         self._heard.clear()
         is_known = all(one.samples is not None for one in current.speeds)
         shares = [max(1, one.samples or 0) if is_known else one.ranks for one in current.speeds]
@@ -189,21 +221,25 @@ class SlowMachines:
             names = [f"machine {i} ({one.host})" for i, one in enumerate(current.speeds)]
             if remedy := self._remedy(imbalance, names):
                 self._warn("slow machine", f"{imbalance.verdict(names)} {remedy}")
-        self._judge_link(imbalance, nbytes, arithmetic)
+        if len(nodes) > 1:
+            self._judge_link(imbalance, waiting[imbalance.slowest], nbytes, arithmetic)
 
-    def _judge_link(self, imbalance: Imbalance, nbytes: float, arithmetic: float) -> None:
+    def _judge_link(
+        self, imbalance: Imbalance, waiting: float, nbytes: float, arithmetic: float
+    ) -> None:
         """Warn if the job is slower than one machine because even its slowest one waits.
 
         Args:
             imbalance: of the machines' computation.
+            waiting: the share of its time in which the slowest machine waits, but for an outage.
             nbytes: the most that a machine sends in a step.
             arithmetic: the most seconds of a step's waits in which a rank encodes and mixes.
         """
         slowest = self._session.speeds[imbalance.slowest]
-        longer = 1 / max(1e-6, 1 - slowest.waiting)
+        longer = 1 / max(1e-6, 1 - waiting)
         step, achieved = longer * slowest.compute_seconds, imbalance.achieved / longer
-        waits = slowest.waiting * step - arithmetic >= max(SHORTEST_WAIT, arithmetic)
-        is_cause = waits and (slowest.waiting > MOST_WAITING or not imbalance.is_slower_than_alone)
+        waits = waiting * step - arithmetic >= max(SHORTEST_WAIT, arithmetic)
+        is_cause = waits and (waiting > MOST_WAITING or not imbalance.is_slower_than_alone)
         was_suspect = self._link_is_suspect
         self._link_is_suspect = is_cause and achieved < SLOWER
         if not (was_suspect and self._link_is_suspect):

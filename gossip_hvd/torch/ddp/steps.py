@@ -34,6 +34,7 @@ class Steps:
             self._loop.before_step(self._next)
             yield self._next
             self._next += 1
+        self._loop.end()
 
     def any(self, condition: bool) -> bool:
         """Return True on all ranks in the same step, once the condition has held on one of them.

@@ -65,6 +65,21 @@ def test_a_slow_link_is_named_with_what_would_pay(me: Rank) -> None:
 
 
 @on_ranks([Job(2)])
+def test_an_outage_in_every_window_is_no_slow_link(me: Rank) -> None:
+    model = mlp()
+    with warned(me), paced(1, 1) as pass_step:
+        optimizer = hvd.DistributedOptimizer(sgd(model), method="crossover")
+        for step in range(24):
+            pass_step(outage=30 if step % 8 == 5 else 0)
+            model(torch.ones(4, 5, dtype=torch.float64)).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            me.settle()
+    assert session.current().step_times["waiting"] > 0.7, "the status shows the real waits"
+    hvd.average_parameters(model)
+
+
+@on_ranks([Job(2)])
 def test_nothing_is_said_if_the_job_gains(me: Rank) -> None:
     with warned(me):
         train_for_a_minute(me, [4, 6], 6)
