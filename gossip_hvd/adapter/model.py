@@ -23,7 +23,7 @@ from gossip_hvd.adapter.skipped_steps import SkippedSteps
 from gossip_hvd.advice import either, name_of
 from gossip_hvd.buffer.layout import Layout, bucket_bytes
 from gossip_hvd.buffer.memory import Memory
-from gossip_hvd.engine.backward import Source
+from gossip_hvd.engine.backward import Source, why_it_blocks
 from gossip_hvd.engine.choice import AUTO, Choice
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.notices import Warn
@@ -38,7 +38,7 @@ from gossip_hvd.failures.waits import while_waiting
 from gossip_hvd.job.context import Session
 from gossip_hvd.job.screen import report_transfer_once
 from gossip_hvd.methods import Method
-from gossip_hvd.methods.plan import BACKWARD, WEIGHTS, of_method
+from gossip_hvd.methods.plan import WEIGHTS, of_method
 from gossip_hvd.observe.waits import with_waits_marked
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import Wire
@@ -211,8 +211,8 @@ class Model:
 
     def _engine(self, layout: Layout, memory: Memory, progress: ThreadProgress | None) -> Engine:
         chosen = self.options
-        # Predictions are copies, so their chunks need not lie in one tensor.
-        predicts = chosen.timing == BACKWARD and not (self.method.needs.replicated or self.sharded)
+        is_plain_gossip = not (why_it_blocks(self.method) or self.method.needs.replicated)
+        has_buckets = is_plain_gossip and of_method(chosen.timing) == "atc" and not self.sharded
 
         def make_context(cluster: Cluster, rank: int, wire: Wire, memory: Memory) -> RankContext:
             return RankContext(
@@ -230,7 +230,7 @@ class Model:
                 fp16=self._arguments.compression == "fp16",
                 sharded=cluster if self.sharded else None,
                 report_transfer=report_transfer_once,
-                bucket=bucket_bytes(layout.nbytes) if predicts else 0,
+                bucket=bucket_bytes(layout.nbytes) if has_buckets else 0,
             )
 
         asked, tuner = Choice(of_method(chosen.timing), chosen.wire_dtype), None

@@ -10,7 +10,7 @@ range is cut in several ways, each a list of byte offsets:
   one dtype and, for every size of a node, one owner. It is one message and is mixed as a whole.
 
 So a chunk of a large parameter lies in this parameter alone, and is sent and mixed in place.
-Rounds that start during backward send copies anyway, and have larger *buckets* in place of grains.
+Plain gossip of unquantized weights has larger *buckets* in place of grains; see ``bucket_grid``.
 
 Published hierarchical gossip sends the whole model through one rank of each node. But the ranks of
 a node hold equal weights, so each can send a share: the mathematics is the same, and every core and
@@ -26,10 +26,11 @@ from __future__ import annotations
 
 import dataclasses
 from bisect import bisect_left, bisect_right
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
+from operator import attrgetter
 
 from gossip_hvd.errors import ConfigError
 
@@ -67,6 +68,20 @@ LARGEST_MESSAGE = 1 << 30
 def bucket_bytes(model_bytes: int, largest: int | None = None) -> int:
     """Return the size of a model's buckets; ``largest`` takes the place of ``MAX_BUCKET``."""
     return min(max(MIN_BUCKET, model_bytes // FEWEST_BUCKETS), largest or MAX_BUCKET)
+
+
+def bucket_starts(tensors: Iterable[tuple[int, object]], nbytes: int) -> list[int]:
+    """Return the index of the first tensor of each bucket of about ``nbytes``.
+
+    Each tensor is given by its bytes and its kind; only neighbours of one kind share a bucket.
+    """
+    starts, room, before = list[int](), 0, None
+    for i, (size, kind) in enumerate(tensors):
+        if not starts or kind != before or size > min(2 * room, nbytes):
+            starts.append(i)
+            room = nbytes
+        room, before = room - size, kind
+    return starts
 
 
 def require_aligned(name: str, nbytes: int) -> None:
@@ -213,20 +228,17 @@ class Layout:
         """Ranges (start, stop, dtype): a large field each, or small neighbours of one dtype."""
         return self._grains(LARGE)
 
-    def _grains(
-        self, large: int, cluster: int = 0, breaks: Container[int] = ()
-    ) -> tuple[tuple[int, int, str], ...]:
-        """Join fields below ``large`` bytes until they fill a cluster, or reach a break."""
+    def _grains(self, large: int) -> tuple[tuple[int, int, str], ...]:
         grains: list[tuple[int, int, str]] = []
         ends = (*self.offsets, self.nbytes)[1:]
         growing = False
         for field, start, stop in zip(self.fields, self.offsets, ends, strict=True):
             small = stop - start < large
-            if growing and small and grains[-1][2] == field.dtype and start not in breaks:
+            if growing and small and grains[-1][2] == field.dtype:
                 grains[-1] = (grains[-1][0], stop, field.dtype)
             elif stop > start:
                 grains.append((start, stop, field.dtype))
-            growing = bool(grains) and small and stop - grains[-1][0] < (cluster or CLUSTER)
+            growing = bool(grains) and small and stop - grains[-1][0] < CLUSTER
         return tuple(grains)
 
     def pieces(self, start: int, stop: int) -> Sequence[tuple[int, int, int]]:
@@ -260,19 +272,36 @@ class Layout:
         each = min(STRIPES, self.nbytes // STRIPE) if striped and ranks > 1 else 1
         return ranks * max(each, 1)
 
-    def segment_grid(
-        self, node_sizes: Iterable[int], largest: int = LARGEST_MESSAGE, bucket: int = 0
-    ) -> ChunkGrid:
+    def segment_grid(self, node_sizes: Iterable[int], largest: int = LARGEST_MESSAGE) -> ChunkGrid:
         """The chunks of the segments.
 
         Args:
             node_sizes: the numbers of ranks that nodes have in this job.
             largest: bytes of the largest chunk.
-            bucket: if not 0, chunks are buckets of about so many bytes, and not grains.
         """
-        starts = {segment.start for segment in self.segments}
-        grains = self._grains(bucket, bucket, starts) if bucket else self._grains(LARGE)
-        return self._grid(self.segments, node_sizes, largest, grains)
+        return self._grid(self.segments, node_sizes, largest, self._grains(LARGE))
+
+    def bucket_grid(
+        self, node_sizes: Iterable[int], largest: int, bucket: int, *, joins_segments: bool
+    ) -> ChunkGrid:
+        """Return ``segment_grid`` with buckets of about so many bytes in place of grains.
+
+        With ``joins_segments`` a chunk may span several segments, and belongs to the first.
+        """
+        segments = [0 if joins_segments else self.segment_at(start) for start in self.offsets]
+        tensors = [(f.nbytes, (f.dtype, s)) for f, s in zip(self.fields, segments, strict=True)]
+        edges, firsts = (*self.offsets, self.nbytes), bucket_starts(tensors, bucket)
+        buckets = [(edges[i], edges[j], self.fields[i].dtype) for i, j in pairwise([*firsts, -1])]
+        spans = [Span(0, self.nbytes)] if joins_segments else self.segments
+        chunks = self._grid(spans, node_sizes, largest, buckets).chunks
+        return ChunkGrid(
+            tuple(dataclasses.replace(c, unit=self.segment_at(c.start)) for c in chunks),
+            tuple(segment.name for segment in self.segments),
+        )
+
+    def segment_at(self, address: int) -> int:
+        """Return the index of the segment that holds an address."""
+        return bisect_right(self.segments, address, key=attrgetter("start")) - 1
 
     def part_grid(
         self,

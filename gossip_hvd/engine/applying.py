@@ -44,6 +44,7 @@ from gossip_hvd.buffer.mixing import (
 )
 from gossip_hvd.engine.chunks import ChunkState, Kind
 from gossip_hvd.engine.coders import Coder, SparseCoder
+from gossip_hvd.engine.rank_context import JOINED
 from gossip_hvd.engine.spec import RoundSpec
 from gossip_hvd.errors import ConfigError, NotFiniteError, PlanError
 from gossip_hvd.methods.contract import Arrival, Slots
@@ -176,8 +177,11 @@ class ChunkApplier:
 
     def about(self, chunk: ChunkState) -> str:
         """Rank, node, round and segment, for errors."""
-        segment = self._spec.ctx.grid(self._stage.grid).units[chunk.format.place.unit]
-        return f"{self._spec.where}, segment {segment!r}"
+        ctx, place, grid = self._spec.ctx, chunk.format.place, self._stage.grid
+        names = ctx.grid(grid).units
+        last = ctx.layout.segment_at(place.stop - 1) if grid == JOINED else place.unit
+        more = f" to {names[last]!r}" if last != place.unit else ""
+        return f"{self._spec.where}, segment {names[place.unit]!r}{more}"
 
     @cached_property
     def _slots(self) -> tuple[str, ...]:

@@ -6,9 +6,18 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import InitVar, dataclass, field, replace
+from functools import partial
 from typing import Any
 
-from gossip_hvd.buffer.layout import LARGE, LARGEST_MESSAGE, Chunk, ChunkGrid, Layout, owner
+from gossip_hvd.buffer.layout import (
+    FEWEST_BUCKETS,
+    LARGE,
+    LARGEST_MESSAGE,
+    Chunk,
+    ChunkGrid,
+    Layout,
+    owner,
+)
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.buffer.turns import turn_grid
 from gossip_hvd.compression.codec import Codec
@@ -23,11 +32,14 @@ from gossip_hvd.engine.chunks import (
 )
 from gossip_hvd.engine.shard_votes import ShardVotes
 from gossip_hvd.engine.values import Values
-from gossip_hvd.methods.plan import Stage
+from gossip_hvd.methods.plan import Round, Stage
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.recorder import Recorder
 from gossip_hvd.transport.traffic import Traffic
+
+JOINED = "joined segments"
+"""The grid of a stage whose segments all have the same peers, so that they can share messages."""
 
 
 @dataclass
@@ -50,7 +62,7 @@ class RankContext:
         record: the last events.
         saved_chunk: bytes in memory of the largest chunk, if a resumed job had smaller ones.
         bucket: bytes up to which neighbouring fields share a chunk; 0 for the layout's grains.
-            It is ignored where values depend on the chunks.
+            Only for methods that can send predictions; ignored where values depend on the chunks.
         large: bytes from which a field has chunks of its own in a mean.
         largest_in_mean: bytes in memory to which the chunks of such a field are cut.
         interleaved: whether the parts of a mean are interleaved in stripes of that size.
@@ -120,14 +132,18 @@ class RankContext:
         counts = ranges.values()
         elementwise = self.wire_dtype in (None, "bfloat16", "float16") and self.nan_policy != "skip"
         bucket = self.bucket if elementwise else 0
+        most = min(most, self.saved_chunk or most)
+        in_buckets = partial(self.layout.bucket_grid, counts, most, bucket)
         self._grids = {
-            "segments": self.layout.segment_grid(
-                counts, min(most, self.saved_chunk or most), bucket
-            ),
+            "segments": in_buckets(joins_segments=False)
+            if bucket
+            else self.layout.segment_grid(counts, most),
             "parts": self.layout.part_grid(
                 len(sizes), counts, max(self.large, bucket), self.largest_in_mean, stripe
             ),
         }
+        if bucket and len(self.layout.segments) > FEWEST_BUCKETS:
+            self._grids[JOINED] = in_buckets(joins_segments=True)
         self._ranges = ranges
         self._owners = {name: self._owners_of(grid) for name, grid in self._grids.items()}
 
@@ -171,6 +187,23 @@ class RankContext:
             self.report_transfer(what, 0, 0)
             raise
         self.report_transfer(what, total, total)
+
+    def with_joined_segments(self, plan: Round) -> Round:
+        """Return the round on the grid ``JOINED`` if its segments have equal transfers.
+
+        The caller must know that this holds on all nodes, or on none.
+        """
+        kinds = [(stage.grid, stage.rule, stage.codec_name) for stage in plan.stages]
+        if JOINED not in self._grids or kinds != [("segments", "mix", None)]:
+            return plan
+        (stage,) = plan.stages
+        for transfers in (stage.sends, stage.receives):
+            by_segment: list[list[object]] = [[] for _ in self.layout.segments]
+            for transfer in transfers:
+                by_segment[transfer.unit].append((transfer.peer, transfer.weight, transfer.slot))
+            if by_segment.count(by_segment[0]) < len(by_segment):
+                return plan
+        return replace(plan, stages=(replace(stage, grid=JOINED),))
 
     def grid(self, name: str) -> ChunkGrid:
         """The chunks of a ``Stage.grid`` that has been ``carried``, or of segments or parts."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.engine.backward import gossips_early
 from gossip_hvd.engine.chunks import Key
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.timing import rules_for
@@ -53,6 +54,8 @@ class RoundSpec:
         self.rules = rules_for(self.timing, self.plan)
         self.predicted, self.late = self.rules.sends_prediction, self.rules.applies_difference
         self.standard = self.predicted or self.method.standard_mixing
+        if self.ctx.bucket and not self.standard:  # It is as plain as if it had been predicted.
+            self.standard = gossips_early(self.method, self.plan)
         self.pipelined = self.standard and self.plan.is_mean and self.plan.slots == (GRADIENTS,)
         self.pipelined |= self.plan.sparse and len(self.plan.stages) == 2
         self.messages: dict[tuple[int, Key], dict[int, Bytes]] = defaultdict(dict)

@@ -16,8 +16,8 @@ from benchmarks.race.model import Rank
 from benchmarks.race.thin_models import ThinBert, ThinResNet
 from benchmarks.race.turns import await_turn
 
-WARM_UP = 12
-"""Steps that are not timed, since gossip_hvd checks the gradients in its first ones."""
+WARM_UP = 2
+"""Blocks that are not timed, since gossip_hvd checks the gradients in many of its first steps."""
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -85,7 +85,7 @@ def measure(kind: str, width: int, count: int) -> dict[str, list[float]]:
     steps = {name: step_of(kind, width, name, how) for name, how in me.arguments.runs.items()}
     found: dict[str, list[float]] = {name: [] for name in steps}
     for step in steps.values():
-        mean_seconds(step, WARM_UP)
+        mean_seconds(step, WARM_UP * count)
     for _ in range(me.arguments.blocks):
         await_turn(me.arguments.turns, me.rank)
         for name, step in steps.items():

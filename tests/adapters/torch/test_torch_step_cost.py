@@ -9,6 +9,7 @@ import sys
 import threading
 from unittest import mock
 
+import pytest
 import torch
 from rank import Rank
 from ranks import Job, on_ranks
@@ -19,6 +20,7 @@ from benchmarks.race.thin_models import ThinResNet
 from gossip_hvd.buffer.layout import MIN_BUCKET
 from gossip_hvd.engine import backward
 from gossip_hvd.engine.progress import drive
+from gossip_hvd.errors import NotFiniteError
 from gossip_hvd.torch.core.step.step_inputs import StepInputs
 from gossip_hvd.transport.estimator import LinkEstimator
 from gossip_hvd.transport.exchange import Exchange
@@ -113,6 +115,45 @@ def test_most_of_half_a_megabyte_leaves_before_backward_ends(rank: Rank) -> None
         model[1:](hidden).square().mean().backward()
         optimizer.step()
     assert unsent[-1] == 2
+
+
+@on_ranks([Job(2), Job(3, "node", 2), Job(4)])
+def test_buckets_change_no_bit_and_span_segments_with_equal_peers(rank: Rank) -> None:
+    def train(**options):
+        torch.manual_seed(0)
+        model = torch.nn.Sequential(*(torch.nn.Linear(67, 67) for _ in range(12)))
+        optimizer = distributed(model, torch.optim.SGD(model.parameters(), 0.1, 0.9), **options)
+        for _ in range(4):
+            optimizer.zero_grad()
+            model(torch.full((2, 67), 1.0 + rank.rank)).square().mean().backward()
+            optimizer.step()
+        events = optimizer.gossip.engine.record.events
+        chunks = sum(event.what == "mixed" and event.flight == 1 for event in events)
+        return torch.nn.utils.parameters_to_vector(model.parameters()), chunks
+
+    for options, joins in (
+        ({}, len(rank.nodes) == 2),
+        ({"stream": 2}, False),
+        ({"method": "gossipgrad", "payload": "weights", "timing": "blocking"}, True),
+        ({"method": "gossip", "topology": "ring", "wire_dtype": "bfloat16"}, True),
+        ({"method": "gossip_pga", "period": 3}, True),
+    ):
+        found, chunks = train(**options)
+        with mock.patch("gossip_hvd.adapter.model.bucket_bytes", return_value=0):
+            expected, grains = train(**options)
+        assert torch.equal(found, expected), options
+        assert (chunks < grains) == joins, options
+
+
+@on_ranks([Job(2)])
+def test_a_nan_in_a_bucket_names_its_node_and_segments(rank: Rank) -> None:
+    model = torch.nn.Sequential(*(torch.nn.Linear(3, 3) for _ in range(12)))
+    optimizer = distributed(model, torch.optim.SGD(model.parameters(), 0.1), timing="blocking")
+    model(torch.ones(2, 3)).sum().backward()
+    if rank.rank:
+        model[5].bias.grad[-1] = torch.nan
+    with pytest.raises(NotFiniteError, match="segment '0' to '11': values of node 1"):
+        optimizer.step()
 
 
 def move_weights(model, optimizer):

@@ -6,10 +6,12 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Any
 
 import torch
 
+from gossip_hvd.buffer.layout import bucket_starts
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.torch.core.operations import compat
 from gossip_hvd.torch.core.operations.backend import horovod, watched
@@ -107,18 +109,13 @@ def bundles_of(
     groups = [rest for group in groups if (rest := [name for name in group if name in by_name])]
     bundles = [Bundle([(name, by_name[name]) for name in group], True) for group in groups]
     grouped = {name for group in groups for name in group}
-    kind: object = None
-    room = 0
-    for name, parameter in sorted(named, key=lambda one: not one[1].requires_grad):
-        if name in grouped:
-            continue
-        before, kind = kind, (parameter.dtype, parameter.device, parameter.requires_grad)
-        size = parameter.numel() * parameter.element_size()
-        if size > min(2 * room, nbytes) or kind != before:
-            bundles.append(Bundle([]))
-            room = nbytes
-        room -= size
-        bundles[-1].members.append((name, parameter))
+    others = [one for one in named if one[0] not in grouped]
+    others.sort(key=lambda one: not one[1].requires_grad)
+    tensors = [
+        (p.numel() * p.element_size(), (p.dtype, p.device, p.requires_grad)) for _, p in others
+    ]
+    starts = bucket_starts(tensors, nbytes)
+    bundles += [Bundle(others[a:b]) for a, b in pairwise([*starts, len(others)])]
     return bundles + sharded
 
 
