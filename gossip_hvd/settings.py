@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 from collections.abc import Callable, Collection, Mapping
@@ -63,6 +64,13 @@ def _count(text: str) -> int:
     if value < 0:
         raise ValueError(text)
     return value
+
+
+def _job(text: str) -> int:
+    """Return the 63-bit number that stands for a job's name in the header of every request."""
+    if text.isdecimal() and int(text) < 1 << 63:
+        return int(text)
+    return int.from_bytes(hashlib.sha256(os.fsencode(text)).digest()[:8], "big") >> 1
 
 
 def _secret(text: str) -> str:
@@ -266,7 +274,7 @@ VARIABLES: dict[str, Variable] = {
         "where the command run keeps the options and the status of its job; it sets this itself",
         is_shared=False,
     ),
-    "JOB": Variable(_count, 0, "a number from 0", "tells the connections of jobs apart"),
+    "JOB": Variable(_job, 0, "a name or a number", "only machines with the same value meet"),
 }
 
 
@@ -302,6 +310,12 @@ def setting(name: str, argument: Any = None, environ: Mapping[str, str] | None =
 def given(name: str, argument: Any = None) -> bool:
     """Whether an argument or the environment gives a setting's value."""
     return argument is not None or bool(_text(name))
+
+
+def number_in(variable: str) -> int:
+    """Return the number in a launcher's environment variable; 0 if there is none."""
+    text = os.environ.get(variable, "").strip()
+    return int(text) if text.isdecimal() else 0
 
 
 def on_node_loss_setting(argument: str | None = None) -> str:

@@ -159,7 +159,8 @@ def _running(text: str) -> tuple[int, Sequence[Address]]:
     """The number of a running job, and where its nodes listen."""
     job, _, places = text.partition("@")
     with suppress(ValueError):
-        return VARIABLES["JOB"].parse(job), VARIABLES["JOIN"].parse(places)
+        if job.strip().isdecimal():
+            return VARIABLES["JOB"].parse(job.strip()), VARIABLES["JOIN"].parse(places)
     raise ConfigError(
         f"launch --join {text}: expected what the job's own launch has printed, such as "
         "123@a:20000,b:20000."

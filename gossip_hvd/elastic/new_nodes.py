@@ -25,6 +25,7 @@ from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.job.returning import StartupResults
 from gossip_hvd.rendezvous.arrival import Arrival
 from gossip_hvd.rendezvous.connectivity import GRACE, cannot_connect
+from gossip_hvd.rendezvous.identity import IDENTITY, Identity, reject_other_job
 from gossip_hvd.rendezvous.meeting import (
     APPLY,
     INVITE,
@@ -190,10 +191,19 @@ class Connector:
         is_apart = membership.joining or membership.failure or membership.leaving
         return not is_apart and self.links.far is not None
 
+    def _identity(self) -> Identity:
+        """Return the job's identity. A lost machine's replacement may be of any batch job."""
+        identity: Identity = self._application[IDENTITY].copy()
+        if len(self.membership.view.nodes) < setting("MACHINES"):
+            identity["exclusive"] = None
+        return identity
+
     def _answer(self, request: Mapping[str, Any]) -> Json:
         """Answer a new node or the launcher; the answer is empty if this rank cannot help now."""
         if "roster" in (earlier := self._answer_of_meeting(request) or {}):
             return earlier
+        if rejection := reject_other_job(self._identity(), request):
+            return rejection
         with self._lock:
             if not self._serves:
                 return {}
@@ -244,7 +254,8 @@ class Connector:
                 )
                 return {"refused": refusal, "full": True}
             if self.links.rank == min(view.ranks):
-                self._tell_members(application | self._allocate(size))
+                adopted = application | {IDENTITY: self._application[IDENTITY]}
+                self._tell_members(adopted | self._allocate(size))
             else:
                 self._send([min(view.ranks)], application=application)
         if known := self._admitted.get(application["id"]):
@@ -305,7 +316,7 @@ class Connector:
 
     def _invite_at(self, address: Address) -> bool:
         """Reply to a node that waits at this address; returns whether the job itself is there."""
-        request: Json = {"what": INVITE, "dialed": address}
+        request: Json = {"what": INVITE, "dialed": address, IDENTITY: self._identity()}
         server = self.links.server
         found = ask(address, server.job, request, self.links.timeout, server.tls)
         answer = found[0] if found else {}

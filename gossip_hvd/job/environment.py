@@ -14,7 +14,7 @@ from typing import Any
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures import output
-from gossip_hvd.settings import busy_limit, given, setting, stall_limits
+from gossip_hvd.settings import busy_limit, given, number_in, setting, stall_limits
 from gossip_hvd.transport import mpi
 from gossip_hvd.transport.mpi.implementations import (
     LAUNCHER_PROCESSES,
@@ -119,7 +119,7 @@ def _files(framework: str, node: int, second: bool) -> dict[str, str]:
 
 def several_ranks() -> str | None:
     """The variable by which a launcher says that it has started several ranks, if there is one."""
-    sizes = {name: _number(name) for name in LAUNCHERS}
+    sizes = {name: number_in(name) for name in LAUNCHERS}
     if "SLURM_PTY_PORT" in os.environ or _under_mpirun():
         del sizes[SLURM_TASKS]  # The tasks are a shell, or belong to mpirun.
     elif slurm_tasks_meet():
@@ -129,22 +129,16 @@ def several_ranks() -> str | None:
 
 def slurm_tasks_meet() -> bool:
     """Return whether srun has started one task on each machine, and all of them meet by address."""
-    return _has_one_task_per_machine() and _number(SLURM_TASKS) <= setting("MACHINES")
+    return _has_one_task_per_machine() and number_in(SLURM_TASKS) <= setting("MACHINES")
 
 
 def _has_one_task_per_machine() -> bool:
-    machines = _number("SLURM_STEP_NUM_NODES") or _number("SLURM_NNODES")
-    return given("MEET") and not _under_mpirun() and 0 < machines == _number(SLURM_TASKS)
+    machines = number_in("SLURM_STEP_NUM_NODES") or number_in("SLURM_NNODES")
+    return given("MEET") and not _under_mpirun() and 0 < machines == number_in(SLURM_TASKS)
 
 
 def _under_mpirun() -> bool:
     return any(os.environ.get(name) for name in OF_MPIRUN)
-
-
-def _number(variable: str) -> int:
-    """Return the number in an environment variable; 0 if there is none."""
-    text = os.environ.get(variable, "").strip()
-    return int(text) if text.isdecimal() else 0
 
 
 def start_mpi() -> Any:
@@ -187,8 +181,8 @@ def require_room_for_slurm_tasks() -> None:
     """
     if _has_one_task_per_machine() and not slurm_tasks_meet():
         raise ConfigError(
-            f"srun has started a task on each of {_number(SLURM_TASKS)} machines, but only "
-            f"{setting('MACHINES')} are to meet. Set GOSSIP_HVD_MACHINES={_number(SLURM_TASKS)}, "
+            f"srun has started a task on each of {number_in(SLURM_TASKS)} machines, but only "
+            f"{setting('MACHINES')} are to meet. Set GOSSIP_HVD_MACHINES={number_in(SLURM_TASKS)}, "
             "or more if other machines take part too."
         )
 

@@ -19,6 +19,7 @@ from gossip_hvd.errors import ConfigError, GossipError
 from gossip_hvd.failures.output import say
 from gossip_hvd.quantities import counted
 from gossip_hvd.rendezvous.connectivity import require_connected
+from gossip_hvd.rendezvous.identity import IDENTITY, Identity, read_identity
 from gossip_hvd.rendezvous.meeting import Json, Meeting
 from gossip_hvd.rendezvous.port import NodeRanks, open_port
 from gossip_hvd.rendezvous.run_folder import TASK, current_run
@@ -153,7 +154,8 @@ def open_node(
         number: of this node among those.
         on_node_loss: this job's setting; None before the program, which may choose it, has started.
     """
-    server, places = _open(ranks, stated[number] if stated else None, configured_tls())
+    identity = read_identity(len(set(ranks.gather(socket.gethostname))))
+    server, places = _open(ranks, stated[number] if stated else None, configured_tls(), identity)
     facts = {"the version of gossip_hvd": __version__, f"{PREFIX}MACHINES": setting("MACHINES")}
     if on_node_loss is not None:
         facts[f"{PREFIX}ON_NODE_LOSS"] = on_node_loss
@@ -163,6 +165,7 @@ def open_node(
         "id": secrets.randbits(61),
         "name": socket.gethostname(),
         "order": number,
+        IDENTITY: identity,
         "facts": facts,
         "places": [[*place] for place in places],
         "announced": bool(stated or setting("ANNOUNCE")),
@@ -201,17 +204,19 @@ def _stated_nodes(size: int) -> list[list[Address]]:
 
 
 def _open(
-    ranks: NodeRanks, stated: Sequence[Address] | None, tls: Tls | None
+    ranks: NodeRanks, stated: Sequence[Address] | None, tls: Tls | None, identity: Identity
 ) -> tuple[Server, list[Endpoint]]:
     """Open the ports of this node; returns this rank's server, and the endpoints of all ranks."""
     given, job = setting("LISTEN"), setting("JOB")
     if stated:
         own = stated[ranks.rank]
-        server, _ = open_port(ranks, own, given or ("", own[1]), None, job, tls)
+        server, _ = open_port(ranks, own, given or ("", own[1]), None, job, tls, identity)
         return server, endpoints_of(stated)
     host, port = setting("MEET")[0]
     address, meeting_address = (given, None) if given else (("", port), (host, port))
-    server, slot = open_port(ranks, socket.gethostname(), address, meeting_address, job, tls)
+    server, slot = open_port(
+        ranks, socket.gethostname(), address, meeting_address, job, tls, identity
+    )
     own = setting("ANNOUNCE") or (address_towards(host) or "127.0.0.1", server.address[1])
     return server, [Endpoint(*one) for one in ranks.gather(lambda: [*own, slot])]
 
@@ -233,7 +238,19 @@ def _begin(
     require_connected(links, names, names if has_met else (), seconds)
     if has_met and not ranks.rank and not current_run():  # ``run`` has named the machines.
         say(f"gossip_hvd: {describe_roster(roster, number)}\n")
+    if has_met and not ranks.rank:
+        _report_batch_jobs(roster)
     return Arrival(links, nodes, has_met or bool(setting("NODE_RANKS")), application, addresses)
+
+
+def _report_batch_jobs(roster: Sequence[Json]) -> None:
+    """Say so if several batch jobs have met, since nothing proves that they were meant to."""
+    names = {name for one in roster if (name := one[IDENTITY].get("allocation"))}
+    if len(names) > 1:
+        say(
+            f"gossip_hvd: {' and '.join(sorted(names))} train one model together. If they are "
+            f"separate experiments, give each its own port and {PREFIX}JOB.\n"
+        )
 
 
 def describe_roster(roster: Sequence[Json], number: int) -> str:

@@ -9,6 +9,8 @@ exponentially, since tunnel services limit the connections per minute.
 If a rank of a running job receives the call, it answers with a description of that job instead. A
 running job also calls the meeting address itself, so a node that has restarted there finds the job
 even if all others are behind NAT. ``elastic/new_nodes.py`` is the job's side of both.
+
+A node that finds another batch job at the address (see ``identity.py``) waits until that has ended.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from typing import Any
 from gossip_hvd.errors import ConfigError, GossipError, NoJobError
 from gossip_hvd.failures.output import say
 from gossip_hvd.failures.threads import start_thread
+from gossip_hvd.rendezvous.identity import IDENTITY, OTHER_JOB, SEPARATE_JOBS, reject_other_job
 from gossip_hvd.transport.sockets.channel import (
     Address,
     CallError,
@@ -50,6 +53,7 @@ LONG_WAIT = 30.0
 
 OWN_ADDRESS, REACHED = "that is this machine", "the first machine answers"
 OTHER_SECRET = "the machine there has another GOSSIP_HVD_SECRET"
+IN_USE = "another job is using the address"
 """What a call to a meeting address has found, as the user reads it."""
 
 Json = dict[str, Any]
@@ -60,9 +64,9 @@ class Meeting:
 
     Args:
         server: of the node's first rank.
-        application: has a random ``id``, the node's ``name``, an ``order`` among the nodes, the
-            ``facts`` that must be equal on all, the ``places`` of its ranks, and whether the user
-            has ``announced`` these.
+        application: has a random ``id``, the node's ``name``, an ``order`` among the nodes, its
+            job's ``identity``, the ``facts`` that must be equal on all, the ``places`` of its
+            ranks, and whether the user has ``announced`` these.
         addresses: a new job meets at the first one; a running job may answer at any.
         nodes: how many nodes a new job has; None if this one may only join.
         timeout: of a call.
@@ -92,7 +96,7 @@ class Meeting:
         self._last_arrival, self._invited_at = 0.0, -EXPIRY
         self._present, self._replies = [application["name"]], dict[Address, str]()
         self._refused: set[str] = set()
-        server.answer = self._answer
+        server.answer = self._answer_own_job
 
     def wait(self, seconds: float) -> Json:
         """Return the ``roster`` of a new job, or the description of a running ``job``.
@@ -145,6 +149,8 @@ class Meeting:
         if self._nodes is None:
             sentences.append("If the job has ended, start it again on all machines.")
             return " ".join(["waiting for a running job to join.", *sentences])
+        if replies.get(self._addresses[0], "").startswith(IN_USE):
+            return " ".join(["waiting for another job to end.", *sentences, SEPARATE_JOBS])
         missing, port = max(1, self._nodes - len(present)), self._server.address[1]
         if self.was_checked and OTHER_SECRET not in replies.values():
             return (
@@ -212,6 +218,7 @@ class Meeting:
         """Send this node's application to one address, and return the reply in words."""
         request = {"what": APPLY, "dialed": address, "starts": address == self._addresses[0]}
         request["application"], server = self._own, self._server
+        request[IDENTITY] = self._own[IDENTITY]
         try:
             answer, _ = call(Endpoint(*address), server.job, request, self._timeout, server.tls)
         except WrongSecretError:
@@ -224,6 +231,8 @@ class Meeting:
 
     def _hear(self, answer: Mapping[str, Any], dialed: Address | None) -> str:
         """Act on what the others say, and return it in words."""
+        if OTHER_JOB in answer:
+            return f"{IN_USE} ({answer[OTHER_JOB]})"
         if "refused" in answer:
             self._finish((NoJobError if answer.get("full") else ConfigError)(answer["refused"]))
         elif "roster" in answer and dialed:
@@ -241,6 +250,9 @@ class Meeting:
         return f"{answer.get('status', 'a running job answers')}"
 
     # Calls of others -------------------------------------------------------------------------
+
+    def _answer_own_job(self, request: Mapping[str, Any]) -> Json:
+        return reject_other_job(self._own[IDENTITY], request) or self._answer(request)
 
     def _answer(self, request: Mapping[str, Any]) -> Json:
         with self._lock:

@@ -15,7 +15,10 @@ from ipaddress import ip_address
 from typing import Any
 
 from gossip_hvd import errors
-from gossip_hvd.errors import ConfigError, GossipError
+from gossip_hvd.errors import ConfigError, GossipError, NoJobError
+from gossip_hvd.failures.output import say
+from gossip_hvd.rendezvous.identity import IDENTITY, OTHER_JOB, SEPARATE_JOBS, Identity
+from gossip_hvd.settings import setting
 from gossip_hvd.transport.interfaces import address_towards
 from gossip_hvd.transport.sockets.channel import Address, Endpoint, Tls, ask
 from gossip_hvd.transport.sockets.connect import WHO, bind
@@ -69,6 +72,7 @@ def open_port(
     meeting_address: Address | None,
     job: int,
     tls: Tls | None,
+    identity: Identity,
 ) -> tuple[Server, int]:
     """Start this rank's server; all ranks of the node must call.
 
@@ -80,19 +84,25 @@ def open_port(
             port is taken if another node of this job has it, or if this machine does not need it.
         job: the number of the job.
         tls: of the job's secret, if it has one.
+        identity: of this node. If another batch job has the meeting's port, this one waits for it.
 
     Returns:
         The server, and this rank's slot among those that share the port.
 
     Raises:
         ConfigError: on every rank, if a port cannot be opened.
+        NoJobError: on every rank, if another job keeps it for longer than the meeting's timeout.
     """
     machines = ranks.gather(lambda: machine)
     sharing = [rank for rank, one in enumerate(machines) if one == machines[ranks.rank]]
     slot, opened = sharing.index(ranks.rank), list[socket.socket]()
 
+    def ask_owner() -> dict[str, Any] | None:
+        found = ask(("127.0.0.1", address[1]), job, {"what": WHO, IDENTITY: identity}, 1.0, tls)
+        return found[0] if found else None
+
     def listen() -> object:
-        opened.append(_listen_locally() if slot else _listen(address, meeting_address, job, tls))
+        opened.append(_listen_locally() if slot else _listen(address, meeting_address, ask_owner))
         return os.fsdecode(opened[0].getsockname()) if slot else local_address(opened[0])
 
     try:
@@ -131,18 +141,34 @@ def _needs_the_port(meeting_address: Address) -> bool:
 
 
 def _listen(
-    address: Address, meeting_address: Address | None, job: int, tls: Tls | None
+    address: Address,
+    meeting_address: Address | None,
+    ask_owner: Callable[[], dict[str, Any] | None],
 ) -> socket.socket:
-    (host, port), deadline = address, time.monotonic() + RELEASE_TIMEOUT
+    """Open the port; ``ask_owner`` returns the answer of a node with our secret that has it."""
+    host, port = address
+    began = time.monotonic()
+    deadline = began + RELEASE_TIMEOUT
+    reported = ""
     if host == "::" and socket.has_dualstack_ipv6():
         host = ""  # As for other servers, it stands for all interfaces, by IPv6 and IPv4.
     while True:
         try:
             return bind(host, port)
         except OSError as error:
-            if meeting_address and ask(("127.0.0.1", port), job, {"what": WHO}, 1.0, tls):
-                return bind(host, 0)
-            if error.errno != errno.EADDRINUSE or time.monotonic() > deadline:
+            if meeting_address and (owner := ask_owner()) is not None:
+                if OTHER_JOB not in owner or not _needs_the_port(meeting_address):
+                    return bind(host, 0)
+                status = (
+                    f"waiting for another job to end ({owner[OTHER_JOB]}), which has port {port}"
+                )
+                if time.monotonic() > began + setting("MEET_TIMEOUT"):
+                    raise NoJobError(f"this machine gave up {status}. {SEPARATE_JOBS}") from None
+                if status != reported:
+                    say(f"gossip_hvd: this machine is {status}. {SEPARATE_JOBS}\n")
+                    reported = status
+                deadline = time.monotonic() + RELEASE_TIMEOUT
+            elif error.errno != errno.EADDRINUSE or time.monotonic() > deadline:
                 if meeting_address and not _needs_the_port(meeting_address):
                     return bind(host, 0)
                 raise ConfigError(_cannot_listen(address, error)) from None

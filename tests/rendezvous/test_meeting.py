@@ -55,6 +55,7 @@ def node(stack, name, address=None, nodes=2, secret=SECRET, version="1", listene
     stack.callback(server.close)
     application = {"id": ord(name), "name": name, "order": 0, "announced": False}
     application |= {
+        "identity": {},
         "facts": {"the version": version},
         "places": [["127.0.0.9", server.address[1], 0]],
     }
