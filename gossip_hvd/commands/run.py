@@ -17,7 +17,12 @@ from gossip_hvd.adapter.options import EngineOptions, choose, following_the_link
 from gossip_hvd.commands.arguments import home_path, whole
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.failures.output import say
-from gossip_hvd.job.environment import several_ranks, variables
+from gossip_hvd.job.environment import (
+    SLURM_TASKS,
+    require_room_for_slurm_tasks,
+    several_ranks,
+    variables,
+)
 from gossip_hvd.methods import Sparse
 from gossip_hvd.methods.recipes import RECIPES
 from gossip_hvd.quantities import read_time
@@ -183,6 +188,7 @@ def run(given: argparse.Namespace) -> int:
     options = _options(given)
     with variables(_variables(given)), _exit_on_signals(), new_run_folder() as folder:
         _require_valid_variables()
+        _require_one_per_machine()
         found = secret.find_secret(given.secret_file, _command_for_others(given, program))
         folder.write(TASK, _task(given, program, options))
         with variables({f"{PREFIX}SECRET": found.text, f"{PREFIX}RUN_DIR": f"{folder.path}"}):
@@ -230,13 +236,18 @@ def _program(given: argparse.Namespace) -> list[str]:
     words: list[str] = given.program[1:] if given.program[:1] == ["--"] else given.program
     if not words:
         raise ConfigError(f"run: give the command that trains after --, as in `{EXAMPLE}`.")
-    if variable := several_ranks():
-        raise ConfigError(
-            f"run: {variable} says that a launcher has started this command. Start it once on each "
-            "machine, with the launcher after it: gossip_hvd run --meet … -- torchrun …"
-        )
     require_command(words)
     return words
+
+
+def _require_one_per_machine() -> None:
+    require_room_for_slurm_tasks()
+    if variable := several_ranks():
+        how = " (srun --ntasks-per-node=1)" if variable == SLURM_TASKS else ""
+        raise ConfigError(
+            f"run: {variable} says that a launcher has started this command. Start it once on each "
+            f"machine{how}, with the launcher after it: gossip_hvd run --meet … -- torchrun …"
+        )
 
 
 def _typed_options(given: argparse.Namespace) -> dict[str, Any]:

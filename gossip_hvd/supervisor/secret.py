@@ -12,6 +12,7 @@ import os
 import re
 import socket
 import sys
+import time
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
@@ -19,6 +20,7 @@ from typing import NamedTuple
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.output import say
+from gossip_hvd.job.environment import slurm_tasks_meet
 from gossip_hvd.settings import PREFIX, SHORTEST_SECRET, given, setting
 from gossip_hvd.transport.interfaces import address_towards
 from gossip_hvd.transport.sockets.channel import Address, Endpoint
@@ -26,6 +28,9 @@ from gossip_hvd.transport.sockets.secret import new_secret
 
 PROBE_TIMEOUT = 2.0
 """Seconds in which a machine that waits at the meeting address accepts a connection."""
+
+SHARED_HOME_TIMEOUT = 75.0
+"""Seconds in which a task of srun sees the first task's secret; NFS caches lookups for 60."""
 
 LONGEST_FILE = 4096
 
@@ -52,9 +57,11 @@ def find_secret(file: Path | None, command: str) -> Secret:
         return _read(file)
     if given("SECRET"):
         return Secret(setting("SECRET"), f"{PREFIX}SECRET")
+    address = setting("MEET")[0]
+    if slurm_tasks_meet() and not sys.stderr.isatty() and not _is_own(address[0]):
+        _wait_until_saved()
     if (saved := saved_path()).exists():
         return _read(saved)
-    address = setting("MEET")[0]
     is_taken = _accepts_calls(address)
     has_terminal = bool(sys.stdin and sys.stdin.isatty())
     if setting("MACHINES") == 1:
@@ -92,6 +99,16 @@ def save(text: str) -> Path | None:
     return path
 
 
+def _wait_until_saved() -> None:
+    """Give the first machine time to save its secret, since a cluster shares the home folder."""
+    deadline = time.monotonic() + SHARED_HOME_TIMEOUT
+    while time.monotonic() < deadline:
+        with suppress(OSError):
+            if saved_path().stat().st_size:
+                return
+        time.sleep(0.2)
+
+
 def _make(command: str) -> Secret:
     text = new_secret()
     is_shown = sys.stderr.isatty()
@@ -101,6 +118,9 @@ def _make(command: str) -> Secret:
             f"give it to all machines by --secret-file or {PREFIX}SECRET."
         )
     how = "Copy that file to the other machines, and add --secret-file FILE to their commands."
+    if slurm_tasks_meet() and not is_shown:
+        say(f"gossip_hvd: this task has made a secret in {path}, where srun's others read it.\n")
+        return Secret(text, f"{path}")
     if is_shown:
         how = f"When it asks for the secret, paste this one:\n\n    {text}\n"
     where = f", in {path}" if path else ""

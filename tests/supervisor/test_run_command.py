@@ -50,6 +50,21 @@ def with_package(folder, name, version):
 
 
 @pytest.mark.parametrize(
+    ("hosts", "tasks", "machines", "says"),
+    [
+        (3, 3, 3, "holds no secret"),  # It has got past the check of the launcher.
+        (3, 3, 2, "GOSSIP_HVD_MACHINES=3"),
+        (2, 4, 2, "--ntasks-per-node=1"),
+    ],
+)
+def test_srun_may_start_one_run_on_each_machine(hosts, tasks, machines, says, capsys, monkeypatch):
+    monkeypatch.setenv("SLURM_STEP_NUM_NODES", f"{hosts}")
+    monkeypatch.setenv("SLURM_STEP_NUM_TASKS", f"{tasks}")
+    assert main(f"run --meet a:1 --machines {machines} --secret-file /dev/null -- true".split())
+    assert says in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
     ("words", "says"),
     [
         ("--meet a:1", "give the command that trains"),

@@ -78,7 +78,8 @@ def begin_training(
     """
     hashes = _hashes_of(model) if model is not None and is_first_local_rank() else {}
     training.look_for_checkpoint(find, asked)
-    reports = _gather_reports(training, hashes)
+    with training.warning_if_folder_is_shared():
+        reports = _gather_reports(training, hashes)
     if any(report.is_stopped for report in reports):
         _end_stopped_program()
     other_settings = [report.other_setting for report in reports if report.other_setting]

@@ -14,6 +14,7 @@ from typing import Any
 from torch.multiprocessing.spawn import ProcessExitedException
 
 from gossip_hvd.failures.output import say
+from gossip_hvd.job.environment import slurm_tasks_meet
 from gossip_hvd.rendezvous.run_folder import REFUSED, current_run
 from gossip_hvd.torch.trainers.automatic.beginning import is_stopped
 from gossip_hvd.torch.trainers.automatic.training import is_first_local_rank
@@ -27,6 +28,9 @@ def prepare_launch() -> None:
     if connector is None:
         return
     strategy = connector.trainer.strategy
+    environment = getattr(strategy, "cluster_environment", None)
+    if slurm_tasks_meet() and "SLURMEnvironment" in class_names(environment):
+        _start_ranks_locally(strategy)
     if _lacks_other_nodes(strategy):
         _use_one_node(strategy)
     if spawns(strategy):
@@ -36,6 +40,16 @@ def prepare_launch() -> None:
 def spawns(strategy: Any) -> bool:
     """Return whether ``fit`` runs in new processes while the program waits, as under ddp_spawn."""
     return "_MultiProcessingLauncher" in class_names(strategy.launcher)
+
+
+def _start_ranks_locally(strategy: Any) -> None:
+    """Keep the strategy from taking srun's tasks for its ranks; the trainer still requeues."""
+    classes = type(strategy.cluster_environment).__mro__
+    module = next(one.__module__ for one in classes if one.__name__ == "SLURMEnvironment")
+    environments = sys.modules[module.rpartition(".")[0]]  # Lightning has two package names.
+    strategy.cluster_environment = environments.LightningEnvironment()
+    strategy.set_world_ranks()
+    strategy._configure_launcher()
 
 
 def _lacks_other_nodes(strategy: Any) -> bool:

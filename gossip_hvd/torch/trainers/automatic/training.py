@@ -13,8 +13,8 @@ import json
 import math
 import os
 import socket
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -28,6 +28,9 @@ from gossip_hvd.rendezvous.run_folder import (
 )
 
 MARKER = "gossip_hvd_unfinished.json"
+
+PROBE = ".gossip_hvd_host_"
+"""With a host's name, a file that shows which machines have the same output folder."""
 
 SAME_BATCH = "the option --same-batch"
 """A setting of every training, since it decides how many steps an epoch has."""
@@ -121,6 +124,33 @@ class Training:
             self.checkpoint = max(own, key=saved.__getitem__)
             self.last_step = entry.get("last step")
             self._resumed = entry
+
+    @contextmanager
+    def warning_if_folder_is_shared(self) -> Iterator[None]:
+        """Around a collective operation: warn if another host has the same output folder."""
+        if not (self._is_local and is_first_local_rank()):
+            yield
+            return
+        folder = self._marker.parent
+        own = folder / f"{PROBE}{socket.gethostname()}"
+        with suppress(OSError):
+            folder.mkdir(parents=True, exist_ok=True)
+            own.touch()
+        try:
+            yield
+            others = [one for one in folder.glob(f"{PROBE}*") if one != own]
+        finally:
+            with suppress(OSError):
+                own.unlink()
+        if others:
+            say(
+                f"gossip_hvd: {others[0].name.removeprefix(PROBE)} has the same output folder, "
+                f"{folder}. Every machine writes its own checkpoints, so they may overwrite and "
+                'damage each other. Give each machine its own folder (docs/clusters.md, "Slurm").\n'
+            )
+        for probe in others:  # It may be left over from a program that was killed.
+            with suppress(OSError):
+                probe.unlink()
 
     def other_setting(self) -> str:
         """Return a sentence if a setting has changed since the checkpoint's training began."""
