@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import sys
 from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
@@ -155,6 +156,16 @@ def test_tasks_of_srun_may_meet_if_each_is_one_of_the_machines(
         monkeypatch.setenv(name, f"{tasks}")
     assert launched() == bool(says)
     with pytest.raises(ConfigError, match=says) if says else nullcontext():
+        refuse_other_launchers(1)
+
+
+@pytest.mark.parametrize(("module", "says"), [("ray", "TorchTrainer"), ("spark", "use_mpi=True")])
+def test_workers_of_ray_and_spark_are_told_their_own_way(
+    module: str, says: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOROVOD_SIZE", "2")
+    monkeypatch.setitem(sys.modules, f"horovod.{module}", None)
+    with pytest.raises(ConfigError, match=says):
         refuse_other_launchers(1)
 
 

@@ -7,6 +7,7 @@ import math
 import os
 import re
 import socket
+import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
@@ -44,6 +45,15 @@ LAUNCHERS = {
     "MV2_COMM_WORLD_SIZE": "the launcher of MVAPICH",
 }
 """Variables with a number of ranks, and who has started these if MPI does not know them."""
+
+GLOO_LAUNCHERS = {
+    "horovod.ray": (
+        "Horovod's RayExecutor, which has no MPI. On Ray, use ray.train.torch.TorchTrainer, and "
+        "call gossip_hvd.torch.ddp.attach in its training function"
+    ),
+    "horovod.spark": "horovod.spark with Gloo. Call horovod.spark.run with use_mpi=True",
+}
+"""Others that set HOROVOD_SIZE, with the remedy, by the module that their workers have imported."""
 
 
 def horovod_variables(
@@ -166,10 +176,13 @@ def refuse_other_launchers(size: int) -> None:
     if size > 1 or not (name := several_ranks()):
         return
     require_room_for_slurm_tasks()
+    problem = f"{name}={os.environ[name]}, and MPI knows one rank: ranks were started by"
+    for module, advice in GLOO_LAUNCHERS.items():
+        if name == "HOROVOD_SIZE" and module in sys.modules:
+            raise ConfigError(f'{problem} {advice} (docs/clusters.md, "Ray and Spark").')
     raise ConfigError(
-        f"{name}={os.environ[name]}, and MPI knows one rank: ranks were started by "
-        f"{LAUNCHERS[name]}, or that variable is left over. Start them with horovodrun --mpi "
-        "or mpirun, that of the MPI which `python -m gossip_hvd info` names."
+        f"{problem} {LAUNCHERS[name]}, or that variable is left over. Start them with "
+        "horovodrun --mpi or mpirun, that of the MPI which `python -m gossip_hvd info` names."
     )
 
 
