@@ -12,4 +12,11 @@ export GOSSIP_HVD_RECORD_DIR=records-$SLURM_JOB_ID   # written if the job fails
 
 # Hosts and ranks are Slurm's. The settings are those of horovodrun; MPICH ignores the variables.
 export OMPI_MCA_pml=ob1 OMPI_MCA_btl=^openib
+
+# At scancel and at the time limit, Slurm sends SIGTERM to every process, and the ranks need time to
+# save. The mpirun of Open MPI 5 would kill them at once, and that of 4.1 after this many seconds.
+export OMPI_MCA_odls_base_sigkill_timeout=${OMPI_MCA_odls_base_sigkill_timeout:-30}
+if [[ $(mpirun --version) == *"(Open MPI) 5."* && $(srun --mpi=list 2>&1) == *pmix* ]]; then
+    exec srun --mpi=pmix --cpus-per-task="$OMP_NUM_THREADS" --cpu-bind=none python "$@"
+fi
 exec mpirun --bind-to none --map-by slot python "$@"

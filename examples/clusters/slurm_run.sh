@@ -1,0 +1,16 @@
+#!/bin/bash
+# Trains an unchanged program on Hugging Face's Trainer or on Lightning, with `gossip_hvd run`:
+#     sbatch examples/clusters/slurm_run.sh --same-batch -- \
+#         sh -c 'exec python train.py --output_dir out/$SLURM_NODEID'
+# Each machine needs its own output folder. It has one task, which starts a process for each GPU.
+#SBATCH --job-name=gossip
+#SBATCH --nodes=2
+#SBATCH --ntasks-per-node=1
+#SBATCH --time=01:00:00
+
+GOSSIP_HVD_SECRET=$(gossip_hvd secret) || exit
+export GOSSIP_HVD_SECRET
+port=$((20000 + SLURM_JOB_ID % 9000))   # Jobs that share a machine need different ports.
+
+exec srun --mpi=none ${SLURM_CPUS_PER_TASK:+--cpus-per-task=$SLURM_CPUS_PER_TASK} \
+    gossip_hvd run --meet "$SLURMD_NODENAME:$port" --machines "$SLURM_JOB_NUM_NODES" "$@"

@@ -1,0 +1,13 @@
+#!/bin/bash
+# Starts a DDP script that calls `attach`, with one torchrun on each machine:
+#     sbatch examples/clusters/slurm_torchrun.sh --nproc-per-node 2 examples/torch_ddp.py
+#SBATCH --job-name=gossip
+#SBATCH --nodes=2
+#SBATCH --ntasks-per-node=1
+#SBATCH --time=01:00:00
+
+port=$((20000 + SLURM_JOB_ID % 9000))   # Jobs that share a machine need different ports.
+
+exec srun ${SLURM_CPUS_PER_TASK:+--cpus-per-task=$SLURM_CPUS_PER_TASK} \
+    torchrun --nnodes "$SLURM_JOB_NUM_NODES" --rdzv-backend c10d \
+    --rdzv-endpoint "$SLURMD_NODENAME:$port" --rdzv-id "$SLURM_JOB_ID" "$@"
