@@ -1,7 +1,8 @@
 """Brings the numbers that each machine logs to the job's main process, without a barrier.
 
 Every machine sends one small row for each logged step, and goes on. Only the main process waits,
-for the one-way trip, and for a limited time.
+for the one-way trip, and for a limited time. Machines are known by the addresses of their first
+ranks, since after a loss another thread may renumber the ranks at any moment.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class JobLogs:
         assert current.reports is not None
         self._on_all_machines = on_all_machines
         self._session, self._reports = current, current.reports
-        self._rows: defaultdict[float, list[Row]] = defaultdict(list)
+        self._rows: defaultdict[float, dict[int, Row]] = defaultdict(dict)
         self._reports.listen(KEY, self)
 
     def exchange(self, step: float, row: Row) -> list[Row]:
@@ -50,31 +51,34 @@ class JobLogs:
 
         All ranks call it with the same rising steps. The row of a machine's first rank counts.
         """
-        current, me = self._session, self._session.world.rank
-        firsts = [node[0] for node in current.cluster.nodes]
-        if me in firsts:  # To all, since any of them may become the main process meanwhile.
+        me = self._reports.address
+        machines = self._machines()
+        if me in machines:  # To all, since any of them may become the main process meanwhile.
             short = {name[:60]: row[name] for name in [*row][:MOST]}
-            self._reports.send({*firsts} - {me}, KEY, "log", step=step, row=short)
+            self._reports.send_to(machines - {me}, KEY, "log", machine=me, step=step, row=short)
         self._reports.poll()
-        receives = me in firsts if self._on_all_machines else me == 0
+        receives = me in machines if self._on_all_machines else self._session.world.rank == 0
         if receives:
-            self._wait_for(step, len(firsts) - 1)
+            self._wait_for(step)
         found = self._rows[step]
-        self._rows = defaultdict(list, {s: rows for s, rows in self._rows.items() if s > step})
-        return found if receives else []
+        self._rows = defaultdict(dict, {s: rows for s, rows in self._rows.items() if s > step})
+        return [*found.values()] if receives else []
 
     def hear(self, sender: int, message: dict[str, Any]) -> None:
         """Keep another machine's row."""
-        self._rows[message["step"]].append(message["row"])
+        self._rows[message["step"]][message["machine"]] = message["row"]
 
-    def _wait_for(self, step: float, count: int) -> None:
-        current, deadline = self._session, time.monotonic() + TIMEOUT
-        size = current.world.size
-        text = f"rank {current.world.rank} waits for the logs of the other machines"
+    def _machines(self) -> set[int]:
+        return {node[0] for node in self._session.live_nodes}
+
+    def _missing(self, step: float) -> set[int]:
+        return self._machines() - {self._reports.address, *self._rows[step]}
+
+    def _wait_for(self, step: float) -> None:
+        deadline = time.monotonic() + TIMEOUT
+        text = f"rank {self._session.world.rank} waits for the logs of the other machines"
         with waiting(Facts(text)) as wait:
-            while len(self._rows[step]) < count and time.monotonic() < deadline:
-                if sum(map(len, current.terminator.nodes())) != size:
-                    return  # A machine has been lost.
+            while self._missing(step) and time.monotonic() < deadline:
                 for adapter in running():  # Peers may need this rank's messages to end their step.
                     adapter.model.engine.poll()
                 wait.check()

@@ -77,6 +77,11 @@ class LastingSession(Session):
     out_of_steps: OutOfSteps | None = None
 
     @property
+    def live_nodes(self) -> Nodes:
+        """Those of the newest view on which the ranks have agreed."""
+        return self.job.membership.view.nodes
+
+    @property
     def most_nodes(self) -> float:
         """Others may join."""
         return math.inf

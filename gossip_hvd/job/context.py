@@ -150,6 +150,14 @@ class Session:
         return self.cluster.nodes[self.node]
 
     @property
+    def live_nodes(self) -> Sequence[Sequence[int]]:
+        """The addresses of the ranks of each node that is not lost; a wait asks in every poll.
+
+        ``cluster`` shows a loss only after a round or a collective, and then renumbers the ranks.
+        """
+        return self.cluster.nodes
+
+    @property
     def reporting_rank(self) -> int:
         """The rank that prints and writes for this one: 0, or its machine's first if they meet.
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, Protocol
 
 from gossip_hvd.failures.messages import Mailbox
@@ -45,6 +45,11 @@ class Reports:
         self._closed = False
 
     @property
+    def address(self) -> int:
+        """This rank's address, which stays the same when nodes are lost."""
+        return self._me
+
+    @property
     def rank(self) -> int:
         """This rank's number in the world."""
         return self._addresses().index(self._me)
@@ -63,9 +68,14 @@ class Reports:
         """Start to send a message of at most 4 kB, which MPI sends eagerly; also to this rank."""
         addresses = self._addresses()
         wanted = [addresses[rank] for rank in ranks if rank < len(addresses)]
+        self.send_to(wanted, model, kind, **content)
+
+    def send_to(self, addresses: Collection[int], model: int, kind: str, **content: Any) -> None:
+        """As ``send``, to the ranks with these addresses."""
+        others = [address for address in addresses if address != self._me]
         if not self._closed:
-            self._mailbox.send([a for a in wanted if a != self._me], kind, model=model, **content)
-        if self._me in wanted:
+            self._mailbox.send(others, kind, model=model, **content)
+        if self._me in addresses:
             self._deliver(self._me, {"kind": kind, "model": model, **content})
 
     def warn(self, topic: str, text: str) -> None:
