@@ -9,7 +9,7 @@ from numbers import Integral
 from typing import Any, TypeVar
 
 from gossip_hvd.adapter.furthest import compare_progress, send_state
-from gossip_hvd.adapter.registry import running
+from gossip_hvd.adapter.registry import collect_dropped_models, running
 from gossip_hvd.adapter.replaced_weights import recover_own_weights
 from gossip_hvd.checkpoint.serializer import StateSerializer
 from gossip_hvd.errors import ConfigError
@@ -120,6 +120,7 @@ class JoiningState(_Base):  # type: ignore[misc]
                     current.with_same_ranks(self._load_the_furthest)
             from_rank_0()
 
+        collect_dropped_models()
         self._commits_of_job().sync(from_the_furthest)
 
     def _load_the_furthest(self, ranks: Gatherer) -> None:

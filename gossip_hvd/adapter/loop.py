@@ -24,7 +24,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from gossip_hvd.adapter.furthest import compare_progress, send_state
-from gossip_hvd.adapter.registry import everywhere, run_all_pending, running
+from gossip_hvd.adapter.registry import collect_dropped_models, everywhere, run_all_pending, running
 from gossip_hvd.adapter.replaced_weights import recover_own_weights
 from gossip_hvd.adapter.trainer_settings import describe_differences
 from gossip_hvd.checkpoint.format import Format
@@ -48,11 +48,9 @@ class LoopState:
 
     Attributes:
         form: how the framework's tensors become bytes.
-        is_sharded: whether each rank of a machine holds another part of the state.
     """
 
     form: Format
-    is_sharded = False
 
     @property
     def has_trained(self) -> bool:
@@ -139,6 +137,7 @@ class TrainingLoop:
         self.step, self._plan = int(step), {name: f"{value}" for name, value in plan.items()}
         self.has_joined = current.is_joining
         run_all_pending()
+        collect_dropped_models()
         self._commits.sync(self._begin_together)
         current.gather_anew()
         for adapter in running():
@@ -186,9 +185,9 @@ class TrainingLoop:
         self.was_uneven = True
         if ranks.rank not in behind:
             state.before_giving()
-        send_state(ranks, current.cluster, self._serializer(), standings, state.is_sharded)
-        # A model that the script has dropped may not have been collected on every rank yet.
         models = [adapter.model for adapter in everywhere(ranks, "the start of training")]
+        is_sharded = any(model.sharded for model in models)
+        send_state(ranks, current.cluster, self._serializer(), standings, is_sharded)
         rounds = gather_values(ranks, [model.engine.number for model in models], "the round")
         for model, number in zip(models, rounds[root], strict=True):
             model.begin_at(number)

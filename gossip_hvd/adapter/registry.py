@@ -2,12 +2,14 @@
 
 A model that the program has dropped is deleted at once on one rank, and on another only when
 Python's garbage collector runs. So before all ranks do something with every model, they agree on
-the models that still exist on all of them.
+the models that still exist on all of them (``everywhere``). A machine that joins cannot ask the
+others, so the state of a training loop is listed only after ``collect_dropped_models``.
 """
 
 from __future__ import annotations
 
 import functools
+import gc
 import weakref
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
@@ -49,6 +51,12 @@ def forget(number: int) -> None:
 def running() -> list[Adapter]:
     """The adapter of every model on this rank, in the order in which they were made."""
     return [adapter for _, adapter in sorted(_running.items())]
+
+
+def collect_dropped_models() -> None:
+    """Leave in ``running`` only the models that the program can reach; the caller uses one."""
+    if len(_running) > 1:
+        gc.collect()
 
 
 def run_all_pending() -> None:

@@ -1,5 +1,6 @@
 """``same_batch`` under Lightning; see ``forked_machines``."""
 
+import gc
 import random
 import tempfile
 import time
@@ -229,6 +230,24 @@ def case_a_job_resumes_within_an_epoch():
     require(ends, [0] * 4)
     require_whole_epochs(ends)
     assert ends[2].said("end") == [[18, 3]]
+
+
+def case_a_finished_fit_is_resumed_and_only_one_machine_collects_its_model():
+    def program(machine):
+        gc.disable()
+        saver = pl.callbacks.ModelCheckpoint(".", "a")
+        fit(machine, EXACT, max_epochs=1, callbacks=(saver,), enable_checkpointing=True)
+        for checkpoint in ("a.ckpt", None):
+            if machine:
+                gc.collect()
+            fit(machine, EXACT, max_epochs=1, checkpoint=checkpoint)
+
+    job = run_job(program)
+    require(job, [0, 0])
+    assert job[0].said("end") == [[6, 1]] * 3
+    assert job[0].said("weights") == job[1].said("weights")
+    trained, resumed, _ = job[0].said("weights")
+    assert resumed == trained
 
 
 def case_what_is_not_one_machines_step_is_refused():

@@ -12,7 +12,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from gossip_hvd.adapter.options import choose, for_same_batch, specified
-from gossip_hvd.adapter.registry import running
+from gossip_hvd.adapter.registry import collect_dropped_models, everywhere, running
 from gossip_hvd.adapter.speeds import wants_same_batch
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.errors import ConfigError
@@ -153,7 +153,8 @@ def _warn_of_unused_options(given: Mapping[str, Any]) -> None:
 def _begin_alike(model: Module, first: FirstWeights, agrees_on_unused: bool) -> None:
     """Give all machines the same weights, as DDP's constructor does inside one."""
     session.current().require_equal({"find_unused_parameters": agrees_on_unused})
-    trained = [one.parameters.names for one in trainings(running())]
+    common = everywhere(session.current().world, "attach")
+    trained = [one.parameters.names for one in trainings(common)]
     if not any(p in names for p in model.parameters() for names in trained):
         first.broadcast(model)
 
@@ -202,6 +203,7 @@ class Attached(TorchGossip):
         for name, part in state.items():
             if not has_state(part):
                 raise ConfigError(f"steps: {name} has no state_dict and load_state_dict.")
+        collect_dropped_models()
         parts = self._saved()
         others = (getattr(one.optimizer.found(), "gossip", None) for one in trainings(running()))
         for i, other in enumerate(one for one in others if isinstance(one, Attached)):

@@ -16,7 +16,7 @@ from horovod.common.exceptions import HorovodInternalError
 from horovod.torch import mpi_ops
 
 from gossip_hvd.adapter.iterations import STOP, follow_stop
-from gossip_hvd.adapter.registry import running
+from gossip_hvd.adapter.registry import collect_dropped_models, everywhere, running
 from gossip_hvd.errors import ConfigError, failing_as
 from gossip_hvd.job import session
 from gossip_hvd.torch.core.operations.process_sets import global_process_set
@@ -52,16 +52,14 @@ def join(device: int = -1) -> int:
         0
     """
     current = session.current()
-    if any(one.model.sharded for one in running()):
-        raise ConfigError(
-            "join cannot be used with a sharded model (DTensor), whose forward and backward need "
-            "all ranks of a node. Give every rank equally many batches."
-        )
+    if len({(one.model.sharded, one.model.delegated) for one in running()}) > 1:
+        collect_dropped_models()  # A dropped one must not be the reason for a refusal.
+    _refuse_sharded()
     if _is_horovods():
         last = int(horovod.join(device))
         current.operations.renumber()
         # Horovod leaves every rank with the weights of its own last step.
-        for training in trainings(running()):
+        for training in trainings(everywhere(current.world, "join")):
             training.shadows.equalize(last, global_process_set)
             training.checks.joined()
         return last
@@ -80,11 +78,19 @@ def join(device: int = -1) -> int:
     if horovods is not None:
         # Horovod's answer counts: it orders joins among its own operations.
         last = int(horovod.synchronize(horovods))
-    for training in by_key.values():
+    for training in trainings(everywhere(current.world, "join")):
         training.model.drain()
         training.shadows.part([rank for rank in order if rank in current.node_ranks][-1])
         training.checks.joined()
     return last
+
+
+def _refuse_sharded() -> None:
+    if any(one.model.sharded for one in running()):
+        raise ConfigError(
+            "join cannot be used with a sharded model (DTensor), whose forward and backward need "
+            "all ranks of a node. Give every rank equally many batches."
+        )
 
 
 def _follow(by_key: dict[str, Training], key: str) -> None:

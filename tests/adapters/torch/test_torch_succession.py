@@ -11,6 +11,7 @@ import pytest
 import torch
 from academic import assert_nodes_equal, batch, mlp, plain, sgd, vector
 from documented import members_of_gossip
+from launch import run_cases
 from rank import Rank
 from ranks import BOTH_SCOPES, ONE_NODE, Job, on_ranks
 from repeats import in_turn
@@ -90,6 +91,24 @@ def test_an_optimizer_that_is_dropped_is_deleted_at_once(me: Rank) -> None:
             (one(x) - y).square().mean().backward()
         for mine, plain_one in zip(model.parameters(), replica.parameters(), strict=True):
             assert torch.equal(mine.grad, plain_one.grad)
+
+
+@on_ranks([Job(3, "node", 2), Job(3, "world", 2)])
+def test_join_leaves_out_a_model_that_only_one_rank_still_has(me: Rank) -> None:
+    for method in ("crossover", "allreduce"):
+        old, model = mlp(), mlp()
+        kept = [wrapped(old, sgd(old), method=method)]
+        optimizer = wrapped(model, sgd(model), method=method)
+        if me.rank:
+            kept.clear()
+        steps(me, model, optimizer, 0, 1 + me.rank)
+        hvd.join()
+        assert_nodes_equal(me, model)
+
+
+@pytest.mark.slow
+def test_machines_collect_a_dropped_model_at_different_times() -> None:
+    run_cases("dropped_models.py")
 
 
 @on_ranks([Job(3, "node", 2), *BOTH_SCOPES])

@@ -23,7 +23,7 @@ import torch
 
 from gossip_hvd.adapter.buffers import is_statistic, warn_of_unlike
 from gossip_hvd.adapter.local_parameters import listed
-from gossip_hvd.adapter.registry import running
+from gossip_hvd.adapter.registry import collect_dropped_models, running
 from gossip_hvd.checkpoint import job
 from gossip_hvd.checkpoint.content import Content
 from gossip_hvd.checkpoint.directories import located
@@ -217,7 +217,10 @@ def restore(
 
 
 def _joins() -> CheckpointJoins | None:
-    return checkpoint_joins(session.current(), FORMAT, lambda: [one.model for one in running()])
+    joins = checkpoint_joins(session.current(), FORMAT, lambda: [one.model for one in running()])
+    if joins is not None:
+        collect_dropped_models()
+    return joins
 
 
 def _parts(models: Mapping[str, Model], optimizers: Mapping[str, Optimizer]) -> TorchLoopState:

@@ -9,8 +9,9 @@ from typing import Any
 import torch
 
 from gossip_hvd.adapter.loop import LoopState
-from gossip_hvd.adapter.registry import running
+from gossip_hvd.adapter.registry import everywhere, running
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.job import session
 from gossip_hvd.torch.core.model import quantized
 from gossip_hvd.torch.core.model.broadcasting import broadcast_differing
 from gossip_hvd.torch.core.model.saved import FORMAT
@@ -34,7 +35,6 @@ class TorchLoopState(LoopState):
 
     def __init__(self, parts: Mapping[str, Any]) -> None:
         self.parts = dict(parts)
-        self.is_sharded = any(adapter.model.sharded for adapter in running())
 
     @property
     def has_trained(self) -> bool:
@@ -62,7 +62,8 @@ class TorchLoopState(LoopState):
 
     def equalize(self) -> None:
         """Give all ranks the first one's values of the trained parameters that differ."""
-        trained = [p for one in trainings(running()) for p in one.parameters.names]
+        common = everywhere(session.current().world, "the first weights")
+        trained = [p for one in trainings(common) for p in one.parameters.names]
         broadcast_differing([parameter.detach() for parameter in trained], 0)
 
     def require_whole(self) -> None:
